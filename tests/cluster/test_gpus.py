@@ -9,8 +9,6 @@ from typing import Any
 
 import pytest
 
-from arignote.engine.faults import VARIABLE, Fault, write_plan
-
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 SHOW = """\
@@ -102,15 +100,6 @@ def test_with_gpus_per_task_workers_see_those_of_their_job_only(
     finally:
         user.run("scancel", *re.findall(r"Granted job allocation (\d+)", other))
     assert workers(said) == expected, said
-
-
-@pytest.mark.parametrize("by", ["srun", "mpirun"])
-def test_with_gpus_per_task_a_killed_worker_is_replaced_from_memory(user: Any, by: str) -> None:
-    write_plan(user.folder, [Fault(0, 1, 4, "update", "before", "kill")])
-    user.environment[VARIABLE] = str(user.folder)
-    train = ["train", "net.py:Net", "--steps", "6", "--set", f"launch.launcher={by}"]
-    said = user.arignote(*train, within="-N 2 -n 2 --gpus-per-task=1")
-    assert re.search(r"killed by SIGKILL; the run went on from step [1-4] after", said), said
 
 
 @pytest.mark.parametrize("by", ["srun", "mpirun"])

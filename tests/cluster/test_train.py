@@ -28,14 +28,8 @@ def started_by(user: Any, within: str, *more: str) -> str:
     return " ".join([os.path.basename(line.split()[0]), *pmi])  # noqa: PTH119
 
 
-def test_srun_starts_two_workers(user: Any, undisturbed: Any) -> None:
-    assert started_by(user, TWO) == "srun --mpi=pmix"
-    user.arignote(*TRAIN, within=TWO)
-    assert user.starts("run") == [["h1", "h2"]]
-    assert user.summary("run")["weights_sha256"] == undisturbed(2, STEPS)
-
-
-def test_nodes_with_different_numbers_of_tasks(user: Any, undisturbed: Any) -> None:
+def test_srun_fills_nodes_with_different_numbers_of_tasks(user: Any, undisturbed: Any) -> None:
+    assert started_by(user, UNEVEN) == "srun --mpi=pmix"
     user.arignote(*TRAIN, within=UNEVEN)
     assert user.starts("run") == [["h1", "h1", "h2"]]
     assert user.summary("run")["weights_sha256"] == undisturbed(3, STEPS)
@@ -94,7 +88,9 @@ def test_a_killed_worker_is_replaced_from_memory(
 ) -> None:
     write_plan(user.folder, [Fault(0, 1, 4, "update", "before", "kill")])
     user.environment[VARIABLE] = str(user.folder)
-    said = user.arignote(*TRAIN, *by, within=TWO)
+    # The step that holds the copies must leave the GPUs to the new workers.
+    said = user.arignote(*TRAIN, *by, within=f"{TWO} --gpus-per-task=1")
+    assert user.starts("run")[0] == ["h1", "h2"]
     # There is no checkpoint yet.
     assert re.search(r"killed by SIGKILL; the run went on from step [1-4] after", said), said
     assert user.summary("run")["weights_sha256"] == undisturbed(2, STEPS)

@@ -100,14 +100,18 @@ def test_a_failed_login_is_named_beside_the_hosts_that_answer(doctor):
 
 
 @pytest.mark.parametrize(
-    ("hosts", "setup", "rule", "note"),
+    ("hosts", "setup", "rule", "notes"),
     [
-        ("localhost,b", {"rate": "1mbit"}, "trickle", "ssh tunnel"),
-        ("localhost:2,b:2", {"is_open": True, "rate": "1gbit"}, "bsp/trickle", "directly"),
-        ("h0,h1", {"is_open": True, "has_mpi": True}, "trickle", "MPI has not trained"),
+        ("localhost,b", {"rate": "1mbit"}, "trickle", ["ssh tunnel"]),
+        (
+            "h0:2,h1:2",
+            {"is_open": True, "has_mpi": True, "rate": "1gbit"},
+            "bsp/trickle",
+            ["directly", "MPI has not trained"],
+        ),
     ],
 )
-def test_auto_trains_through_a_hand_over(doctor, netlab, hosts, setup, rule, note):
+def test_auto_trains_through_a_hand_over(doctor, netlab, hosts, setup, rule, notes):
     found = doctor(f"--train --hosts {hosts} --json", **setup)
     runs = found["runs"]
     assert (found["problems"], found["routes"]) == ([], {})
@@ -117,6 +121,7 @@ def test_auto_trains_through_a_hand_over(doctor, netlab, hosts, setup, rule, not
             assert row == {"difference": 0, "how": "Numba"}
     assert runs["auto with qsgd"]["difference"] > 0
     assert runs["auto after its hand-over"]["how"].endswith(f" with {rule}")
-    assert any(note in line for line in found["notes"])
+    for note in notes:
+        assert any(note in line for line in found["notes"])
     [report] = (netlab.folder / "disk0").glob("arignote-doctor-*")
     assert f"auto hands DDP(Sequential) over to {rule}" in report.read_text()

@@ -17,6 +17,7 @@ VANISHED = "the host of worker 1 (host h1, pid "
 
 def test_four_workers_on_a_full_link_end_every_time(netlab):
     variables = "OMP_NUM_THREADS=1 ARIGNOTE_LINK_MBIT=1 ARIGNOTE_RULE=trickle:one_in=15,delay=2"
+    variables += f" PYTHONPATH={netlab.environment['PYTHONPATH']}"
     host = f"env {variables} {sys.executable} {SCRIPTS}/many_ends.py"
     both = f"ssh h1 {host} 1 {RUNS} & {host} 0 {RUNS}; wait $!"
     ended = netlab("2", "1mbit", "--", "sh", "-ec", both, timeout=100 + 40 * RUNS)
@@ -25,6 +26,7 @@ def test_four_workers_on_a_full_link_end_every_time(netlab):
 
 def test_a_busy_host_is_waited_for_and_one_that_has_vanished_is_named(netlab):
     variables = "WORLD_SIZE=2 MASTER_ADDR=h0 MASTER_PORT=29500 ARIGNOTE_RULE=trickle"
+    variables += f" PYTHONPATH={netlab.environment['PYTHONPATH']}"
     worker = f"cd {netlab.folder}; env {variables} ARIGNOTE_OUT=out TIMEOUT_SECONDS=8"
     script = f"{sys.executable} {SCRIPTS}/apart.py host_vanishes"
     both = f"ssh h1 '{worker} RANK=1 {script}' & {worker} RANK=0 {script}"

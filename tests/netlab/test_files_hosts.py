@@ -13,11 +13,14 @@ PYTHON = shlex.quote(sys.executable)
 RUN = f"{PYTHON} -m arignote run"
 SCRIPT = (Path(__file__).parents[1] / "support/user_scripts/one_disk.py").read_text()
 ONE_MACHINE = f"{PYTHON} -m torch.distributed.run --master-addr=127.0.0.1 --nproc-per-node=2"
+REPEATED = "checkpoint", "accelerate", "trainer", "lightning"
+USES = ("barriers", *REPEATED, "each_node"), REPEATED
+"""What the first and the second run do. `barriers` must come before there is a process group."""
 
 
 def results(text):
-    """Return what each worker has found."""
-    return dict(re.findall(r"RESULT (\d) (.*)", text))
+    """Return what each worker has found, by `USE RANK`."""
+    return dict(re.findall(r"RESULT (\w+ \d) (.*)", text))
 
 
 def names_in(folder):
@@ -26,25 +29,20 @@ def names_in(folder):
     )
 
 
-@pytest.mark.parametrize(
-    "use", ["trainer", "each_node", "lightning", "accelerate", "checkpoint", "barriers"]
-)
-def test_a_first_and_a_second_run_are_as_on_one_machine(lab, use):
-    runs = range(1 if use in ("each_node", "barriers") else 2)
-    lab(
-        "\n".join(
-            [
-                "mkdir ../alone; cp train.py ../alone; export ACCELERATE_USE_CPU=true",
-                *(f"note run{n} {RUN} --hosts localhost,b train.py {use} {n}" for n in runs),
-                "cd ../alone",
-                *(f"note alone{n} {ONE_MACHINE} train.py {use} {n}" for n in runs),
-            ]
-        ),
-        SCRIPT,
-    )
-    found = [results(lab.log(f"run{n}")) for n in runs]
-    assert found == [results(lab.log(f"alone{n}")) for n in runs]
-    assert all(len(one) == 2 for one in found) and len({one["1"] for one in found}) == len(runs)
-    assert names_in(lab.project / "out") == names_in(lab.top / "disk0/alone/out")
-    for n in runs:
-        assert not re.search("already replaced|not come back|not be fetched", lab.log(f"run{n}"))
+def test_a_first_and_a_second_run_are_as_on_one_machine(lab):
+    lab("mkdir ../alone; cp train.py ../alone", SCRIPT)
+    for seed, uses in enumerate(USES):
+        script = f"train.py {seed} {' '.join(uses)}"
+        lab(
+            f"""export ACCELERATE_USE_CPU=true
+            note run{seed} {RUN} --hosts localhost,b {script}
+            cd ../alone; note alone{seed} {ONE_MACHINE} {script}""",
+            SCRIPT,
+        )
+        log = lab.log(f"run{seed}")
+        assert results(log) == results(lab.log(f"alone{seed}"))
+        assert len(results(log)) == 2 * len(uses)
+        assert names_in(lab.project / "out") == names_in(lab.top / "disk0/alone/out")
+        assert not re.search("will not see|not come back|not be fetched", log)
+    first, second = results(lab.log("run0")), results(lab.log("run1"))
+    assert [name for name in second if second[name] == first[name]] == []

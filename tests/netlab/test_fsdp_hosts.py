@@ -65,13 +65,9 @@ def test_what_bsp_sends_over_mpi(netlab):
     netlab("2", "1gbit", "--", *run, str(CASES.with_name("exchanges.py")), *names, timeout=220)
 
 
-def test_on_a_slow_link_with_a_run_folder(netlab):
-    under_torchrun(netlab, "1mbit", "ARIGNOTE_OUT=run")
+def test_through_one_port_on_a_slow_link_with_a_run_folder(netlab):
+    under_torchrun(netlab, "1mbit", "ARIGNOTE_OUT=run ARIGNOTE_CONNECT=one-port")
     assert (netlab.folder / "run/summary.json").exists()
-
-
-def test_through_one_port(netlab):
-    under_torchrun(netlab, "1gbit", "ARIGNOTE_CONNECT=one-port")
 
 
 def test_four_bits_are_a_seventh_of_hybrid_shardings_bytes(netlab):
@@ -79,7 +75,7 @@ def test_four_bits_are_a_seventh_of_hybrid_shardings_bytes(netlab):
     rules = "ARIGNOTE_RULE= GLOO_SOCKET_IFNAME=eth0", "ARIGNOTE_RULE=qsgd:bits=4"
     hybrid, ours = (under_torchrun(netlab, "1gbit", rule, "train.py") for rule in rules)
     assert float(hybrid.out) / float(ours.out) >= 7, (hybrid.out, ours.out)
-    assert "in 4 bits: 2.1 MB instead of 16 MB" in ours.err and "drift" not in ours.err
+    assert "in 4 bits: 2.1 MB in a step" in ours.err and "drift" not in ours.err
 
 
 def test_qsgd_over_mpi(netlab):

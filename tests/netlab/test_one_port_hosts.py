@@ -100,8 +100,8 @@ def test_auto_finds_the_way_through_a_firewall(netlab, command, setup, hosts, pe
     assert digests(outs) == direct_digests(netlab, hosts, per_host)
 
 
-def weights_of_jobs(netlab, prefix, setup):
-    jobs = names(["bsp", TRICKLE], ["gpt", "trainer", "lightning"])
+def weights_of_jobs(netlab, prefix, setup, scripts=("gpt", "trainer", "lightning")):
+    jobs = names(["bsp", TRICKLE], scripts)
     outs = on_hosts(netlab, f"{prefix} {STATIC} {shlex.join([DRIVER, *jobs])}", setup)
     assert (FORWARDED in outs[0]) == ("ARIGNOTE_CONNECT" not in prefix)
     return {job: torch.load(netlab.last_folder / job / "weights.pt") for job in jobs}
@@ -109,15 +109,16 @@ def weights_of_jobs(netlab, prefix, setup):
 
 @slow
 @pytest.mark.parametrize(
-    ("prefix", "setup"),
-    [("", firewall()), (IN_CONTAINER, NAT), (TUNNEL, ONLY_SSH)],
+    ("prefix", "setup", "script"),
+    [("", firewall(), "trainer"), (IN_CONTAINER, NAT, "lightning"), (TUNNEL, ONLY_SSH, "gpt")],
     ids=["firewall", "NAT", "ssh"],
 )
-def test_ddp_the_trainer_and_lightning(netlab, prefix, setup):
+def test_ddp_the_trainer_and_lightning(netlab, prefix, setup, script):
     if "jobs" not in _references:
         _references["jobs"] = weights_of_jobs(netlab, "ARIGNOTE_CONNECT=direct", "true")
-    found = weights_of_jobs(netlab, prefix, setup)
-    torch.testing.assert_close(found, _references["jobs"], rtol=0, atol=0)
+    found = weights_of_jobs(netlab, prefix, setup, [script])
+    direct = {job: _references["jobs"][job] for job in found}
+    torch.testing.assert_close(found, direct, rtol=0, atol=0)
 
 
 @slow
@@ -284,13 +285,14 @@ def test_a_late_host_and_a_firewall_that_gloo_does_not_meet_stay_direct(netlab):
 
 
 @slow
-@pytest.mark.parametrize("launcher", [STATIC, C10D], ids=["static", "c10d"])
-def test_a_tunnel_listens_only_on_loopback(netlab, launcher):
-    command = f"{TUNNEL} GLOO_SOCKET_IFNAME=eth0 {launcher} --nproc-per-node=2 {SCRIPT} listeners"
+@pytest.mark.parametrize(("launcher", "workers"), [(STATIC, 2), (C10D, 1)], ids=["static", "c10d"])
+def test_a_tunnel_listens_only_on_loopback(netlab, launcher, workers):
+    launcher += f" --nproc-per-node={workers}"
+    command = f"{TUNNEL} GLOO_SOCKET_IFNAME=eth0 {launcher} {SCRIPT} listeners"
     outs = on_hosts(netlab, command, SSH)
     places = set(re.findall(r"LISTEN +\d+ +\d+ +(\S+)", "".join(outs)))
     assert {one for one in places if not one.startswith(("127.", "[::1]"))} == {"10.77.0.1:22"}
-    assert digests(outs) == direct_digests(netlab, 2, 2)
+    assert digests(outs) == direct_digests(netlab, 2, workers)
 
 
 @slow
@@ -314,7 +316,9 @@ def test_a_broken_tunnel_is_named_after_a_restart(netlab):
     assert "frame #" not in second
 
 
+# The guest always starts cold, so a forked worker would use up its short timeout waiting for it.
 @slow
+@pytest.mark.cold
 def test_a_finished_worker_names_a_host_that_vanishes_behind_a_tunnel(netlab):
     # In a recorded run, it waits for the others without a deadline.
     command = f"{TUNNEL} ARIGNOTE_OUT=run {WORKER} {SCRIPT} impatient saves-long"

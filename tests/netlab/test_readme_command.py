@@ -83,6 +83,8 @@ def test_it_trains(lab, way):
     lab(f"{firewall}\nnote run {arignote()} {COMMAND} train.py", with_patches)
     assert f"they connect {way}" in lab.log("run") and "Traceback" not in lab.log("run")
     assert [line for line in lab.log("run").splitlines() if not re.match(NEWS, line)] == []
+    if way == "directly":
+        assert re.search(r"connect directly, so port \d+ lets anyone run code", lab.log("run"))
     here, there = results(lab)
     assert there["user"] == "guest" != here["user"]
     known = {"builtins.open", "os.stat", "subprocess.Popen.__init__", "torch.distributed.barrier"}
@@ -132,6 +134,7 @@ def test_the_source_uses_no_name_that_another_python_lacks(python):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("python", ["conda-forge"], indirect=True)
 def test_another_python_trains(lab, python):
     lab.installed.append(python.parents[1])
     lab(f"{NO_FIREWALL}\nnote run {arignote(python)} {COMMAND} train.py", SCRIPT)
@@ -139,7 +142,9 @@ def test_another_python_trains(lab, python):
     assert {one["python"] for one in results(lab)} == {str(python.parents[1])}
 
 
+# In test_bare_host.py, the Python of conda-forge restarts through the tunnel too.
 @pytest.mark.slow
+@pytest.mark.parametrize("python", ["Debian"], indirect=True)
 def test_another_python_restarts_through_the_tunnel(lab, python):
     lab.installed.append(python.parents[1])
     lab(f"note run {arignote(python)} {COMMAND} --restarts 1 train.py dies", SCRIPT)
@@ -148,6 +153,7 @@ def test_another_python_restarts_through_the_tunnel(lab, python):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("python", ["conda-forge"], indirect=True)
 def test_another_python_passes_the_doctor(lab, python):
     lab.installed.append(python.parents[1])
     lab(f"note doctor {arignote(python)} doctor --hosts localhost,b --train")

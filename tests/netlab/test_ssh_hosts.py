@@ -20,8 +20,9 @@ TRAINER = """
 import json, os, signal, sys, time, torch, transformers
 from transformers.trainer_utils import get_last_checkpoint
 
-fault, rank = sys.argv[1], int(os.environ["RANK"])
-is_first_start = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
+# The arguments are the output folder, and a fault for each start.
+out, *faults = *sys.argv[1:], "none"
+fault, rank = faults[int(os.environ["TORCHELASTIC_RESTART_COUNT"])], int(os.environ["RANK"])
 
 class Model(torch.nn.Module):
     def __init__(self):
@@ -35,36 +36,32 @@ class Model(torch.nn.Module):
 class Trainer(transformers.Trainer):
     def training_step(self, *arguments, **options):
         time.sleep(0.02)
-        now = fault, self.state.global_step, is_first_start
-        if now == ("kill", 14, True) and rank == 1:
+        if (fault, self.state.global_step, rank) == ("kill", 14, 1):
             os.kill(os.getpid(), signal.SIGKILL)
-        if fault in ("cut", "reboot") and now[1:] == (14, True):
-            open("/dev/shm/now", "w").close()
+        if fault in ("cut", "reboot") and self.state.global_step == 14:
+            open(f"/dev/shm/{fault}", "w").close()
             time.sleep(3 if fault == "cut" else 100)
         return super().training_step(*arguments, **options)
     def _save_optimizer_and_scheduler(self, folder):
-        if (fault, self.state.global_step, is_first_start, rank) == ("save", 18, True, 0):
+        if (fault, self.state.global_step, rank) == ("save", 18, 0):
             os.kill(os.getpid(), signal.SIGKILL)
         super()._save_optimizer_and_scheduler(folder)
 
 torch.manual_seed(0)
 inputs = torch.randn(512, 16)
 model, data = Model(), [{"inputs": one, "labels": one.sum()} for one in inputs]
-out = f"out-{fault}"
 arguments = transformers.TrainingArguments(
     out, max_steps=24, save_steps=6, save_total_limit=1, use_cpu=True, learning_rate=3e-3,
     report_to=[], ddp_find_unused_parameters=False,
 )
 last = get_last_checkpoint(out) if os.path.isdir(out) else None
-print(f"worker {rank} begins at {last}")
+print(f"worker {rank} begins at {last}, and awaits {fault}")
 Trainer(model, arguments, train_dataset=data).train(resume_from_checkpoint=last)
 if rank == 0:
     print("final loss", model.eval()(inputs, inputs.sum(1))["loss"].item())
 """
 FSDP = """
-import torch, torch.distributed as dist, torch.distributed.checkpoint as dcp
 from torch.distributed.fsdp import fully_shard
-dist.init_process_group("gloo")
 torch.manual_seed(0)
 model = fully_shard(torch.nn.Linear(64, 64))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -74,8 +71,8 @@ for step in range(3):
     model(torch.randn(4, 64)).square().mean().backward()
     optimizer.step()
 open(f"digest{dist.get_rank()}", "w").write(str(model.weight.full_tensor().sum().item()))
-dist.destroy_process_group()
 """
+"""This follows `PLAIN`, whose process group it uses."""
 
 
 def digests(text):
@@ -102,34 +99,32 @@ def test_the_weights_are_those_of_two_torchruns_by_hand(lab):
     }
 
 
-@pytest.mark.parametrize("hosts", ["localhost,b,c", "c,b"], ids=["here", "elsewhere"])
-def test_three_hosts_and_a_first_one_behind_a_jump_host(lab, hosts):
-    lab(f"note run {RUN} --hosts {hosts} --rule auto train.py", hosts=3)
-    found = digests(lab.log("run"))
-    assert found == found[:1] * len(hosts.split(",")) != []
+def assert_that_ddp_and_fsdp_agree(lab, workers):
+    of_fsdp = [file.read_text() for file in lab.project.glob("digest*")]
+    for found in (digests(lab.log("run")), of_fsdp):
+        assert found == found[:1] * workers != []
 
 
-@pytest.mark.parametrize("hosts", ["localhost:2,b:2", "localhost,b,c"])
-def test_fsdp(lab, hosts):
-    lab(f"note run {RUN} --hosts {hosts} --rule auto train.py", FSDP, hosts=3)
-    lab.log("run")
-    found = [one.read_text() for one in lab.project.glob("digest*")]
-    assert found == found[:1] * (4 if ":" in hosts else 3) != []
-
-
-def test_the_trainer_on_three_hosts(lab):
-    lab(f"note run {RUN} --hosts localhost,b,c --rule auto train.py none", TRAINER, hosts=3)
+def test_ddp_fsdp_and_the_trainer_on_three_hosts(lab):
+    script = PLAIN + FSDP + TRAINER
+    lab(f"note run {RUN} --hosts localhost,b,c --rule auto train.py out", script, hosts=3)
+    assert_that_ddp_and_fsdp_agree(lab, workers=3)
     assert "final loss" in lab.log("run")
-    assert len(list(lab.project.glob("out-none/*/rng_state_*.pth"))) == 3
+    assert len(list(lab.project.glob("out/*/rng_state_*.pth"))) == 3
 
 
-def test_without_a_firewall_it_connects_directly_unless_an_address_is_public(lab):
-    run = f"{RUN} --hosts localhost,b --rule bsp train.py"
+def test_ddp_and_fsdp_with_a_first_host_behind_a_jump_host(lab):
+    script = f"{PLAIN}{FSDP}dist.destroy_process_group()"
+    lab(f"note run {RUN} --hosts c:2,b:2 --rule auto train.py", script, hosts=3)
+    assert_that_ddp_and_fsdp_agree(lab, workers=4)
+
+
+def test_a_public_address_gets_a_tunnel_even_without_a_firewall(lab):
     # The lab has no way out, so this address is only its own.
     lab(f"""
-        for n in 0 1; do $ON h$n nft flush ruleset; done; note private {run}
-        $ON h1 ip address add 1.2.3.4/32 dev eth0; note public {run}""")
-    assert re.search(r"connect directly, so port \d+ lets anyone run code", lab.log("private"))
+        for n in 0 1; do $ON h$n nft flush ruleset; done
+        $ON h1 ip address add 1.2.3.4/32 dev eth0
+        note public {RUN} --hosts localhost,b --rule bsp train.py""")
     assert "through an ssh tunnel" in lab.log("public")
 
 
@@ -142,37 +137,43 @@ FROM_OUTSIDE = {
         done)
         sleep 5; $ON h1 N=1 sh $TOP/sshd.sh""",
 }
+CAUSES = {
+    "kill": "worker 1 on b was killed by SIGKILL",
+    "save": "worker 0 on {first} was killed by SIGKILL",
+    "cut": "b has been silent for 20 s",
+    "reboot": "to b has broken",
+}
 _undisturbed = []
 
 
 @pytest.mark.parametrize(
-    ("fault", "hosts", "cause"),
-    [
-        ("kill", "localhost,b", "worker 1 on b was killed by SIGKILL"),
-        ("save", "localhost,b", "worker 0 on localhost was killed by SIGKILL"),
-        ("save", "b,localhost", "worker 0 on b was killed by SIGKILL"),
-        ("cut", "localhost,b", "b has been silent for 20 s"),
-        ("reboot", "localhost,b", "to b has broken"),
-    ],
-    ids=["killed", "killed_saving", "remote_killed_saving", "cut", "reboot"],
+    ("hosts", "faults"),
+    [("b,localhost", ["save"]), ("localhost,b", ["kill", "save", "cut", "reboot"])],
+    ids=["remote_killed_saving", "each_in_turn"],
 )
-def test_the_trainer_goes_on_after_a_fault(lab, fault, hosts, cause):
-    run = f"{RUN} --hosts {hosts} {FIXED} --restarts 2 train.py"
-    lines = [] if _undisturbed else [f"note none {run} none"]
-    if fault in FROM_OUTSIDE:
-        lines += [f"(until [ -e /dev/shm/now ]; do sleep 0.1; done; {FROM_OUTSIDE[fault]}) &"]
-    lab("\n".join([*lines, f"note run {run} {fault}"]), TRAINER)
+def test_the_trainer_goes_on_after_a_fault(lab, hosts, faults):
+    run = f"{RUN} --hosts {hosts} {FIXED} --restarts {len(faults) + 1} train.py"
+    if not _undisturbed:
+        lab(f"note none {run} undisturbed", TRAINER)
+    lines = [
+        f"(until [ -e /dev/shm/{fault} ]; do sleep 0.1; done; {FROM_OUTSIDE[fault]}) &"
+        for fault in faults
+        if fault in FROM_OUTSIDE
+    ]
+    lab("\n".join([*lines, f"note run {run} out {' '.join(faults)}"]), TRAINER)
 
     def loss(name):
         return float(re.findall(r"final loss (\S+)", lab.log(name))[0])
 
     _undisturbed[:] = _undisturbed or [loss("none")]
     text = lab.log("run")
-    assert text.count(cause) == 1 and text.count("starts again") == 1 and "Traceback" not in text
-    assert text.count(f"begins at out-{fault}/checkpoint-12") == 2
-    assert ("checkpoint-18 half written" in text) == (fault == "save")
-    assert os.listdir(lab.project / f"out-{fault}") == ["checkpoint-24"]  # noqa: PTH208
-    last = lab.project / f"out-{fault}/checkpoint-24"
+    for fault in faults:
+        assert text.count(CAUSES[fault].format(first=hosts.partition(",")[0])) == 1, text
+    assert text.count("starts again") == len(faults) and "Traceback" not in text, text
+    assert text.count("begins at out/checkpoint-12") == 2 * len(faults), text
+    assert text.count("checkpoint-18 half written") == 1, text
+    assert os.listdir(lab.project / "out") == ["checkpoint-24"]  # noqa: PTH208
+    last = lab.project / "out/checkpoint-24"
     assert json.loads((last / "trainer_state.json").read_text())["global_step"] == 24
     assert len(list(last.glob("rng_state_*.pth"))) == 2
     assert loss("run") == pytest.approx(_undisturbed[0], rel=0.005)

@@ -1,4 +1,4 @@
-"""Scripts in which one worker reads what another has saved: `one_disk.py USE SEED`."""
+"""Scripts in which one worker reads what another has saved: `one_disk.py SEED USE...`."""
 
 import os
 import sys
@@ -8,11 +8,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-use, seed, rank = sys.argv[1], int(sys.argv[2]), int(os.environ["RANK"])
+seed, uses, rank = int(sys.argv[1]), sys.argv[2:], int(os.environ["RANK"])
 torch.manual_seed(seed)
 inputs = torch.randn(256, 16)
-# The weights are too large to travel at a barrier.
-layers = nn.Sequential(nn.Linear(16, 4096), nn.Tanh(), nn.Linear(4096, 1))
 
 
 def loss_of(inputs, labels):
@@ -26,7 +24,7 @@ def train(model, optimizer, steps=3):
         optimizer.step()
 
 
-def trainer(**options):
+def trainer(folder="out/trainer", **options):
     import transformers
 
     class Model(nn.Module):
@@ -39,7 +37,7 @@ def trainer(**options):
 
     data = [{"inputs": one, "labels": one.sum()} for one in inputs]
     arguments = transformers.TrainingArguments(
-        "out",
+        folder,
         max_steps=12,
         save_steps=3,
         eval_steps=3,
@@ -59,7 +57,7 @@ def trainer(**options):
 
 
 def each_node():
-    return trainer(save_on_each_node=True)
+    return trainer("out/each node", save_on_each_node=True)
 
 
 def lightning():
@@ -82,7 +80,9 @@ def lightning():
             return torch.optim.SGD(self.parameters(), 1e-4)
 
     data = torch.utils.data.DataLoader(list(zip(inputs, inputs.sum(1), strict=True)), 32)
-    best = L.pytorch.callbacks.ModelCheckpoint("out", monitor="loss", mode="max", save_last=True)
+    best = L.pytorch.callbacks.ModelCheckpoint(
+        "out/lightning", monitor="loss", mode="max", save_last=True
+    )
     devices = int(os.environ["LOCAL_WORLD_SIZE"])
     options = {"devices": devices, "num_nodes": 2 // devices, "strategy": "ddp"}
     options |= {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
@@ -108,7 +108,8 @@ def accelerate():
 def checkpoint():
     import torch.distributed.checkpoint as dcp
 
-    dist.init_process_group("gloo")
+    if not dist.is_initialized():
+        dist.init_process_group("gloo")
     model = nn.parallel.DistributedDataParallel(layers)
     train(model, optimizer := torch.optim.SGD(model.parameters(), 1e-4))
     dcp.async_save(layers.state_dict(), checkpoint_id="out/in a thread").result()
@@ -151,4 +152,8 @@ def barriers():
     return sums
 
 
-print(f"RESULT {rank} {globals()[use]()}\n", end="")
+for use in uses:
+    torch.manual_seed(seed)
+    # The weights are too large to travel at a barrier.
+    layers = nn.Sequential(nn.Linear(16, 4096), nn.Tanh(), nn.Linear(4096, 1))
+    print(f"RESULT {use} {rank} {globals()[use]()}\n", end="")
