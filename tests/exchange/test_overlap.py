@@ -256,6 +256,9 @@ def test_wrong_calls(begins: int, backwards: int, samples: int, message: str) ->
         rule, replica = make(comm, "on", "asa")
         one_step(rule, replica, 0)
         replica.zero_grad()
+        comm.synchronize("the wrong call")
+        # The workers may start unequal numbers of exchanges, so the last ones time out.
+        comm.timeout_seconds = 0.5
         with pytest.raises(UserError, match=message):
             for _ in range(begins):
                 replica.own_passes.begin(4)
@@ -265,8 +268,7 @@ def test_wrong_calls(begins: int, backwards: int, samples: int, message: str) ->
         assert rule._update.overlap is not None
         rule._update.overlap.close()
 
-    # The workers may have started unequal numbers of exchanges, so the last ones time out.
-    run_threads(thread_comms(2, timeout_seconds=0.5), work)
+    run_threads(thread_comms(2), work)
 
 
 def quiet(thread: threading.Thread) -> None:

@@ -10,9 +10,11 @@ LONG = (
 )
 
 
-def start(cli: Any, wait_until: Any, reached: Any, workers: int, *more: str) -> Any:
+def start(
+    cli: Any, wait_until: Any, reached: Any, workers: int, *more: str, model: str = "cifar10-cnn"
+) -> Any:
     """A long run that has come to step 25, and that ends if a worker dies."""
-    command = ("train", "cifar10-cnn", "-n", str(workers), *LONG, "--restarts", "0")
+    command = ("train", model, "-n", str(workers), *LONG, "--restarts", "0")
     # However busy the machine is, the workers have time to save.
     command += ("--set", "launch.grace_seconds=3600.0", "--out", "run", *more)
     process = cli.start(*command)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import re
 import signal
+import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -101,22 +103,46 @@ def test_a_killed_server_ends_the_run(
     assert f"pid {processes[2]['pid']}) was killed by SIGKILL" in last
 
 
+WITH_A_CLOCK = """
+import os, time
+from arignote.models.digits import DigitsMLP
+
+def monotonic(real=time.monotonic):
+    return real() + os.path.getsize("clock")
+
+class Net(DigitsMLP):
+    def loss(self, batch):
+        time.monotonic = monotonic
+        return super().loss(batch)
+"""
+"""The clock of this model's workers is ahead by a second for each byte of the file `clock`."""
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("victim", "servers"), [(2, "1"), (1, "0")])
 def test_a_stopped_worker_or_server_is_named(
     cli: Any, wait_until: Any, reached: Any, worker_processes: Any, victim: int, servers: str
 ) -> None:
+    (cli.folder / "net.py").write_text(WITH_A_CLOCK)
+    (cli.folder / "clock").touch()
     process = start(
         *(cli, wait_until, reached, 2, "--epochs", "50", "--rule", "asgd", "--servers", servers),
-        *("--set", "train.timeout_seconds=4.0"),
+        *("--set", "train.timeout_seconds=500.0"),
+        model="net.py:Net",
     )
     peer = peers(cli.folder / "run")[victim]
     os.kill(peer["pid"], signal.SIGSTOP)
+    # A jump only ends a wait that has begun, so it is repeated.
+    for jumps in range(1, 20):
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(3)
+            break
+        os.truncate(cli.folder / "clock", 501 * jumps)
     err = finish(process)
     assert process.returncode == 1
     assert worker_processes() == []
     wanted = rf"{peer['kind']} {victim} \(host \S+, pid {peer['pid']}\) (did not|has not released)"
-    assert re.search(wanted, err), err
+    assert re.search(f"{wanted} .* 500 s", err), err
 
 
 @pytest.mark.slow

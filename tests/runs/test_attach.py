@@ -173,18 +173,27 @@ def test_a_message_for_sys_exit_is_printed_once(cli: Any) -> None:
     assert cli("run", "-n", "2", "text.py", code=1).err == "arignote: error: nothing to do\n"
 
 
+EXITS_EARLY = """
+import os, sys, time
+if "0" not in (os.environ.get("OMPI_COMM_WORLD_RANK"), os.environ.get("PMI_RANK")):
+    os.symlink(f"/proc/{os.getpid()}/cwd", "other")
+    sys.exit(0)
+while not os.path.islink("other") or os.path.exists("other"):
+    time.sleep(0.01)
+os.execv(sys.executable, [sys.executable, "attaches.py"])
+"""
+"""Worker 0 only goes on when the other has ended."""
+
+
 @pytest.mark.slow
-@pytest.mark.cold  # The other worker must have ended before this one joins.
 def test_a_worker_that_exits_before_it_attaches(mpi_cli: Any) -> None:
-    (mpi_cli.folder / "early.py").write_text(
-        "import os, sys\n"
-        "if '0' not in (os.environ.get('OMPI_COMM_WORLD_RANK'), os.environ.get('PMI_RANK')):\n"
-        "    sys.exit(0)\n"
+    (mpi_cli.folder / "early.py").write_text(EXITS_EARLY)
+    (mpi_cli.folder / "attaches.py").write_text(
         "import arignote\n"
         "from torch import nn, optim\n"
         "model = nn.Linear(2, 1)\n"
         "arignote.attach(model, optim.SGD(model.parameters(), lr=0.1))\n"
     )
-    limit = ("--set", "launch.start_timeout_seconds=4.0")
-    ended = mpi_cli("run", "-n", "2", *limit, "early.py", code=1, timeout=40)
-    assert "not all 2 workers joined within 4 s of the first" in ended.err
+    limit = ("--set", "launch.start_timeout_seconds=1.0")
+    ended = mpi_cli("run", "-n", "2", *limit, "early.py", code=1)
+    assert "not all 2 workers joined within 1 s of the first" in ended.err
