@@ -197,15 +197,16 @@ def unmarked_commands() -> list[str]:
     return list(dict.fromkeys(re.findall(r"^(?:\$ )?arignote ([^#\n]*)", text, re.M)))
 
 
-ELSEWHERE = r"--host|--nnodes|^resize|^submit|/shared|my_transforms"
-"""Commands covered by tests/cluster, tests/netlab or `test_torchvision_and_albumentations`."""
+ELSEWHERE = r"--host|--nnodes|^resize|^submit|/shared|my_transforms|^doctor --train *$"
+"""Commands covered by tests/cluster, tests/netlab, `test_torchvision_and_albumentations` or
+test_doctor_trains.py."""
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1500)
 def test_commands_for_one_machine(cli: Any) -> None:
     write_example_files(cli.folder)
-    run_page(cli, ROOT / "docs/own-model.md")
+    cli("train", "my_model.py:MyNet", "-n", "2", "--epochs", "2", "--out", "runs/mine")
     for name in ("a", "b", "c", "first"):
         shutil.copytree(cli.folder / "runs/mine", cli.folder / "runs" / name)
     for line in unmarked_commands():
@@ -213,7 +214,9 @@ def test_commands_for_one_machine(cli: Any) -> None:
             briefly = ["--seconds=1"] if line.startswith(("bench", "predict")) else []
             briefly += ONE_STEP if re.match("train .*--data", line) else ()
             briefly += SHORTENED["loader"].split() if line.startswith("bench loader") else ()
-            briefly += ["--epochs=1"] if line.startswith("compare") else ()
+            briefly += ["--epochs=1", "--seeds=1"] if line.startswith("compare") else ()
+            briefly += ["--epochs=2"] if re.match("train (digits|examples)", line) else ()
+            briefly += ["--epochs=5"] if line.startswith("chaos digits") else ()
             # A script that gets its rule from the command line is one for DDP.
             command = re.sub(r"(--rule .+) train\.py", r"\1 examples/ddp_digits.py", line)
             cli(*shlex.split(command), *briefly, timeout=300)

@@ -1,11 +1,12 @@
 """The commands and examples in the README and the docs of each release still work.
 
 The pages come from git. What today's pages hold word for word is left to test_documents.py,
-unless that leaves it to a cluster.
+unless that leaves it to a cluster. What several releases share runs once.
 """
 
 from __future__ import annotations
 
+import ast
 import io
 import os
 import re
@@ -63,6 +64,7 @@ PLACEHOLDERS = {
 }
 SHORTER = {
     r"^train .*(--data|--rule)": "--steps=2 --batch-size=2",
+    r"^train (?!.*(--data|--rule))": "--epochs=2",
     r"^bench": "--seconds=0.1",
     r"^predict": "--seconds=1",
     r"^bench exchange": "--elements=1000,10000",
@@ -118,16 +120,35 @@ def files(release: str) -> dict[str, str]:
     return found | {name: found[source] for name, source in own.items() if source in found}
 
 
+@cache
+def without_comments(code: str) -> str:
+    """The statements of a program, also without its docstrings."""
+    tree = ast.parse(code)
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            node.value.value = ""
+    return ast.unparse(tree)
+
+
+def filled_in(line: str) -> str:
+    """The arguments of a command, with real names in the place of its placeholders."""
+    line = line.partition("arignote ")[2]
+    for pattern, replacement in PLACEHOLDERS.items():
+        line = re.sub(pattern, replacement, line)
+    return line
+
+
 def commands(release: str) -> dict[tuple[str, ...], str]:
-    """The lines that call `arignote`, each under a key of its words and the files that it names."""
+    """The lines that call `arignote`, by their words and the programs that they name."""
     found = {}
     for _, _, language, code in blocks(release):
         for line in code.replace("\\\n", " ").splitlines() * (language in ("", "bash", "console")):
             line = " ".join(line.removeprefix("$ ").partition(" #")[0].split())
             if re.match(r"((salloc|bsub) .*)?arignote ", line):
-                named = re.findall(r"[\w/]+\.py", line)
-                key = (line, *(files(release).get(name, "") for name in named))
-                found[key] = line
+                parts = re.split(r"([\w/]+\.py)", line if why_not(line) else filled_in(line))
+                known = files(release)
+                key = (without_comments(known[part]) if part in known else part for part in parts)
+                found.setdefault(tuple(key), line)
     return found
 
 
@@ -147,16 +168,14 @@ def released_commands() -> list[tuple[str, str]]:
 
 
 def released_examples() -> list[tuple[str, str]]:
-    """(release, page) if the page has fragments of Python that today's pages do not have."""
-    today = {code for *_, code in blocks("")}
-    return [
-        *dict.fromkeys(
-            (release, page)
-            for release in RELEASES
-            for page, mark, language, code in blocks(release)
-            if language in ("python", "diff") and not mark and code not in today
-        )
-    ]
+    """(release, page) if the page has fragments that neither today's nor an earlier one has."""
+    seen, found = {code for *_, code in blocks("")}, []
+    for release in RELEASES:
+        for page, mark, language, code in blocks(release):
+            if language in ("python", "diff") and not mark and code not in seen:
+                seen.add(code)
+                found.append((release, page))
+    return list(dict.fromkeys(found))
 
 
 def why_not(line: str) -> str:
@@ -238,7 +257,7 @@ def make_what_it_reads(cli, line: str) -> None:
     """Run the commands that the pages have before this one, unless that has happened."""
     for name in re.findall(r"(?<!--out )(?<!/)\bruns/\w+", line):
         if not (cli.folder / "runs/mine").exists():
-            cli("train", "my_model.py:MyNet", "-n", "2", "--out", "runs/mine")
+            cli("train", "my_model.py:MyNet", "-n", "2", "--epochs=2", "--out", "runs/mine")
         if not (cli.folder / name).exists():
             shutil.copytree(cli.folder / "runs/mine", cli.folder / name)
     for name in re.findall(r"(?:shards:|prepared:|data \w+ )(shards|OUT)", line):
@@ -250,9 +269,7 @@ def make_what_it_reads(cli, line: str) -> None:
 def test_command(cli, folder_of, monkeypatch, release, line):
     cli.folder, reason = folder_of(release), why_not(line)
     cli.environment["PATH"] = f"{cli.folder / 'bin'}{os.pathsep}{cli.environment['PATH']}"
-    line = line.partition("arignote ")[2]
-    for pattern, replacement in PLACEHOLDERS.items():
-        line = re.sub(pattern, replacement, line)
+    line = filled_in(line)
     make_what_it_reads(cli, line)
     if reason:
         only_check(cli.folder, monkeypatch, line)
