@@ -10,9 +10,12 @@ import pytest
 pytestmark = pytest.mark.cold
 
 SCRIPT = """
-import json, multiprocessing, os, signal, sys, time, torch
+import json, multiprocessing, os, signal, sys, time
 from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
+
+if __name__ == "__main__" or sys.argv[1] == "refusal":
+    import torch
 
 def child(lock, ready):
     signal.signal(signal.SIGINT, signal.SIG_IGN)

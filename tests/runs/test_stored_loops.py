@@ -4,27 +4,31 @@ import pytest
 import stored
 from safetensors.torch import load_file
 
+LOOPS = {"3-0.2.0": 4} | {f"3-0.{minor}.0": 5 for minor in range(3, 8)}
+"""How many loops each release has saved."""
 WITH_THE_OLD_TRICKLE = """
-import runpy, sys
+import os, runpy, sys
 sys.path.append({helpers!r})
 import released_trickle
-with released_trickle.formula({version!r}):
-    runpy.run_path("loop.py")
+for version in {versions!r}:
+    os.chdir(version)
+    with released_trickle.formula(version):
+        runpy.run_path("loop.py")
+    os.chdir("..")
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("version", "loops"),
-    [("3-0.2.0", 4), *((f"3-0.{minor}.0", 5) for minor in range(3, 8))],
-)
-def test_an_own_loop_resumes_to_the_weights_of_the_release(cli, version, loops):
-    stored.unpack(version, cli.folder)
+def test_an_own_loop_resumes_to_the_weights_of_each_release(cli):
+    folders = [stored.unpack(version, cli.folder / version) for version in LOOPS]
     helpers = str(stored.FORMATS.parent / "support/helpers")
-    script = WITH_THE_OLD_TRICKLE.format(helpers=helpers, version=version)
+    script = WITH_THE_OLD_TRICKLE.format(helpers=helpers, versions=list(LOOPS))
     (cli.folder / "patched.py").write_text(script)
-    cli("run", "-n", "2", "--set", "launch.threads=1", "patched.py", "resume")
-    undisturbed = sorted((cli.folder / "whole").iterdir())
-    assert len(undisturbed) == loops
-    for then in undisturbed:
-        stored.assert_close(load_file(cli.folder / "resume" / then.name), load_file(then))
+    cli("run", "-n", "2", "--set", "launch.threads=1", "patched.py", "resume", timeout=220)
+    for folder in folders:
+        undisturbed = sorted((folder / "whole").iterdir())
+        assert len(undisturbed) == LOOPS[folder.name]
+        for then in undisturbed:
+            # With the file as the key, a failure names the release and the loop.
+            now = load_file(folder / "resume" / then.name)
+            stored.assert_close({then: now}, {then: load_file(then)})

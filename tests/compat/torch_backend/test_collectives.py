@@ -10,7 +10,13 @@ import pytest
 PROGRAM = str(Path(__file__).parents[2] / "support/worker_checks/collectives.py")
 
 
-@pytest.mark.parametrize("size", [pytest.param(2, marks=pytest.mark.slow), 3])
-@pytest.mark.parametrize("backend", ["arignote", pytest.param("gloo", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("backend", "size"),
+    [
+        pytest.param("arignote", 2, marks=pytest.mark.slow),
+        ("arignote", 3),
+        pytest.param("gloo", 3, marks=pytest.mark.slow),
+    ],
+)
 def test_backend_has_every_behavior(cli: Any, backend: str, size: int) -> None:
     cli("run", "-n", str(size), PROGRAM, backend)

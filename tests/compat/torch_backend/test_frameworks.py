@@ -9,24 +9,21 @@ from typing import Any
 import pytest
 
 PROGRAM = str(Path(__file__).parents[2] / "support/worker_checks/frameworks.py")
+FRAMEWORKS = ("ddp", "fsdp", "lightning", "accelerate")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", ["2", "3"])
-def test_the_weights_of_one_process(cli: Any, size: str) -> None:
-    cli("run", "-n", size, PROGRAM, ".", "ddp", "fsdp", "lightning", "accelerate")
+def test_the_weights_of_one_process(cli: Any) -> None:
+    cli("run", "-n", "3", PROGRAM, ".", *FRAMEWORKS, timeout=220)
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(480)
 def test_a_checkpoint_of_two_workers_is_loaded_by_three(cli: Any) -> None:
-    cli("run", "-n", "2", PROGRAM, "saved", "save")
-    cli("run", "-n", "3", PROGRAM, "saved", "load")
-
-
-@pytest.mark.slow
-def test_hugging_face_trainer(cli: Any) -> None:
-    pytest.importorskip("transformers")
-    cli("run", "-n", "3", PROGRAM, "out", "transformers")
+    """To save launches, the two also try each framework, and the three the Trainer."""
+    trainer = ["transformers"] if find_spec("transformers") else []
+    cli("run", "-n", "2", PROGRAM, "saved", "save", *FRAMEWORKS, timeout=220)
+    cli("run", "-n", "3", PROGRAM, "saved", "load", *trainer, timeout=220)
 
 
 @pytest.mark.slow

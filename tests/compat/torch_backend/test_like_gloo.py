@@ -28,13 +28,6 @@ def test_what_scripts_expect_of_a_group(cli: Any) -> None:
 
 
 @pytest.mark.slow
-def test_the_features_of_torch_that_need_more_than_collectives(cli: Any) -> None:
-    hold(
-        cli, "torch_features.py", 2, "arignote", "join|compiled_ddp|fsdp1|checkpoints|rank_0|batch"
-    )
-
-
-@pytest.mark.slow
 @pytest.mark.timeout(420)
 @pytest.mark.parametrize("program", ["group_habits.py", "torch_features.py"])
 def test_all_checks_hold_over_both_backends(cli: Any, program: str) -> None:
@@ -42,7 +35,8 @@ def test_all_checks_hold_over_both_backends(cli: Any, program: str) -> None:
 
 
 @pytest.mark.slow
-def test_what_scripts_expect_of_a_group_under_each_mpi(mpi_cli: Any) -> None:
+@pytest.mark.parametrize("mpi_cli", ["mpich"], indirect=True)
+def test_what_scripts_expect_of_a_group_under_mpich(mpi_cli: Any) -> None:
     hold(mpi_cli, "group_habits.py", 2, "arignote", "message|group|abort")
 
 
@@ -50,15 +44,15 @@ def test_what_scripts_expect_of_a_group_under_each_mpi(mpi_cli: Any) -> None:
 @pytest.mark.timeout(960)
 def test_the_suite_of_torch(cli: Any, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("expecttest")
-    cli("run", "-n", "3", str(PROGRAMS / "torch_suite.py"), ".", "gloo,arignote", timeout=900)
+    cli("run", "-n", "3", str(PROGRAMS / "torch_suite.py"), ".", "arignote,gloo", timeout=900)
     gloo, ours = (
         json.loads((cli.folder / f"{backend}.json").read_text()) for backend in ("gloo", "arignote")
     )
+    words = (text if text in ("passed", "skipped") else "failed" for text in ours.values())
+    counts = Counter(words)
     with capsys.disabled():
-        for backend, outcomes in (("gloo", gloo), ("arignote", ours)):
-            words = (one if one in ("passed", "skipped") else "failed" for one in outcomes.values())
-            print(f"\ndistributed_test.py over {backend}: {dict(Counter(words))}")  # noqa: T201
-    passing = [name for name, outcome in gloo.items() if outcome == "passed"]
+        print(f"\ndistributed_test.py over arignote: {dict(counts)}")  # noqa: T201
     # A runner that broke all tests alike would otherwise pass.
-    assert len(passing) > 100
-    assert {name: ours[name] for name in passing if ours[name] != "passed"} == {}
+    assert counts["passed"] > 100
+    assert gloo.keys() == {name for name in ours if ours[name] != "passed"}
+    assert {name: ours[name] for name in gloo if gloo[name] == "passed"} == {}

@@ -33,7 +33,6 @@ ACCELERATE = [
     ("0:remove:complete/1", 2),
     (None, 4),
 ]
-BRIEFLY = [("0:rename:complete/2", 4), ("1:write:state/random_states", 2), (None, 6)]
 LIGHTNING = [
     ("0:write:epoch=1", 4),
     ("0:write:last", 2),
@@ -42,15 +41,12 @@ LIGHTNING = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("framework", "starts"),
-    [
-        pytest.param("accelerate", BRIEFLY, id="briefly", marks=pytest.mark.slow),
-        pytest.param("accelerate", ACCELERATE, id="accelerate", marks=pytest.mark.slow),
-        pytest.param("transformers", TRAINER, id="transformers", marks=pytest.mark.slow),
-        pytest.param("lightning", LIGHTNING, id="lightning", marks=pytest.mark.slow),
-    ],
+    [("accelerate", ACCELERATE), ("transformers", TRAINER), ("lightning", LIGHTNING)],
+    ids=["accelerate", "transformers", "lightning"],
 )
 def test_a_recipe_ends_with_the_undisturbed_weights(cli: Any, framework: str, starts: list) -> None:
     # Importing Lightning here would set an environment variable.

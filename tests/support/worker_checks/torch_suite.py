@@ -4,7 +4,8 @@
 
 Worker 0 writes the outcome of each test to FOLDER/BACKEND.json. Torch starts new processes for
 each test; here the workers stay, and only the process group is new. The file is imported as for
-gloo, so that every backend gets the tests that gloo gets.
+gloo, so that every backend gets the tests that gloo gets. The second backend is the control: it
+only runs the tests that the first has not passed.
 """
 
 from __future__ import annotations
@@ -126,6 +127,7 @@ def main(backends: str, pattern: str = "") -> None:
             )
         if RANK == 0:
             (FOLDER / f"{backend}.json").write_text(json.dumps(outcomes, indent=1))
+        names = [name for name in names if outcomes[name] != "passed"]
     faulthandler.cancel_dump_traceback_later()
 
 
