@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 CASES = Path(__file__).parents[1] / "support/worker_checks/fsdp/cases.py"
 NAMES = "start", "one_amount", "drawn"
 BYTES = """
-import time, psutil, torch, torch.distributed as dist
+import sys, time, psutil, torch, torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 def sent():
@@ -28,8 +28,10 @@ for unit in (*model, model):
     fully_shard(unit, mesh=mesh)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 torch.manual_seed(dist.get_rank())
-for step in range(7):
-    before = sent() if step == 1 else step and before
+uncounted = int(sys.argv[1])
+for step in range(uncounted + 6):
+    if step == uncounted:
+        before = sent()
     optimizer.zero_grad()
     model(torch.randn(2, 999)).square().mean().backward()
     optimizer.step()
@@ -73,7 +75,8 @@ def test_through_one_port_on_a_slow_link_with_a_run_folder(netlab):
 def test_four_bits_are_a_seventh_of_hybrid_shardings_bytes(netlab):
     (netlab.folder / "train.py").write_text(BYTES)
     rules = "ARIGNOTE_RULE= GLOO_SOCKET_IFNAME=eth0", "ARIGNOTE_RULE=qsgd:bits=4"
-    hybrid, ours = (under_torchrun(netlab, "1gbit", rule, "train.py") for rule in rules)
+    # In its first steps, qsgd also measures the link once.
+    hybrid, ours = (under_torchrun(netlab, "1gbit", rule, "train.py 8") for rule in rules)
     assert float(hybrid.out) / float(ours.out) >= 7, (hybrid.out, ours.out)
     assert "in 4 bits: 2.1 MB in a step" in ours.err and "drift" not in ours.err
 
@@ -87,6 +90,6 @@ def test_qsgd_over_mpi(netlab):
 
 def test_auto_notices_a_slow_link_by_itself(netlab):
     (netlab.folder / "train.py").write_text(BYTES.replace("assert torch.equal(own, first)", ""))
-    said = under_torchrun(netlab, "20mbit", "ARIGNOTE_RULE=auto", "train.py").err
+    said = under_torchrun(netlab, "20mbit", "ARIGNOTE_RULE=auto", "train.py 1").err
     assert "auto hands FSDP(Sequential) over to bsp/trickle" in said
     assert "takes over" not in said
