@@ -21,7 +21,7 @@ from arignote.launch.flavors.base import Death, Direct
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm
 from arignote.launch.signals import stop_signals
-from arignote.launch.supervise import Supervisor, _is_alive
+from arignote.launch.supervise import Supervisor, _is_alive, _pass_on_keyboard
 
 
 class RecordingScreen:
@@ -502,3 +502,18 @@ def test_a_mistake_that_only_another_host_sees_is_the_report(screen):
     assert (report.message, report.exit_code, screen.err) == ("no folder", 2, [])
     # Such an error may pass, so it must not prevent a restart.
     assert run(screen, code.format(1)).report is None
+
+
+def test_typed_text_also_comes_from_a_terminal_that_does_not_control_us(monkeypatch, wait_until):
+    keyboard, terminal = os.openpty()
+    reading, writing = os.pipe()
+    with (
+        os.fdopen(keyboard, "wb", 0) as user,
+        os.fdopen(terminal) as stdin,
+        os.fdopen(writing, "wb") as pipe,
+    ):
+        monkeypatch.setattr(sys, "stdin", stdin)
+        user.write(b"yes\n\x04")
+        wait_until(lambda: _pass_on_keyboard(pipe) or pipe.closed, 30, "the end of the input")
+    with os.fdopen(reading, "rb") as worker:
+        assert worker.read() == b"yes\n"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 from collections.abc import Iterator
@@ -22,6 +23,15 @@ def stop_signals(asked: list[int]) -> Iterator[None]:
     finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)
+
+
+def is_in_background(terminal: int) -> bool:
+    """Return whether a read from this terminal would stop the launcher with SIGTTIN."""
+    try:
+        return os.tcgetpgrp(terminal) != os.getpgrp()
+    except OSError:
+        # After `setsid` or `su -c`, it is not our controlling terminal, and stops no reader.
+        return False
 
 
 def killed_by(number: int) -> str:

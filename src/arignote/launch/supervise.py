@@ -30,7 +30,7 @@ from arignote.launch.hosts import find_allocation
 from arignote.launch.leftovers import Leftovers
 from arignote.launch.loopback import move_to_loopback
 from arignote.launch.output import Output, Screen
-from arignote.launch.signals import stop_signals
+from arignote.launch.signals import is_in_background, stop_signals
 
 _POLL_SECONDS = 0.05
 _AFTER_FAILURE_SECONDS = 3.0
@@ -411,7 +411,7 @@ def _pass_on_keyboard(pipe: IO[bytes]) -> None:
     """Copy typed text to `pipe` while this process is in the terminal's foreground."""
     keyboard = sys.stdin.fileno()
     with suppress(OSError):
-        while not pipe.closed and os.tcgetpgrp(keyboard) == os.getpgrp():
+        while not pipe.closed and not is_in_background(keyboard):
             typed, room, _ = select.select([keyboard], [pipe], [], 0)
             if not (typed and room):
                 return

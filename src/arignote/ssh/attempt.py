@@ -17,6 +17,7 @@ from dataclasses import asdict, replace
 from arignote.base import control
 from arignote.base.failure import FAILURE_FILE, Report
 from arignote.launch.hosts import Host
+from arignote.launch.signals import is_in_background
 from arignote.recorder.events import OUT_VARIABLE
 from arignote.ssh.cause import Failure, FailureKind, first_cause, is_only_effect
 from arignote.ssh.channel import Kind
@@ -242,7 +243,7 @@ class Attempt:
         with suppress(OSError):
             if (
                 self._reads_keyboard
-                and not _is_in_background()
+                and not is_in_background(0)
                 and select.select([0], [], [], 0)[0]
             ):
                 typed = os.read(0, select.PIPE_BUF)
@@ -292,12 +293,3 @@ def _error_in(log: str) -> str:
     lines = [line.strip() for line in log.splitlines() if any(map(str.isalnum, line))]
     telling = [line for line in lines if "error: " in line.lower() or "Exception: " in line]
     return (telling or lines or [""])[-1].removeprefix("arignote: error: ")
-
-
-def _is_in_background() -> bool:
-    """Return whether a read from the terminal would stop this job."""
-    try:
-        return os.tcgetpgrp(0) != os.getpgrp()
-    except OSError:
-        # After `setsid` or `su -c`, it is not our controlling terminal, and stops no reader.
-        return False
