@@ -20,6 +20,20 @@ def run_on_hosts(cli, hosts, *arguments, **options):
     return run_workers(cli, len(hosts), __file__, hosts, *arguments, **options)
 
 
+def fork_on_hosts(cli, hosts, *arguments, imports=(), **variables):
+    """Return what each worker has written to stderr. One parent imports FSDP and `imports`."""
+    from torch_launch import run_launcher
+
+    logs = [cli.folder / f"worker-{rank}.err" for rank in range(len(hosts))]
+    variables |= {"TESTS_IMPORTS": " ".join(imports), "TESTS_LOGS": str(cli.folder)}
+    try:
+        run_launcher(cli, sys.executable, __file__, hosts, *arguments, **variables)
+    finally:
+        said = [log.read_text() for log in logs if log.exists()]
+        sys.stderr.writelines(said)  # Pytest shows them if the test fails.
+    return said
+
+
 def _fork_workers(size):
     """Import FSDP only once, which takes longer than a short test; return only in a worker."""
     import torch.distributed.checkpoint.state_dict  # noqa: F401
@@ -27,10 +41,15 @@ def _fork_workers(size):
     import arignote.unchanged.fsdp.sharding  # noqa: F401
 
     import_module("torch._dynamo").reset()  # This replaces the stand-in of tests/support/lean.
+    for module in os.environ.get("TESTS_IMPORTS", "").split():
+        import_module(module)
     gc.freeze()
     for rank in range(size):
         if not os.fork():
             os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size))
+            if logs := os.environ.get("TESTS_LOGS"):
+                with Path(logs, f"worker-{rank}.err").open("w") as log:
+                    os.dup2(log.fileno(), 2)
             return
     statuses = [os.wait()[1] for _ in range(size)]
     os._exit(any(statuses))

@@ -7,6 +7,7 @@ on PYTHONPATH (`tests/conftest.py`). It also lets `warm_start` save the import o
 
 from __future__ import annotations
 
+import gc
 import importlib
 import sys
 from collections.abc import Callable
@@ -48,6 +49,8 @@ class Absent(ModuleType):
 
 
 sys.modules[COMPILER] = Absent(COMPILER)
+# These processes mostly import, which makes many objects and little garbage.
+gc.set_threshold(10_000)
 # Another `sitecustomize` may execute this file without having its folder on the path.
 if PathFinder.find_spec("warm_start"):
     importlib.import_module("warm_start.stub").hand_over()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pretended_hosts
 import pytest
-from pretended_hosts import run_on_hosts
+from pretended_hosts import fork_on_hosts, run_on_hosts
 from torch.distributed import fsdp
 from torch_launch import run_launcher
 
@@ -37,7 +37,7 @@ def test_the_start_and_one_drawn_script(cli):
     ],
 )
 def test_single_habits(cli, names):
-    run_on_hosts(cli, "aabb", CASES, *names.split(), ARIGNOTE_RULE="bsp")
+    fork_on_hosts(cli, "aabb", CASES, *names.split(), ARIGNOTE_RULE="bsp")
 
 
 @pytest.mark.slow
@@ -55,7 +55,7 @@ def test_single_habits(cli, names):
 def test_shards_and_meshes_by_hand(cli, names):
     if names == "spmd" and not hasattr(fsdp, "DataParallelMeshDims"):
         pytest.skip("this torch has no dp_mesh_dims")
-    said = run_on_hosts(cli, "aabb", BY_HAND, *names.split(), ARIGNOTE_RULE="bsp")[0].stderr
+    said = fork_on_hosts(cli, "aabb", BY_HAND, *names.split(), ARIGNOTE_RULE="bsp")[0]
     assert "DistributedDataParallel" not in said
 
 
@@ -71,18 +71,19 @@ def test_shards_and_meshes_by_hand(cli, names):
     ],
 )
 def test_what_bsp_sends(cli, hosts, names):
-    run_on_hosts(cli, hosts, EXCHANGES, *names.split(), ARIGNOTE_RULE="bsp")
+    fork_on_hosts(cli, hosts, EXCHANGES, *names.split(), ARIGNOTE_RULE="bsp")
 
 
 @pytest.mark.slow
 def test_a_steady_step_is_cheap(cli):
     names = "no_call_for_each_tensor weights_are_read_before_backward views_follow_their_shards"
-    run_on_hosts(cli, "aabb", CASES.with_name("steady.py"), *names.split(), ARIGNOTE_RULE="bsp")
+    fork_on_hosts(cli, "aabb", CASES.with_name("steady.py"), *names.split(), ARIGNOTE_RULE="bsp")
 
 
 @pytest.mark.slow
 def test_other_rules_and_two_models(cli):
     names = "two_models", "other_rules"
+    # Forks have equal hashes, which would hide an order of a set on which workers disagree.
     run_on_hosts(cli, "aabb", CASES, *names, ARIGNOTE_RULE="bsp")
 
 
@@ -95,7 +96,7 @@ def test_a_host_that_leaves_its_loop_is_named(cli):
 @pytest.mark.slow
 def test_three_hosts_whose_ranks_alternate(cli):
     names = "start", "one_amount", "summed", "checkpoints", "skipped"
-    run_on_hosts(cli, "abcabc", CASES, *names, ARIGNOTE_RULE="bsp")
+    fork_on_hosts(cli, "abcabc", CASES, *names, ARIGNOTE_RULE="bsp")
 
 
 @pytest.mark.slow
@@ -109,14 +110,14 @@ def test_three_hosts_whose_ranks_alternate(cli):
 )
 def test_drawn_scripts(cli, hosts, names):
     arguments = SEED, EXAMPLES, *names.split()
-    run_on_hosts(cli, hosts, CASES.with_name("drawn.py"), *arguments, ARIGNOTE_RULE="bsp")
+    fork_on_hosts(cli, hosts, CASES.with_name("drawn.py"), *arguments, ARIGNOTE_RULE="bsp")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["aabb", "ab"])
 def test_drawn_scripts_that_handle_shards_by_hand(cli, hosts):
     arguments = SEED, EXAMPLES, "by_hand"
-    run_on_hosts(cli, hosts, CASES.with_name("drawn.py"), *arguments, ARIGNOTE_RULE="bsp")
+    fork_on_hosts(cli, hosts, CASES.with_name("drawn.py"), *arguments, ARIGNOTE_RULE="bsp")
 
 
 @pytest.mark.slow

@@ -13,5 +13,6 @@ calls `stub.hand_over`:
 A fork differs from a cold start in its process id, its process group, its scheduling policy, and
 two frames at the bottom of its stack. A signal to the stub's group reaches the fork but not its
 children, and SIGSTOP only stops the stub. DDP does not import the compiler (`sitecustomize.py`).
+At its exit, a fork skips the static destructors of torch's libraries.
 Tests that depend on these have the mark `cold`; `pytest --cold` forks nothing.
 """

@@ -84,6 +84,9 @@ def take_place(request):
     platform._uname_cache = None  # An emulated host has a name of its own.
     multiprocessing.process.ORIGINAL_DIR = request["folder"]
     _take_parent(request["pid"])
+    # C's exit handlers run from the newest on, so the program's own still do. Those of the warm
+    # process would spend 0.4 s on unregistering torch's operators.
+    _LIBC.on_exit(_LIBC._exit, None)
     # Python and Numba seed their generators anew after a fork by themselves.
     sys.modules["numpy"].random.seed()
     sys.modules["torch"].default_generator.seed()
