@@ -18,7 +18,7 @@ UV  := -m uv pip install --quiet --no-cache
 COMPILE := tests/support/helpers/compile_imports.py
 PINNED := --constraint constraints.txt
 
-.PHONY: setup train lint types style imports collect pytest test test-rest test-all test-lowest setup-newest test-newest test-cuda test-programs docs clean
+.PHONY: setup train lint types style imports collect pytest test test-rest test-slow test-slurm test-quiet test-all test-lowest setup-newest test-newest test-cuda test-programs docs clean
 
 setup: $(READY)
 
@@ -62,11 +62,9 @@ collect: setup
 	@$(PYTEST) --collect-only -qq > $(VENV)/collected || { cat $(VENV)/collected; exit 1; }
 
 # Whole runs often wait for their workers, so three at a time keep two cores busy.
-test: JOBS ?= 2
-pytest test-rest test-all: JOBS ?= 3
+test test-cuda: JOBS ?= 2
+pytest test-rest test-slow: JOBS ?= 3
 WHICH := -m "not slow and not extended"
-HOSTS := tests/netlab tests/cluster
-QUIET := $(patsubst %,tests/netlab/test_%.py,changing_link_hosts netlab signals slow_link_hosts) tests/cluster
 
 pytest: style imports collect
 	$(PYTEST) -n $(JOBS) $(WHICH)
@@ -78,13 +76,21 @@ test: setup
 test-rest: setup
 	$(PYTEST) -n $(JOBS) -m "not slow and extended"
 
-# Everything, before a release: also the tests that take long.
+test-slow: $(ALL)
+	$(PYTEST) -n $(JOBS) -m "slow and not quiet" --ignore=tests/cluster
+
+test-slurm: setup
+	PYTHONDONTWRITEBYTECODE= $(BIN)/python scripts/slurmlab -- tests/cluster
+
+test-quiet: setup
+	$(PYTEST) -m "slow and quiet" tests/netlab
+
+# Everything, before a release. A stage that fails does not hide the later ones.
+# Slurm's tests mostly wait, so they run beside others.
 test-all: $(ALL)
-	@$(MAKE) --no-print-directory lint
-	@# Tests of a link's rate need a quiet machine, and the others on emulated hosts can run two at a time.
-	$(PYTEST) $(QUIET)
-	$(PYTEST) -n 2 --dist loadfile tests/netlab $(addprefix --ignore=,$(QUIET))
-	$(PYTEST) -n $(JOBS) $(addprefix --ignore=,$(HOSTS))
+	@for stage in test test-rest 'test-slow test-slurm' test-quiet test-cuda; do \
+	  $(MAKE) $(BESIDE) --keep-going $$stage || failed="$$failed $$stage"; \
+	done; test -z "$$failed" || { echo "error: these stages have failed:$$failed" >&2; exit 1; }
 
 $(ALL): $(DOCS)
 	@$(BIN)/python $(UV) $(PINNED) --editable '.[dev-all]'
@@ -116,7 +122,7 @@ test-cuda: TESTS = tests/cuda tests/gpu tests/base/test_assumptions.py tests/ssh
 test-cuda: setup-newest
 	$(NEWEST)/bin/python tests/support/cuda_stand_in/install.py
 	export PYTORCH_STAND_IN_GPUS=2; \
-	  $(call check,$(NEWEST)) -m 'not simulated_gpu$(if $(CASES), and ($(CASES)))'
+	  $(call check,$(NEWEST)) -n $(JOBS) -m 'not simulated_gpu$(if $(CASES), and ($(CASES)))'
 
 $(LOWEST)/.ready: pyproject.toml
 	@echo "setting up $(LOWEST) (a few minutes, 9 GB)"

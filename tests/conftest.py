@@ -46,9 +46,10 @@ from arignote.unchanged import precompile
 
 MPICH = Path(sys.prefix) / "mpich" / "bin" / "mpiexec"
 TESTS = Path(__file__).parent
-ONE_BY_ONE = (("tests/netlab/", "tests/cluster/"), ("tests/gpu/",))
-"""Groups of folders whose tests all run in one process of xdist. Emulated links need a quiet
-machine to keep their rates, and the tests of GPUs share their jobs."""
+SHARED_JOBS = "tests/gpu/"
+"""The tests in this folder share their jobs, so they all run in one process of xdist."""
+LONGEST = ("tests/netlab/", "tests/unchanged/")
+"""These start first, so that no process is left alone with a long file at the end."""
 
 
 # More threads may give a matrix product other bits. So workers in this process have one each, and
@@ -79,8 +80,7 @@ class ByFile(LoadScopeScheduling):
     """Gives each process whole files, so that their fixtures are made once."""
 
     def _split_scope(self, nodeid: str) -> str:
-        groups = (group[0] for group in ONE_BY_ONE if nodeid.startswith(group))
-        return next(groups, nodeid.partition("::")[0])
+        return SHARED_JOBS if nodeid.startswith(SHARED_JOBS) else nodeid.partition("::")[0]
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFile | None:
@@ -143,8 +143,8 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Mark the extended tests, begin with the longest, and check that only slow tests download."""
     for item in extended.among(items):
         item.add_marker(pytest.mark.extended)
+    items.sort(key=lambda item: not item.nodeid.startswith(LONGEST))
     items.sort(key=lambda item: not extended.is_in(item, extended.MAIN_USES.values()))
-    items.sort(key=lambda item: not item.nodeid.startswith(ONE_BY_ONE[0]))
     for item in items:
         fixtures = set(getattr(item, "fixturenames", ()))
         assert "distilgpt2" not in fixtures or item.get_closest_marker("slow"), item.nodeid

@@ -37,7 +37,7 @@ def test_no_test_file_lies_outside_the_folders():
 
 
 def test_the_lists_of_tests_name_paths_that_exist():
-    """After a move, a stale path in `ONE_BY_ONE` would let tests compete for the cores."""
+    """After a move, a stale path in `SHARED_JOBS` would let each process repeat those jobs."""
     lists = (
         "conftest.py",
         "README.md",
