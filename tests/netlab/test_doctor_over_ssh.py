@@ -38,6 +38,7 @@ def doctor(lab):
     return run
 
 
+@pytest.mark.quiet
 def test_through_the_tunnel_without_mpi(doctor):
     found = doctor("--hosts localhost,ssh://guest@b:22 --json", rate="20mbit")
     there = found["hosts"]["ssh://guest@b:22"]

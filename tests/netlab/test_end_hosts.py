@@ -24,6 +24,7 @@ def test_four_workers_on_a_full_link_end_every_time(netlab):
     assert ended.out.count("has ended run") == 2 * RUNS
 
 
+@pytest.mark.quiet
 def test_a_busy_host_is_waited_for_and_one_that_has_vanished_is_named(netlab):
     variables = "WORLD_SIZE=2 MASTER_ADDR=h0 MASTER_PORT=29500 ARIGNOTE_RULE=trickle"
     variables += f" PYTHONPATH={netlab.environment['PYTHONPATH']}"
@@ -34,6 +35,7 @@ def test_a_busy_host_is_waited_for_and_one_that_has_vanished_is_named(netlab):
     assert (netlab.folder / "saved").exists()
 
 
+@pytest.mark.quiet
 def test_that_is_so_over_mpi_too(netlab):
     netlab.environment["TIMEOUT_SECONDS"] = "8"
     run = sys.executable, "-m", "arignote", "run", "--hosts=h0:1,h1:1", "--rule=trickle"
