@@ -268,7 +268,7 @@ def headline(results: Results) -> str:
             "**If sending the gradients takes about as long as a training step, two hosts train a "
             f"small GPT {_spread(speeds, '.1f')} times as fast as one idle machine.**\n"
             f"These are whole runs of version {_versions(by_seed(results, kind).values())} under "
-            "torchrun, with their start. Their mean loss differs from DDP's by "
+            "torchrun, with a warm start. Their mean loss differs from DDP's by "
             f"{mean(apart):+.2f} %."
         )
     if links := [link for link in links_of(results, GPT) if link.run.ratio >= FAR]:
@@ -277,8 +277,8 @@ def headline(results: Results) -> str:
             f"The chart times a few steps of version {_versions(link.result for link in links)}, "
             "without the start. Its control is one machine that runs beside a copy of itself, "
             f"which may slow it.\nIf sending takes {_ratio(links[0].ratio)} to "
-            f"{_ratio(links[-1].ratio)} times as long as a step, `auto` trains the GPT "
-            f"{over_one:.1f} times as fast as that control."
+            f"{_ratio(links[-1].ratio)} times as long as a step, `auto` trained the GPT "
+            f"{over_one:.1f} times as fast as that control. The rules have changed since."
         )
     return "\n\n".join(paragraphs)
 
