@@ -148,6 +148,9 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     for item in items:
         fixtures = set(getattr(item, "fixturenames", ()))
         assert "distilgpt2" not in fixtures or item.get_closest_marker("slow"), item.nodeid
+        if item.get_closest_marker("quiet"):
+            # `make test-quiet` would not find it otherwise.
+            assert item.get_closest_marker("slow") and "netlab" in item.path.parts, item.nodeid
 
 
 @pytest.fixture(scope="session")

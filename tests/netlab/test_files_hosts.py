@@ -13,9 +13,9 @@ PYTHON = shlex.quote(sys.executable)
 RUN = f"{PYTHON} -m arignote run"
 SCRIPT = (Path(__file__).parents[1] / "support/user_scripts/one_disk.py").read_text()
 ONE_MACHINE = f"{PYTHON} -m torch.distributed.run --master-addr=127.0.0.1 --nproc-per-node=2"
-REPEATED = "checkpoint", "accelerate", "trainer", "lightning"
+REPEATED = "accelerate", "checkpoint", "trainer", "lightning"
 USES = ("barriers", *REPEATED, "each_node"), REPEATED
-"""What the first and the second run do. `barriers` must come before there is a process group."""
+"""What the first and the second run do. The first use of each creates the process group."""
 
 
 def results(text):

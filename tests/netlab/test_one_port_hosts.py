@@ -109,14 +109,18 @@ def weights_of_jobs(netlab, prefix, setup, scripts=("gpt", "trainer", "lightning
 
 @slow
 @pytest.mark.parametrize(
-    ("prefix", "setup", "script"),
-    [("", firewall(), "trainer"), (IN_CONTAINER, NAT, "lightning"), (TUNNEL, ONLY_SSH, "gpt")],
+    ("prefix", "setup", "scripts"),
+    [
+        ("", firewall(), "trainer"),
+        (IN_CONTAINER, NAT, "lightning"),
+        (TUNNEL, ONLY_SSH, "gpt trainer lightning"),
+    ],
     ids=["firewall", "NAT", "ssh"],
 )
-def test_ddp_the_trainer_and_lightning(netlab, prefix, setup, script):
+def test_ddp_the_trainer_and_lightning(netlab, prefix, setup, scripts):
     if "jobs" not in _references:
         _references["jobs"] = weights_of_jobs(netlab, "ARIGNOTE_CONNECT=direct", "true")
-    found = weights_of_jobs(netlab, prefix, setup, [script])
+    found = weights_of_jobs(netlab, prefix, setup, scripts.split())
     direct = {job: _references["jobs"][job] for job in found}
     torch.testing.assert_close(found, direct, rtol=0, atol=0)
 

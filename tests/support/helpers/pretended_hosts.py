@@ -21,7 +21,10 @@ def run_on_hosts(cli, hosts, *arguments, **options):
 
 
 def fork_on_hosts(cli, hosts, *arguments, imports=(), **variables):
-    """Return what each worker has written to stderr. One parent imports FSDP and `imports`."""
+    """Return what each worker has written to stderr. One parent imports FSDP and `imports`.
+
+    Forks have equal hashes. Only `run_on_hosts` shows workers that disagree on the order of a set.
+    """
     from torch_launch import run_launcher
 
     logs = [cli.folder / f"worker-{rank}.err" for rank in range(len(hosts))]

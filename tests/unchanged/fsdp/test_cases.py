@@ -71,7 +71,7 @@ def test_shards_and_meshes_by_hand(cli, names):
     ],
 )
 def test_what_bsp_sends(cli, hosts, names):
-    fork_on_hosts(cli, hosts, EXCHANGES, *names.split(), ARIGNOTE_RULE="bsp")
+    run_on_hosts(cli, hosts, EXCHANGES, *names.split(), ARIGNOTE_RULE="bsp")
 
 
 @pytest.mark.slow
@@ -83,7 +83,6 @@ def test_a_steady_step_is_cheap(cli):
 @pytest.mark.slow
 def test_other_rules_and_two_models(cli):
     names = "two_models", "other_rules"
-    # Forks have equal hashes, which would hide an order of a set on which workers disagree.
     run_on_hosts(cli, "aabb", CASES, *names, ARIGNOTE_RULE="bsp")
 
 
@@ -110,14 +109,14 @@ def test_three_hosts_whose_ranks_alternate(cli):
 )
 def test_drawn_scripts(cli, hosts, names):
     arguments = SEED, EXAMPLES, *names.split()
-    fork_on_hosts(cli, hosts, CASES.with_name("drawn.py"), *arguments, ARIGNOTE_RULE="bsp")
+    run_on_hosts(cli, hosts, CASES.with_name("drawn.py"), *arguments, ARIGNOTE_RULE="bsp")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["aabb", "ab"])
 def test_drawn_scripts_that_handle_shards_by_hand(cli, hosts):
     arguments = SEED, EXAMPLES, "by_hand"
-    fork_on_hosts(cli, hosts, CASES.with_name("drawn.py"), *arguments, ARIGNOTE_RULE="bsp")
+    run_on_hosts(cli, hosts, CASES.with_name("drawn.py"), *arguments, ARIGNOTE_RULE="bsp")
 
 
 @pytest.mark.slow
