@@ -263,6 +263,13 @@ def nothing_leaks(request: pytest.FixtureRequest) -> Iterator[None]:
     wait_until(lambda: not worker_processes(processes, MODULES), 10, "worker processes leaked")
 
 
+@pytest.fixture(autouse=True)
+def no_earlier_bars() -> None:
+    """A progress bar that a library has left open would put a line break before our lines."""
+    if tqdm := sys.modules.get("tqdm"):
+        tqdm.tqdm._instances.clear()
+
+
 WORKERS = ("arignote.trainer.worker", "arignote.launch.forkserver.server")
 """The modules that workers execute; the second is that of the process that forks them."""
 MODULES = (*WORKERS, "arignote.launch.forkserver.stub", "arignote.data.loading.server")

@@ -37,6 +37,8 @@ class Netlab:
         self.script = SCRIPT
         self.environment = {k: v for k, v in os.environ.items() if not k.startswith("ARIGNOTE_")}
         # By this a test session knows its own worker processes.
+        # Torch sets this if an earlier test imports its compiler, and other hosts lack the path.
+        self.environment.pop("TORCHINDUCTOR_CACHE_DIR", None)
         self.environment["ARIGNOTE_TEST"] = str(os.getpid())
         before = self.environment.get("PYTHONPATH", "")
         self.environment["PYTHONPATH"] = os.pathsep.join(
