@@ -53,8 +53,11 @@ def through_the_tunnel(netlab, rule):
     command = f"{variables} {TRAIN} first resumed"
     outs = on_hosts(netlab, folder, command, f"{firewall(22)}; {SSH}")
     assert [out.count("the backend is arignote") for out in outs] == [4, 4]
-    line = "takes over the exchange of FSDP" if rule == "bsp" else "(chosen for steps of"
-    assert outs[0].count(line) == 2 * len(KINDS)
+    if rule == "bsp":
+        assert outs[0].count("takes over the exchange of FSDP") == 2 * len(KINDS)
+    else:
+        # The resumed runs end within trickle's trial, so only the first ones print a choice.
+        assert outs[0].count("(chosen for steps of") == len(KINDS)
     first, resumed = adapters(folder, "first"), adapters(folder, "resumed")
     saved = load_file(folder / "FULL/resumed/adapter_model.safetensors")
     wanted = {name.replace(".default", ""): one for name, one in resumed["FULL"].items()}
