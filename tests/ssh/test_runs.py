@@ -15,6 +15,8 @@ from contextlib import suppress
 import pytest
 
 from arignote.recorder.events import read_events
+from arignote.ssh.host.streams import Streams
+from arignote.ssh.worker.wrapper import stream_file
 
 ODD = "# a 'b' \"c\" [*]\\ é\n.txt"
 
@@ -339,3 +341,14 @@ def test_ctrl_d_before_the_workers_start_is_the_end_of_their_input(site):
     finally:
         os.close(keyboard), os.close(terminal)
     assert out == "''\n"
+
+
+def test_text_before_an_early_ctrl_d_waits_for_the_worker(tmp_path):
+    streams = Streams(tmp_path, [0], {"descriptors": [0], "merged": [], "size": [80, 24]})
+    streams.type(b"yes\n")
+    streams.type(b"")
+    stdin = os.open(tmp_path / stream_file(0, 0), os.O_RDONLY | os.O_NONBLOCK)
+    try:
+        assert [os.read(stdin, 99), os.read(stdin, 99)] == [b"yes\n", b""]
+    finally:
+        os.close(stdin), streams.close()

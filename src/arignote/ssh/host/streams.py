@@ -30,11 +30,14 @@ class Streams:
         """For each file that we read, the rank of the worker and the descriptor that it writes."""
         self._terminals: list[int] = []
         self._keyboard: list[int] = []
+        self._held: list[int] = []
         for rank in ranks:
             paths = [folder / stream_file(rank, descriptor) for descriptor in range(3)]
             terminals = terminal["descriptors"] if rank == 0 else []
             if 0 in terminals:
                 self._keyboard.append(_pipe(paths[0]))
+                # Ctrl-D may come before the worker starts, and a pipe that nobody holds is emptied.
+                self._held.append(os.open(paths[0], os.O_RDONLY | os.O_NONBLOCK))
             else:
                 paths[0].symlink_to(os.devnull)
             for descriptor in (1, 2):
@@ -79,9 +82,9 @@ class Streams:
     def close(self) -> None:
         """Close all pipes and terminals."""
         self.type(b"")
-        for file in [*self._readers, *self._terminals]:
+        for file in [*self._readers, *self._terminals, *self._held]:
             os.close(file)
-        self._readers, self._terminals = {}, []
+        self._readers, self._terminals, self._held = {}, [], []
 
     def _terminal(self, path: Path) -> int:
         ours, theirs = os.openpty()
