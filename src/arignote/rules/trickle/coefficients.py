@@ -59,6 +59,7 @@ def look_ahead_for(noise_left: Any, lag: int, one_in: int) -> Any:
     return np.minimum(1 / noise_left - 1, lag + one_in / _ELEMENTS_PER_STEP_AHEAD)
 
 
+@lru_cache(maxsize=8)
 def caution_for(senders: int, delay: int) -> float:
     """Return U; infinity leaves the stretch at r, and the decay whole."""
     # With U = D and a high learning rate, four and eight workers swung, and ended a tiny GPT 14 to

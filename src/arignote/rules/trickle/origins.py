@@ -192,7 +192,8 @@ def _from_state(groups: Groups, decay_rates: npt.NDArray[Any], layouts: Layouts)
         seconds.append(gradient if second is _GRADIENT else state.get(second))
         counters.append(counter)
     terms = np.array(list(map(attrgetter("terms"), recipes)), np.float64)[chosen]
-    return Origins(terms, local_parts(firsts), local_parts(seconds), counters)
+    parts = local_parts(firsts + seconds)
+    return Origins(terms, parts[: len(firsts)], parts[len(firsts) :], counters)
 
 
 def _of_adam(group: _Group, steps: float | None) -> _Recipe:

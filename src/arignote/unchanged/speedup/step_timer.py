@@ -260,15 +260,15 @@ class Meter:
                     return None
                 row[name] += seconds
             rows.append(row)
-        longest = _UNUSUAL * median(row["step"] for row in rows)
+        longest = _UNUSUAL * median([row["step"] for row in rows])
         usual = [row.values() for row in rows if row["step"] <= longest]
         whole, exchange, script = map(fmean, zip(*usual, strict=True))
-        explained = median_low(sum(step.explained or [math.inf]) for step in steps)
+        explained = median_low([sum(step.explained or [math.inf]) for step in steps])
         link = min(source.link_seconds(exchange), exchange, explained)
         changed = changed_batches.current
         # Without shares, a script may still give each worker a batch size of its own.
         weight = changed.own_samples if changed and changed.own_samples else self._batch or 1
-        samples = median_low(step.samples for step in steps)
+        samples = median_low([step.samples for step in steps])
         return Report(whole, exchange, link, script, weight, samples and self._batch, samples)
 
     def _receive(self) -> None:
