@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from arignote.base import wording
 from arignote.base.internals import ddp, registry, sizes
-from arignote.cli.doctor import doctor
+from arignote.cli import arignote as command_line
 
 ROOT = Path(__file__).parents[2]
 CALL = re.compile(
@@ -41,7 +41,7 @@ def test_a_replacement_that_goes_around_the_registry_is_found(monkeypatch):
 
 
 def test_the_doctor_and_the_manual_list_them(monkeypatch):
-    out = CliRunner().invoke(doctor, ["--patches"]).output
+    out = CliRunner().invoke(command_line, ["doctor", "--patches"]).output
     assert re.search("builtins +open", out) and "launch_agent" in out
     monkeypatch.setattr(sys, "argv", ["", "--check"])
     with pytest.raises(SystemExit, match=r"^0$"):

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from PIL import Image
 
 from arignote.base.errors import DataError, UserError
-from arignote.cli.prepare import prepare as command
+from arignote.cli import arignote as command_line
 from arignote.data import prepared
 from arignote.data.base import open_data
 from arignote.data.decode import decode
@@ -62,7 +62,9 @@ def test_the_format_is_stated(source, tmp_path):
 
 
 def test_what_is_stored(source, tmp_path):
-    result = CliRunner().invoke(command, [str(source), str(tmp_path / "out"), "--size", str(SIZE)])
+    result = CliRunner().invoke(
+        command_line, ["prepare", str(source), str(tmp_path / "out"), "--size", str(SIZE)]
+    )
     assert result.exit_code == 0, result.output
     assert f"16 images of 8x8, 3 classes\ntrain on them with --data prepared:{tmp_path}" in (
         result.output
