@@ -88,7 +88,7 @@ test-quiet: setup
 # Everything, before a release. A stage that fails does not hide the later ones.
 # Slurm's tests mostly wait, so they run beside others.
 test-all: $(ALL)
-	@for stage in test test-rest 'test-slow test-slurm' test-quiet test-cuda; do \
+	@for stage in test test-rest test-cuda test-quiet 'test-slow test-slurm'; do \
 	  $(MAKE) $(BESIDE) --keep-going $$stage || failed="$$failed $$stage"; \
 	done; test -z "$$failed" || { echo "error: these stages have failed:$$failed" >&2; exit 1; }
 

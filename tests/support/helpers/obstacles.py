@@ -53,11 +53,13 @@ SSH_CLIENT = """
 if [ ! -e key ]; then
     ssh-keygen -q -t ed25519 -N '' -f key; echo "lab $(cat key.pub)" > known; mkdir -p bin
     printf '%s\\n' "IdentityFile $PWD/key" "UserKnownHostsFile $PWD/known" "HostKeyAlias lab" \\
+        "KexAlgorithms curve25519-sha256" \\
         "Host b" "HostName h1" "Host c" "HostName h2" "ProxyJump b" > ssh_config
     printf '#!/bin/sh\\nexec /usr/bin/ssh -F %s "$@"\\n' $PWD/ssh_config > bin/ssh; chmod +x bin/ssh
 fi
 """
-"""`bin/ssh` is the real ssh, for which `b` is h1, and `c` is h2 behind the jump host `b`."""
+"""`bin/ssh` is the real ssh, for which `b` is h1, and `c` is h2 behind the jump host `b`.
+Its default key exchange would only cost time."""
 
 
 def ssh_server(options="", prefix=""):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import importlib
+import os
 import sys
 from collections.abc import Callable
 from importlib.machinery import PathFinder
@@ -16,11 +17,12 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 
 COMPILER = "torch._dynamo"
-ANSWERS_IN_FORKS = {
+ANSWERS = {
     ("torch.distributed.distributed_c10d", "trace_rules"): {"clear_lru_cache": lambda: None},
     ("torch.nn.parallel.distributed", "utils"): {"get_optimize_ddp_mode": lambda: "ddp_optimizer"},
 }
-"""What `init_process_group` and DDP ask. After a cold start, they get the real compiler."""
+"""What `init_process_group` and DDP ask. In a `cold` test, they get the real compiler."""
+LARGE_PACKAGES = ("transformers", "accelerate", "lightning", "pytorch_lightning")
 
 
 class Absent(ModuleType):
@@ -41,16 +43,29 @@ class Absent(ModuleType):
             raise AttributeError(name)
         if sys.modules.get(COMPILER) is self:
             question = sys._getframe(1).f_globals.get("__name__"), name
-            is_fork = getattr(sys.modules.get("warm_start.stub"), "is_warm", False)
-            if is_fork and question in ANSWERS_IN_FORKS:
-                return SimpleNamespace(**ANSWERS_IN_FORKS[question])
+            # An unlike host cannot reach the pool, but has its folder on the path too.
+            if "/arignote-warm-" in os.environ.get("PYTHONPATH", "") and question in ANSWERS:
+                return SimpleNamespace(**ANSWERS[question])
             del sys.modules[COMPILER]
         return getattr(importlib.import_module(COMPILER), name)
+
+
+def skip_imported(
+    phase: str, _: object, importing: Any = importlib._bootstrap._module_locks
+) -> None:
+    """Spare the garbage collector what large packages create during their import, as in a fork."""
+    if (
+        importing
+        and phase == "start"
+        and any(name == "torch" or name.startswith(LARGE_PACKAGES) for name in list(importing))
+    ):
+        gc.freeze()
 
 
 sys.modules[COMPILER] = Absent(COMPILER)
 # These processes mostly import, which makes many objects and little garbage.
 gc.set_threshold(10_000)
+gc.callbacks[:] = [skip_imported]
 # Another `sitecustomize` may execute this file without having its folder on the path.
 if PathFinder.find_spec("warm_start"):
     importlib.import_module("warm_start.stub").hand_over()
