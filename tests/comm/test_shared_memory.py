@@ -48,7 +48,7 @@ else:
 @pytest.fixture
 def shared(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, np.ndarray]]:
     """(the path of a file in memory, made as with conda's Python, its content)."""
-    monkeypatch.delattr(os, "memfd_create")
+    monkeypatch.delattr(os, "memfd_create", raising=False)
     made = memory_file("test")
     os.ftruncate(made, 8192)
     yield f"/proc/{os.getpid()}/fd/{made}", np.frombuffer(mmap.mmap(made, 8192), dtype=np.int32)
