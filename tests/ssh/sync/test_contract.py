@@ -292,7 +292,8 @@ if start:
 write(f"partial/{rank}", LARGE), rank or write("awaited", LARGE), barrier()
 rank or os.rename("partial", "done")
 barrier()
-rank and (write("late"), psutil.Process().parents()[2].terminate())
+# Linux may give a signal to any thread, and prefers the one that is named.
+rank and (write("late"), os.kill(psutil.Process().parents()[2].threads()[1].id, 15))
 time.sleep(100)
 """
     run(site, script, "--restarts=1")

@@ -65,7 +65,7 @@ class Agent:
         try:
             self._usual_names.remove()
             while True:
-                name, fields = message_in(self._requests.get())
+                name, fields = message_in(self._next_request())
                 try:
                     self._channel.tell("answer", value=self._handlers[name](**fields))
                 except (OSError, UserError) as error:
@@ -74,6 +74,12 @@ class Agent:
             self._crash(error)
         finally:
             self._clean_up()
+
+    def _next_request(self) -> bytes:
+        # Linux may give SIGTERM to another thread, and Python only handles it when this one wakes.
+        while True:
+            with suppress(queue.Empty):
+                return self._requests.get(timeout=0.5)
 
     def _read(self) -> NoReturn:
         # The main thread may be blocked, as by a dead connection, so this one ends the process.

@@ -6,6 +6,7 @@ The program is a child process, as it would be under torchrun, so the caller goe
 from __future__ import annotations
 
 import json
+import math
 import os
 import signal
 import subprocess
@@ -65,7 +66,8 @@ def _run(words: Sequence[str], environment: dict[str, str]) -> int:
     sys.stdout.flush()
     child = subprocess.Popen(words, env=environment, preexec_fn=die_with_parent)
     with _passing_signals(child):
-        return child.wait()
+        # With a timeout this polls, and so also handles a signal that another thread has got.
+        return child.wait(math.inf)
 
 
 @contextmanager
