@@ -6,7 +6,6 @@ The program is a child process, as it would be under torchrun, so the caller goe
 from __future__ import annotations
 
 import json
-import math
 import os
 import signal
 import subprocess
@@ -66,8 +65,10 @@ def _run(words: Sequence[str], environment: dict[str, str]) -> int:
     sys.stdout.flush()
     child = subprocess.Popen(words, env=environment, preexec_fn=die_with_parent)
     with _passing_signals(child):
-        # With a timeout this polls, and so also handles a signal that another thread has got.
-        return child.wait(math.inf)
+        # Python only handles a signal that another thread has got when this one wakes.
+        while True:
+            with suppress(subprocess.TimeoutExpired):
+                return child.wait(0.5)
 
 
 @contextmanager
