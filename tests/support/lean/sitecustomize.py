@@ -22,7 +22,6 @@ ANSWERS = {
     ("torch.nn.parallel.distributed", "utils"): {"get_optimize_ddp_mode": lambda: "ddp_optimizer"},
 }
 """What `init_process_group` and DDP ask. In a `cold` test, they get the real compiler."""
-LARGE_PACKAGES = ("transformers", "accelerate", "lightning", "pytorch_lightning")
 
 
 class Absent(ModuleType):
@@ -50,22 +49,9 @@ class Absent(ModuleType):
         return getattr(importlib.import_module(COMPILER), name)
 
 
-def skip_imported(
-    phase: str, _: object, importing: Any = importlib._bootstrap._module_locks
-) -> None:
-    """Spare the garbage collector what large packages create during their import, as in a fork."""
-    if (
-        importing
-        and phase == "start"
-        and any(name == "torch" or name.startswith(LARGE_PACKAGES) for name in list(importing))
-    ):
-        gc.freeze()
-
-
 sys.modules[COMPILER] = Absent(COMPILER)
 # These processes mostly import, which makes many objects and little garbage.
 gc.set_threshold(10_000)
-gc.callbacks[:] = [skip_imported]
 # Another `sitecustomize` may execute this file without having its folder on the path.
 if PathFinder.find_spec("warm_start"):
     importlib.import_module("warm_start.stub").hand_over()
