@@ -18,6 +18,7 @@ import arignote
 from arignote.base.internals.fsdp import running_reduction
 from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.fsdp.link import ShardExchange
+from arignote.unchanged.qsgd.choice import Choice
 from common import difference, report, simulation
 
 RANK, BITS = int(os.environ["RANK"]), int(sys.argv[1])
@@ -38,7 +39,7 @@ torch.cuda.set_device(DEVICE)
 dist.init_process_group("nccl")
 GRID = hosts.grid()
 HOST_GROUP = hosts._group_of_host("nccl")
-link = ShardExchange(hosts.group_of_peers("nccl"), DEVICE, BITS)
+link = ShardExchange(hosts.group_of_peers("nccl"), DEVICE, Choice(BITS))
 scattering, reducing = streams.Stream(), streams.Stream()
 
 
