@@ -168,6 +168,8 @@ def test_the_place_of_a_worker_in_the_url(cli):
         "url = f'tcp://127.0.0.1:{port}' + sys.argv[1].format(rank, size)\n"
         "d.init_process_group('gloo', url)\n"
         "print(d.get_rank(), d.get_world_size())\n"
+        # Gloo fails if a worker leaves while the other still connects.
+        "d.barrier()\n"
         "d.destroy_process_group()\n"
     )
     ended = run_workers(cli, 2, "-c", code, "?rank={}&world_size={}", ARIGNOTE_RULE="bsp")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from pathlib import Path
 
@@ -77,6 +78,7 @@ arignote.print(train([2, 2], [0.0, float("nan")][arignote.rank()]))
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="0.1.0 fails on conda's Python")
 def test_the_first_release(cli):
     command = ["git", "archive", "ca5bfa8", "src", "examples"]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False).stdout
