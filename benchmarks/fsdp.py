@@ -1,14 +1,13 @@
 """Compare our rules under FSDP with plain FSDP, hybrid sharding, and `trickle` under DDP.
 
-    python benchmarks/fsdp.py bytes TEXT    # bytes, memory and loss on 2 x 2 workers
+    python benchmarks/fsdp.py bytes TEXT    # bytes and memory on 2 x 2 workers
     python benchmarks/fsdp.py time TEXT     # the step on 2 x 1 workers; it needs an idle machine
 
 TEXT is Tiny Shakespeare. It needs root (`scripts/netlab`) and transformers.
 
-`trickle` makes 100 steps at 100 Mbit/s, and chooses its amount. The bytes of the others do not
-depend on the link, so they make three steps. The loss of the exact methods is that of one process
-with the same global batch. Bytes are those of the first host's interface after the first step, and
-the memory is worker 0's largest resident size during the steps.
+With fixed options, the bytes do not depend on the link, so a few steps suffice. They are those of
+the first host's interface after the first step, and the memory is worker 0's largest resident size
+during the steps.
 """
 
 from __future__ import annotations
@@ -30,25 +29,24 @@ SCRIPT = Path(__file__).with_name("fsdp_trainer.py")
 MBIT = 100
 FAST_MBIT = 5000
 WARM_UP_STEPS = 6
+DENSE = "trickle:one_in=15,delay=1"
 _VARIABLES = "OMP_NUM_THREADS=1", "GLIBC_TUNABLES=glibc.malloc.hugetlb=1", "HF_HUB_OFFLINE=1"
 """Huge pages shorten the page faults of each new tensor, of which a GPU's allocator has none."""
 
 
-def run(text: str, wrapper: str, steps: int, per_host: int = 0, rule: str = "") -> dict[str, Any]:
-    """Return what `fsdp_trainer.py` finds on two hosts, or else in one process."""
+def run(text: str, wrapper: str, steps: int, per_host: int, rule: str = "") -> dict[str, Any]:
+    """Return what `fsdp_trainer.py` finds on two hosts."""
     files = ["*.json", "*.txt", "*.safetensors"]
     model = snapshot_download("distilbert/distilgpt2", allow_patterns=files)
     script = [str(SCRIPT), model, os.path.realpath(text), wrapper, str(steps)]
     # With this policy, gloo's threads do not take the cores from workers that share them.
     python = ["chrt", "-b", "0", "env", *_VARIABLES, f"ARIGNOTE_RULE={rule}", sys.executable]
-    command = [*python, *script]
-    if per_host:
-        torchrun = ["env", "GLOO_SOCKET_IFNAME=eth0", *python, "-m", "torch.distributed.run"]
-        torchrun += ["--nnodes=2", "--master-addr=h0", f"--nproc-per-node={per_host}"]
-        first, second = (shlex.join([*torchrun, f"--node-rank={n}", *script]) for n in (0, 1))
-        both = f"ssh h1 {shlex.quote(second)} & {first}; wait $!"
-        rate = f"{MBIT if rule else FAST_MBIT}mbit"
-        command = [sys.executable, str(NETLAB), "2", rate, "--", "sh", "-ec", both]
+    torchrun = ["env", "GLOO_SOCKET_IFNAME=eth0", *python, "-m", "torch.distributed.run"]
+    torchrun += ["--nnodes=2", "--master-addr=h0", f"--nproc-per-node={per_host}"]
+    first, second = (shlex.join([*torchrun, f"--node-rank={n}", *script]) for n in (0, 1))
+    both = f"ssh h1 {shlex.quote(second)} & {first}; wait $!"
+    rate = f"{MBIT if rule else FAST_MBIT}mbit"
+    command = [sys.executable, str(NETLAB), "2", rate, "--", "sh", "-ec", both]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise click.ClickException(f"{shlex.join(command)} failed:\n{done.stderr}")
@@ -71,19 +69,16 @@ def main() -> None:
 @main.command("bytes")
 @click.argument("text")
 def echo_bytes(text: str) -> None:
-    """Print the bytes, the memory and the loss."""
+    """Print the bytes and the memory."""
     sides = {"plain FSDP": run(text, "fsdp", 3, 2), "hybrid sharding": run(text, "hybrid", 3, 2)}
-    exact = run(text, "alone", 100)["loss"]
-    for found in sides.values():
-        found["loss"] = exact
     sides["`qsgd:bits=4`"] = run(text, "fsdp", 3, 2, "qsgd:bits=4")
-    sides["`trickle`"] = run(text, "fsdp", 100, 2, "trickle")
+    sides[f"`{DENSE}`"] = run(text, "fsdp", 12, 2, DENSE)
     link = f"calculated s at {MBIT} Mbit/s"
-    echo_headings("method", "MB sent in a step", link, "peak memory, MB", "loss")
+    echo_headings("method", "MB sent in a step", link, "peak memory, MB")
     for name, found in sides.items():
         sent = per_step(found["bytes"]) / 1e6
         cells = f"{sent:,.1f}", f"{8 * sent / MBIT:.1f}", f"{found['peak'] / 1e6:,.0f}"
-        echo_row(name, *cells, f"{found['loss']:.3f}" if "loss" in found else "not measured")
+        echo_row(name, *cells)
 
 
 @main.command("time")

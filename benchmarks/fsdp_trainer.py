@@ -1,9 +1,9 @@
 """Fine-tune distilgpt2 with the Trainer; `fsdp.py` launches it on emulated hosts.
 
-    fsdp_trainer.py MODEL TEXT {fsdp,hybrid,ddp,alone} STEPS
+    fsdp_trainer.py MODEL TEXT {fsdp,hybrid,ddp} STEPS
 
-A worker has one row of 32 tokens in a step, and a process that is alone has those of four workers.
-The schedule always has 100 steps. Worker 0 prints one line of JSON.
+A worker has one row of 32 tokens in a step. The schedule always has 100 steps.
+Worker 0 prints one line of JSON.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ from torch.distributed.device_mesh import init_device_mesh
 runpy.run_path(str(Path(__file__).parents[1] / "examples/fsdp_on_cpus.py"))
 
 TOKENS = 32
-HELD_ROWS = 128
 ALL_STEPS = 100
 
 
@@ -45,8 +44,7 @@ class Meter(transformers.TrainerCallback):
     def on_step_end(self, _settings: Any, state: Any, control: Any, **_: Any) -> None:
         """Read the meters."""
         self.found["times"].append(time.time())
-        if dist.is_initialized():
-            self.found["bytes"].append(psutil.net_io_counters(pernic=True)["eth0"].bytes_sent)
+        self.found["bytes"].append(psutil.net_io_counters(pernic=True)["eth0"].bytes_sent)
         status = Path("/proc/self/status").read_text()
         self.found["peak"] = 1024 * int(re.findall(r"VmHWM:\s+(\d+)", status)[0])
         control.should_training_stop |= state.global_step >= self._steps
@@ -61,7 +59,7 @@ def shard_within_hosts() -> None:
 
 
 def main(folder: str, text: str, wrapper: str, steps: str) -> None:
-    """Train, and validate worker 0's weights after a whole run."""
+    """Train, and print what the meter has found."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     tokens = torch.tensor(tokenizer(Path(text).read_text()[:400_000], verbose=False).input_ids)
     rows = tokens.unfold(0, TOKENS, TOKENS)
@@ -73,7 +71,7 @@ def main(folder: str, text: str, wrapper: str, steps: str) -> None:
     with tempfile.TemporaryDirectory() as out:
         settings = transformers.TrainingArguments(
             out,
-            per_device_train_batch_size=4 if wrapper == "alone" else 1,
+            per_device_train_batch_size=1,
             max_steps=ALL_STEPS,
             learning_rate=1e-4,
             warmup_steps=5,
@@ -88,22 +86,13 @@ def main(folder: str, text: str, wrapper: str, steps: str) -> None:
         )
         if wrapper == "hybrid":
             shard_within_hosts()
-        samples = [{"input_ids": row, "labels": row} for row in rows[HELD_ROWS:]]
+        samples = [{"input_ids": row, "labels": row} for row in rows]
         transformers.Trainer(model, settings, train_dataset=samples, callbacks=[meter]).train()
     assert isinstance(model, fsdp.FSDPModule) == is_sharded
-    if int(steps) == ALL_STEPS and is_sharded:
-        weights = {name: one.full_tensor() for name, one in model.state_dict().items()}
-        model = transformers.AutoModelForCausalLM.from_pretrained(folder)
-        model.load_state_dict(weights)
     if settings.process_index == 0:
-        if int(steps) == ALL_STEPS:
-            with torch.no_grad():
-                losses = [model.eval()(ids, labels=ids).loss for ids in rows[:HELD_ROWS].chunk(16)]
-            meter.found["loss"] = float(torch.stack(losses).mean())
         sys.stdout.write(f"{json.dumps(meter.found)}\n")
-    if dist.is_initialized():
-        dist.barrier()
-        dist.destroy_process_group()
+    dist.barrier()
+    dist.destroy_process_group()
 
 
 if __name__ == "__main__":

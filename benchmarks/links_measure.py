@@ -3,11 +3,11 @@
     python benchmarks/links_measure.py DATA [PART...] [--results FILE] [--list]
 
 DATA has Tiny Shakespeare as input.txt, CIFAR-10 as cifar10/{train,test}/CLASS/*.jpg, and the
-files of distilbert/distilgpt2 in distilgpt2/. The study needs root, transformers, and two idle
-cores. `links/plan.py` has its settings, and `links_report.py` writes its tables.
+files of distilbert/distilgpt2 in distilgpt2/. The study needs root, sshd, transformers, and two
+idle cores. `links/plan.py` has its settings, and `links_report.py` writes its tables.
 
-The parts are sizes, curve, whole and loss; "more" has further losses, and runs only if it is named.
-A part may be narrowed, as in curve/gpt or whole/gpt/10. Each finished run is appended to the
+The parts are sizes, curve, whole, trial and loss; "more" has further losses, and runs only if it is
+named. A part may be narrowed, as in curve/gpt or curve/gpt/10. Each finished run is appended to the
 results, and is not made again, so the study can be stopped at any time.
 """
 
@@ -25,7 +25,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import click
-from links import plan
+from links import plan, whole
 from links.launch import ROOT, RunError, result_of
 from links.plan import Result, Run
 from links.tables import flaws
@@ -74,6 +74,16 @@ def echo_minutes(runs: list[Run]) -> None:
         click.echo(f"{name:18}about {expected:4.1f} minutes")
 
 
+def measure(run: Run, data: Path, results: Path) -> Result:
+    """Make a run. A whole command is compared with DDP's run in `results`."""
+    if not run.is_whole:
+        return result_of(run, data)
+    ddp, done = plan.whole_run(plan.DDP, run.seed), plan.measured(results)
+    if run != ddp and ddp not in done:
+        raise RunError(f"measure {ddp.name} first")
+    return whole.result_of(run, data, None if run == ddp else done[ddp]["loss"])
+
+
 def _short(number: str) -> float:
     return float(f"{float(number):.5g}")
 
@@ -99,7 +109,7 @@ def main(data: Path, parts: tuple[str, ...], results: Path, only_lists: bool) ->
         click.echo(f"{run.name}: ", nl=False)
         begun, before = time.monotonic(), circumstances()
         try:
-            found = json.loads(json.dumps(result_of(run, data)), parse_float=_short)
+            found = json.loads(json.dumps(measure(run, data, results)), parse_float=_short)
         except RunError as error:
             # The other runs may still succeed, and nobody may be watching.
             click.echo(error)

@@ -26,6 +26,8 @@ from typing import NamedTuple
 import click
 from unchanged_script import NETLAB, echo_headings, echo_row
 
+from arignote import __version__
+
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.append(str(ROOT / "tests/support/helpers"))
 import obstacles  # noqa: E402
@@ -132,8 +134,8 @@ def speed(run: Run, results: dict[str, dict]) -> str:
 def chosen(run: Run, results: dict[str, dict]) -> str:
     """Return the last options that a rule has printed."""
     text = "\n".join(results.get(run.name, {}).get("lines", ()))
-    found = re.findall(r"trickle:one_in=[\w,=]+|(?<=travel in )\d+ bits", text)
-    return f"`{found[-1]}`" if found and ":" in found[-1] else "".join(found[-1:])
+    found = re.findall(r"trickle:one_in=[\w,=]+|qsgd:bits=\d+", text)
+    return f"`{found[-1]}`" if found else ""
 
 
 def echo_tables(results: dict[str, dict]) -> None:
@@ -170,7 +172,7 @@ def main(patterns: tuple[str, ...], path: Path, jobs: int) -> None:
         for result in pool.map(measure, lacking):
             results[result["run"]] = result
             with path.open("a") as file:
-                file.write(json.dumps(result | {"jobs": jobs}) + "\n")
+                file.write(json.dumps(result | {"jobs": jobs, "version": __version__}) + "\n")
     echo_tables(results)
 
 

@@ -4,6 +4,7 @@ plan.py      the tasks, links, learning rates and seeds, and the runs that follo
 train.py     the training script
 turns.py     one host of the curve, on which the methods take turns
 launch.py    makes a run on emulated hosts
+whole.py     times a whole command over ssh, and finds when it has reached the loss of DDP
 choices.py   reads what a rule has chosen from the lines that it prints
 figures.py   what is calculated from the raw results
 tables.py    the tables, and the goals as met or missed

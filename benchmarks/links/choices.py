@@ -6,8 +6,7 @@ import re
 
 from links import plan
 
-_BITS = r"qsgd:bits=(\d+)|the gradients of \S+ (?:in (\d+) bits|as they are)"
-"""Stored results also have the wording of earlier versions."""
+_BITS = r"qsgd:bits=(\d+)"
 _AMOUNT = r"trickle:(one_in=\d+,delay=\d+)"
 
 
@@ -24,9 +23,9 @@ def has_chosen(rule: str, lines: list[str]) -> bool:
 
 
 def choice_in(lines: list[str]) -> str:
-    """Return `trickle` in Markdown, or else the first bits, and the last if they have changed."""
+    """Return `trickle` in Markdown, or else the first and the last bits that a line names."""
     text = "\n".join(lines)
     if re.search(_AMOUNT, text):
         return "`trickle`"
-    found = [bits or earlier or "32" for bits, earlier in re.findall(_BITS, text)]
+    found = re.findall(_BITS, text)
     return " to ".join(dict.fromkeys(found[:1] + found[-1:])) + " bits" if found else ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from statistics import mean, median
 from typing import NamedTuple
@@ -114,16 +115,36 @@ def unit_of(task: Task) -> str:
     return "points" if task.name == plan.CNN.name else "%"
 
 
-def whole_over(results: Results, method: str, ratio: float, other: str) -> list[float]:
-    """Return how many times as fast each whole run is as that of `other` on one host.
+def whole_runs(results: Results, method: str) -> dict[int, Result]:
+    """Return the whole commands of a method by their seeds."""
+    runs = (plan.whole_run(method, seed) for seed in plan.SEEDS)
+    return {run.seed: results[run] for run in runs if run in results}
 
-    A run is compared with that of its own seed, which is nearest in time, if there is one.
-    """
-    theirs = by_seed(results, Kind(plan.GPT, other))
-    if not theirs:
-        return []
-    first = next(iter(theirs.values()))
-    return [
-        theirs.get(seed, first)["last_step_ended"] / own["last_step_ended"]
-        for seed, own in by_seed(results, Kind(plan.GPT, method, ratio)).items()
+
+def seconds_to_loss(result: Result) -> float:
+    """Return the time from the command's start to DDP's loss; infinity if it was not reached."""
+    return math.inf if result["reached"] is None else result["saved"][result["reached"]]
+
+
+def whole_seconds(result: Result) -> float:
+    """Return the time from the command's start to its exit."""
+    return result["seconds"]
+
+
+def speedups(
+    results: Results, method: str, other: str, seconds: Callable[[Result], float]
+) -> list[float]:
+    """Return how many times as fast as `other` a method is, for each seed that has both times."""
+    own, theirs = whole_runs(results, method), whole_runs(results, other)
+    pairs = [(seconds(theirs[seed]), seconds(own[seed])) for seed in own if seed in theirs]
+    return [slow / fast for slow, fast in pairs if math.isfinite(slow + fast)]
+
+
+def winner_of_trial(results: Results) -> str:
+    """Return the best candidate of PowerSGD, or nothing while the trial is incomplete."""
+    scores = [
+        (seconds_to_loss(result), result["loss"], run.method)
+        for run, result in results.items()
+        if run.part == plan.TRIAL
     ]
+    return min(scores)[-1] if len(scores) == len(plan.CANDIDATES) else ""

@@ -51,11 +51,20 @@ def _launch(run: Run, data: Path, folder: Path) -> None:
         second = shlex.quote(shlex.join(_command(run, 1, data, folder)))
         script += f"(ssh h1 {second} || kill $$) & {first}; wait $!"
         hosts = ["2", f"{run.mbit:g}mbit"]
+    run_lab(run, hosts, script, folder)
+
+
+def run_lab(run: Run, hosts: list[str], script: str, folder: Path) -> None:
+    """Run shell lines in `folder` on the first host, and keep their output as run.log."""
     # The signal also ends the lab if this process is killed.
     netlab = ["setpriv", "--pdeathsig", "TERM", sys.executable, str(ROOT / "scripts/netlab")]
+    # The caller's other variables could change the speed.
+    variables = {"PATH": os.environ["PATH"]}
     with (folder / "run.log").open("w") as log:
         command = [*netlab, *hosts, "--", "sh", "-ec", script]
-        lab = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        lab = subprocess.Popen(
+            command, cwd=folder, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+        )
     try:
         code = lab.wait(300 + 4 * plan.expected_seconds(run))
         problem = f"ended with {code}" if code else ""

@@ -69,7 +69,24 @@ IN_TURNS = "turns"
 """The method of a run of the curve, which has all of `CURVE_METHODS`."""
 CURVE_METHODS = (COPY, *OF_TORCH, *RULES)
 
-SIZES, CURVE, WHOLE, LOSS, MORE = PARTS = "sizes", "curve", "whole", "loss", "more"
+WHOLE_GPT = replace(GPT, steps=330)
+WHOLE_RATIO = 3
+"""Whole commands train this task on this link. On a slower one, DDP's runs would take hours."""
+CHECKPOINT_STEPS = 10
+"""This divides the steps, so that the last checkpoint has the final weights."""
+LOSS_TOLERANCE = 0.01
+"""A checkpoint has DDP's loss if it is at most this part above the final one of the same seed."""
+CANDIDATES = {
+    f"{POWERSGD}:rank={rank},warm_up={percent}": (rank, percent)
+    for rank in (4, 16, 32)
+    for percent in (2, 10)
+}
+"""PowerSGD's trial. The candidate that first has DDP's loss wins, or else that with the lowest."""
+TUNED = ""
+"""The winner of the trial."""
+
+PARTS = "sizes", "curve", "whole", "trial", "loss", "more"
+SIZES, CURVE, WHOLE, TRIAL, LOSS, MORE = PARTS
 SIZES_STEPS = 12
 
 
@@ -96,6 +113,11 @@ class Run:
         return f"{self.part}/{task}/{self.ratio:g}/{method}/{self.seed}"
 
     @property
+    def is_whole(self) -> bool:
+        """Whether the run is timed as a whole command."""
+        return self.part in (WHOLE, TRIAL)
+
+    @property
     def mbit(self) -> float:
         """The rate of the link, with two digits."""
         return float(f"{32e-6 * self.task.weights / self.task.step_seconds / self.ratio:.2g}")
@@ -110,19 +132,29 @@ class Run:
         return Run(**settings | {"task": Task(**settings["task"])})
 
 
+def whole_run(method: str, seed: int) -> Run:
+    """Return the run that times the whole command of a method."""
+    return Run(WHOLE, WHOLE_GPT, method, WHOLE_RATIO, seed)
+
+
 def runs() -> list[Run]:
     """Return all runs in their order. Those that are compared by time follow each other."""
     found = [Run(SIZES, task, HALF) for task in (GPT, CNN, DISTILGPT2)]
     for task in GPT, CNN:
         found += [Run(CURVE, task, IN_TURNS, r, rounds=n) for r, n in CURVE_ROUNDS.items()]
-    # The repeats of the whole runs have different seeds, so they give the GPT's loss too.
+    # DDP comes first, because it sets the target of its seed.
     for seed in SEEDS:
-        in_turns = (DDP, LOOPBACK), (AUTO, FAR), (ONE, LOOPBACK), (AUTO, NEAR)
-        found += [Run(WHOLE, GPT, *one, seed) for one in in_turns]
-    found += [Run(WHOLE, GPT, HALF)]
+        found += [
+            whole_run(method, seed) for method in (DDP, FP16, TUNED, ONE, AUTO, HALF) if method
+        ]
+    found += [Run(TRIAL, WHOLE_GPT, method, WHOLE_RATIO) for method in CANDIDATES]
     dense, fp16 = (CHOSEN[2], LOOPBACK), (FP16, LOOPBACK)
     for part, tasks, methods in (
-        (LOSS, [GPT], [dense, (AUTO, FARTHEST), (SPARSE[0], LOOPBACK)]),
+        (
+            LOSS,
+            [GPT],
+            [(DDP, LOOPBACK), (AUTO, NEAR), dense, (AUTO, FARTHEST), (SPARSE[0], LOOPBACK)],
+        ),
         (LOSS, [CNN, DISTILGPT2, *HASTY], [(DDP, LOOPBACK), dense]),
         (MORE, [GPT], [fp16]),
         (MORE, [CNN, DISTILGPT2], [(AUTO, NEAR), fp16]),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from statistics import mean, median
 
 from links import plan
@@ -17,10 +17,14 @@ from links.figures import (
     further_steps,
     links_of,
     score_of,
+    seconds_to_loss,
+    speedups,
     unit_of,
-    whole_over,
+    whole_runs,
+    whole_seconds,
+    winner_of_trial,
 )
-from links.plan import AUTO, CNN, DDP, FAR, GPT, LOOPBACK, NEAR, ONE, Result, Task
+from links.plan import AUTO, CNN, DDP, FAR, GPT, ONE, Result, Task
 
 Row = Sequence[str]
 _WITH_LOSS = TITLES | {
@@ -31,10 +35,8 @@ _OF_BEST = 0.95
 _ON_SLOW_LINKS = 1.8
 _LOSS_MARGIN = 0.5
 _WHOLE_OVER_ONE = 1.6
-_WHOLE_OF_DDP = 0.95
 _LEAST_STEP_SECONDS = 0.2
 _MOST_PASS_SHARE = 0.03
-_LEAST_WHOLE_SECONDS = 300
 _STEP_TOLERANCE = 0.15
 _MOST_ASLEEP_SHARE = 0.02
 
@@ -107,9 +109,8 @@ def ceiling(results: Results) -> str:
 
 def _kinds() -> list[Kind]:
     """Return the kinds of runs whose loss is compared, with each task's DDP first."""
-    runs = (run for run in plan.runs() if run.part in (plan.WHOLE, plan.LOSS, plan.MORE))
-    # The whole runs at R = 10 have an earlier formula of trickle.
-    kinds = {Kind.of(run) for run in runs if run.method in _WITH_LOSS} - {Kind(GPT, AUTO, FAR)}
+    runs = (run for run in plan.runs() if run.part in (plan.LOSS, plan.MORE))
+    kinds = {Kind.of(run) for run in runs if run.method in _WITH_LOSS}
     tasks, methods = list(TASK_TITLES), list(_WITH_LOSS)
 
     def place(kind: Kind) -> tuple[float, ...]:
@@ -146,24 +147,50 @@ def loss(results: Results) -> str:
     return _table(["task", "method", scores, "beside DDP", "further steps", "version"], rows)
 
 
+def _to_loss(runs: Collection[Result]) -> str:
+    seconds = [seconds_to_loss(one) for one in runs if one["reached"] is not None]
+    some = f" in {len(seconds)} of {len(runs)} runs" if len(seconds) < len(runs) else ""
+    return _spread(seconds, ".0f") + some if seconds else "not reached"
+
+
 def whole(results: Results) -> str:
-    """The GPT's runs from their launch to their last step; `_kinds` says why R = 10 has no row."""
-    rows = []
-    for title, method, ratio in (
-        ("one machine", ONE, LOOPBACK),
-        ("DDP on loopback", DDP, LOOPBACK),
-        (_title(AUTO, NEAR), AUTO, NEAR),
-        ("one machine, half the batch, twice the steps", plan.HALF, LOOPBACK),
-    ):
-        if not (runs := by_seed(results, Kind(GPT, method, ratio)).values()):
-            continue
-        times = [_spread([one["last_step_ended"] for one in runs], ".0f")]
-        times += [f"{median(one['first_step_ended'] for one in runs):.0f}"]
-        for other in ONE, DDP:
-            times += ["" if method == other else _spread(whole_over(results, method, ratio, other))]
-        rows.append([title, *times, _spread([one["loss"] for one in runs], ".3f")])
-    speeds = "speed over one machine's", "over DDP's"
-    return _table(["method", "seconds", "of them to the first step's end", *speeds, "loss"], rows)
+    """The speed and the time to DDP's loss of whole commands, beside one idle machine."""
+    samples = 2 * plan.WHOLE_GPT.batch * plan.WHOLE_GPT.steps
+    titles = {ONE: "one idle machine", DDP: "DDP", plan.FP16: "fp16 hook"}
+    titles |= {
+        plan.TUNED: "PowerSGD, tuned",
+        AUTO: "`auto`",
+        plan.HALF: "one machine, half the batch",
+    }
+    rows = [
+        [
+            title,
+            _spread([samples / whole_seconds(one) for one in runs], ".1f"),
+            "1" if method == ONE else _spread(speedups(results, method, ONE, whole_seconds)),
+            _to_loss(runs),
+            "1" if method == ONE else _spread(speedups(results, method, ONE, seconds_to_loss)),
+            ", ".join(f"{one['loss']:.3f}" for one in runs),
+        ]
+        for method, title in titles.items()
+        if (runs := whole_runs(results, method).values())
+    ]
+    speeds = "samples/s", "speedup in samples", "seconds to DDP's loss", "speedup to that loss"
+    return _table(["method", *speeds, "final loss by seed"], rows)
+
+
+def trial(results: Results) -> str:
+    """The candidates of PowerSGD."""
+    rows = [
+        [
+            *map(str, plan.CANDIDATES[run.method]),
+            *(f"{whole_seconds(one):.0f}", _to_loss([one]), f"{one['loss']:.3f}"),
+        ]
+        for run, one in results.items()
+        if run.part == plan.TRIAL
+    ]
+    return _table(
+        ["rank", "warm-up, % of the steps", "seconds", "to DDP's loss", "final loss"], rows
+    )
 
 
 def _verdict(is_met: bool, count: int = 1, planned: int = 1) -> str:
@@ -206,15 +233,10 @@ def _loss_goals(results: Results) -> Iterator[Row]:
 
 
 def _whole_goals(results: Results) -> Iterator[Row]:
-    for what, other, least in (
-        ("one machine", ONE, _WHOLE_OVER_ONE),
-        ("DDP on loopback", DDP, _WHOLE_OF_DDP),
-    ):
-        if speeds := whole_over(results, AUTO, FAR, other):
-            count = len(beside_ddp(results, Kind(GPT, AUTO, FAR)) if other == DDP else speeds)
-            verdict = _verdict(median(speeds) >= least, count, len(plan.SEEDS))
-            title = f"whole runs at R = {FAR} over {what}"
-            yield title, f"{least} or more", f"{median(speeds):.3f}", verdict
+    if speeds := speedups(results, AUTO, ONE, whole_seconds):
+        verdict = _verdict(median(speeds) >= _WHOLE_OVER_ONE, len(speeds), len(plan.SEEDS))
+        goal = f"{_WHOLE_OVER_ONE} or more"
+        yield "whole commands over one machine", goal, f"{median(speeds):.3f}", verdict
 
 
 def goals(results: Results) -> str:
@@ -226,6 +248,8 @@ def goals(results: Results) -> str:
 
 def flaws(results: Results) -> Iterator[str]:
     """Say where this machine or the runs are not as the plan assumes."""
+    if (winner := winner_of_trial(results)) and winner != plan.TUNED:
+        yield f"{winner} has won the trial: make it TUNED in links/plan.py"
     for run, result in results.items():
         if result["has_changes"]:
             yield f"{run.name} ran with changes that are not committed"
@@ -240,8 +264,6 @@ def flaws(results: Results) -> Iterator[str]:
                 yield f"{run.name} has steps below {_LEAST_STEP_SECONDS} s"
             if result["update_seconds"] > _MOST_PASS_SHARE * result["step_seconds"]:
                 yield f"{run.name} needs over {_MOST_PASS_SHARE:.0%} of a step for its optimizer"
-        if run.method == ONE and result["last_step_ended"] < _LEAST_WHOLE_SECONDS:
-            yield f"{run.name} took less than {_LEAST_WHOLE_SECONDS} s"
         if result.get("asleep_cpu_seconds", 0) > _MOST_ASLEEP_SHARE * plan.expected_seconds(run):
             yield f"{run.name} has workers that use a core during the turns of the others"
         if run.method == AUTO and not choice_in(result["lines"]):
@@ -259,31 +281,15 @@ def machine(results: Results) -> str:
 
 
 def headline(results: Results) -> str:
-    """The README's sentences about the GPT. A speed and its loss come from the same runs."""
-    paragraphs = []
-    kind, speeds = Kind(GPT, AUTO, NEAR), whole_over(results, AUTO, NEAR, ONE)
-    # A single whole run can be off by a third.
-    if len(speeds) == len(plan.SEEDS) and (apart := beside_ddp(results, kind)):
-        paragraphs.append(
-            "**If sending the gradients takes about as long as a training step, two hosts train a "
-            f"small GPT {_spread(speeds, '.1f')} times as fast as one idle machine.**\n"
-            f"These are whole runs of version {_versions(by_seed(results, kind).values())} under "
-            "torchrun, with a warm start. Their mean loss differs from DDP's by "
-            f"{mean(apart):+.2f} %."
-        )
-    if links := [link for link in links_of(results, GPT) if link.run.ratio >= FAR]:
-        over_one = median(median(link.over(AUTO)) for link in links)
-        paragraphs.append(
-            f"The chart times a few steps of version {_versions(link.result for link in links)}, "
-            "without the start. Its control is one machine that runs beside a copy of itself, "
-            f"which may slow it.\nIf sending takes {_ratio(links[0].ratio)} to "
-            f"{_ratio(links[-1].ratio)} times as long as a step, `auto` trained the GPT "
-            f"{over_one:.1f} times as fast as that control. The rules have changed since."
-        )
-    return "\n\n".join(paragraphs)
+    """The README's sentences about the GPT. Both speeds come from the same runs."""
+    to_loss = speedups(results, AUTO, ONE, seconds_to_loss)
+    # A run that has missed the loss must not silently drop out of the range.
+    if len(to_loss) < len(plan.SEEDS):
+        return ""
+    return f"{_spread(to_loss)}"
 
 
 def tables_of(results: Results) -> dict[str, str]:
     """Return all tables and sentences by their names."""
-    parts = sizes, curve, ceiling, loss, whole, goals, machine, headline
+    parts = sizes, curve, ceiling, loss, whole, trial, goals, machine, headline
     return {part.__name__: part(results) for part in parts}

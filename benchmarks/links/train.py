@@ -4,8 +4,8 @@
 
 RUN has the settings of a `plan.Run` as JSON. A seed fixes the first weights and the samples of each
 step, for any number of workers. The learning rate rises during the first twentieth of the steps,
-and then falls to 0 in a line. Worker 0 validates its own weights. Each worker writes its result
-to FOLDER/RANK.json.
+and then falls to 0 in a line. Worker 0 validates its own weights, or only saves them if the whole
+command is timed. Each worker writes its result to FOLDER/RANK.json.
 """
 
 from __future__ import annotations
@@ -187,11 +187,11 @@ def distilgpt2(data: Path, learning_rate: float) -> Job:
     return Job(model, optimizer, len(rows), lambda m, at: loss_of(m, rows[at]), validate, True)
 
 
-def add_powersgd(wrapper: DistributedDataParallel, warm_up: int) -> None:
-    """Compress with rank 4 after so many steps, while the backward pass goes on."""
+def add_powersgd(wrapper: DistributedDataParallel, rank: int, warm_up: int) -> None:
+    """Compress with this rank after so many steps, while the backward pass goes on."""
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as powersgd
 
-    state = powersgd.PowerSGDState(None, matrix_approximation_rank=4, start_powerSGD_iter=2)
+    state = powersgd.PowerSGDState(None, matrix_approximation_rank=rank, start_powerSGD_iter=2)
     # Torch would send at least two steps whole, because DDP rebuilds its buckets after the first.
     state.start_powerSGD_iter = warm_up
     # The hook starts collectives in callbacks, whose order over gloo differs between the workers.
@@ -261,7 +261,10 @@ class Training:
         if method == plan.POWERSGD:
             # The curve times the steps of the warm-up as DDP's.
             warm_up = 0 if run.part == plan.CURVE else round(plan.WARM_UP * run.task.steps)
-            add_powersgd(self.wrapper, warm_up)
+            add_powersgd(self.wrapper, 4, warm_up)
+        if method in plan.CANDIDATES:
+            rank, percent = plan.CANDIDATES[method]
+            add_powersgd(self.wrapper, rank, round(percent * run.task.steps / 100))
 
     def steps(self) -> Iterator[None]:
         """Train, and yield after each step."""
@@ -288,8 +291,12 @@ def main(run: Run, data: Path, folder: Path) -> None:
     rank = int(os.environ.get("RANK", 0))
     training = Training(run, run.method, data)
     ends = [time.time()]
-    for _ in training.steps():
+    saved: list[float] = []
+    for step, _ in enumerate(training.steps(), 1):
         ends.append(time.time())
+        if rank == 0 and run.is_whole and step % plan.CHECKPOINT_STEPS == 0:
+            torch.save(training.job.model.state_dict(), folder / f"{len(saved)}.pt")
+            saved.append(time.time())
         if run.part == plan.SIZES and len(ends) > plan.SIZES_STEPS:
             break
     result = {
@@ -299,7 +306,9 @@ def main(run: Run, data: Path, folder: Path) -> None:
         "step_seconds": median(ends[at] - ends[at - 1] for at in range(2, len(ends))),
         "update_seconds": median(training.update_seconds[1:]),
     }
-    if rank == 0 and run.part != plan.SIZES:
+    if run.is_whole:
+        result["saved"] = saved
+    elif rank == 0 and run.part != plan.SIZES:
         training.job.model.eval()
         with torch.no_grad():
             result |= training.job.validate()

@@ -1,0 +1,85 @@
+"""Time a whole command between hosts with a real ssh and own disks, and validate its weights."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import shutil
+import sys
+from bisect import bisect_left
+from pathlib import Path
+from runpy import run_path
+from tempfile import TemporaryDirectory
+
+import torch
+
+from links import plan
+from links.choices import lines_of_rules
+from links.launch import ROOT, run_lab
+from links.plan import Result, Run
+from links.train import gpt
+
+_OWN_MACHINE = run_path(str(ROOT / "tests/support/helpers/obstacles.py"))["OWN_MACHINE"]
+# Torchrun needs open ports, so no method gets the firewall.
+_LINES = """
+for n in 0 1; do ssh h$n "cd $PWD; N=$n sh -e setup.sh; nft flush ruleset"; done
+TOP=$PWD; export PATH=$TOP/bin:$PATH HOME=$TOP/home OMP_NUM_THREADS=1
+cd home/project
+date +%s.%N > $TOP/times
+{command}
+date +%s.%N >> $TOP/times
+"""
+
+
+def result_of(run: Run, data: Path, ddp_loss: float | None) -> Result:
+    """Make a run. DDP's own run has no `ddp_loss`, because it sets the target."""
+    with TemporaryDirectory(prefix="arignote-links-") as name:
+        top = Path(name)
+        (top / "setup.sh").write_text(_OWN_MACHINE)
+        # Torchrun finds the project on both hosts, while `arignote run` must copy it.
+        for disk in ["disk0"] if run.method == plan.AUTO else ["disk0", "disk1"]:
+            shutil.copytree(Path(__file__).parent, top / disk / "project/links")
+            shutil.copy(data / "input.txt", top / disk / "project")
+        run_lab(run, ["2", f"{run.mbit:g}mbit"], _LINES.format(command=_command(run)), top)
+        launched, ended = map(float, (top / "times").read_text().split())
+        project = top / "disk0/project"
+        result = json.loads((project / "0.json").read_text())
+        for moment in "first_step_ended", "last_step_ended":
+            result[moment] -= launched
+        result["saved"] = [moment - launched for moment in result["saved"]]
+        result["seconds"] = ended - launched
+        result["lines"] = lines_of_rules((top / "run.log").read_text())
+        return result | _validate(project, len(result["saved"]), ddp_loss)
+
+
+def _command(run: Run) -> str:
+    python = shlex.quote(sys.executable)
+    script = shlex.join(["-m", "links.train", run.to_json(), ".", "."])
+    if run.method in (plan.ONE, plan.HALF):
+        return f"{python} {script}"
+    if run.method == plan.AUTO:
+        return f"{python} -m arignote run --hosts localhost,b --rule auto {script}"
+    torchrun = f"OMP_NUM_THREADS=1 {python} -m torch.distributed.run --nnodes=2 --master-addr=h0"
+    second = shlex.quote(f"cd ~/project; {torchrun} --node-rank=1 {script}")
+    return f"(ssh b {second} || kill $$) & {torchrun} --node-rank=0 {script}; wait $!"
+
+
+def _validate(project: Path, checkpoints: int, ddp_loss: float | None) -> Result:
+    """Return the final loss, and the first checkpoint that has DDP's. It assumes a falling loss."""
+    torch.set_flush_denormal(True)
+    job = gpt(project, learning_rate=0)
+    job.model.eval().requires_grad_(False)
+    losses: dict[int, float] = {}
+
+    def loss_of(number: int) -> float:
+        if number not in losses:
+            job.model.load_state_dict(torch.load(project / f"{number}.pt"))
+            losses[number] = job.validate()["loss"]
+        return losses[number]
+
+    final = loss_of(checkpoints - 1)
+    target = (1 + plan.LOSS_TOLERANCE) * (final if ddp_loss is None else ddp_loss)
+    reached = None
+    if final <= target:
+        reached = bisect_left(range(checkpoints), True, key=lambda one: loss_of(one) <= target)
+    return {"loss": final, "reached": reached, "losses": dict(sorted(losses.items()))}
