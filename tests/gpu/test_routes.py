@@ -1,5 +1,7 @@
 """Every route with 1 to 8 workers on the GPUs of this host."""
 
+from pathlib import Path
+
 import pytest
 
 pytestmark = pytest.mark.slow
@@ -41,3 +43,11 @@ def test_memory_on_the_device(real):
     for way in ("shm:fp32", "hier:fp32"):
         assert found[way]["peak_vectors"] < 1.5
     assert found["ipc:fp32"]["peak_vectors"] < 4
+
+
+@pytest.mark.parametrize(("end", "code"), [("clean", 0), ("killed", 1)])
+def test_ipc_leaves_no_shared_memory(real, end, code):
+    done = real.arignote("run", "-n", "2", str(Path(__file__).parent / "programs/lender.py"), end)
+    assert done.returncode == code, done.stderr
+    files = [Path((real.folder / f"{end}-{rank}.txt").read_text()) for rank in range(2)]
+    assert [file for file in files if file.exists()] == []

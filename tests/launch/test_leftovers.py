@@ -10,8 +10,11 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from arignote.base import segments
+import pytest
+
+from arignote.base import control, segments
 from arignote.launch.leftovers import Leftovers
+from arignote.ssh.host.torchrun import Torchrun
 
 # Not a name of an MPI: tests that run at the same time look for those.
 NAME = "arignote_test_segment."
@@ -78,3 +81,22 @@ def test_only_segments_of_an_mpi_are_removed(tmp_path, monkeypatch):
 
 def test_segments_of_a_process_that_has_ended():
     assert segments.mapped_segments(2**22 + 1) == set()
+
+
+@pytest.mark.parametrize("launcher", ["mpi", "ssh"])
+def test_only_claimed_segments_of_torch_are_removed(tmp_path, monkeypatch, launcher):
+    folder, mine, other = (tmp_path / name for name in ("control", "torch_1_2_0", "torch_1_3_0"))
+    folder.mkdir()
+    mine.touch()
+    other.touch()
+    monkeypatch.setattr(segments, "SHARED", tmp_path)
+    monkeypatch.setenv(control.CONTROL_VARIABLE, str(folder))
+    segments.claim_segment(mine.name)
+    assert mine.exists()
+    if launcher == "mpi":
+        Leftovers(folder).close()
+    else:
+        torchrun = Torchrun(None, None)
+        torchrun._folder = folder
+        torchrun.remove_folder()
+    assert (mine.exists(), other.exists()) == (False, True)

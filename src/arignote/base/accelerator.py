@@ -20,6 +20,7 @@ import numpy as np
 from arignote.base import internals
 from arignote.base.devices import ACCELERATOR
 from arignote.base.lazy import torch
+from arignote.base.segments import claim_segment
 from arignote.base.topology import why_no_gpu
 
 _OUT_OF_MEMORY = re.compile(
@@ -329,9 +330,13 @@ def set_random_state(state: torch.Tensor, device: int | str = ACCELERATOR) -> No
 def lend(vector: torch.Tensor) -> dict[str, Any]:
     """Return a handle of plain values with which another process of this host can open `vector`.
 
-    torch counts one user of the memory per call.
+    torch counts one user of the memory per call, in a file in /dev/shm. A process that is killed or
+    calls `os._exit` leaves that file. We cannot unlink it now: torch's destructor would throw.
     """
     fields = internals.share_gpu_memory(vector.untyped_storage())
+    for field in fields:
+        if isinstance(field, bytes) and re.fullmatch(rb"/torch_\w+", field):
+            claim_segment(field[1:].decode())
     return {
         "device": identity(vector.device),
         "offset": vector.storage_offset(),

@@ -3,8 +3,8 @@
 MPICH and Open MPI delete their segments in /dev/shm at the end of a run. Killed workers never get
 there, and after a few crashes the host's memory is full. So the launcher notes which segments its
 workers map, and removes those that are left after all processes have ended. That misses a worker
-that is killed as it starts, so on one host Open MPI gets a folder of its own there. All other files
-are in the run's control folder.
+that is killed as it starts, so on one host Open MPI gets a folder of its own there. Workers claim
+torch's counters of shared GPU memory by name. All other files are in the run's control folder.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from arignote.base.control import CONTROL_VARIABLE
-from arignote.base.segments import SHARED, mapped_segments
+from arignote.base.segments import SHARED, claimed_segments, mapped_segments
 
 _FOLDER_VARIABLE = "OMPI_MCA_btl_sm_backing_directory"
 _AFTER_DEATH = f"""
@@ -42,6 +42,7 @@ class Leftovers:
 
     def __init__(self, control_folder: Path) -> None:
         self._segments: set[Path] = set()
+        self._control_folder = control_folder
         self._folder = SHARED / f"{control_folder.name}-segments"
         self._shell = subprocess.Popen(
             ["/bin/sh", "-c", _AFTER_DEATH, "sh", str(control_folder), str(self._folder)],
@@ -57,8 +58,9 @@ class Leftovers:
             self.variables = {_FOLDER_VARIABLE: str(self._folder)}
 
     def note(self, pids: Iterable[int]) -> None:
-        """Add the segments that these processes map now."""
-        new = {segment for pid in pids for segment in mapped_segments(pid)} - self._segments
+        """Add the segments that these processes map now, and those that workers have claimed."""
+        mapped = {segment for pid in pids for segment in mapped_segments(pid)}
+        new = (mapped | claimed_segments(self._control_folder)) - self._segments
         self._segments |= new
         assert self._shell.stdin is not None
         with suppress(BrokenPipeError):
@@ -71,6 +73,6 @@ class Leftovers:
         with suppress(BrokenPipeError):
             self._shell.communicate()
         shutil.rmtree(self._folder, ignore_errors=True)
-        for segment in self._segments:
+        for segment in self._segments | claimed_segments(self._control_folder):
             with suppress(OSError):
                 segment.unlink(missing_ok=True)
