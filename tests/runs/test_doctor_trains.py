@@ -124,3 +124,8 @@ def test_a_report_that_cannot_be_written(monkeypatch, tmp_path):
     (tmp_path / "gone").rmdir()
     with pytest.raises(UserError, match=r"cannot write arignote-doctor-.*\.md \(No such file"):
         write_report("nothing is wrong", {})
+
+
+def test_the_verdict_does_not_hide_missing_kernels():
+    trial = Trial(runs={"kernels": {"refused": "no Triton"}})
+    assert trial.text().endswith("see what is not available above")

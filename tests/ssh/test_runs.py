@@ -11,10 +11,15 @@ import struct
 import termios
 import time
 from contextlib import suppress
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from arignote.comm.relay.forwarder import LOST_RELAY_ADVICE
 from arignote.recorder.events import read_events
+from arignote.ssh.attempt import Attempt
+from arignote.ssh.console import Console
 from arignote.ssh.host.streams import Streams
 from arignote.ssh.worker.wrapper import stream_file
 
@@ -352,3 +357,16 @@ def test_text_before_an_early_ctrl_d_waits_for_the_worker(tmp_path):
         assert [os.read(stdin, 99), os.read(stdin, 99)] == [b"yes\n", b""]
     finally:
         os.close(stdin), streams.close()
+
+
+def test_a_relay_that_we_have_killed_is_no_broken_tunnel(capfd):
+    def report(port):
+        text = f"arignote: the tunnel at port {port} has broken: {LOST_RELAY_ADVICE}\nlast words\n"
+        attempt.on_event(("b", "printed", {"rank": 0, "descriptor": 2, "text": text}))
+
+    hosts = Mock(each=lambda start: {}, tell_all=lambda *_, **__: report(2))
+    attempt = Attempt(Mock(), [], hosts, Mock(root=Path("/a"), paths={"b": "/b"}), Console())
+    report(1)
+    attempt.run(Mock(), "run", 0, [])
+    said = capfd.readouterr().err
+    assert re.findall(r"port \d|last words", said) == ["port 1", "last words", "last words"]

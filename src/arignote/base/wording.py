@@ -142,7 +142,7 @@ _LONGER_STEPS = {
     "pytorch_lightning.": "raise accumulate_grad_batches",
     "lightning.fabric.": "accumulate with fabric.no_backward_sync",
     "lightning_fabric.": "accumulate with fabric.no_backward_sync",
-    "accelerate.": "use gradient_accumulation_steps and accumulate()",
+    "accelerate.": "raise gradient_accumulation_steps, with accumulate()",
 }
 """The advice for each framework. One that builds on another comes before it."""
 

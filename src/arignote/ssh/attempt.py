@@ -16,6 +16,7 @@ from dataclasses import asdict, replace
 
 from arignote.base import control
 from arignote.base.failure import FAILURE_FILE, Report
+from arignote.comm.relay.forwarder import LOST_RELAY_ADVICE
 from arignote.launch.hosts import Host
 from arignote.launch.signals import is_in_background
 from arignote.recorder.events import OUT_VARIABLE
@@ -44,6 +45,7 @@ _SAME_ERROR_SECONDS = 5.0
 _LAST_BYTES = 1 << 15
 _REPORTED_GRACES = 5
 """After its report, a worker may finish an upload for so many times `launch.grace_seconds`."""
+_LOST_RELAY = re.compile(rf"arignote: .*{LOST_RELAY_ADVICE}\r?\n".encode())
 _NO_NAME = re.compile(rb"\[W[^\n]*\[c10d\] The hostname of the client socket cannot be [^\n]*\n")
 """torch looks up the name of ::ffff:127.0.0.1 only for its log, and warns if DNS has none."""
 
@@ -67,6 +69,7 @@ class Attempt:
         self._failures: list[Failure] = []
         self._codes: dict[int, int] = {}
         self._has_lone_launcher = False
+        self._is_stopping = False
         self._logs: dict[str, str] = defaultdict(str)
         self._last_words: dict[int, bytes] = defaultdict(bytes)
         self.cause: Failure | None = None
@@ -94,6 +97,7 @@ class Attempt:
         self._hosts.obeyed = len(asked)
         # A script's helpers, such as an upload of its curves, may finish.
         patience = self._job.settings.grace_seconds if self.has_succeeded else 0
+        self._is_stopping = True
         self._hosts.tell_all("stop", patience_seconds=patience)
         self._hosts.poll()
         self._console.finish(lambda host, rank: self._shows_errors_of(host, rank, bool(asked)))
@@ -134,6 +138,9 @@ class Attempt:
     def _show(self, host: str, rank: int, descriptor: int, data: bytes) -> None:
         # The console names the worker itself, unless it is worker 0.
         data = _NO_NAME.sub(b"", data).replace(b"arignote: worker %d: " % rank, b"arignote: ")
+        if self._is_stopping:
+            # We kill the relay ourselves, and a forwarder may outlive it for a moment.
+            data = _LOST_RELAY.sub(b"", data)
         if descriptor == 2:
             self._folders.note_error(host, data)
         local = data.replace(os.fsencode(self._folders.paths[host]), bytes(self._folders.root))

@@ -224,7 +224,7 @@ class ConnectionPlan:
         if missing := [name for name, address in found.items() if address is None]:
             if self.mode == AUTO:
                 self.reason = (
-                    f"a firewall or NAT stops {missing[0]}; to avoid that, open a --master-port"
+                    f"a firewall or NAT stops {missing[0]}; on a safe LAN, open a --master-port"
                 )
                 return False
             raise UserError(

@@ -185,7 +185,7 @@ def test_the_link_is_blamed_only_for_what_it_explains(run, explained, words):
     [
         ("accelerate_my_model", "no_sync"),
         ("transformers.trainer", "raise gradient_accumulation_steps"),
-        ("accelerate.optimizer", "gradient_accumulation_steps and accumulate()"),
+        ("accelerate.optimizer", "raise gradient_accumulation_steps, with accumulate()"),
         ("lightning.pytorch.core.optimizer", "accumulate_grad_batches"),
         ("lightning.fabric.wrappers", "no_backward_sync"),
     ],

@@ -13,6 +13,7 @@ from arignote.comm.relay.greeting import Greeting, dial
 from arignote.comm.relay.streams import Streams, end_with_parent, in_thread, say, shut_down
 
 _DIAL_SECONDS = 60.0
+LOST_RELAY_ADVICE = "check it and the first host, and start the run again"
 
 
 class Forwarder:
@@ -46,7 +47,7 @@ def main() -> None:
     def watch(heartbeat: socket.socket, way: str, seconds: float) -> None:
         problem = streams.beat(heartbeat, seconds)
         if problem and way:
-            say(f"{way} {problem}: check it and the first host, and start the run again")
+            say(f"{way} {problem}: {LOST_RELAY_ADVICE}")
         if problem:
             shut_down(remote_ends)
 

@@ -43,6 +43,8 @@ class Trial:
         rows = [["route", "result", "difference to one process", "resume"]]
         rows += [[route, *_cells(found)] for route, found in self.routes.items()]
         verdict = [f"problem: {problem}" for problem in self.problems] or ["nothing is wrong"]
+        if not self.problems and any("refused" in found for found in self.runs.values()):
+            verdict = ["nothing stops a run, but see what is not available above"]
         notes = [f"- {route}: {note}" for route, one in self.routes.items() for note in _notes(one)]
         first = [markdown_table(rows).rstrip(), "", *notes, ""] if self.routes else []
         runs = [["run", "result", "difference to the CPU", "how"]]
