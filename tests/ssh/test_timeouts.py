@@ -12,4 +12,6 @@ PROGRAM = Path(__file__).parents[1] / "support/worker_checks/timeouts_for_files.
 def test_a_worker_may_be_late_by_the_time_for_its_files(cli, connect, backend):
     variables = {"ARIGNOTE_RULE": "qsgd", "ARIGNOTE_CONNECT": connect}
     first, _ = run_on_hosts(cli, "ab", PROGRAM, backend, **variables)
-    assert first.stdout.startswith(backend) and "within 0.125 s" in first.stdout
+    # Gloo of torch 2.8 prints a line for each group.
+    last = first.stdout.splitlines()[-1]
+    assert last.startswith(backend) and "within 0.125 s" in last
