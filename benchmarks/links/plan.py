@@ -82,7 +82,7 @@ CANDIDATES = {
     for percent in (2, 10)
 }
 """PowerSGD's trial. The candidate that first has DDP's loss wins, or else that with the lowest."""
-TUNED = ""
+TUNED = "powersgd:rank=16,warm_up=2"
 """The winner of the trial."""
 
 PARTS = "sizes", "curve", "whole", "trial", "loss", "more"
