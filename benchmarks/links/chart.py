@@ -74,6 +74,6 @@ def draw(results: Results, path: Path) -> None:
     figure.legend(
         *panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=7, columnspacing=1
     )
-    note = "The curves are from two emulated hosts with CPUs."
+    note = "Steps of two emulated hosts with CPUs. The one machine runs beside a copy of itself."
     figure.supxlabel(note, fontsize=9)
     figure.savefig(path, dpi=110)

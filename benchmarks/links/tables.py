@@ -282,11 +282,20 @@ def machine(results: Results) -> str:
 
 def headline(results: Results) -> str:
     """The README's sentences about the GPT. Both speeds come from the same runs."""
-    to_loss = speedups(results, AUTO, ONE, seconds_to_loss)
-    # A run that has missed the loss must not silently drop out of the range.
-    if len(to_loss) < len(plan.SEEDS):
+    to_loss = [speedups(results, AUTO, one, seconds_to_loss) for one in (ONE, DDP, plan.TUNED)]
+    # A run that has missed the loss must not silently drop out of a range.
+    if any(len(one) < len(plan.SEEDS) for one in to_loss):
         return ""
-    return f"{_spread(to_loss)}"
+    over_one, over_ddp, over_powersgd = (_spread(one, ".1f") for one in to_loss)
+    samples = _spread(speedups(results, AUTO, ONE, whole_seconds), ".1f")
+    return (
+        f"**On a slow link, two hosts bring a small GPT within {100 * plan.LOSS_TOLERANCE:g} % of "
+        f"DDP's final loss {over_one} times as fast as one idle machine with the same global "
+        f"batch.**\nThey process {samples} times its samples per second. They reach that loss "
+        f"{over_ddp} times as fast as DDP, and {over_powersgd} times as fast as tuned PowerSGD.\n"
+        "These are medians and ranges of whole commands, with their start, in version "
+        f"{_versions(whole_runs(results, AUTO).values())}."
+    )
 
 
 def tables_of(results: Results) -> dict[str, str]:
