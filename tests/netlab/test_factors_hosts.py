@@ -50,6 +50,7 @@ def lab(netlab, *commands):
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_a_resumed_run_keeps_the_stored_rate(netlab) -> None:
     (netlab.folder / "wide.py").write_text(MODEL)
     train = f"train wide.py:Wide {HOSTS}"
