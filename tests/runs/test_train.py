@@ -27,7 +27,8 @@ def test_main_job(mpi_cli: Any, summary_of: Any) -> None:
     assert ("MPICH" if is_mpich else "Open MPI") in ended.out
     for word in ("phase", "calc", "comm", "sync", "wait", "total", summary["weights_sha256"]):
         assert word in ended.out
-    assert ended.err == ""
+    # Another test may slow one worker down, and the run then rightly advises shares.
+    assert [line for line in ended.err.splitlines() if "of the speed of" not in line] == []
     if is_mpich:
         return  # a plot needs no MPI
     plotted = mpi_cli("plot", "run", "-o", "run/plot.svg")
