@@ -52,13 +52,15 @@ def test_no_wait_of_ours_follows_backward(hosts, plain, rule, own_waits, shares)
     for case, results in zip(cases, found, strict=True):
         show(f"{rule} {shares}", case, results[1]["steps"][STEADY], plain(case)[STEADY])
     for case, results in zip(cases, found, strict=True):
+        # Under qsgd, FSDP's drift check waits for the previous step, with the forward pass queued.
+        waits = own_waits + ((rule, case["loop"]) == (QSGD, "fsdp"))
         for result in results:
             for ours, theirs in zip(result["steps"][STEADY], plain(case)[STEADY], strict=True):
                 assert not ours["was_blocked"], case
                 assert ours["update_waits"] == theirs["update_waits"], case
-                assert ours["waits"] <= theirs["waits"] + own_waits, case
+                assert ours["waits"] <= theirs["waits"] + waits, case
                 if case["loop"] in ("ddp", "fsdp"):
-                    assert (ours["waits"], ours["update_waits"]) == (own_waits, 0), case
+                    assert (ours["waits"], ours["update_waits"]) == (waits, 0), case
 
 
 def added_bytes(hosts, plain, runs, own_waits):

@@ -83,6 +83,12 @@ class Gate:
         LIBC.sem_post(self._semaphore)
 
 
+def is_training_thread():
+    """The stand-in counts the waits of the main thread and of autograd's."""
+    name = Path("/proc/thread-self/comm").read_text()
+    return threading.current_thread() is threading.main_thread() or name.startswith("pt_autograd")
+
+
 def pretend_that_the_host_is_ahead():
     """A `Reading` only waits if it is late. Let it be late until a later mark was waited for."""
     numbers, reached = itertools.count(1), 0
@@ -94,7 +100,7 @@ def pretend_that_the_host_is_ahead():
     def get(reading, usual=Reading.get):
         nonlocal reached
         mark = reading._arrival
-        if mark and mark.number > reached and threading.current_thread() is threading.main_thread():
+        if mark and mark.number > reached and is_training_thread():
             mark.wait()
             reached = mark.number
         return usual(reading)
