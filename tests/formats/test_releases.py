@@ -28,7 +28,7 @@ from arignote.tools.views.history import read_histories
 
 ALL = [(version, name) for version in (1, 2) for name in stored.cases(version) if name != "pair"]
 # Other tests resume today's format all the time, so only the heavy checks repeat these cases.
-OF_FORMAT_3 = (3, "3-0.2.0", "3-0.3.0", "3-0.4.0", "3-0.5.0", "3-0.6.0", "3-0.7.0")
+OF_FORMAT_3 = (3, "3-0.2.0", "3-0.3.0", "3-0.4.0", "3-0.5.0", "3-0.6.0", "3-0.7.0", "3-0.8.0")
 ALL += [pytest.param(v, n, marks=pytest.mark.slow) for v in OF_FORMAT_3 for n in stored.cases(3)]
 ALL += [(v, n) for v in OF_FORMAT_3[1:] for n in ("logical", "sparseloco", "best-accuracy")]
 TRICKLE = ("trickle", "two-level-trickle", "trickle-adamw", "trickle-three")

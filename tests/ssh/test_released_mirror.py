@@ -1,5 +1,6 @@
 """The second promise, for what a release has left in a host's mirror and in `.arignote`."""
 
+import base64
 import json
 import subprocess
 from pathlib import Path
@@ -21,7 +22,8 @@ def texts(folder):
     return {str(p.relative_to(folder)): p.read_text().strip() for p in paths if not p.is_dir()}
 write(f"{os.environ['HOMES']}/seen{rank}", json.dumps([texts(Path()), texts(Path(sys.argv[1]))]))
 """
-COMMITS = {"0.7.0": "c1ce300e"}
+COMMITS = {"0.7.0": "c1ce300e", "0.8.0": "ea12dc66"}
+SINCE_0_8 = pytest.mark.parametrize("version", list(COMMITS)[1:])
 SETTLED = {
     path: f"{Path(path).name} of step 2"
     for path in ("small", "fetched", "unfetched", "last/shard-here")
@@ -47,7 +49,7 @@ def texts(folder):
 
 
 @pytest.mark.parametrize("program", ["rsync", "tar"])
-@pytest.mark.parametrize("version", ["0.6.0", "0.7.0"])
+@pytest.mark.parametrize("version", ["0.6.0", *COMMITS])
 def test_a_run_goes_on_with_the_mirror_of_a_release(site, version, program):
     if not (site.bin / program).exists():
         pytest.skip(f"{program} is not installed")
@@ -64,7 +66,11 @@ def test_a_run_goes_on_with_the_mirror_of_a_release(site, version, program):
     out, err = site.run(SCRIPT)
 
     seen = json.loads(out.removeprefix("[worker 1 on me@b] "))
-    assert seen.pop("train.py").endswith(SCRIPT) and seen.pop("log") == "whole of 0"
+    # Later releases have already merged the logs, and fetched what their first killed run left.
+    is_before_0_8 = version in ("0.6.0", "0.7.0")
+    assert seen.pop("train.py").endswith(SCRIPT)
+    assert seen.pop("log") == ("whole of 0" if is_before_0_8 else "whole of 0whole of 1")
+    assert seen.pop("out/early", None) == (None if is_before_0_8 else "of b")
     assert seen == {
         **dict.fromkeys(("data/same", "link", "tool"), "first"),
         "edited": "later",
@@ -81,10 +87,11 @@ def test_a_run_goes_on_with_the_mirror_of_a_release(site, version, program):
         assert (now.st_ino, now.st_mode) == (before.st_ino, before.st_mode), name
     files = site.files()
     assert files["aside/checkpoint-2/trainer_state.json"] == "{" and "half written" in err
-    assert ("lost" if version == "0.6.0" else "whole") in texts(asides[1]).values()
+    assert {"0.6.0": "lost", "0.7.0": "whole"}.get(version, "early") in texts(asides[1]).values()
     assert files["out/model"] == "today"
+    assert [bool(before) for before in earlier] == [is_before_0_8, True]
     for folder, before in zip(asides, earlier, strict=True):
-        assert before and before.items() <= texts(folder).items()
+        assert before.items() <= texts(folder).items()
 
 
 @pytest.mark.parametrize("version", ["0.7.0"])
@@ -97,21 +104,20 @@ def test_a_run_undoes_the_placeholders_that_a_release_has_left_in_a_power_cut(si
     assert not list(site.project.glob(".arignote/awaited-*"))
 
 
-def go_on(site, interruption):
-    """Run again, check what must hold in any case, and return the files that the workers saw."""
+def run_again(site, interruption):
+    """Return what all workers see in the working folder, and all texts that still exist."""
     site.customize(stored_mirror.WITHOUT_OUTSIDE)
     hosts, places = stored_mirror.INTERRUPTIONS[interruption][0], stored_mirror.places(site)
     _, err = site.run(READS_ALL, hosts=hosts, arguments=[str(places["outside"])])
+    print(err)  # noqa: T201
 
     first, second = (json.loads((site.homes / f"seen{rank}").read_text()) for rank in range(2))
     assert first == second
     seen, seen_outside = first
-    assert SETTLED.items() <= seen.items() and OUTSIDE.items() <= seen_outside.items()
-    assert seen.keys() <= {*SETTLED, *ONLY_ON_B, *RENAMED, "train.py"}
-    assert seen.keys() >= {"model", "last/shard-b"}
+    assert OUTSIDE.items() <= seen_outside.items()
     assert seen == {path: (site.project / path).read_text().strip() for path in seen}
     assert not [path for path in site.project.rglob("*") if path.is_symlink()]
-    assert not list(site.project.glob(".arignote/awaited-*"))
+    assert not [*site.project.glob(".arignote/awaited-*"), *site.project.glob(".arignote/arriv*")]
     assert set(places["mirror"].parent.glob("*-[0-9]")) == {
         places["mirror"],
         places["outside mirror"],
@@ -120,45 +126,54 @@ def go_on(site, interruption):
     # What stays on b only counts if a line says where it is.
     named = [folder for folder in places["mirror"].parent.glob("*/aside/*") if str(folder) in err]
     folders = site.project, places["outside"], *named
-    whole = {text for folder in folders for text in texts(folder).values()}
-    assert all(len(text) == 300_000 for text in whole if text.endswith(" "))
-    found = set(map(str.strip, whole))
-    lost = {*ONLY_ON_B.values(), *DISPLACED, *OUTSIDE_ON_B} - found
-    assert not lost, err
+    return seen, {text for folder in folders for text in texts(folder).values()}
+
+
+def go_on(site, interruption):
+    """Check what must hold after any run of 0.7.0, and return the files that the workers saw."""
+    seen, kept = run_again(site, interruption)
+    assert SETTLED.items() <= seen.items()
+    assert seen.keys() <= {*SETTLED, *ONLY_ON_B, *RENAMED, "train.py"}
+    assert seen.keys() >= {"model", "last/shard-b"}
+    assert {len(text) for text in kept if text.endswith(" ")} == {300_000}
+    assert {*ONLY_ON_B.values(), *DISPLACED, *OUTSIDE_ON_B} <= set(map(str.strip, kept))
     return seen
 
 
-@pytest.fixture(params=COMMITS)
-def release(request):
-    return request.param
+def replay(site, version, interruption):
+    """Let the release itself run, since stored files lose the inodes and ctimes that it records."""
+    command = ["git", "archive", COMMITS[version], "src", "tests/ssh/conftest.py"]
+    archive = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True)
+    if archive.returncode:
+        pytest.skip("needs the history of this repository")
+    (clone := site.project.with_name("clone")).mkdir()
+    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=clone, check=True)
+    stored_mirror.replay(site, clone, interruption, version)
+
+
+def restore(site, version, interruption):
+    stored_mirror.restore(site, f"{interruption}-{version}")
 
 
 @pytest.mark.parametrize(
     "interruption", ["power-cut", pytest.param("lost-host", marks=pytest.mark.slow)]
 )
-def test_no_file_is_lost_if_the_release_itself_has_just_run(site, release, interruption, tmp_path):
-    """Unlike stored files, these have the inodes and ctimes that the release has recorded."""
-    command = ["git", "archive", COMMITS[release], "src", "tests/ssh/conftest.py"]
-    archive = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True)
-    if archive.returncode:
-        pytest.skip("needs the history of this repository")
-    (clone := tmp_path / "clone").mkdir()
-    subprocess.run(["tar", "-x"], input=archive.stdout, cwd=clone, check=True)
-    stored_mirror.replay(site, clone, interruption)
+def test_no_file_is_lost_if_the_release_itself_has_just_run(site, interruption):
+    replay(site, "0.7.0", interruption)
     assert (site.project / "best").is_symlink() == (interruption == "power-cut")
     go_on(site, interruption)
 
 
 @pytest.mark.parametrize("interruption", stored_mirror.INTERRUPTIONS)
-def test_what_a_release_has_left_on_b_is_back_before_the_workers_start(site, release, interruption):
+def test_what_a_release_has_left_on_b_is_back_before_the_workers_start(site, interruption):
     """Otherwise they would resume from shards of two steps."""
-    stored_mirror.restore(site, f"{interruption}-{release}")
+    restore(site, "0.7.0", interruption)
     seen = go_on(site, interruption)
     assert (ONLY_ON_B | RENAMED).items() <= seen.items()
 
 
-def test_what_the_user_has_written_since_the_power_cut_stays(site, release):
-    stored_mirror.restore(site, f"power-cut-{release}")
+def test_what_the_user_has_written_since_the_power_cut_stays(site):
+    restore(site, "0.7.0", "power-cut")
     (site.project / "model").unlink()
     (site.project / "model").write_text("instead of a link")
     (site.project / "b.log").write_text("through a link")
@@ -166,11 +181,56 @@ def test_what_the_user_has_written_since_the_power_cut_stays(site, release):
     assert seen["model"] == "instead of a link" and "through a link" in seen["b.log"]
 
 
-def test_what_the_power_cut_has_torn_is_never_shown(site, release):
-    stored_mirror.restore(site, f"power-cut-{release}")
+def test_what_the_power_cut_has_torn_is_never_shown(site):
+    restore(site, "0.7.0", "power-cut")
     mirror = stored_mirror.places(site)["mirror"]
     (mirror / "journal").write_bytes((mirror / "journal").read_bytes()[:-20])
     for folder in (mirror / "awaited", *site.project.glob(".arignote/awaited-*")):
         (folder / "arriving-7").write_text("torn")
     seen = go_on(site, "power-cut")
     assert "torn" not in seen.values()
+
+
+@SINCE_0_8
+@pytest.mark.parametrize("interruption", stored_mirror.INTERRUPTIONS)
+@pytest.mark.parametrize("leave", [restore, pytest.param(replay, marks=pytest.mark.slow)])
+def test_the_files_that_a_release_had_in_flight_arrive(site, version, interruption, leave):
+    leave(site, version, interruption)
+    assert (site.project / "model").read_text() == "model of the user"
+    seen, kept = run_again(site, interruption)
+    del seen["train.py"]
+    closed = ("arrived", "last/shard0.pt", "last/shard1.pt", "model", "new/only")
+    assert seen == {
+        **{path: f"{Path(path).name} of step 2" for path in closed},
+        "both": "both of 0",
+        "unread.pt": "unread.pt of step 1",
+    }
+    assert {len(text) for text in kept if text.endswith(" ")} == {1_100_000}
+    aside = {"both of 1", "open of step 2", "model of the user", "deleted of the user"}
+    assert {*aside, "result of step 2"} <= set(map(str.strip, kept))
+
+
+@SINCE_0_8
+def test_a_stale_shard_is_refused_while_its_host_is_absent(site, version):
+    restore(site, version, "lost-host")
+    _, err = site.run("", hosts="localhost,me@c", code=2)
+    assert "last/shard1.pt is of an earlier save than last/shard0.pt" in err
+
+
+@SINCE_0_8
+def test_a_file_stays_aside_if_its_journal_is_torn_or_the_user_has_written_since(site, version):
+    restore(site, version, "power-cut")
+    journal = stored_mirror.places(site)["mirror"] / "journal"
+    journal.write_text(journal.read_text().partition("new/only")[0])
+    (site.project / "model").write_text("later")
+    seen, kept = run_again(site, "power-cut")
+    assert seen["model"] == "later" and "new/only" not in seen
+    assert {"model of step 2", "only of step 2"} <= set(map(str.strip, kept))
+
+
+def test_the_stored_mirrors_name_no_temporary_folder():
+    for file in stored_mirror.RELEASES.glob("*.json"):
+        for entries in json.loads(file.read_text()).values():
+            for name, entry in entries.items():
+                content = base64.b64decode(entry.get("base64", ""))
+                assert "/tmp/" not in f"{entry} {content}", (file.name, name)

@@ -16,6 +16,7 @@ COMMITS = {
     "3-0.5.0": "1371dbc2",
     "3-0.6.0": "7facc08c",
     "3-0.7.0": "e0b3fd42",
+    "3-0.8.0": "ea12dc66",
 }
 """By what follows `format-` in the archive's name. 3 is format 3 as it was before its release."""
 NEWEST = list(COMMITS)[-1]
@@ -61,7 +62,7 @@ ADDED["3-0.4.0"] = ADDED["3-0.3.0"] | {
 ADDED["3-0.5.0"] = ADDED["3-0.4.0"] | {
     "trickle-bands": {"run.rule": "trickle:one_in=200,delay=2", **_ADAMW},
 }
-ADDED["3-0.7.0"] = ADDED["3-0.6.0"] = ADDED["3-0.5.0"]
+ADDED["3-0.8.0"] = ADDED["3-0.7.0"] = ADDED["3-0.6.0"] = ADDED["3-0.5.0"]
 
 
 def cases(release: int | str) -> dict[str, dict[str, Any]]:

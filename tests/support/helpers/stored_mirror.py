@@ -22,6 +22,8 @@ from tempfile import TemporaryDirectory
 
 import psutil
 
+import arignote
+
 RELEASES = Path(__file__).parents[2] / "formats/releases"
 SCRIPT = """
 write("log", f"{sys.argv[1]} of {rank}") if sys.argv[1] == "whole" else None
@@ -61,6 +63,31 @@ if host == "b":
 meet("written"), rank or print("written"), time.sleep(100)
 """
 """The first step is a whole run. The second is interrupted while files are on their way."""
+IN_FLIGHT = """
+step, outside = sys.argv[1], Path(sys.argv[2])
+on_b, homes = Path.home().name == "b", Path(os.environ["HOMES"])
+def save(path):
+    write(path, f"{Path(path).name} of step {step}".ljust(1_100_000))
+if step == "1":
+    save(f"last/shard{rank}.pt"), on_b or save("unread.pt")
+    on_b and write(outside / "returned", "returned of step 1")
+    sys.exit()
+on_b and (save("arrived"), os.remove("deleted"))
+with open("both", "w") as file:
+    meet("opened"), file.write(f"both of {rank}".ljust(1_100_000))
+barrier(), meet("arrived"), (homes / "stalled").touch(), save(f"last/shard{rank}.pt")
+if on_b:
+    save("model"), save("new/only"), save(outside / "results/result")
+    (file := open("open", "wb", 0)).write(b"open of step 2")
+    journal = Path(os.readlink("/proc/self/cwd")).parents[1] / "journal"
+    lines, deadline = ('"closed", "new/only"', '"open", "open"'), time.monotonic() + 60
+    while not ((homes / "at transfer").exists() and all(n in journal.read_text() for n in lines)):
+        if time.monotonic() > deadline:
+            (homes / "stalled").unlink(), sys.exit("the files are not in flight")
+        time.sleep(0.01)
+meet("written"), rank or print("written"), time.sleep(100)
+"""
+"""This replaces `INTERRUPTED` from 0.8.0 on, whose files travel at once unless they are stalled."""
 OUTSIDE = "only here"
 WITHOUT_OUTSIDE = f"""
 if os.path.exists(os.path.expanduser("~/own-disk")):
@@ -70,6 +97,16 @@ if os.path.exists(os.path.expanduser("~/own-disk")):
     os.path.lexists, os.access = hiding(os.path.lexists), hiding(os.access)
 """
 """With this code in `sitecustomize`, b does not find the outside folder."""
+STALLED = """
+import sys, time
+if os.path.exists(os.path.expanduser("~/own-disk")) and "agent import main" in sys.orig_argv[-1]:
+    def pread(handle, size, offset, real=os.pread, homes=os.environ["HOMES"]):
+        while offset and os.path.exists(f"{homes}/stalled"):
+            open(f"{homes}/at transfer", "w").close(), time.sleep(0.01)
+        return real(handle, size, offset)
+    os.pread = pread
+"""
+"""With this code in `sitecustomize`, b sends only a file's beginning while `stalled` exists."""
 INTERRUPTIONS = {
     "power-cut": ("localhost,me@b", lambda process, run: True),
     "power-cut-b-first": ("me@b,localhost", lambda process, run: True),
@@ -117,14 +154,14 @@ def restore(site, stem):
             os.utime(top / name, ns=(entry["mtime_ns"],) * 2, follow_symlinks=False)
 
 
-def replay(site, clone, interruption):
+def replay(site, clone, interruption, version):
     """Let the release in `clone` leave its files in the site, which so keep inodes and ctimes."""
     top = site.project.with_name("release")
     released = _site_of(clone, top)
     (top / "modules/arignote").symlink_to(clone / "src/arignote")
     released.project, released.homes = site.project, site.homes
     released.environment |= {name: site.environment[name] for name in ("HOME", "HOMES")}
-    _interrupt(released, interruption)
+    _interrupt(released, interruption, version)
     shutil.rmtree(top)
     # The workers of the next run must not take these for their own meetings.
     for mark in site.homes.glob("*0-[01]"):
@@ -134,7 +171,7 @@ def replay(site, clone, interruption):
 def _site_of(clone, top):
     [conftest] = clone.glob("tests/**/ssh/conftest.py")
     site = runpy.run_path(str(conftest))["Site"](top)
-    site.customize(WITHOUT_OUTSIDE)
+    site.customize(WITHOUT_OUTSIDE + STALLED)
     return site
 
 
@@ -148,7 +185,9 @@ def _entry(path, top):
     try:
         whole = path.read_text().replace(str(top), "{top}")
     except UnicodeDecodeError:
-        return entry | {"base64": base64.b64encode(path.read_bytes()).decode()}
+        # The trees hold the placeholders' targets. Their lengths count, but their folder does not.
+        content = path.read_bytes().replace(bytes(top), b"/".ljust(len(bytes(top)), b"x"))
+        return entry | {"base64": base64.b64encode(content).decode()}
     text = whole.rstrip(" ")
     return entry | {"text": text} | ({} if text == whole else {"spaces": len(whole) - len(text)})
 
@@ -168,7 +207,7 @@ def _leave_mirror(site):
     (site.project / "tool").chmod(0o755)
     (site.project / "link").symlink_to("data/same")
     site.run(SCRIPT, arguments=["whole"])
-    # The second of these runs keeps aside what the first has not brought back.
+    # The second of these runs finds what the first has not brought back.
     for name in ("early", "lost"):
         with site.start(SCRIPT, arguments=[name]) as run:
             assert run.stdout.readline() == "written\n"
@@ -188,7 +227,8 @@ def _leave_placeholders(site):
     return {"project": site.project}
 
 
-def _interrupt(site, interruption):
+def _interrupt(site, interruption, version):
+    script = INTERRUPTED if version == "0.7.0" else IN_FLIGHT
     hosts, is_killed = INTERRUPTIONS[interruption]
     (outside := places(site)["outside"]).mkdir()
     for path in (
@@ -198,10 +238,11 @@ def _interrupt(site, interruption):
         outside / "labels",
     ):
         path.write_text(f"{path.name} of the user")
-    site.run(INTERRUPTED, hosts=hosts, arguments=["1", str(outside)])
-    with site.start(INTERRUPTED, hosts=hosts, arguments=["2", str(outside)]) as run:
+    site.run(script, hosts=hosts, arguments=["1", str(outside)])
+    with site.start(script, hosts=hosts, arguments=["2", str(outside)]) as run:
         assert run.stdout.readline() == "written\n", run.communicate()
         _kill([process for process in site.processes() if is_killed(process, run)])
+        (site.homes / "stalled").unlink(missing_ok=True)
         run.communicate()
     while site.processes():
         time.sleep(0.1)
@@ -209,8 +250,6 @@ def _interrupt(site, interruption):
 
 
 def _write(kind, leave, top):
-    import arignote
-
     if (file := RELEASES / f"{kind}-{arignote.__version__}.json").exists():
         return
     stored = {
@@ -227,8 +266,11 @@ def _write(kind, leave, top):
 
 
 if __name__ == "__main__":
-    kinds = {"mirror": _leave_mirror, "placeholders": _leave_placeholders}
-    kinds |= {name: partial(_interrupt, interruption=name) for name in INTERRUPTIONS}
+    kinds = {"mirror": _leave_mirror}
+    if arignote.__version__ == "0.7.0":
+        kinds["placeholders"] = _leave_placeholders
+    for name in INTERRUPTIONS:
+        kinds[name] = partial(_interrupt, interruption=name, version=arignote.__version__)
     for kind, leave in kinds.items():
         with TemporaryDirectory() as folder:
             _write(kind, leave, Path(folder).resolve())
