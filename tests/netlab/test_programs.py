@@ -75,7 +75,7 @@ CASES = {
         "python embed.py",
         "out/pairs-*",
         "float16",
-        concerns=("the workers' output_dir differs in a date",),
+        concerns=("output_dir differs in its time",),
     ),
     "diffusers": Case(
         "accelerate launch --mixed_precision fp16 lora.py",
