@@ -79,7 +79,7 @@ def test_no_text_leaves_its_line_in_a_job(tmp_path, monkeypatch):
 def test_other_systems_get_one_line(system, name):
     # Neither has all modules and functions of Linux, so the check must come before their use.
     code = f"""
-import os, signal, sys, click
+import os, shutil, signal, sys, click
 sys.modules.update(dict.fromkeys(["fcntl", "resource", "pwd", "termios"]))
 del os.sched_getaffinity, os.fork, signal.SIGUSR1, signal.SIGKILL
 sys.platform = {system!r}
