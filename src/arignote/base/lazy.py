@@ -7,6 +7,7 @@ launcher can check what a user named.
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
 
@@ -17,6 +18,9 @@ class LazyModule:
         self._name = name
 
     def __getattr__(self, name: str) -> Any:
+        # Since Python 3.15, a dataclass looks up each dotted annotation to see if it is ClassVar.
+        if sys._getframe(1).f_globals.get("__name__") == "dataclasses":
+            raise AttributeError(name)
         value = getattr(importlib.import_module(self._name), name)
         if not name.startswith("__"):
             setattr(self, name, value)
