@@ -59,17 +59,25 @@ def test_one_folder_under_two_names_gets_no_line(agree, tmp_path):
     assert agree(f"{tmp_path}/project/out", "out") == ("out", "")
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("form", [*FORMS, "%d%m-%H%M", "%b%d_%H%M"])
 def test_a_restart_looks_into_the_folders_of_earlier_times(tmp_path, monkeypatch, form):
     monkeypatch.chdir(tmp_path)
-    earlier = datetime.fromtimestamp(time.time() - 90_000)
+    earlier = datetime(2030, 12, 31, 19, 40, 5)
     for stage in "ab":
         Path(earlier.strftime(f"[{form}]/{stage}")).mkdir(parents=True)
-    found = output_dir.earlier_names(datetime.now().strftime(f"[{form}]/a"))
-    assert found == [Path(earlier.strftime(f"[{form}]/a"))]
+    for hour in range(24):
+        now = datetime(2031, 1, 2, hour, 43, 7)
+        monkeypatch.setattr(output_dir, "_STARTED_AT", now.timestamp())
+        monkeypatch.setattr(time, "time", now.timestamp)
+        found = output_dir.earlier_names(now.strftime(f"[{form}]/a"))
+        assert found == [Path(earlier.strftime(f"[{form}]/a"))], now
 
 
 def test_the_date_of_a_stage_is_not_taken_for_the_clock(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("2019-03-01").mkdir()
-    assert output_dir.earlier_names("2019-03-02") == []
+    for now in (datetime(2031, 1, 19, 3, 2), datetime(2031, 3, 2, 20, 19)):
+        monkeypatch.setattr(output_dir, "_STARTED_AT", now.timestamp())
+        monkeypatch.setattr(time, "time", now.timestamp)
+        for stage in ("2019-03-02", "03-02-2019", "03022019"):
+            assert output_dir.earlier_names(stage) == []

@@ -81,6 +81,8 @@ def _is_now(stamp: str) -> bool:
     clocks = (zone(moment) for moment in moments[::60] for zone in (time.localtime, time.gmtime))
     has_time = not re.fullmatch(_DATE, stamp) or len(digits) == 6
     forms = ["%Y%m%d", "%y%m%d", "%d%m%Y", "%m%d%Y", *(["%H%M", "%I%M"] if has_time else [])]
+    # From 20:00 to 20:59, the time in a name like 0131_2043 looks like a year.
+    forms += ["%m%d%H%M", "%d%m%H%M"] if re.fullmatch(r"\d{4}\D20\d\d", stamp) else []
     is_by_clock = any(time.strftime(form, clock) in digits for clock in clocks for form in forms)
     return is_by_clock or int(digits[:10]) in moments
 
