@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from arignote.base import control, segments
+from arignote.base import claims, control, segments
 from arignote.launch.leftovers import Leftovers
 from arignote.ssh.host.torchrun import Torchrun
 
@@ -83,20 +83,52 @@ def test_segments_of_a_process_that_has_ended():
     assert segments.mapped_segments(2**22 + 1) == set()
 
 
-@pytest.mark.parametrize("launcher", ["mpi", "ssh"])
-def test_only_claimed_segments_of_torch_are_removed(tmp_path, monkeypatch, launcher):
-    folder, mine, other = (tmp_path / name for name in ("control", "torch_1_2_0", "torch_1_3_0"))
-    folder.mkdir()
-    mine.touch()
-    other.touch()
-    monkeypatch.setattr(segments, "SHARED", tmp_path)
+@pytest.fixture
+def counters():
+    """Two files with the names of torch's counters."""
+    files = [Path(f"/dev/shm/torch_{os.getpid()}_test_{number}") for number in range(2)]
+    for file in files:
+        file.touch()
+    yield files
+    for file in files:
+        file.unlink(missing_ok=True)
+
+
+@pytest.mark.parametrize("launcher", ["mpi", "killed mpi", "ssh"])
+def test_only_claimed_files_are_removed(tmp_path, monkeypatch, counters, launcher):
+    folder, sockets = tmp_path / "control", tmp_path / "torch_my work/pymp-abcd1234"
+    mine, other = counters
+    for path in (folder, sockets):
+        path.mkdir(parents=True)
+    (sockets / "listener").touch()
     monkeypatch.setenv(control.CONTROL_VARIABLE, str(folder))
-    segments.claim_segment(mine.name)
+    # A full disk has cut this one.
+    (folder / claims.FILE).write_text(f"\0{sockets.parent}")
+    for path in (mine, sockets):
+        claims.claim(str(path))
     assert mine.exists()
+    monkeypatch.delenv(control.CONTROL_VARIABLE)
     if launcher == "mpi":
         Leftovers(folder).close()
+    elif launcher == "killed mpi":
+        Leftovers(folder)._shell.communicate()
     else:
         torchrun = Torchrun(None, None)
         torchrun._folder = folder
         torchrun.remove_folder()
-    assert (mine.exists(), other.exists()) == (False, True)
+    assert (mine.exists(), sockets.exists(), other.exists()) == (False, False, True)
+    assert sockets.parent.exists()
+
+
+def test_without_a_control_folder_a_claim_lasts_as_long_as_its_process(counters, wait_until):
+    mine = counters[0]
+    program = (
+        "import psutil, sys; from arignote.base.claims import claim; claim(sys.argv[1])\n"
+        "print(*psutil.Process().children(True), flush=True); input()"
+    )
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    command = [sys.executable, "-I", "-c", program, mine]
+    with subprocess.Popen(command, start_new_session=True, **pipes) as worker:
+        assert worker.stdout.readline() == b"\n" and mine.exists()
+        os.killpg(worker.pid, signal.SIGKILL)
+    wait_until(lambda: not mine.exists(), 60, "the file's removal")

@@ -6,6 +6,7 @@ import json
 import shlex
 import sys
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -38,3 +39,30 @@ def test_two_and_four_hosts_give_the_bits_of_one(netlab: Any, train: Any) -> Non
         (start,) = (e for e in map(json.loads, events) if e["event"] == "start")
         where = [peer["host"] for peer in start["peers"]]
         assert where == sorted([f"h{i}" for i in range(hosts)] * (4 // hosts))
+
+
+KILLED = """
+import glob, os, signal, torch
+torch.distributed.init_process_group("gloo")
+batches = iter(torch.utils.data.DataLoader(torch.zeros(8, 2), num_workers=1))
+next(batches)
+torch.distributed.barrier()
+if torch.distributed.get_rank() == 1:
+    print(len(glob.glob(os.environ["TMPDIR"] + "/pymp-*")), "folders", flush=True)
+    os.kill(os.getpid(), signal.SIGKILL)
+torch.distributed.barrier()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.cold
+@pytest.mark.parametrize("options", ["", "--restarts 1"])
+def test_killed_workers_leave_no_folder_of_a_loader_on_any_host(netlab: Any, options: str) -> None:
+    (netlab.folder / "train.py").write_text(KILLED)
+    run = f"{shlex.quote(sys.executable)} -m arignote run --hosts h0:1,h1:1 {options} train.py"
+    # The path of a socket must be short.
+    with TemporaryDirectory(dir="/tmp") as temporary:
+        left = f"ls {temporary} | grep pymp-"
+        lines = f"{run}; for _ in $(seq 300); do {left} > /dev/null || exit 0; sleep 0.1; done"
+        netlab.environment["TMPDIR"] = temporary
+        assert "2 folders" in netlab("2", "1gbit", "--", "sh", "-c", f"{lines}; exit 1").out

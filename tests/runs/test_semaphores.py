@@ -1,4 +1,4 @@
-"""However a run ends, the semaphores and the shared memory of `multiprocessing` are removed."""
+"""However a run ends, the semaphores, memory and folders of `multiprocessing` are removed."""
 
 import json
 import os
@@ -10,7 +10,7 @@ import pytest
 pytestmark = pytest.mark.cold
 
 SCRIPT = """
-import json, multiprocessing, os, signal, sys, time
+import json, multiprocessing.connection, os, signal, sys, time
 from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
 
@@ -34,6 +34,8 @@ if __name__ == "__main__":
     context.Process(target=child, args=(lock, ready)).start()
     ready.wait()
     names = [f"sem.{lock._semlock.name[1:]}", memory.name]
+    if sys.argv[1] != "refusal":
+        names.append(os.path.dirname((listener := multiprocessing.connection.Listener()).address))
     Path(f"{os.getpid()}.new").write_text(json.dumps(names))
     os.rename(f"{os.getpid()}.new", f"{os.getpid()}.json")
     time.sleep(200)

@@ -18,9 +18,10 @@ from typing import Any
 import numpy as np
 
 from arignote.base import internals
+from arignote.base.claims import claim
 from arignote.base.devices import ACCELERATOR
 from arignote.base.lazy import torch
-from arignote.base.segments import claim_segment
+from arignote.base.segments import SHARED
 from arignote.base.topology import why_no_gpu
 
 _OUT_OF_MEMORY = re.compile(
@@ -336,7 +337,7 @@ def lend(vector: torch.Tensor) -> dict[str, Any]:
     fields = internals.share_gpu_memory(vector.untyped_storage())
     for field in fields:
         if isinstance(field, bytes) and re.fullmatch(rb"/torch_\w+", field):
-            claim_segment(field[1:].decode())
+            claim(f"{SHARED}{field.decode()}")
     return {
         "device": identity(vector.device),
         "offset": vector.storage_offset(),

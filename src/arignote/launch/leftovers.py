@@ -3,8 +3,8 @@
 MPICH and Open MPI delete their segments in /dev/shm at the end of a run. Killed workers never get
 there, and after a few crashes the host's memory is full. So the launcher notes which segments its
 workers map, and removes those that are left after all processes have ended. That misses a worker
-that is killed as it starts, so on one host Open MPI gets a folder of its own there. Workers claim
-torch's counters of shared GPU memory by name. All other files are in the run's control folder.
+that is killed as it starts, so on one host Open MPI gets a folder of its own there. All other files
+are in the run's control folder, or are named there (`base/claims.py`).
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from arignote.base import claims
 from arignote.base.control import CONTROL_VARIABLE
-from arignote.base.segments import SHARED, claimed_segments, mapped_segments
+from arignote.base.segments import SHARED, mapped_segments
 
 _FOLDER_VARIABLE = "OMPI_MCA_btl_sm_backing_directory"
 _AFTER_DEATH = f"""
@@ -27,6 +28,7 @@ for _ in $(seq 300); do
   sleep 0.2
   grep -qsz "^{CONTROL_VARIABLE}=$1$" /proc/[0-9]*/environ || break
 done
+[ -O "$1" ] && [ ! -L "$1" ] && ({claims.REMOVE}) < "$1/{claims.FILE}"
 rm -rf "$@"
 """
 
@@ -58,9 +60,8 @@ class Leftovers:
             self.variables = {_FOLDER_VARIABLE: str(self._folder)}
 
     def note(self, pids: Iterable[int]) -> None:
-        """Add the segments that these processes map now, and those that workers have claimed."""
-        mapped = {segment for pid in pids for segment in mapped_segments(pid)}
-        new = (mapped | claimed_segments(self._control_folder)) - self._segments
+        """Add the segments that these processes map now."""
+        new = {segment for pid in pids for segment in mapped_segments(pid)} - self._segments
         self._segments |= new
         assert self._shell.stdin is not None
         with suppress(BrokenPipeError):
@@ -68,11 +69,12 @@ class Leftovers:
             self._shell.stdin.flush()
 
     def close(self) -> None:
-        """Remove the segments that still exist; all processes have ended."""
+        """Remove the segments and the claimed files that still exist; all processes have ended."""
         self._shell.kill()
         with suppress(BrokenPipeError):
             self._shell.communicate()
         shutil.rmtree(self._folder, ignore_errors=True)
-        for segment in self._segments | claimed_segments(self._control_folder):
+        claims.remove_claimed(self._control_folder)
+        for segment in self._segments:
             with suppress(OSError):
                 segment.unlink(missing_ok=True)

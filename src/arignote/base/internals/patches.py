@@ -144,3 +144,21 @@ def patch_of_spawned_commands(change: Callable[[str], str]) -> Patch:
         return spawn
 
     return Patch(lambda: util, "spawnv_passfds", wrap)
+
+
+def patch_of_temporary_folder(note: Callable[[str], None]) -> Patch:
+    """Return the patch that calls `note` with each folder that `multiprocessing` creates."""
+    from multiprocessing import current_process, util
+
+    def wrap(original: Callable[[], str]) -> Callable[[], str]:
+        def get_temp_dir() -> str:
+            # A child may have inherited the folder, which its parent then still needs.
+            is_new = not vars(current_process())["_config"].get("tempdir")
+            folder = original()
+            if is_new:
+                note(folder)
+            return folder
+
+        return get_temp_dir
+
+    return Patch(lambda: util, "get_temp_dir", wrap)

@@ -16,6 +16,7 @@ _DDP = "DistributedDataParallel"
 
 REASONS: dict[str, dict[str, str]] = {
     "One worker's failure ends all": {"sys": "excepthook exit", "os": "_exit"},
+    "A killed worker leaves no folder": {"multiprocessing": "get_temp_dir"},
     "A rule sees passes and steps": {
         "torch": "backward",
         "Optimizer": "__init__",

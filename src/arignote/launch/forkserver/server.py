@@ -30,6 +30,7 @@ import numpy as np
 import torch
 
 from arignote.base.channel import Message, channel_pair, peer_of, receive, send
+from arignote.base.claims import claim_folders_of_multiprocessing
 from arignote.base.control import die_with_parent
 from arignote.base.fork_server import DYING_SECONDS, remove_sockets
 from arignote.base.internals import COMPILER_MODULE
@@ -204,6 +205,8 @@ class Server:
         # Torch read this variable when the server started, perhaps for another number of workers.
         torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", torch.get_num_threads())))
         os.chdir(message["folder"])
+        # The server may have imported torch before it knew of a run.
+        claim_folders_of_multiprocessing()
         if script := script_of(message["arguments"]):
             run_script(script, warm=(message["arguments"][0], message["rank"]) in self._warm)
         from arignote.comm.process_groups import leave_mpi

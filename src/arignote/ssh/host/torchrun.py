@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from arignote.base import control
-from arignote.base.segments import claimed_segments
+from arignote.base.claims import remove_claimed
 from arignote.ssh.channel import Channel
 from arignote.ssh.host import command, defaults
 from arignote.ssh.host.environment import with_offered
@@ -175,12 +175,10 @@ class Torchrun:
         self.remove_folder()
 
     def remove_folder(self) -> None:
-        """Remove the control folder and the segments that it names; all processes have ended."""
+        """Remove the control folder and the files that it claims; all processes have ended."""
         self._is_over.set()
         if (folder := self._folder) is not None:
-            for segment in claimed_segments(folder):
-                with suppress(OSError):
-                    segment.unlink()
+            remove_claimed(folder)
             shutil.rmtree(folder, ignore_errors=True)
 
     def _watch(self, standby: Standby, folder: Path, streams: Streams) -> None:
