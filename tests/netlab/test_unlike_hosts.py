@@ -4,6 +4,7 @@ import json
 import shlex
 import sys
 
+import pytest
 from unlike_hosts import AHEAD_SECONDS, GUEST_HOME, HOME, OTHER_UPTIME, ZONE_SECONDS, typed_on
 
 PYTHON = shlex.quote(sys.executable)
@@ -34,9 +35,17 @@ print("\\n" + json.dumps([facts, times, time.monotonic()]))
 """
 
 
-def test_users_folders_clocks_and_compilers_differ(lab):
-    lines = [f"{login} {PYTHON} - < train.py | tail -n 1" for login in ("", "ssh b", "ssh c", "")]
-    out = lab("\n".join(lines), FACTS, hosts=3, timeout=AHEAD_SECONDS / 2)
+IS_FORKED = "import warm_start.stub  # torch\nassert warm_start.stub.is_warm\n"
+
+
+@pytest.mark.parametrize("is_forked", [False, True], ids=["cold", "forked"])
+def test_users_folders_clocks_and_compilers_differ(request, lab, is_forked):
+    if is_forked and request.config.getoption("cold"):
+        pytest.skip("--cold")
+    (lab.top / "facts.py").write_text(IS_FORKED * is_forked + FACTS)
+    logins = "", "ssh b", "ssh c", ""
+    lines = [f"{login} {PYTHON} $TOP/facts.py | tail -n 1" for login in logins]
+    out = lab("\n".join(lines), hosts=3, timeout=AHEAD_SECONDS / 2)
     (_, before, _), b, c, (first, after, uptime) = map(json.loads, out.splitlines())
     assert (first["user"], first["home"], first["marks"]) == ("root", HOME, ["/tmp/mark-h0"])
     assert "cc" in first["compilers"] and first["zone"] != ZONE_SECONDS

@@ -130,3 +130,19 @@ def test_nothing_outlives_the_pool(environment, wait_until):
     process.communicate()
     wait_until(lambda: all(has_ended(one.pid) for one in family), 60, "the end of all")
     assert not Path(folder).exists()
+
+
+FRAMEWORKS = """
+import os, sys
+before = [name in vars(sys)["modules"] for name in ("scipy.stats", "transformers", "accelerate")]
+import transformers, huggingface_hub
+has_compiler = "torch._dynamo.eval_frame" in vars(sys)["modules"]
+print(*before, has_compiler, huggingface_hub.constants.HF_HOME)
+"""
+
+
+@pytest.mark.slow
+def test_a_framework_finds_its_libraries_with_its_own_variables(environment, tmp_path):
+    for home in (tmp_path / "first", tmp_path / "second"):
+        process = start(environment | {"HF_HOME": str(home)}, "-c", IS_WARM + FRAMEWORKS)
+        assert process.communicate()[0] == f"True\nTrue False False False {home}\n"

@@ -8,6 +8,7 @@ import unlike_hosts
 from emulated_hosts import cannot_run, require_netlab
 from obstacles import SSH_CLIENT, SSHD, ssh_server
 from unlike_hosts import GUEST, GUEST_HOME, HOME, OTHER_UPTIME
+from warm_start.pool import without_pools
 
 PLAIN = (Path(__file__).parents[2] / "unchanged/ddp/user_scripts/far_apart.py").read_text()
 LEFT = "grep -lsE 'arignote.ss[h]|wrapper.p[y]|train.p[y]|comm.rela[y]|doctor.prob[e]|BatchMod[e]' /proc/[0-9]*/cmdline"  # noqa: E501
@@ -62,11 +63,15 @@ class Lab:
         """
         (self.project / "train.py").write_text(script)
         top, mpis = self.top, [] if has_mpi else Path(sys.prefix).glob("bin/mpi[re][ux]*")
-        home = f"$([ $N != 0 ] || echo -oSetEnv=HOME={HOME})"
-        (top / "sshd.sh").write_text(
-            f"set -e; cd {top}{ssh_server(f'{sshd} {home}', OTHER_UPTIME)}"
-        )
         environment = self.netlab.environment
+        # An agent only finds its forked workers with these folders. `cold` tests have no pool.
+        path = environment.get("PYTHONPATH", "")
+        forks = f"PYTHONPATH={path}" if without_pools(path) != path else ""
+        home = f"$([ $N = 0 ] && echo {HOME} || echo {GUEST_HOME})"
+        variables = f'"-oSetEnv=HOME={home} {forks}"'
+        (top / "sshd.sh").write_text(
+            f"set -e; cd {top}{ssh_server(f'{sshd} {variables}', OTHER_UPTIME)}"
+        )
         setup = [
             unlike_hosts.command(top, environment, installed=self.installed, **differences),
             *(f"mount --bind /dev/null {program}" for program in mpis),

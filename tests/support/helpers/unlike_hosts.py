@@ -41,10 +41,8 @@ def command(top, environment, *, installed=(), has_compiler=False, ahead_seconds
         environment: the variables on h0. Other hosts only have what its search paths name.
         installed: more paths that all hosts have, even below /tmp or a closed folder.
     """
-    from warm_start.pool import without_pools
-
     top.chmod(0o755)
-    searched = without_pools(":".join(environment.get(name, "") for name in _SEARCH_PATHS))
+    searched = ":".join(environment.get(name, "") for name in _SEARCH_PATHS)
     # The clone's own folder may be closed.
     everywhere = [top, *ROOT.iterdir(), *_parts_of_python(), *installed, *searched.split(":")]
     named = [path for value in environment.values() for path in value.split(":")]

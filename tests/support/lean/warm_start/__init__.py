@@ -7,8 +7,10 @@ calls `stub.hand_over`:
                 it only forwards signals, and ends as its fork does.
     pool.py     One process for the session. It passes each request to a warm process that has
                 imported torch under the same conditions, which it starts if there is none.
+                A program that names transformers or Lightning gets one with their libraries too.
     warm.py     That process forks a monitor, which forks the program and reports its exit code.
-    program.py  The fork takes the stub's place, and runs the program.
+    program.py  The fork takes the stub's place, also as an unlike host's guest, and runs the
+                program.
 
 A fork differs from a cold start in its process id, its process group, its scheduling policy, and
 two frames at the bottom of its stack. A signal to the stub's group reaches the fork but not its

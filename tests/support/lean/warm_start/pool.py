@@ -14,22 +14,27 @@ import tempfile
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from warm_start.stub import MESSAGE_BYTES, SOCKET, credentials
+from warm_start.stub import MESSAGE_BYTES, SOCKET, confinement, rights
 
 _LEAN = str(Path(__file__).parents[1])
-_WARM = "from warm_start import program, warm; program.run(warm.serve())"
-_MOST_WARM = 12
-"""Each takes about 400 MB. The one that has been idle longest makes room for a new one."""
+_WARM = "from warm_start import program, warm; program.run(warm.serve({}))"
+_MOST_WARM = 24
+"""Each takes about 300 MB. The one that has been idle longest makes room for a new one."""
 
 
 @contextmanager
 def started():
     """Yield the folder that processes need on their PYTHONPATH to be forked."""
     # The path of a socket must be short.
-    folder = tempfile.mkdtemp(prefix="arignote-warm-", dir="/tmp")
+    closed = tempfile.mkdtemp(prefix="arignote-warm-", dir="/tmp")
+    # Whoever reaches the socket can act as this user. So others only reach it on an unlike host,
+    # which mounts the inner folder for its guest.
+    os.mkdir(folder := f"{closed}/pool")
+    os.chmod(folder, 0o755)
     Path(folder, __package__).symlink_to(Path(__file__).parent)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(f"{folder}/{SOCKET}")
+        os.chmod(f"{folder}/{SOCKET}", 0o777)
         listener.listen(socket.SOMAXCONN)
         pool = subprocess.Popen(
             [sys.executable, "-m", __name__, folder, str(listener.fileno())],
@@ -47,14 +52,20 @@ def without_pools(path):
     return os.pathsep.join(one for one in path.split(os.pathsep) if not Path(one, SOCKET).exists())
 
 
-def _start_warm(request):
+def _start_warm(request, folder):
     """Return a new warm process, and the channel to it."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     variables = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
+    variables |= request["import_variables"] | {"PYTHONPATH": _LEAN}
+    if request["wrong_clock"]:
+        handle, library = tempfile.mkstemp(".so", dir=Path(folder).parent)
+        with open(handle, "wb") as file:
+            file.write(request["wrong_clock"])
+        variables["LD_PRELOAD"] = f"{library} {variables.get('LD_PRELOAD', '')}"
     with theirs:
         process = subprocess.Popen(
-            [sys.executable, "-c", _WARM],
-            env=variables | request["import_variables"] | {"PYTHONPATH": _LEAN},
+            [sys.executable, "-c", _WARM.format(request["uses_frameworks"])],
+            env=variables,
             cwd=_LEAN,
             stdin=theirs,
             # Python remembers whether it can seek in a stream, and those of most forks are pipes.
@@ -65,19 +76,26 @@ def _start_warm(request):
     return process, ours
 
 
-def _serve(listener, warm):
+def _can_serve(request):
+    can_become_user = os.geteuid() == 0 and request["user"]
+    has_rights = request["rights"] == rights() or can_become_user
+    return has_rights and request["confinement"] == confinement()
+
+
+def _serve(listener, folder, warm):
     while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:
         # If the channel closes without an answer, the stub starts cold.
         with listener.accept()[0] as channel, suppress(OSError, EOFError):
             request = marshal.loads(channel.recv(MESSAGE_BYTES, socket.MSG_PEEK))
-            if request["credentials"] != credentials():
+            if not _can_serve(request):
                 continue
             variables = request["import_variables"]
             threads = 1 if variables.get("OMP_NUM_THREADS") == "1" else len(request["cores"])
             # Forks of one process have the same hashes and addresses. That would hide an order of
             # a set on which workers disagree, so neighbors come from different processes.
             key = frozenset(variables.items()), threads, request["has_odd_rank"]
-            warm[key] = warm.pop(key, None) or _start_warm(request)
+            key += request["uses_frameworks"], request["wrong_clock"]
+            warm[key] = warm.pop(key, None) or _start_warm(request, folder)
             socket.send_fds(warm[key][1], [b"."], [channel.fileno()])
             if len(warm) > _MOST_WARM:
                 warm.pop(next(iter(warm)))[1].close()
@@ -90,12 +108,12 @@ def main(folder, listener):
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     warm = {}
     try:
-        _serve(socket.socket(fileno=int(listener)), warm)
+        _serve(socket.socket(fileno=int(listener)), folder, warm)
     finally:
         for process, _ in warm.values():
             process.kill()
             process.wait()
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(Path(folder).parent, ignore_errors=True)
 
 
 if __name__ == "__main__":

@@ -13,6 +13,7 @@ import signal
 import struct
 import sys
 import tempfile
+import time
 from contextlib import suppress
 from importlib.machinery import BuiltinImporter, PathFinder, SourceFileLoader
 from pathlib import Path
@@ -22,7 +23,10 @@ from warm_start import stub
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _LIBC.sbrk.restype = _LIBC.malloc.restype = ctypes.c_size_t
-_CLONE = {"net": 1 << 30, "uts": 1 << 26, "ipc": 1 << 27, "pid": 1 << 29, "mnt": 1 << 17}
+_CLONE_BITS = {"net": 30, "uts": 26, "ipc": 27, "pid": 29, "mnt": 17, "time": 7}
+_PR_SET_DUMPABLE = 4
+_HIDDEN = ("torch", "numba", "transformers", "huggingface_hub")
+"""Arignote behaves differently if a program has imported these."""
 _PR_SET_MM = 35
 _PR_SET_MM_MAP = 14
 
@@ -43,7 +47,7 @@ def enter_namespaces(request, stub_process):
     """Go to the stub's emulated host, if it is on one."""
     kinds = [kind for kind, its in request["namespaces"].items() if its != stub.namespace(kind)]
     if kinds:
-        _call("setns", stub_process, sum(_CLONE[kind] for kind in kinds))
+        _call("setns", stub_process, sum(1 << _CLONE_BITS[kind] for kind in kinds))
 
 
 def _search_path(request):
@@ -75,6 +79,10 @@ def take_place(request):
     if os.environ.get("ARIGNOTE_STARTED") == str(request["pid"]):
         os.environ["ARIGNOTE_STARTED"] = str(os.getpid())
     _show_in_proc(request["command"])
+    if request["rights"] != stub.rights():
+        _become(*request["user"])
+    time.tzset()  # An unlike host has a time zone of its own.
+    sys.dont_write_bytecode = not request["writes_bytecode"]
     sys.executable = request["executable"]
     sys.orig_argv = request["command"]
     sys.argv = request["argv"]
@@ -90,7 +98,15 @@ def take_place(request):
     # Python and Numba seed their generators anew after a fork by themselves.
     sys.modules["numpy"].random.seed()
     sys.modules["torch"].default_generator.seed()
-    sys.meta_path[:0] = [_Hidden("torch"), _Hidden("numba")]
+    sys.meta_path[:0] = [_Hidden(name) for name in _HIDDEN if name in sys.modules]
+
+
+def _become(user, group, groups):
+    os.setgroups(groups)
+    os.setgid(group)
+    os.setuid(user)
+    # Otherwise the files in /proc/self would still belong to root.
+    _call("prctl", _PR_SET_DUMPABLE, 1, 0, 0, 0)
 
 
 def _show_in_proc(command):

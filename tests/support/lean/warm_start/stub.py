@@ -14,20 +14,23 @@ SOCKET = "warm-start.socket"
 """The pool's folder has this file. It is on PYTHONPATH, which launchers pass on to other hosts."""
 MESSAGE_BYTES = 1 << 17
 MOST_FILES = 250
-NAMESPACES = ("net", "uts", "ipc", "pid", "mnt")
+_NAMESPACES = ("net", "uts", "ipc", "pid", "mnt", "time")
 
 _MODULES = r"torch\.|arignote\.(trainer|launch\.forkserver\.server|tools\.(bench|doctor))"
 """These import torch. Our launcher does not, so it keeps its terminal and its process group."""
 _LEADS_TO_TORCH = (
-    r"torch|import arignote|arignote\.(?!base|cli|launch|ssh)|runpy|composed|spawn_main"
+    r"torch|import arignote|arignote\.(?!base|cli|launch|ssh)|runpy|composed|spawn_main|standby"
 )
 """Words in a program that make a fork worthwhile. A wrong guess only costs time."""
 _READ_AT_IMPORT = (
-    r"PYTHON(?!PATH)|LANG$|LC_|TZ$|LD_|MALLOC_|GLIBC_|G?OMP_|MKL_|OPENBLAS_|NPY_|NUMBA_|ATEN_"
+    r"PYTHON(?!PATH|DONTWRITE)|LANG$|LC_|LD_|MALLOC_|GLIBC_|G?OMP_|MKL_|OPENBLAS_|NPY_|NUMBA_|ATEN_"
     r"|PYTORCH_|TORCH_(?!NCCL_|DEVICE_BACKEND_AUTOLOAD)"
 )
 """Variables that act when Python starts or a library is loaded, and so cannot be changed later."""
 _NEEDS_COLD_START = rf"""environ\b.*["']({_READ_AT_IMPORT})|killpg"""
+_FRAMEWORKS = r"transformers|lightning"
+_READ_BY_FRAMEWORKS = r"HF_|HUGGING|TRANSFORMERS_|USE_|TQDM_|XDG_CACHE_HOME"
+"""The variables that the frameworks' libraries read when they are imported."""
 _RANKS = ("RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 """Conda's Python has no functions for these calls of Linux."""
@@ -47,26 +50,29 @@ def hand_over():
     pool = find_pool()
     if pool is None:
         return
-    sys.meta_path.insert(0, _ShowForks(pool))
-    if is_warm or not _can_fork():
+    if "psutil" in sys.modules:
+        show_forks(sys.modules["psutil"], pool)
+    else:
+        sys.meta_path.insert(0, _ShowForks(pool))
+    if is_warm or not (program := _program_to_fork()):
         return
     files = open_files()
     # Signals stay pending until there is a fork.
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as channel:
-        fork = _ask(channel, pool, files, blocked)
+        fork = _ask(channel, pool, program, files, blocked)
         if fork is not None:
             _stand_in(channel, fork, files)
     signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
 
-def _can_fork():
-    """Return whether the program is likely to import torch, and would not notice the fork."""
+def _program_to_fork():
+    """Return the program's text or module, if it likely imports torch and cannot notice a fork."""
     words = sys.orig_argv[2:] if sys.orig_argv[1:2] == ["-u"] else sys.orig_argv[1:]
     if not words or os.isatty(0):
-        return False
+        return ""
     if words[0] == "-m":
-        return bool(re.match(_MODULES, words[1]))
+        return words[1] if re.match(_MODULES, words[1]) else ""
     # Short programs that look at `sys.modules` test what is imported.
     if words[0] == "-c" and "sys.modules" not in words[1]:
         text = words[1]
@@ -74,8 +80,17 @@ def _can_fork():
         with open(words[0], encoding="utf-8", errors="replace") as file:
             text = file.read()
     else:
+        return ""
+    is_suited = re.search(_LEADS_TO_TORCH, text) and not re.search(_NEEDS_COLD_START, text)
+    return text if is_suited else ""
+
+
+def _uses_frameworks(program):
+    # Without this variable, they would read HOME.
+    if "HF_HOME" not in os.environ:
         return False
-    return bool(re.search(_LEADS_TO_TORCH, text)) and not re.search(_NEEDS_COLD_START, text)
+    sets_variable = re.search(rf"""environ\b.*["']({_READ_BY_FRAMEWORKS})""", program)
+    return bool(re.search(_FRAMEWORKS, program)) and not sets_variable
 
 
 def open_files():
@@ -103,32 +118,72 @@ def signal_process(descriptor, number):
     _system_call(_PIDFD_SEND_SIGNAL, descriptor, number, 0, 0)
 
 
-def credentials():
+def _status(*names):
+    with open("/proc/self/status") as status:
+        return [line for line in status if line.startswith(names)]
+
+
+def confinement():
     """Return what a fork cannot take over, and must have in common with the stub."""
-    with open("/proc/self/status") as status, open("/proc/self/cgroup") as cgroup:
-        rights = [line for line in status if line.startswith(("Uid", "Gid", "Cap", "Seccomp"))]
+    with open("/proc/self/cgroup") as cgroup:
         groups = cgroup.read()
-    return [sys.prefix, rights, groups, os.readlink("/proc/self/ns/user"), os.nice(0)]
+    return [sys.prefix, _status("Seccomp", "CapBnd"), groups, namespace("user"), os.nice(0)]
+
+
+def rights():
+    """Return the user's ids and capabilities."""
+    return _status("Uid", "Gid", "CapInh", "CapPrm", "CapEff", "CapAmb")
+
+
+def _plain_user():
+    """Return the ids that a fork of root can take over; None if the user has capabilities."""
+    has_none = all(not int(line.split()[1], 16) for line in _status("CapPrm", "CapInh"))
+    return (os.getuid(), os.getgid(), os.getgroups()) if has_none else None
+
+
+def _wrong_clock():
+    """Return the bytes of the library that sets the clock of an unlike host, if this is one."""
+    with suppress(FileNotFoundError), open("/etc/ld.so.preload") as names:
+        if (name := names.read()).endswith("/wrong_clock.so"):
+            with open(name, "rb") as library:
+                return library.read()
+    return b""
 
 
 def namespace(kind):
-    return os.readlink(f"/proc/self/ns/{kind}")
+    """Return the name of this process's namespace; an old kernel has none for the time."""
+    path = f"/proc/self/ns/{kind}"
+    return os.readlink(path) if os.path.lexists(path) else ""
 
 
-def _describe(pool, files, blocked):
-    import resource
-
-    variables = {k: v for k, v in os.environ.items() if re.match(_READ_AT_IMPORT, k)}
+def _import_variables(uses_frameworks):
+    """Return them in one spelling, since each set of them costs a warm process."""
+    read = f"{_READ_AT_IMPORT}|{_READ_BY_FRAMEWORKS}" if uses_frameworks else _READ_AT_IMPORT
+    variables = {k: v for k, v in os.environ.items() if re.match(read, k)}
     if sys.orig_argv[1] == "-u":
         variables["PYTHONUNBUFFERED"] = "1"
+    defaults = {"LANG": "C.UTF-8", "LC_CTYPE": "C.UTF-8"}
+    defaults["MKL_NUM_THREADS"] = variables.get("OMP_NUM_THREADS")
+    return {name: value for name, value in variables.items() if value != defaults.get(name)}
+
+
+def _describe(pool, program, files, blocked):
+    import resource
+
+    uses_frameworks = _uses_frameworks(program)
     rank = next((os.environ[name] for name in _RANKS if name in os.environ), "0")
     umask = os.umask(0)
     os.umask(umask)
     limits = [value for name, value in vars(resource).items() if name.startswith("RLIMIT_")]
     return {
-        "import_variables": variables,
+        "import_variables": _import_variables(uses_frameworks),
+        "writes_bytecode": not sys.dont_write_bytecode,
         "has_odd_rank": rank.endswith(tuple("13579")),
-        "credentials": credentials(),
+        "uses_frameworks": uses_frameworks,
+        "confinement": confinement(),
+        "rights": rights(),
+        "user": _plain_user(),
+        "wrong_clock": _wrong_clock(),
         "pool": pool,
         "pid": os.getpid(),
         "leads_group": os.getpgrp() == os.getpid(),
@@ -142,20 +197,20 @@ def _describe(pool, files, blocked):
         "cores": os.sched_getaffinity(0),
         "umask": umask,
         "limits": {limit: resource.getrlimit(limit) for limit in limits},
-        "namespaces": {kind: namespace(kind) for kind in NAMESPACES},
+        "namespaces": {kind: namespace(kind) for kind in _NAMESPACES},
         "blocked": list(map(int, blocked)),
         "ignored": [n for n in range(1, 32) if signal.getsignal(n) == signal.SIG_IGN],
     }
 
 
-def _ask(channel, pool, files, blocked):
+def _ask(channel, pool, program, files, blocked):
     """Return a descriptor of the forked process; None if there is none."""
     processes = []
     try:
         for pid in (os.getpid(), os.getppid()):
             processes.append(open_process(pid))
         channel.connect(f"{pool}/{SOCKET}")
-        request = marshal.dumps(_describe(pool, files, blocked))
+        request = marshal.dumps(_describe(pool, program, files, blocked))
         if len(request) > MESSAGE_BYTES or len(processes + files) > MOST_FILES:
             return None
         socket.send_fds(channel, [request], processes + files)

@@ -12,6 +12,7 @@ import socket
 import sys
 from contextlib import suppress
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 from warm_start import program, stub
@@ -21,6 +22,11 @@ numpy.random torch torch.fx.experimental.symbolic_shapes numba
 pydantic.main pydantic.fields pydantic.types PIL.Image click cloudpickle statistics
 """
 """Not `torch._dynamo`: it notes torch's collectives, so it must come after we have patched them."""
+_OF_FRAMEWORKS = """
+transformers huggingface_hub.hf_api scipy.optimize scipy.signal scipy.stats pandas pyarrow.parquet
+jinja2.sandbox fsspec
+"""
+"""The parts of Lightning's and the Trainer's imports that hold no function which we patch."""
 _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
 
 
@@ -31,13 +37,16 @@ class _Sought(set):
         self.add(name)
 
 
-def _import_libraries():
+def _import_libraries(uses_frameworks):
     sought = _Sought(sys.modules.keys() - {"__main__", "sitecustomize", "warm_start"})
     sys.meta_path.insert(0, sought)
     gc.disable()
     os.environ[_AUTOLOAD] = "0"
     for name in _LIBRARIES.split():
         import_module(name)
+    for name in _OF_FRAMEWORKS.split() if uses_frameworks else ():
+        if find_spec(name.partition(".")[0]):
+            import_module(name)
     # Numba imports the rest of itself when it first compiles a function.
     import_module("numba").njit(lambda: 0)()
     sys.meta_path.remove(sought)
@@ -47,12 +56,12 @@ def _import_libraries():
     return sought
 
 
-def serve():
+def serve(uses_frameworks):
     """Serve until the pool closes the channel; return only in a fork, with its request."""
     stub.is_warm = True
     pool = stub.open_process(os.getppid())
     del sys.path[0]
-    sought = _import_libraries()
+    sought = _import_libraries(uses_frameworks)
     with socket.socket(fileno=os.dup(0)) as requests:
         while True:
             channels = socket.recv_fds(requests, 1, 1)[1]
