@@ -23,8 +23,11 @@ import extended
 import hypothesis
 import psutil
 import pytest
+import supplied_timings
 import torch
 from thread_communicator import run_threads, thread_comms
+from tiers import durations, rotation
+from tiers.stages import SELECTIONS
 from warm_start import pool, stub
 from xdist.scheduler import LoadScopeScheduling
 
@@ -46,11 +49,6 @@ from arignote.unchanged import precompile
 
 MPICH = Path(sys.prefix) / "mpich" / "bin" / "mpiexec"
 TESTS = Path(__file__).parent
-SHARED_JOBS = "tests/gpu/"
-"""The tests in this folder share their jobs, so they all run in one process of xdist."""
-LONGEST = ("tests/netlab/", "tests/unchanged/")
-"""These start first, so that no process is left alone with a long file at the end."""
-
 
 # More threads may give a matrix product other bits. So workers in this process have one each, and
 # runs of real processes whose weights are compared with others get `launch.threads=1`.
@@ -72,15 +70,18 @@ _OWN = {name: os.environ.get(name) for name in ("HF_HUB_OFFLINE", "HF_HOME")}
 _OWN = json.loads(os.environ.setdefault("TESTS_USER_VARIABLES", json.dumps(_OWN)))
 USER_ENVIRONMENT = {name: value for name, value in (os.environ | _OWN).items() if value is not None}
 # Hugging Face's libraries read these when they are imported: no network, and a cache for the tests.
-HF_CACHE = TemporaryDirectory(prefix="arignote-hf-")
-os.environ |= {"HF_HUB_OFFLINE": "1", "HF_HOME": HF_CACHE.name}
+# The processes of xdist share it, so that they share the warm processes for the frameworks too.
+if "PYTEST_XDIST_WORKER" not in os.environ:
+    _HF_CACHE = TemporaryDirectory(prefix="arignote-hf-")
+    os.environ |= {"HF_HUB_OFFLINE": "1", "HF_HOME": _HF_CACHE.name}
+HF_HOME = os.environ["HF_HOME"]
 
 
 class ByFile(LoadScopeScheduling):
     """Gives each process whole files, so that their fixtures are made once."""
 
     def _split_scope(self, nodeid: str) -> str:
-        return SHARED_JOBS if nodeid.startswith(SHARED_JOBS) else nodeid.partition("::")[0]
+        return durations.scope_of(nodeid)
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFile | None:
@@ -94,6 +95,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFile | Non
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cold", action="store_true", help="fork no process from a warm one")
+    parser.addoption("--rotation", type=int, help="only run this choice among the selected cases")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -128,8 +130,13 @@ def pytest_collection() -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
-    """Let all processes of a test and its fixtures be forked, unless it has the mark `cold`."""
+    """Prepare the processes of a test and its fixtures.
+
+    They get supplied timings unless it has the mark `quiet`, and are forked unless it is `cold`.
+    """
     with pytest.MonkeyPatch.context() as patch:
+        if not item.get_closest_marker("quiet"):
+            patch.setenv("PYTHONPATH", _search_path(supplied_timings.FOLDER))
         if item.get_closest_marker("cold"):
             patch.setenv("PYTHONPATH", pool.without_pools(os.environ.get("PYTHONPATH", "")))
         elif stub.find_pool():
@@ -137,20 +144,34 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
         return (yield)
 
 
-# The marks must be there before pytest selects by them.
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Mark the extended tests, begin with the longest, and check that only slow tests download."""
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(
+    config: pytest.Config, items: list[pytest.Function]
+) -> Iterator[None]:
+    """Mark the tests before pytest selects by their marks; then choose and sort what is left."""
+    _mark(items)
+    yield
+    if (number := config.getoption("rotation")) is not None:
+        chosen = rotation.choose([item.nodeid for item in items], number)
+        config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in chosen])
+        items[:] = [item for item in items if item.nodeid in chosen]
+    # The longest files start first, so that no process is left alone with one at the end.
+    stored = {case: s for stage in SELECTIONS for case, s in durations.expected(stage).items()}
+    seconds = durations.by_scope({item.nodeid: stored.get(item.nodeid, 0.2) for item in items})
+    if hasattr(config, "workerinput"):
+        items.sort(key=lambda item: -seconds[durations.scope_of(item.nodeid)])
+
+
+def _mark(items: list[pytest.Function]) -> None:
+    """Mark the extended tests, and check that only slow tests download."""
     for item in extended.among(items):
         item.add_marker(pytest.mark.extended)
-    items.sort(key=lambda item: not item.nodeid.startswith(LONGEST))
-    items.sort(key=lambda item: not extended.is_in(item, extended.MAIN_USES.values()))
     for item in items:
         fixtures = set(getattr(item, "fixturenames", ()))
         assert "distilgpt2" not in fixtures or item.get_closest_marker("slow"), item.nodeid
         if item.get_closest_marker("quiet"):
             # `make test-quiet` would not find it otherwise.
-            assert item.get_closest_marker("slow") and "netlab" in item.path.parts, item.nodeid
+            assert item.get_closest_marker("slow"), item.nodeid
 
 
 @pytest.fixture(scope="session")
@@ -169,9 +190,10 @@ def distilgpt2() -> str:
     )
     assert done.returncode == 0, f"{name} cannot be downloaded: {done.stderr}"
     model = Path(done.stdout.splitlines()[-1]).parents[1]
-    link = Path(HF_CACHE.name, "hub", model.name)
+    link = Path(HF_HOME, "hub", model.name)
     link.parent.mkdir(exist_ok=True)
-    link.symlink_to(model)
+    with suppress(FileExistsError):
+        link.symlink_to(model)
     return name
 
 

@@ -40,11 +40,7 @@ def test_clusters(user: Any) -> None:
     # There is no LSF or PBS here.
     for command in commands("clusters.md", "(?!bsub|qsub)"):
         user.run("rm", "-rf", "runs")
-        out = user.run("bash", "-o", "pipefail", "-c", f"{command}\necho $?")
-        # Busy cores slow the emulated link down, and doctor then rightly exits with 1.
-        advice = re.findall("^advice: .*", out, re.M)
-        assert all("use a faster network" in line for line in advice), out
-        assert out.splitlines()[-1] == ("1" if advice else "0"), out
+        user.run("bash", "-o", "pipefail", "-c", command)
         trained = list(user.folder.glob("runs/*/summary.json"))
         assert bool(trained) == bool(re.search(" train |sbatch", command)), command
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 import small_python
+import supplied_timings
 from unlike_hosts import GUEST_HOME
 
 import arignote
@@ -101,7 +102,7 @@ def bare(lab):
         hide += [f"mount -t tmpfs tmpfs {one}" for one in sorted(places)[::-1] if one != "/usr"]
         setup = f"""
             $ON h1 '{" && ".join(hide)}' || exit
-            unset PYTHONPATH; PATH="{prefix}/bin:$PATH"
+            PYTHONPATH={supplied_timings.FOLDER}; PATH="{prefix}/bin:$PATH"
             RUN="python -m arignote run --hosts localhost,b --rule auto --restarts 1"
         """
         lab(setup + lines, FACTS + script, has_compiler=True)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from torch_launch import TORCHRUN
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.quiet, pytest.mark.timeout(400)]
 
 SCRIPT = str(Path(__file__).parents[1] / "support/worker_checks/changing_link.py")
 # Ten times the rate is too little: a shorter delay uses up a part of it, and the sizes have steps,

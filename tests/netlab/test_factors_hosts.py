@@ -51,6 +51,13 @@ def lab(netlab, *commands):
 
 @pytest.mark.slow
 @pytest.mark.quiet
+def test_the_rate_is_measured(netlab) -> None:
+    (netlab.folder / "wide.py").write_text(MODEL)
+    ended = lab(netlab, f"train wide.py:Wide {HOSTS} --steps 1")
+    assert "link 100 Mbit/s (measured and rounded)" in ended.out
+
+
+@pytest.mark.slow
 def test_a_resumed_run_keeps_the_stored_rate(netlab) -> None:
     (netlab.folder / "wide.py").write_text(MODEL)
     train = f"train wide.py:Wide {HOSTS}"

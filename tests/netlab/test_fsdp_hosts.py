@@ -88,6 +88,7 @@ def test_qsgd_over_mpi(netlab):
     netlab("2", "1gbit", "--", *run, str(CASES.with_name("rounded.py")), *names, timeout=220)
 
 
+@pytest.mark.quiet
 def test_auto_notices_a_slow_link_by_itself(netlab):
     (netlab.folder / "train.py").write_text(BYTES.replace("assert torch.equal(own, first)", ""))
     said = under_torchrun(netlab, "20mbit", "ARIGNOTE_RULE=auto", "train.py 1").err

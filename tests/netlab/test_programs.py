@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+import supplied_timings
 
 ENVIRONMENTS = os.environ.get("TESTS_PROGRAMS")
 SUPPORT = Path(__file__).parents[1] / "support/programs"
@@ -95,7 +96,8 @@ def run(lab, program, command, *, is_direct=True, gpus=1, code=0):
     lab(
         f"""export {OFFLINE}; unset PYTHONPATH PYTEST_CURRENT_TEST
         {prepare} || exit
-        export {stand_in} PYTHONPATH={SUPPORT}/probe
+        export {stand_in} {supplied_timings.STEP_VARIABLE}=2
+        export PYTHONPATH={SUPPORT}/probe:{supplied_timings.FOLDER}
         echo export {stand_in} >> $TOP/disk1/.bashrc
         {"for n in 0 1; do $ON h$n nft flush ruleset; done" if is_direct else ""}
         note run {commands}/arignote run --hosts localhost,b --rule auto {command}""",

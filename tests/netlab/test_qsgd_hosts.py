@@ -63,6 +63,7 @@ def test_the_bytes_cross_the_link_once_for_each_host(netlab, hosts, per_host, bi
     assert start < WEIGHTS * 4 / 20
 
 
+@pytest.mark.quiet
 def test_a_slow_link_gets_four_bits_from_the_first_step_on(netlab):
     ended = under_torchrun(netlab, 2, 1, "3mbit", "ARIGNOTE_RULE=qsgd", 18)
     assert json.loads(ended.out)[1] < WEIGHTS * 0.6
@@ -73,6 +74,7 @@ def test_a_slow_link_gets_four_bits_from_the_first_step_on(netlab):
 STEADY = SCRIPT.replace("assert everyone == [own] * len(everyone)", "")
 
 
+@pytest.mark.quiet
 @pytest.mark.parametrize("way", ["direct", "one-port"])
 def test_auto_notices_a_slow_link_by_itself(netlab, way):
     variables = f"ARIGNOTE_RULE=auto ARIGNOTE_CONNECT={way}"

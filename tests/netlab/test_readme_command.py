@@ -51,10 +51,10 @@ dist.destroy_process_group()
 """
 NEWS = (
     r"(\[worker 1 on b\] )?(\[Gloo\] Rank|arignote: (copied|brought back|(send|fetch)ing \d"
-    r"|starting 2|this step waits for Numba|waiting for worker . to join|2 hosts train"
-    r"|(?!.*Triton).*(qsgd|trickle|--shares)))"
+    r"|starting 2|this step waits for Numba|waiting for worker . to join|auto keeps))"
 )
 """All that a good run may say: what travels, how the workers connect, and what `auto` finds."""
+CHOICE = "auto keeps DDP(Linear) with qsgd:bits=32; its gradients travel unchanged"
 NO_FIREWALL = "for n in 0 1; do $ON h$n nft flush ruleset; done"
 
 
@@ -66,8 +66,7 @@ def results(lab):
     """Return what both workers have written, after checking that they have trained together."""
     here, there = (json.loads((lab.project / f"result-{n}.json").read_text()) for n in range(2))
     assert here["weights"] + there["weights"] == pytest.approx([1] * 256, abs=0.4)
-    # On a busy machine, auto may hand over to trickle, under which the weights differ.
-    assert here["weights"] == there["weights"] or "over to trickle" in lab.log("run")
+    assert here["weights"] == there["weights"]
     return here, there
 
 
@@ -83,6 +82,7 @@ def test_it_trains(lab, way):
     lab(f"{firewall}\nnote run {arignote()} {COMMAND} train.py", with_patches)
     assert f"they connect {way}" in lab.log("run") and "Traceback" not in lab.log("run")
     assert [line for line in lab.log("run").splitlines() if not re.match(NEWS, line)] == []
+    assert lab.log("run").count(CHOICE) == 1
     if way == "directly":
         assert re.search(r"connect directly, so port \d+ lets anyone run code", lab.log("run"))
     here, there = results(lab)

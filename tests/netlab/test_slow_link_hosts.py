@@ -29,6 +29,7 @@ for step in range(9):
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @pytest.mark.parametrize(
     ("command", "option"),
     [

@@ -136,6 +136,7 @@ def test_blocked_ports_of_gloo(netlab):
 
 
 @slow
+@pytest.mark.quiet
 def test_doctor_measures_and_prints_the_variables(netlab):
     # The four workers of the second host share one core.
     crowded = f"taskset -c 0 {DOCTOR} --json --nproc-per-node=4"

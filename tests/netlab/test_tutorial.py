@@ -10,21 +10,19 @@ import sys
 from pathlib import Path
 
 import pytest
+from supplied_timings import STEP_VARIABLE
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
 PAGE = (ROOT / "docs/tutorial.md").read_text()
 STEP = r"<!-- tutorial -->\n```console\n(.*?)```\s*```text\n(.*?)```"
 STAYS = "auto keeps DDP(Sequential) with qsgd"
-HANDS_OVER = "auto hands DDP(Sequential) over to trickle"
 
 
 def pattern_of(shown):
     """Match the lines of the page in their order, with anything for `...`."""
     parts = [re.escape(part.strip()) for part in re.split(r"\n|\.\.\.", shown) if part.strip()]
-    # The page says that the choice of auto depends on the machine.
-    stays = re.escape(STAYS)
-    return ".*".join(parts).replace(stays, f"({stays}|{re.escape(HANDS_OVER)})")
+    return ".*".join(parts)
 
 
 @pytest.fixture(autouse=True)
@@ -33,6 +31,8 @@ def like_a_clone(netlab):
         (netlab.folder / name).symlink_to(ROOT / name)
     folders = [str(Path(sys.executable).parent), netlab.environment["PATH"]]
     netlab.environment["PATH"] = os.pathsep.join(folders)
+    # The page shows a machine whose steps hide the link. A faster one would hand over.
+    netlab.environment[STEP_VARIABLE] = "0.5"
 
 
 def run(netlab, command):
@@ -73,6 +73,6 @@ def test_the_demo_of_the_readme(netlab):
     (block,) = re.findall(r"<!-- demo -->\n```console\n(.*?)```", README, re.DOTALL)
     plain, ours = (run(netlab, line) for line in block.splitlines())
     assert "arignote" not in plain
-    assert STAYS in ours or HANDS_OVER in ours
+    assert STAYS in ours
     for out in plain, ours:
         assert float(re.findall(r"epoch 4: accuracy (\S+)%", out)[0]) > 90

@@ -39,9 +39,9 @@ def test_no_test_file_lies_outside_the_folders():
 def test_the_lists_of_tests_name_paths_that_exist():
     """After a move, a stale path in `SHARED_JOBS` would let each process repeat those jobs."""
     lists = (
-        "conftest.py",
         "README.md",
         "support/helpers/extended.py",
+        *(f"support/helpers/tiers/{name}.py" for name in ("durations", "rotation", "stages")),
         "support/versions/selection.txt",
     )
     for name in ("CONTRIBUTING.md", "docs/development/testing.md", *(f"tests/{x}" for x in lists)):

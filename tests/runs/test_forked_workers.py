@@ -10,6 +10,7 @@ from typing import Any
 
 import psutil
 import pytest
+import supplied_timings
 
 from arignote.recorder.events import read_events
 
@@ -81,7 +82,7 @@ def test_a_killed_process_ends_the_run(running: Any, worker_processes: Any, vict
 def test_files_that_user_code_leaves_open_are_flushed(cli: Any, fork: str) -> None:
     """One belongs to a module, the other to a model that is part of a reference cycle."""
     # With all that torch imports, as users have it.
-    del cli.environment["PYTHONPATH"]
+    cli.environment["PYTHONPATH"] = supplied_timings.FOLDER
     (cli.folder / "mine.py").write_text(
         "import io, os\n"
         "from torch import nn\n"

@@ -7,6 +7,7 @@ import sys
 from typing import Any
 
 import pytest
+import supplied_timings
 from safetensors.torch import load_file
 
 DATA = "synthetic:1x8x8,10,train=500,validation=50"
@@ -19,7 +20,7 @@ def test_main_job(mpi_cli: Any, summary_of: Any) -> None:
     is_mpich = "ARIGNOTE_MPIRUN" in mpi_cli.environment
     if not is_mpich:
         # With all that torch imports, as users have it.
-        del mpi_cli.environment["PYTHONPATH"]
+        mpi_cli.environment["PYTHONPATH"] = supplied_timings.FOLDER
     ended = mpi_cli("train", "digits-cnn", "-n", "2", "--out", "run")
     summary = summary_of(mpi_cli.folder / "run")
     assert summary["metrics"]["accuracy"] >= 0.97
@@ -27,8 +28,7 @@ def test_main_job(mpi_cli: Any, summary_of: Any) -> None:
     assert ("MPICH" if is_mpich else "Open MPI") in ended.out
     for word in ("phase", "calc", "comm", "sync", "wait", "total", summary["weights_sha256"]):
         assert word in ended.out
-    # Another test may slow one worker down, and the run then rightly advises shares.
-    assert [line for line in ended.err.splitlines() if "of the speed of" not in line] == []
+    assert ended.err == ""
     if is_mpich:
         return  # a plot needs no MPI
     plotted = mpi_cli("plot", "run", "-o", "run/plot.svg")

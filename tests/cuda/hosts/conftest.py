@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import supplied_timings
 from emulated_hosts import Netlab
 from ssh_lab import Lab
 
@@ -19,7 +20,9 @@ class Hosts:
     def __init__(self, folder):
         self._lab = Lab(Netlab(folder))
         # Users have none of the shortcuts by which the other tests import torch.
-        self._lab.netlab.environment.pop("PYTHONPATH")
+        self._lab.netlab.environment["PYTHONPATH"] = supplied_timings.FOLDER
+        # With shorter steps, trickle would send less on a slow link, and the losses would differ.
+        self._lab.netlab.environment[supplied_timings.STEP_VARIABLE] = "1"
         self.project = self._lab.project
         for program in Path(__file__).with_name("programs").glob("*.py"):
             shutil.copy(program, self.project)

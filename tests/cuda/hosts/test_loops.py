@@ -85,7 +85,7 @@ def test_bsp_and_trickle(hosts, gpus, way):
     ],
 )
 def test_auto_hands_over(hosts, gpus, way, loops):
-    # A message must be much longer than the burst that an emulated link lets pass at once.
+    # The gradients must be large enough for a hand-over to pay.
     cases = cases_of(loops.split(), width=701, steps=24, delay_ms=0.2)
     output, found = hosts.train("--rule auto", cases, gpus=gpus, way=way, rate="4mbit")
     assert output.count("auto hands ") == len(cases), output

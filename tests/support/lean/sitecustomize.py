@@ -3,6 +3,7 @@
 Every optimizer of torch imports the compiler, as long an import as that of torch itself, only
 to say that here is nothing to compile. Python reads this file at its start, if its folder is
 on PYTHONPATH (`tests/conftest.py`). It also lets `warm_start` save the import of torch itself.
+It hides the `sitecustomize` of `tests/support/timings`, and so does that file's work too.
 """
 
 from __future__ import annotations
@@ -42,7 +43,6 @@ class Absent(ModuleType):
             raise AttributeError(name)
         if sys.modules.get(COMPILER) is self:
             question = sys._getframe(1).f_globals.get("__name__"), name
-            # An unlike host cannot reach the pool, but has its folder on the path too.
             if "/arignote-warm-" in os.environ.get("PYTHONPATH", "") and question in ANSWERS:
                 return SimpleNamespace(**ANSWERS[question])
             del sys.modules[COMPILER]
@@ -52,6 +52,8 @@ class Absent(ModuleType):
 sys.modules[COMPILER] = Absent(COMPILER)
 # These processes mostly import, which makes many objects and little garbage.
 gc.set_threshold(10_000)
+if PathFinder.find_spec("supplied_timings"):
+    importlib.import_module("supplied_timings").install()
 # Another `sitecustomize` may execute this file without having its folder on the path.
 if PathFinder.find_spec("warm_start"):
     importlib.import_module("warm_start.stub").hand_over()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+import supplied_timings
 import torch
 from torch_launch import TORCHRUN, free_port, run_launcher
 from unchanged_runs import DRIVER, names
@@ -17,7 +18,7 @@ def test_each_worker_learns_the_features_of_the_other(cli):
     """It starts as users' jobs do. The control shows that a worker cannot learn them alone."""
     jobs = [*names([TRICKLE], JOBS), f"{NO_EXCHANGE}/accelerate-disjoint"]
     options = "--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
-    variables = {"ARIGNOTE_RULE": TRICKLE, "PYTHONPATH": ""}
+    variables = {"ARIGNOTE_RULE": TRICKLE, "PYTHONPATH": supplied_timings.FOLDER}
     ended = run_launcher(cli, *TORCHRUN, *options, DRIVER, *jobs, **variables)
     assert ended.stderr.count(f"(as set) · {TRICKLE}") == len(JOBS)
     for job in jobs:

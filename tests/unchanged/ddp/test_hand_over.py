@@ -99,7 +99,7 @@ def check_handed_over(ended, rule="trickle", steps=4):
 
 
 def check_one_choice(said):
-    """The gain and the other lines here depend on the machine's load, or on the way to connect."""
+    """The other lines here depend on the script, on Numba's cache, or on the way to connect."""
     others = "hosts train|waits for Numba|own collectives make|Lightning uses|master port"
     others += "|first host has broadcast"  # The Trainer resumes FSDP from worker 0's weights.
     lines = [line for line in re.findall("arignote: .*", said) if not re.search(others, line)]

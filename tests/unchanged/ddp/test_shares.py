@@ -131,6 +131,7 @@ def test_shares_without_a_rule_are_not_ignored_under_other_launchers(cli):
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 @pytest.mark.parametrize("rule", ["bsp", "trickle"])
 def test_a_slow_worker_is_noticed_although_the_script_waits_for_it(cli, rule):
     (cli.folder / "slow.py").write_text(

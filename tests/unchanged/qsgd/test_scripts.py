@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
+import supplied_timings
 import torch
 from pretended_hosts import run_on_hosts
 from torch_launch import TORCHRUN, free_port, run_launcher
@@ -61,7 +62,7 @@ def test_a_compiled_wrapper(cli):
 def run_jobs(cli, jobs, **variables):
     options = "--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
     hosts = TESTS / "support/helpers/pretended_hosts.py", "ab"
-    variables["PYTHONPATH"] = str(TESTS / "support/helpers")
+    variables["PYTHONPATH"] = f"{TESTS / 'support/helpers'}:{supplied_timings.FOLDER}"
     return run_launcher(cli, *TORCHRUN, *options, *hosts, DRIVER, *jobs, **variables)
 
 
@@ -129,6 +130,7 @@ def test_fixed_bits_repeat_and_get_one_line(cli, script):
 
 
 @pytest.mark.slow
+@pytest.mark.quiet
 def test_a_slow_worker_is_no_reason_for_fewer_bits(cli, script):
     first, _ = run(cli, "ab", script, "slow worker")
     assert "travel unchanged" in first.stderr and "the link" not in first.stderr

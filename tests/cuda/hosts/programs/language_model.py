@@ -6,7 +6,6 @@ Each worker always gets the same texts, which share no word with those of the ot
 import json
 import os
 import signal
-import time
 from pathlib import Path
 
 import torch
@@ -21,7 +20,6 @@ class Witness(TrainerCallback):
         facts.update(first_step=state.global_step, first_loss=loss_on_all_texts())
 
     def on_step_end(self, args, state, control, **_):
-        time.sleep(0.2)  # On a fast machine, trickle would send less, and the loss would differ.
         is_last_worker = args.process_index == args.world_size - 1
         if is_last_worker and state.global_step == FATAL_STEP and facts["first_step"] == 0:
             os.kill(os.getpid(), signal.SIGKILL)
@@ -40,7 +38,7 @@ def note_output(module, inputs, output):
 
 facts = {}
 torch.manual_seed(0)
-# A message must be much longer than the burst that an emulated link lets pass at once.
+# The gradients must be large enough for a hand-over to pay.
 sizes = {"hidden_size": 128, "intermediate_size": 1024, "num_attention_heads": 2}
 model = LlamaForCausalLM(LlamaConfig(vocab_size=TEXTS.numel(), num_hidden_layers=1, **sizes))
 model.lm_head.register_forward_hook(note_output)

@@ -1,7 +1,7 @@
 """Record what a published program trains on, and its weights after each step, in `probe-RANK.json`.
 
 A test puts this folder on PYTHONPATH, as a user would with their own `sitecustomize`. It only uses
-torch's hooks, and replaces nothing.
+torch's hooks, and replaces nothing but the timings.
 """
 
 import hashlib
@@ -9,8 +9,9 @@ import json
 import os
 from pathlib import Path
 
-from arignote.base.internals.imports import after_import
+import supplied_timings
 
+supplied_timings.install()
 FOLDER = Path.cwd()
 record = {"samples": [], "weights": [], "precisions": {}}
 state = {"first": None}
@@ -56,4 +57,6 @@ def install():
 
 
 if "RANK" in os.environ:
+    from arignote.base.internals.imports import after_import
+
     after_import("torch", install)

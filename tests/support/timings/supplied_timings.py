@@ -1,0 +1,199 @@
+"""Supply the times by which a run chooses and advises, so that the machine's load cannot.
+
+    a step computes for      ARIGNOTE_TEST_STEP_SECONDS, on every worker
+    a transfer takes         its bytes / the rate that netlab has given its slowest link
+
+Each measurement still runs and sends its messages, and only its result is replaced. So all that
+follows from a time is the product's own. Deadlines and the times in reports stay real.
+
+`tests/conftest.py` puts this folder on PYTHONPATH for all tests but the `quiet` ones. Every Python
+imports this file at its start, so it imports nothing of Arignote itself.
+"""
+
+import math
+import os
+import re
+import sys
+from functools import cache, wraps
+from importlib.machinery import PathFinder
+
+FOLDER = os.path.dirname(__file__)
+STEP_VARIABLE = "ARIGNOTE_TEST_STEP_SECONDS"
+_STEP_SECONDS = 0.05
+"""The shortest step that the manual expects."""
+_ROUND_TRIP_SECONDS = 0.0002
+_LOOPBACK_BITS_PER_SECOND = 1e10
+_GFLOPS = 50.0
+
+
+def step_seconds():
+    return float(os.environ.get(STEP_VARIABLE, _STEP_SECONDS))
+
+
+@cache
+def _bytes_per_second():
+    with open("/etc/hosts", encoding="utf-8", errors="replace") as file:
+        noted = re.search(r"^# netlab's slowest link has (\d+) bit/s", file.read(), re.MULTILINE)
+    return (float(noted[1]) if noted else _LOOPBACK_BITS_PER_SECOND) / 8
+
+
+def transfer_seconds(size):
+    """Return the time for so many bytes. Sparse gradients have an infinite size, and take none."""
+    return size / _bytes_per_second() if math.isfinite(size) else 0.0
+
+
+def _replace_result(owner, name, supplied):
+    """Let a function run, and then return `supplied(its result, its arguments...)`."""
+    original = getattr(owner, name)
+
+    @wraps(original)
+    def replacement(*arguments, **options):
+        return supplied(original(*arguments, **options), *arguments)
+
+    setattr(owner, name, replacement)
+
+
+def _link_of_a_run(module):
+    _replace_result(module, "_pass_on", lambda _, comm, size: transfer_seconds(size))
+    _replace_result(module, "_ping", lambda *_: (_ROUND_TRIP_SECONDS, 0.0))
+
+
+def _links_of_the_doctor(module):
+    def seconds(_, comm, source, target, size):
+        return _ROUND_TRIP_SECONDS + transfer_seconds(size)
+
+    _replace_result(module, "_transfer", seconds)
+
+
+def _speeds_of_the_doctor(module):
+    _links_of_the_doctor(module)
+    module._COMPUTE_SECONDS = 0.01
+    _replace_result(module, "_gflops", lambda rates, _: [_GFLOPS] * len(rates))
+
+
+_wait_of_qsgd = 0.0
+"""How long a backward pass waits with the bits that were timed last."""
+
+
+def _passes_of_qsgd(module):
+    def timing(measured, _):
+        global _wait_of_qsgd
+        if measured is None:
+            return None
+        _wait_of_qsgd = wait = transfer_seconds(measured.sent_bytes)
+        return measured._replace(wait=wait, step=step_seconds() + wait, coding=0.0)
+
+    _replace_result(module.Timer, "agree", timing)
+
+
+def _steps_for_the_gain(module):
+    def report(measured, _, steps, source):
+        if measured is None or measured is module._NO_STEPS:
+            return measured
+        wait = _wait_of_qsgd * len(steps[-1].explained)
+        return measured._replace(step=step_seconds() + wait, exchange=wait, link=wait, script=0.0)
+
+    _replace_result(module.Meter, "_report", report)
+
+
+def _link_of_trickle(module):
+    def both_ends(_, gathers, size):
+        seconds = transfer_seconds(size * (gathers.comm.size - 1))
+        return _ROUND_TRIP_SECONDS + seconds, _ROUND_TRIP_SECONDS + 2 * seconds
+
+    _replace_result(module, "_time_two_gathers", both_ends)
+
+
+def _steps_of_trickle(module):
+    def note_trial_step(_, choice, seconds):
+        if math.isfinite(choice._fastest_seconds):
+            choice._fastest_seconds = step_seconds()
+
+    def begin_to_follow(_, choice, *start):
+        follower = choice._follower
+        observe = follower.observe
+
+        def observe_supplied(timing):
+            size = choice._bytes_for(follower.amount.one_in) * (choice._transport.senders - 1)
+            return observe(module.Timing(step_seconds(), transfer_seconds(size)))
+
+        follower.observe = observe_supplied
+
+    _replace_result(module.Choice, "note_trial_step", note_trial_step)
+    _replace_result(module.Choice, "_follow_from", begin_to_follow)
+
+
+def _waits_for_the_link(module):
+    def note(_, watch, rule):
+        if watch._intervals:
+            measured = watch._intervals.pop()
+            wait, step = transfer_seconds(measured.wire_bytes), step_seconds()
+            watch._intervals.append(module.Interval(step + wait, step, wait, measured.wire_bytes))
+            watch._watched_seconds += step + wait - measured.seconds
+
+    _replace_result(module.LinkWatch, "_note", note)
+
+
+def _speeds_of_workers(module):
+    def report(measured, _):
+        times = "step_seconds", "quick", "usual", "slow"
+        return measured._replace(**dict.fromkeys(times, step_seconds()))
+
+    _replace_result(module.SpeedWatch, "_report", report)
+
+
+def _collectives_of_a_script(module):
+    after_step = module.Waits.after_step
+
+    @wraps(after_step)
+    def supply_first(waits, *arguments, **options):
+        if waits._calls and not waits._has_reported:
+            for place, calls in waits._calls.items():
+                waits._seconds[place] = calls * _ROUND_TRIP_SECONDS
+            waits._begun = module.time.perf_counter() - (waits._steps + 1) * step_seconds()
+        after_step(waits, *arguments, **options)
+
+    module.Waits.after_step = supply_first
+
+
+SUPPLIERS = {
+    "arignote.comm.link_rate": _link_of_a_run,
+    "arignote.comm.links": _links_of_the_doctor,
+    "arignote.tools.doctor.speeds": _speeds_of_the_doctor,
+    "arignote.unchanged.qsgd.timer": _passes_of_qsgd,
+    "arignote.unchanged.speedup.step_timer": _steps_for_the_gain,
+    "arignote.rules.trickle.amount": _link_of_trickle,
+    "arignote.rules.trickle.choice": _steps_of_trickle,
+    "arignote.engine.slow_link": _waits_for_the_link,
+    "arignote.engine.unlike_workers": _speeds_of_workers,
+    "arignote.unchanged.tracking.collectives": _collectives_of_a_script,
+}
+"""Each module that measures, and the function that changes it after its import."""
+
+
+def _after_import(spec, change):
+    _replace_result(spec.loader, "exec_module", lambda _, module: change(module))
+    return spec
+
+
+def _watch_modules(aliases):
+    def with_supplier(spec, _, name, *where):
+        return _after_import(spec, SUPPLIERS[name]) if name in SUPPLIERS else spec
+
+    _replace_result(aliases._Finder, "find_spec", with_supplier)
+
+
+class _Finder:
+    """Waits for Arignote's own finder, which will come before this one."""
+
+    def find_spec(self, name, path=None, target=None):
+        if name != "arignote.base.aliases" or not (spec := PathFinder.find_spec(name, path)):
+            return None
+        return _after_import(spec, _watch_modules)
+
+
+@cache
+def install():
+    """Supply the times of this process, which has not imported Arignote yet."""
+    assert "arignote" not in sys.modules
+    sys.meta_path.insert(0, _Finder())
