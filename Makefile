@@ -18,7 +18,7 @@ UV  := -m uv pip install --quiet --no-cache
 COMPILE := tests/support/helpers/compile_imports.py
 PINNED := --constraint constraints.txt
 
-.PHONY: setup train lint types style imports collect pytest test test-rest test-slow test-slurm test-quiet test-all test-lowest setup-newest test-newest test-cuda test-programs docs clean
+.PHONY: setup train lint types style imports collect pytest test test-rest test-slow test-slurm test-quiet test-all test-release durations test-wheels test-lowest setup-newest test-newest test-cuda test-programs docs clean
 
 setup: $(READY)
 
@@ -56,6 +56,7 @@ imports: setup
 
 # Containers often set this variable, and each process would then compile what it imports.
 PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest
+REPORTED = $(if $(REPORT),'--junitxml=$(REPORT)')
 
 # Import every test file, and keep what is compiled for it, for all processes of the tests.
 collect: setup
@@ -67,30 +68,37 @@ pytest test-rest test-slow: JOBS ?= 3
 WHICH := -m "not slow and not extended"
 
 pytest: style imports collect
-	$(PYTEST) -n $(JOBS) $(WHICH)
+	$(PYTEST) $(REPORTED) -n $(JOBS) $(WHICH)
 
 test: setup
 	@$(MAKE) $(BESIDE) types pytest JOBS=$(JOBS)
 
 # What `make test` leaves out, apart from the slow tests. CI runs both.
 test-rest: setup
-	$(PYTEST) -n $(JOBS) -m "not slow and extended"
+	$(PYTEST) $(REPORTED) -n $(JOBS) -m "not slow and extended"
 
 test-slow: $(ALL)
-	$(PYTEST) -n $(JOBS) -m "slow and not quiet" --ignore=tests/cluster
+	$(PYTEST) $(REPORTED) -n $(JOBS) -m "slow and not quiet" --ignore=tests/cluster \
+	  $(if $(ROTATION),--rotation=$(ROTATION)) $(FILES)
 
 test-slurm: setup
-	PYTHONDONTWRITEBYTECODE= $(BIN)/python scripts/slurmlab -- tests/cluster
+	PYTHONDONTWRITEBYTECODE= $(BIN)/python scripts/slurmlab -- tests/cluster $(REPORTED)
 
-test-quiet: setup
-	$(PYTEST) -m "slow and quiet" tests/netlab
+test-quiet: $(ALL)
+	$(PYTEST) $(REPORTED) -m "slow and quiet"
 
-# Everything, before a release. A stage that fails does not hide the later ones.
-# Slurm's tests mostly wait, so they run beside others.
-test-all: $(ALL)
-	@for stage in test test-rest test-cuda test-quiet 'test-slow test-slurm'; do \
-	  $(MAKE) $(BESIDE) --keep-going $$stage || failed="$$failed $$stage"; \
-	done; test -z "$$failed" || { echo "error: these stages have failed:$$failed" >&2; exit 1; }
+# The two tiers run the other targets as stages. RESULTS keeps their reports and stamps.
+RESULTS ?= .cache/tests
+TIERS   := cd tests/support/helpers && exec ../../../$(BIN)/python -m tiers.runner
+
+test-all test-release: test-%: $(ALL)
+	@$(TIERS) $* '$(RESULTS)'
+
+durations: $(ALL)
+	@$(TIERS) durations '$(RESULTS)'
+
+test-wheels:
+	scripts/check-wheels $(VERSIONS:%=python%)
 
 $(ALL): $(DOCS)
 	@$(BIN)/python $(UV) $(PINNED) --editable '.[dev-all]'
@@ -104,7 +112,8 @@ EXTRAS := mpi,demo,onnx,hf,parquet,frameworks,tensorboard,wandb,mlflow,optuna,ja
 OLD_ENOUGH := 'click==8.1.*' 'pyarrow<21'
 TESTS  ?= $(shell grep -E '^(tests/|--deselect=)' tests/support/versions/selection.txt)
 # Other versions may warn, so the tests do not treat warnings as errors there.
-check = set -f; PYTHONDONTWRITEBYTECODE= $(1)/bin/python -m pytest -o filterwarnings= $(TESTS)
+check = set -f; PYTHONDONTWRITEBYTECODE= $(1)/bin/python -m pytest -o filterwarnings= \
+  $(REPORTED) $(TESTS)
 
 test-lowest: $(LOWEST)/.ready
 	$(LOWEST)/bin/python tests/support/versions/lowest.py $(EXTRAS)
@@ -122,7 +131,8 @@ test-cuda: TESTS = tests/cuda tests/gpu tests/base/test_assumptions.py tests/ssh
 test-cuda: setup-newest
 	$(NEWEST)/bin/python tests/support/cuda_stand_in/install.py
 	export PYTORCH_STAND_IN_GPUS=2; \
-	  $(call check,$(NEWEST)) -n $(JOBS) -m 'not simulated_gpu$(if $(CASES), and ($(CASES)))'
+	  $(call check,$(NEWEST)) -n $(JOBS) -m 'not simulated_gpu$(if $(CASES), and ($(CASES)))' \
+	  $(WITHOUT:%=--ignore=%)
 
 $(LOWEST)/.ready: pyproject.toml
 	@echo "setting up $(LOWEST) (a few minutes, 9 GB)"
@@ -149,7 +159,8 @@ PROGRAMS ?= $(basename $(notdir $(wildcard $(WANTED)/*.txt)))
 
 test-programs: setup $(PROGRAMS:%=$(OTHERS)/%/.ready)
 	$(OTHERS)/torch/bin/python tests/support/cuda_stand_in/install.py
-	TESTS_PROGRAMS=$(OTHERS) $(PYTEST) --cold tests/netlab/test_programs.py -k '$(subst $() , or ,$(PROGRAMS))'
+	TESTS_PROGRAMS=$(OTHERS) $(PYTEST) $(REPORTED) --cold tests/netlab/test_programs.py \
+	  -k '$(subst $() , or ,$(PROGRAMS))'
 
 $(OTHERS)/torch/.shared:
 	@echo "setting up $(OTHERS) (a few minutes, 9 GB)"
