@@ -9,7 +9,7 @@ USE = """
 import subprocess, sys, time
 from pathlib import Path
 import psutil
-from arignote.ssh.host.ports import dial
+from arignote.ssh.host.ports import Port
 from arignote.ssh.tunnels import Tunnel
 
 def until(what, condition):
@@ -30,7 +30,7 @@ else:
 until("a command runs", commands)
 # A forwarded connection would get the option too.
 until("sshd ends Nagle's algorithm", lambda: "setting TCP_NODELAY" in Path("log1").read_text())
-assert dial(["127.0.0.1"], 29500, "SSH-2.0", 30)
+assert Port().dial(["127.0.0.1"], 29500, "SSH-2.0", 30)
 close()
 until("the command ends", lambda: not commands())
 """

@@ -71,7 +71,7 @@ def barrier(members=None, counts={}):
     counts[group] = counts.get(group, 0) + 1
     is_shared = found and paths.paths().enter_barrier(members, rank)
     meet(f"barrier{'-'.join(map(str, members))}.{counts[group]}.", len(members))
-    is_shared and found.ask("leave")
+    is_shared and found.disk.leave_barrier()
 def write(path, text=""):
     Path(path).parent.mkdir(parents=True, exist_ok=True)
     Path(path).write_text(text)

@@ -104,9 +104,9 @@ def test_what_it_refuses(settings, said):
     [({"code": "0"}, "another build .*pip install"), ({"torch": "2.1.0"}, "ssh b .*torch==")],
 )
 def test_other_software_is_refused_unless_the_user_allows_it(facts, said):
-    facts = collect(counts_gpus=False, is_remote=True) | facts
+    facts = collect(counts_gpus=False, is_remote=True)._replace(**facts)
     link = SimpleNamespace(name="b", version=arignote.__version__, python="python", is_remote=True)
-    link.call = lambda *_, **__: facts
+    link.agent = SimpleNamespace(host=SimpleNamespace(facts=lambda **_: facts))
     with pytest.raises(UserError, match=said):
         ask_and_check(link, Launch(), counts_gpus=False)
     ask_and_check(link, Launch(check_hosts=False), counts_gpus=False)

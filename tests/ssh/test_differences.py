@@ -140,7 +140,7 @@ def test_a_path_that_cannot_be_copied_stops_the_run(site, homes, options, words)
 
 def test_the_next_agent_removes_the_links_of_a_killed_one(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    (first := UsualNames()).link({f"{tmp_path}/sets/a": str(tmp_path)})
+    (first := UsualNames()).add({f"{tmp_path}/sets/a": str(tmp_path)})
     UsualNames().remove()
     assert (tmp_path / "sets/a").is_symlink()
     first._record.close()

@@ -1,6 +1,5 @@
 """What is copied, what comes back, and what is never touched."""
 
-import base64
 import fcntl
 import os
 import shutil
@@ -79,12 +78,11 @@ def mirror(tmp_path, monkeypatch):
 
 def prepare(mirror, source):
     """Return the mirror's answer, with the folders that it has asked for."""
-    found, outdated = dict(Scan(source, is_filtered=True).folders()), mirror.scan()
+    found, scanned = dict(Scan(source, is_filtered=True).folders()), mirror.scan()
     differing = mirror.compare({folder: digest(packed) for folder, packed in found.items()})
-    folders = {one: base64.b64encode(found[one]).decode() for one in differing if one in found}
-    return mirror.prepare(folders, caches.outdated(source, **outdated["caches"]), []) | {
-        "asked": set(folders)
-    }
+    folders = {one: found[one] for one in differing if one in found}
+    outdated = caches.outdated(source, scanned.cache_paths, scanned.idle_seconds)
+    return mirror.prepare(folders, outdated, [])._asdict() | {"asked": set(folders)}
 
 
 def send(mirror, source):

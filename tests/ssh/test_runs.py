@@ -164,8 +164,8 @@ def test_a_checkpoint_is_known_as_begun_even_if_the_news_was_lost(site):
 if start:
     sys.exit(Path("checkpoint-2").exists())
 if rank == 0:
-    from arignote.ssh.worker.agent_client import Agent
-    Agent.ask = lambda *_, **__: None
+    from arignote.ssh.worker.agent_client import Workers, find, stub
+    find().disk = stub(Workers, lambda *_: None)
     agent.suspend(), save(2, "{"), agent.kill()
 time.sleep(100)
 """
@@ -364,7 +364,7 @@ def test_a_relay_that_we_have_killed_is_no_broken_tunnel(capfd):
         text = f"arignote: the tunnel at port {port} has broken: {LOST_RELAY_ADVICE}\nlast words\n"
         attempt.on_event(("b", "printed", {"rank": 0, "descriptor": 2, "text": text}))
 
-    hosts = Mock(each=lambda start: {}, tell_all=lambda *_, **__: report(2))
+    hosts = Mock(each=lambda start: {}, ask_living=lambda *_, **__: report(2))
     attempt = Attempt(Mock(), [], hosts, Mock(root=Path("/a"), paths={"b": "/b"}), Console())
     report(1)
     attempt.run(Mock(), "run", 0, [])

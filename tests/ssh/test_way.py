@@ -1,6 +1,7 @@
 """Which way the hosts take, and what the run says about it."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,20 +12,20 @@ def described(monkeypatch, asked="auto", *, own=(), seen=(), is_blocked=False):
     """Host b has the addresses `own`, and its sshd has `seen` these."""
     monkeypatch.setattr(tunnels, "Tunnel", lambda host, *_: SimpleNamespace(host=host, close=list))
 
-    def call(name, addresses=(), **_):
-        if name == "dial" and (addresses == ["127.0.0.1"] or not is_blocked):
-            return addresses[0]
-        return 4000 if name == "reserve_port" else None
+    def dial(addresses, *_):
+        return addresses[0] if addresses == ["127.0.0.1"] or not is_blocked else None
+
+    agent = Mock(port=Mock(dial=dial, reserve=lambda _: 4000, is_exposed=lambda _: False))
 
     def link(name, addresses, seen):
         facts = SimpleNamespace(addresses=addresses, ssh_addresses=list(seen))
-        return SimpleNamespace(name=name, facts=facts, is_remote=name == "b", call=call)
+        return SimpleNamespace(name=name, facts=facts, is_remote=name == "b", agent=agent)
 
     def each(job, names=("localhost", "b")):
         return {one.name: job(one) for one in links if one.name in names}
 
     links = [link("localhost", ["10.0.0.1"], ()), link("b", ["10.0.0.2", *own], seen)]
-    chosen = tunnels.ConnectionPlan(SimpleNamespace(links=links, each=each), asked, 0)
+    chosen = tunnels.ConnectionPlan(SimpleNamespace(connections=links, each=each), asked, 0)
     chosen.open()
     words = chosen.describe()
     chosen.close()

@@ -9,6 +9,9 @@
 4. `attempt.py` starts torchrun on each host. In the workers, `arignote.unchanged` takes over.
 5. After a failure, `cause.py` finds the first cause, and `run.py` may start the workers again.
 
+`protocol/` lists all requests between these processes, and `rpc/` carries them. In this package, a
+*connection* leads to an agent, and a *link* is the network between two hosts.
+
 An agent ends everything that it has started when its channel closes or falls silent.
 
 A host without this Arignote gets a copy of the launcher's environment (`python/`). A worker may be

@@ -13,6 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
+from functools import partial
 
 from arignote.base import control
 from arignote.base.failure import FAILURE_FILE, Report
@@ -30,6 +31,7 @@ from arignote.ssh.host.environment import INTERFACE_VARIABLES
 from arignote.ssh.host.torchrun import TORCHRUN_ENDED
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job, moved, torchrun_options
+from arignote.ssh.protocol.agent import Agent
 from arignote.ssh.python import program
 from arignote.ssh.tracebacks import crashes_in, error_in
 from arignote.ssh.tunnels import ConnectionPlan
@@ -86,7 +88,9 @@ class Attempt:
     def run(self, plan: ConnectionPlan, run: str, restarts: int, asked: list[int]) -> None:
         """Start the workers, and return when no process is left on the hosts that answer."""
         with suppress(LostHostError):  # `_watch` finds that host.
-            lacking = self._hosts.each(lambda link: self._start(link, plan, run, restarts))
+            lacking = self._hosts.each(
+                lambda connection: self._start(connection, plan, run, restarts)
+            )
             for name, variables in lacking.items():
                 for variable in variables if not restarts else ():
                     what = "interface" if variable in INTERFACE_VARIABLES else "path"
@@ -98,7 +102,7 @@ class Attempt:
         # A script's helpers, such as an upload of its curves, may finish.
         patience = self._job.settings.grace_seconds if self.has_succeeded else 0
         self._is_stopping = True
-        self._hosts.tell_all("stop", patience_seconds=patience)
+        self._hosts.ask_living(lambda agent: agent.torchrun.stop(patience))
         self._hosts.poll()
         self._console.finish(lambda host, rank: self._shows_errors_of(host, rank, bool(asked)))
 
@@ -150,40 +154,45 @@ class Attempt:
         self._console.printed(host, rank, descriptor, local if rank and descriptor == 2 else data)
 
     def _start(
-        self, link: AgentConnection, plan: ConnectionPlan, run: str, restarts: int
+        self, connection: AgentConnection, plan: ConnectionPlan, run: str, restarts: int
     ) -> list[str]:
-        index = [host.name for host in self._placed].index(link.name)
+        index = [host.name for host in self._placed].index(connection.name)
         first, count = sum(host.slots for host in self._placed[:index]), self._placed[index].slots
         root, paths = str(self._folders.root), self._folders.paths
-        required = self._job.required(count, is_remote=link.is_remote)
-        variables = moved(required, root, paths[link.name]) | {control.CONNECT_VARIABLE: plan.mode}
+        required = self._job.required(count, is_remote=connection.is_remote)
+        variables = moved(required, root, paths[connection.name]) | {
+            control.CONNECT_VARIABLE: plan.mode
+        }
         if self._job.settings.restarts:
             variables[control.RESTARTABLE_VARIABLE] = run
-        if link.facts.compiler_problem:
+        if connection.facts.compiler_problem:
             variables[control.NO_COMPILER_VARIABLE] = "1"
         if OUT_VARIABLE in required:
             # Only worker 0 uses it, and the workers would remark on a difference.
             variables[OUT_VARIABLE] = moved(required, root, paths[self._placed[0].name])[
                 OUT_VARIABLE
             ]
-        address, port = plan.masters[link.name]
+        address, port = plan.masters[connection.name]
         options = torchrun_options(
             self._placed, index, f"[{address}]" if ":" in address else address, port
         )
-        lacking: list[str] = link.call(
-            "start",
+        lacking = connection.agent.torchrun.start(
             options=[
                 *options,
                 f"--rdzv-conf=timeout={self._job.settings.start_timeout_seconds:.0f}",
             ],
-            words=self._folders.words_for(link.name),
+            words=self._folders.words_for(connection.name),
             ranks=list(range(first, first + count)),
-            offered=moved(self._job.offered(), root, paths[link.name]) if link.is_remote else {},
+            offered=moved(self._job.offered(), root, paths[connection.name])
+            if connection.is_remote
+            else {},
             variables=variables,
             restarts=restarts,
             terminal=asdict(self._terminal),
-            files=self._folders.setup_for(link.name),
-            program=program.setup() | {"defaults": defaults.collect()} if link.is_remote else None,
+            files=self._folders.setup_for(connection.name),
+            program=program.setup() | {"defaults": defaults.collect()}
+            if connection.is_remote
+            else None,
         )
         return [name for name in lacking if name not in variables]
 
@@ -198,7 +207,7 @@ class Attempt:
                 # As under MPI, any other request than Ctrl-C asks the script to save.
                 number = signal.SIGINT if asked[0] == signal.SIGINT else signal.SIGUSR1
                 self._console.holds_errors = True
-                if not any(self._hosts.tell_all("signal", number=number)):
+                if not any(self._hosts.ask_living(partial(_signal, number))):
                     return
             if asked_at is not None:
                 if (
@@ -234,9 +243,9 @@ class Attempt:
         return _SAME_ERROR_SECONDS if is_open and has_silent_host else _SETTLE_SECONDS
 
     def _breaks(self, plan: ConnectionPlan) -> Iterator[Failure]:
-        for link in self._hosts.links:
-            if not link.is_open:
-                yield Failure(link.name, FailureKind.BROKE, why=link.why_closed)
+        for connection in self._hosts.connections:
+            if not connection.is_open:
+                yield Failure(connection.name, FailureKind.BROKE, why=connection.why_closed)
         for host in (tunnel.host for tunnel in plan.tunnels if tunnel.has_broken):
             yield Failure(host, FailureKind.BROKE, why=f"the ssh tunnel to {host} has broken")
 
@@ -246,7 +255,7 @@ class Attempt:
             return
         if (terminal := Terminal.find()).size != self._terminal.size:
             self._terminal = terminal
-            self._hosts.tell_all("resize", size=terminal.size)
+            self._hosts.ask_living(lambda agent: agent.torchrun.resize(terminal.size))
         with suppress(OSError):
             if (
                 self._reads_keyboard
@@ -255,7 +264,7 @@ class Attempt:
             ):
                 typed = os.read(0, select.PIPE_BUF)
                 self._reads_keyboard = bool(typed)
-                self._hosts.links[0].channel.send(Kind.KEYBOARD, typed)
+                self._hosts.connections[0].channel.send(Kind.KEYBOARD, typed)
 
     def _failure_in(self, host: str, mark: str, text: str) -> list[Failure]:
         if mark.startswith(ENDED):
@@ -300,3 +309,7 @@ def _error_in(log: str) -> str:
     lines = [line.strip() for line in log.splitlines() if any(map(str.isalnum, line))]
     telling = [line for line in lines if "error: " in line.lower() or "Exception: " in line]
     return (telling or lines or [""])[-1].removeprefix("arignote: error: ")
+
+
+def _signal(number: int, agent: Agent) -> int:
+    return agent.torchrun.signal(number)

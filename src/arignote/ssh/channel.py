@@ -24,14 +24,14 @@ class Kind(IntEnum):
     """What a frame carries. No text of a shell begins with these bytes."""
 
     BEAT = 0xF5
-    MESSAGE = 0xF6
-    """A request of the launcher, or an agent's answer or event, in JSON."""
+    EVENT = 0xF6
+    """What an agent says without being asked, in JSON."""
     TRANSFER = 0xF7
     """Bytes of rsync or tar; an empty frame ends them."""
     KEYBOARD = 0xF8
     """What the user has typed for worker 0."""
-    FILES = 0xF9
-    """A request or an answer of `rpc.py`."""
+    CALL = 0xF9
+    """A request or an answer of `rpc/calls.py`."""
 
 
 class Channel:
@@ -52,8 +52,8 @@ class Channel:
             write_all(self._target, _HEADER.pack(kind, len(data)) + data)
 
     def tell(self, name: str, /, **fields: Any) -> None:
-        """Send a request, an answer or an event, with fields that JSON can hold."""
-        self.send(Kind.MESSAGE, zlib.compress(json.dumps([name, fields]).encode(), 1))
+        """Send an event, with fields that JSON can hold."""
+        self.send(Kind.EVENT, zlib.compress(json.dumps([name, fields]).encode(), 1))
 
     def frames(self) -> Iterator[tuple[Kind, bytes]]:
         """Yield the frames, until the other side has ended or has been silent for too long."""
@@ -90,8 +90,8 @@ class Channel:
             time.sleep(_BEAT_SECONDS)
 
 
-def message_in(data: bytes) -> tuple[str, dict[str, Any]]:
-    """Decode a message into the name and the fields that `Channel.tell` was given."""
+def event_in(data: bytes) -> tuple[str, dict[str, Any]]:
+    """Decode an event into the name and the fields that `Channel.tell` was given."""
     name, fields = json.loads(zlib.decompress(data))
     return name, fields
 

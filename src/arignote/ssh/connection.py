@@ -14,24 +14,20 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import IO, TYPE_CHECKING, Any, NamedTuple, cast
+from typing import IO, Any, NamedTuple, cast
 
 from arignote import __version__
 from arignote.base.errors import ArignoteError, UserError
 from arignote.launch.hosts import is_here
 from arignote.ssh import login
-from arignote.ssh.channel import SILENT_SECONDS, Channel, Kind, message_in
-from arignote.ssh.rpc import Calls
+from arignote.ssh.channel import SILENT_SECONDS, Channel, Kind, event_in
+from arignote.ssh.protocol.agent import Agent, Facts
+from arignote.ssh.rpc.calls import Calls, ClosedError, RemoteError, StalledError
+from arignote.ssh.rpc.interfaces import Request, Scheduling, stub
 from arignote.ssh.tracebacks import crashes_in
 
-if TYPE_CHECKING:
-    from arignote.ssh.facts import Facts
-
 _LOGIN_SECONDS = 60.0
-_ANSWER_SECONDS = 600.0
-"""How long a living agent may neither answer nor move a byte, as when its disk hangs."""
 _CLOSE_SECONDS = 3.0
-_QUICK = ("publish", "try_barrier")
 _PIPE_BYTES = 1 << 20
 _MOST_LINES = 1000
 _MOST_EVENTS = 1000
@@ -81,11 +77,9 @@ class AgentConnection:
         self.crashes: dict[str, str] = {}
         """The agent's tracebacks, as `crashes_in` returns them, once the link has closed."""
         self.on_transfer: Callable[[bytes], None] = lambda _: None
-        self.calls = Calls(lambda data: self.channel.send(Kind.FILES, data), name, {}, _QUICK)
-        """The requests that keep the working folder alike on all hosts, if it has mirrors."""
-        self._answers: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
+        self.calls = Calls(lambda data: self.channel.send(Kind.CALL, data), name)
+        self.agent = stub(Agent, self._call)
         self._process: subprocess.Popen[bytes] | None = None
-        self._active_at = 0.0
         self.why_closed = f"the connection to {name} is closed"
 
     def log_in(self) -> None:
@@ -189,32 +183,10 @@ class AgentConnection:
             data += more
         return bytes(data)
 
-    def call(self, request: str, **fields: Any) -> Any:
-        """Send a request, and return the answer. Only one thread at a time may call this.
-
-        Raises:
-            UserError: the agent cannot fulfill the request.
-            LostHostError: the connection has ended.
-        """
-        self._active_at = time.monotonic()
-        self.channel.tell(request, **fields)
-        while self.is_open or not self._answers.empty():
-            with suppress(queue.Empty):
-                answer = self._answers.get(timeout=0.1)
-                if "error" in answer:
-                    raise UserError(f"{self.name}: {with_advice(answer['error'])}")
-                return answer["value"]
-            if time.monotonic() - self._active_at > _ANSWER_SECONDS:
-                self.close()
-                raise LostHostError(
-                    f"{self.name} has not answered for {_ANSWER_SECONDS:g} s: check its disks"
-                )
-        raise (CrashError if self.crashes else LostHostError)(self.why_closed)
-
     def send_transfer(self, data: bytes) -> None:
         """Send bytes of rsync or tar."""
         self.channel.send(Kind.TRANSFER, data)
-        self._active_at = time.monotonic()
+        self.calls.active_at = time.monotonic()
 
     def close(self) -> None:
         """End the agent, which first ends its processes."""
@@ -234,6 +206,19 @@ class AgentConnection:
             process.wait()
         cast("IO[bytes]", process.stdin).close()
 
+    def _call(self, request: Request, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        if request.scheduling is not Scheduling.IN_TURN:
+            return self.calls.call(request, arguments, options)
+        try:
+            return self.calls.call(request, arguments, options)
+        except RemoteError as error:
+            raise UserError(f"{self.name}: {with_advice(str(error.strerror))}") from None
+        except StalledError as error:
+            self.close()
+            raise LostHostError(str(error.strerror)) from None
+        except ClosedError:
+            raise (CrashError if self.crashes else LostHostError)(self.why_closed) from None
+
     def _listen(self, errors: IO[bytes]) -> None:
         has_started = False
         with errors:
@@ -250,20 +235,14 @@ class AgentConnection:
         with source:
             for kind, data in self.channel.frames():
                 if kind is Kind.TRANSFER:
-                    self._active_at = time.monotonic()
+                    self.calls.active_at = time.monotonic()
                     self.on_transfer(data)
-                    continue
-                if kind is Kind.FILES:
-                    self._active_at = time.monotonic()
+                elif kind is Kind.CALL:
                     self.calls.receive(data)
-                    continue
-                name, fields = message_in(data)
-                if name == "answer":
-                    self._answers.put(fields)
-                    continue
-                while self._events.qsize() > _MOST_EVENTS:
-                    time.sleep(0.01)
-                self._events.put(Event(self.name, name, fields))
+                else:
+                    while self._events.qsize() > _MOST_EVENTS:
+                        time.sleep(0.01)
+                    self._events.put(Event(self.name, *event_in(data)))
         if not self.channel.fell_silent:
             # The traceback travels on stderr, and may arrive after the end of stdout.
             self._listener.join(1.0)
@@ -278,8 +257,8 @@ class AgentConnection:
             self.why_closed = f"the ssh connection to {self.name} has broken"
         else:
             self.why_closed = f"our process on {self.name} was killed"
-        self.calls.close(self.why_closed)
         self.is_open = False
+        self.calls.close(self.why_closed)
 
 
 def with_advice(error: str) -> str:

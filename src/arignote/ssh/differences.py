@@ -12,10 +12,11 @@ from pathlib import Path
 from arignote.base.errors import shorten
 from arignote.ssh.connection import Event
 from arignote.ssh.disk import privacy, tree
-from arignote.ssh.files import missing, refusals
+from arignote.ssh.disk.amount import FILES_PER_GB
+from arignote.ssh.files import missing
 from arignote.ssh.files.argument_paths import is_folder
 from arignote.ssh.files.path_names import PathNames, with_tilde
-from arignote.ssh.files.unshared import HERE, Lack, Unshared, Use
+from arignote.ssh.files.unshared import HERE, MissingPath, Unshared, Use
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
 from arignote.ssh.worker.external_uses import LISTS, READS
@@ -55,7 +56,7 @@ class Differences:
         here = PathNames(Path.cwd(), str(Path.cwd()), str(Path.home()), {})
         self._names, self._known = {HERE: here, **names}, list(known)
         self._commands.clear()
-        agents = {name: self._hosts.by_name[name].calls for name in names}
+        agents = {name: self._hosts.by_name[name].agent.external for name in names}
         self._unshared = Unshared(agents, self._names, self._tell) if names else None
 
     def hear(self, event: Event) -> None:
@@ -85,35 +86,37 @@ class Differences:
                 )
         self._hosts.poll()
 
-    def _tell(self, lack: Lack) -> None:
-        host, path, named = lack.use.host, lack.path, self._named[lack.is_new]
+    def _tell(self, missed: MissingPath) -> None:
+        host, path, named = missed.use.host, missed.path, self._named[missed.is_new]
         # Workers that meet in a folder leave their locks there, and a copy would not help them.
-        is_written = lack.is_new or path.suffix == ".lock"
+        is_written = missed.is_new or path.suffix == ".lock"
         covered = named if is_written else [*named, *self._known]
         if len(named) > _MOST_LINES or any(map(path.is_relative_to, covered)):
             return
         shown, folder = with_tilde(path), path.parent if self._may_copy(path.parent) else path
-        whole = folder if is_written else self._whole_of(lack)
+        whole = folder if is_written else self._whole_of(missed)
         named.append(whole)
         if len(named) > _MOST_LINES:
             self._say(f"{host} also lacks {shown}; we name no further paths in this run")
         elif is_written:
-            has = "has read an old" if lack.use.how == READS else "does not see"
+            has = "has read an old" if missed.use.how == READS else "does not see"
             self._say(
-                f"{host} {has} {shown}, which {lack.owner} has written: let the run write it into "
-                "the working folder"
+                f"{host} {has} {shown}, which {missed.owner} has written: let the run write it "
+                "into the working folder"
             )
-        elif lack.owner != HERE:
-            self._say(f"{host} lacks {shown}, which {lack.owner} has: fetch it, or remove it there")
+        elif missed.owner != HERE:
+            self._say(
+                f"{host} lacks {shown}, which {missed.owner} has: fetch it, or remove it there"
+            )
         else:
-            self._say(f"{host} lacks {shown}, which {HERE} has: {self._remedy(lack, whole)}")
+            self._say(f"{host} lacks {shown}, which {HERE} has: {self._remedy(missed, whole)}")
 
-    def _whole_of(self, lack: Lack) -> Path:
+    def _whole_of(self, missed: MissingPath) -> Path:
         """A program that has missed one file of a folder would next miss the others."""
-        whole = lack.path
-        if lack.use.how == LISTS:
+        whole = missed.path
+        if missed.use.how == LISTS:
             return whole.parent
-        if not (lack.use.inode or is_folder(whole)) and self._may_advise(whole.parent):
+        if not (missed.use.inode or is_folder(whole)) and self._may_advise(whole.parent):
             whole = whole.parent
         # If the user has followed our advice for several neighbors, we must not go on one by one.
         neighbors = [path for path in self._job.copies if path.parent == whole.parent]
@@ -123,16 +126,17 @@ class Differences:
         if folder.name in _PERSONAL or not self._may_copy(folder):
             return False
         totals = (tree.totals(some) for _, some in tree.Scan(folder, is_filtered=True).folders())
-        needs = (max(files / refusals.FILES_PER_GB, size / 1e9) for files, size, _ in totals)
+        needs = (max(files / FILES_PER_GB, size / 1e9) for files, size, _ in totals)
         return all(gb <= self._job.settings.copy_gb for gb in accumulate(needs))
 
     def _may_copy(self, folder: Path) -> bool:
         return not (privacy.why_never(folder) or Path.cwd().is_relative_to(folder))
 
-    def _remedy(self, lack: Lack, whole: Path) -> str:
-        link = self._hosts.by_name[lack.use.host]
+    def _remedy(self, missed: MissingPath, whole: Path) -> str:
+        connection = self._hosts.by_name[missed.use.host]
         if privacy.why_never(whole) or not self._job.settings.copy_gb:
-            return f"copy it with {missing.how_to_copy(lack.path, link, Path(lack.use.path))}"
+            there = Path(missed.use.path)
+            return f"copy it with {missing.how_to_copy(missed.path, connection, there)}"
         short = with_tilde(whole)
         return (
             f"add --copy {f'~/{shlex.quote(short[2:])}' if short[0] == '~' else shlex.quote(short)}"

@@ -6,54 +6,21 @@ import os
 import shutil
 import subprocess
 import sys
-from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
 
 from arignote.base.network import interface_addresses
 from arignote.base.topology import count_gpus, driver_version, torch_build
 from arignote.launch import c_compiler
 from arignote.launch.software import code_hash, version_of
+from arignote.ssh.protocol.agent import Facts
 from arignote.ssh.python import installed, relocated, triton_module
 
 _ASK_TORCH = "import torch; print(torch.accelerator.device_count())"
 _TORCH_SECONDS = 120
 
 
-@dataclass(frozen=True)
-class Facts:
-    """What an agent reports about its host's software, GPUs and addresses."""
-
-    code: str
-    """A hash of Arignote's source. It is empty on the launcher's own host."""
-    torch: str
-    """The version of torch. It is empty on the launcher's own host."""
-    packages: dict[str, str]
-    """The versions of all packages. It is empty on the launcher's own host."""
-    gpus: int
-    """The number of GPUs, or 0 if the launcher has not asked for it."""
-    addresses: list[str]
-    """The IP addresses of all interfaces."""
-    ssh_addresses: list[str]
-    """The addresses of the client and of the server in the ssh connection to this host."""
-    programs: list[str]
-    """The installed programs that can carry files, the best first."""
-    home: str
-    """The home folder of the account."""
-    cuda: str
-    """The version of CUDA that torch is built for. It is empty on the launcher's own host."""
-    driver: str
-    """The version of NVIDIA's driver, if `cuda` is not empty and the host has one."""
-    compiler_problem: str
-    """What Triton misses, if this is another host than the launcher's and it has GPUs."""
-    triton_key: str = ""
-    """With such a problem, what a module from another host must fit (`triton_module.py`)."""
-
-
-def collect(
-    *, counts_gpus: bool, is_remote: bool, offered: dict[str, str] | None = None
-) -> dict[str, Any]:
-    """Return the fields of `Facts` for this host, whose workers get the `offered` variables."""
+def collect(*, counts_gpus: bool, is_remote: bool, offered: dict[str, str] | None = None) -> Facts:
+    """Return the facts of this host, whose workers get the `offered` variables."""
     relocated.hold()
     offered = relocated.pointed_at_copy(offered or {})
     # Unlike the launcher, an agent has no folder of its own at the front of `sys.path`.
@@ -63,7 +30,7 @@ def collect(
     cuda = torch_build().cuda if is_remote else ""
     problem = _compiler_problem(offered) if is_remote else ""
     torch = packages["torch"][0] if "torch" in packages else ""
-    facts = Facts(
+    return Facts(
         code=code_hash() if is_remote else "",
         torch=(torch or version_of("torch")) if is_remote else "",
         packages={
@@ -79,7 +46,6 @@ def collect(
         compiler_problem=problem if problem and count_gpus() != 0 else "",
         triton_key=triton_module.key_of(search_path) if problem and cuda else "",
     )
-    return asdict(facts)
 
 
 def _compiler_problem(offered: dict[str, str]) -> str:

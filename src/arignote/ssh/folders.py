@@ -51,12 +51,12 @@ class Folders:
         """The working folder of each host."""
         self.unreturned: set[str] = set()
         """The hosts whose files have not come back since the workers have last started."""
-        self.has_outside_left = False
+        self.has_external_left = False
         """Whether files have stayed in a copy of a path outside the working folder."""
         self._sharing: list[str] = []
         self._run = uuid.uuid4().hex
         self._copies = MirrorSet(hosts, console, self.root, [], self._run)
-        self._outside = self._outside_for([])
+        self._external = self._external_for([])
         self._hub = HubCopies(hosts, console, job.words, self._variables_for, self._most_gb)
         self._errors: dict[str, bytes] = {}
         """The end of what the workers of each host have printed to stderr."""
@@ -76,18 +76,18 @@ class Folders:
     @property
     def remarked(self) -> list[Path]:
         """The outside paths of which a line has said that they are missing or differ."""
-        return [*self._outside.remarked, *map(Path, self._outside.left_out())]
+        return [*self._external.remarked, *map(Path, self._external.left_out())]
 
     @property
     def _remote(self) -> list[str]:
-        return [link.name for link in self._hosts.links if link.is_remote]
+        return [connection.name for connection in self._hosts.connections if connection.is_remote]
 
     def path_names(self) -> dict[str, PathNames]:
         """Return how each other host names the user's paths."""
-        links = self._hosts.by_name
+        connections = self._hosts.by_name
         return {
             name: PathNames(
-                self.root, self.paths[name], links[name].facts.home, self._originals(name)
+                self.root, self.paths[name], connections[name].facts.home, self._originals(name)
             )
             for name in self._remote
         }
@@ -98,13 +98,13 @@ class Folders:
             # A folder with the same path may be another one, even if it has the same files.
             token = problem = ""
             try:
-                if any(link.is_remote for link in self._hosts.links):
+                if any(connection.is_remote for connection in self._hosts.connections):
                     file = tempfile.NamedTemporaryFile(dir=self.root, prefix=f"{OURS}-")  # noqa: SIM115
                     token = stack.enter_context(file).name
             except OSError as error:
                 problem = str(error.strerror)
             sees = self._hosts.each(
-                lambda link: not link.is_remote or link.call("exists", path=token)
+                lambda connection: not connection.is_remote or connection.agent.host.exists(token)
             )
         self._sharing = [name for name in sees if sees[name]]
         others = [name for name in sees if not sees[name]]
@@ -120,10 +120,10 @@ class Folders:
         elif others:
             refusals.check_folder(self.root, others[0])
             self._copies = MirrorSet(self._hosts, self._console, self.root, others, self._run)
-            self._outside = self._outside_for(others)
+            self._external = self._external_for(others)
         if self._job.copies:
             # A host that mounts the working folder may still lack these paths.
-            self._outside = self._outside_for(self._remote)
+            self._external = self._external_for(self._remote)
 
     def enter(self) -> None:
         """Let each new agent enter its folder."""
@@ -131,15 +131,15 @@ class Folders:
 
     def send(self, *, is_first: bool) -> None:
         """Make all mirrors equal to the user's folder, and to what it needs from outside."""
-        plain = [name for name in self._remote if name not in self._outside.names]
+        plain = [name for name in self._remote if name not in self._external.names]
         if is_first and plain:
             for line in missing.about_arguments(self._hosts, plain, self.root, self._job.words[1:]):
                 self._console.remark(line)
         repair(self.root)
         if not self.mirrored:
             shards.check(self.root)
-            self._outside.compare({})
-            self._send_outside(is_first=is_first)
+            self._external.compare({})
+            self._send_external(is_first=is_first)
             return
         if names := self._scan(is_first=is_first):
             self._console.summarize("copied")
@@ -155,18 +155,18 @@ class Folders:
         shards.check(self.root)
         self._copies.compare(
             has_own_caches=bool(self._sharing),
-            relink=self._outside.compare,
+            retarget=self._external.compare,
             # A shell asks for no file.
             lazy=() if command.is_shell_script(self._job.words) else self._lazy,
         )
         self._copies.send()
-        self._send_outside(is_first=is_first)
+        self._send_external(is_first=is_first)
         self._hub.send(self.mirrored)
 
     def words_for(self, name: str) -> Sequence[str]:
         """Return the script and its arguments, with the paths that hold on this host."""
-        if name in self._outside.names:
-            return self._outside.words_for(name, self.paths[name])
+        if name in self._external.names:
+            return self._external.words_for(name, self.paths[name])
         return self._job.words
 
     def begin(self, placed: Sequence[Host]) -> None:
@@ -232,7 +232,11 @@ class Folders:
             return
         error = self._errors.get(host, b"").decode(errors="replace") + message
         with suppress(ArignoteError):
-            lazy = self._hosts.by_name[host].call("lazy") if host in self.mirrored else []
+            lazy = (
+                self._hosts.by_name[host].agent.mirrors.placeholders()
+                if host in self.mirrored
+                else []
+            )
             if paths := [path for path in lazy if Path(path).name in error]:
                 self._console.say(
                     f"{host} had not fetched {shorten(paths)} yet; if compiled code has missed "
@@ -256,19 +260,25 @@ class Folders:
                 merge = FinalMerge(session, self._hosts, self._console)
                 merge.hear_mirrors(has_succeeded=has_succeeded)
                 self.unreturned -= merge.run(has_succeeded=has_succeeded)
-        links = self._hosts.by_name
-        names = [n for n in self.mirrored if links[n].is_open and self._entered.get(n) is links[n]]
-        self._hosts.each(lambda link: link.call("end_sync"), names)
+        connections = self._hosts.by_name
+        names = [
+            n
+            for n in self.mirrored
+            if connections[n].is_open and self._entered.get(n) is connections[n]
+        ]
+        self._hosts.each(lambda connection: connection.agent.mirrors.end_service(), names)
         self._hosts.poll()
         if not is_last and (lost := [name for name in self.mirrored if name not in names]):
-            raise LostHostError(links[lost[0]].why_closed)
+            raise LostHostError(connections[lost[0]].why_closed)
         if not is_last and self.unreturned:
             self.unreturned -= recover(
                 self._hosts, self._console, self.root, sorted(self.unreturned)
             )
         self._note_saves_on(names)
-        names += [n for n in self._outside.names if n not in self.mirrored and links[n].is_open]
-        self.has_outside_left = bool(self._outside.bring_back(names, is_last=is_last))
+        names += [
+            n for n in self._external.names if n not in self.mirrored and connections[n].is_open
+        ]
+        self.has_external_left = bool(self._external.bring_back(names, is_last=is_last))
 
     def close(self) -> None:
         """Stop following the user's folder."""
@@ -298,7 +308,7 @@ class Folders:
         self.close()
         is_mounted = any(self._hosts.by_name[name].is_remote for name in self._sharing)
         self._watch = Writes(self.root, MOUNTED if is_mounted else "")
-        scan = Scan(self.root, is_filtered=True, keeps_links=True)
+        scan = Scan(self.root, is_filtered=True, keeps_symlinks=True)
         # Each folder is watched before it is listed, so no edit falls between the two.
         scan.before_reading, self._hard_linked = self._watch.follow, scan.hard_linked
 
@@ -310,12 +320,14 @@ class Folders:
         return self._copies.scan(listed, scan)
 
     def _note_saves_on(self, names: Sequence[str]) -> None:
-        saves = self._hosts.each(lambda link: link.call("saves", original=str(self.root)), names)
+        saves = self._hosts.each(
+            lambda connection: connection.agent.mirrors.begun_saves(str(self.root)), names
+        )
         for name, paths in saves.items():
             for path in paths:
                 self.note_save(name, {"path": path})
 
-    def _outside_for(self, names: Sequence[str]) -> ExternalPaths:
+    def _external_for(self, names: Sequence[str]) -> ExternalPaths:
         words = self._job.words
         return ExternalPaths(
             self._hosts,
@@ -329,20 +341,22 @@ class Folders:
         )
 
     def _originals(self, name: str) -> dict[str, str]:
-        return self._outside.originals(name) if name in self._outside.names else {}
+        return self._external.originals(name) if name in self._external.names else {}
 
     def _redirects(self, name: str) -> dict[str, str]:
-        if name not in self._outside.names:
+        if name not in self._external.names:
             return {}
-        return self._outside.redirects(name, self.path_names()[name])
+        return self._external.redirects(name, self.path_names()[name])
 
-    def _send_outside(self, *, is_first: bool) -> None:
+    def _send_external(self, *, is_first: bool) -> None:
         if is_first:
             self._name_left_out()
-        self._outside.send()
+        self._external.send()
         self._hosts.each(
-            lambda link: link.call("link_names", targets=self._redirects(link.name)),
-            self._outside.names if self._job.copies else (),
+            lambda connection: connection.agent.host.add_usual_names(
+                self._redirects(connection.name)
+            ),
+            self._external.names if self._job.copies else (),
         )
 
     def _variables_for(self, name: str) -> dict[str, dict[str, str]]:
@@ -350,7 +364,7 @@ class Folders:
         return {key: moved(some, str(self.root), self.paths[name]) for key, some in given.items()}
 
     def _name_left_out(self) -> None:
-        if left_out := sorted((self._copies.left_out | self._outside.left_out()).items()):
+        if left_out := sorted((self._copies.left_out | self._external.left_out()).items()):
             more = len(left_out) - _MOST_NAMED
             self._console.remark(
                 "the copy leaves out "
@@ -359,20 +373,20 @@ class Folders:
                 + "; if the script needs one, put it outside this folder on each host"
             )
 
-    def _enter(self, link: AgentConnection) -> None:
-        name = link.name
-        if self._entered.get(name) is link:
+    def _enter(self, connection: AgentConnection) -> None:
+        name = connection.name
+        if self._entered.get(name) is connection:
             return
-        if name in self._outside.names:
-            self._outside.open(link)
+        if name in self._external.names:
+            self._external.open(connection)
         if name in self.mirrored:
-            self._copies.open(link)
+            self._copies.open(connection)
             self.paths[name] = self._copies.paths[name]
-        elif link.call("exists", path=str(self.root)):
+        elif connection.agent.host.exists(str(self.root)):
             self.paths[name] = str(self.root)
         else:
             raise UserError(
                 f"{name} has no folder {self.root}: create it there, or leave out launch.copy_gb=0"
             )
-        link.call("enter", path=self.paths[name])
-        self._entered[name] = link
+        connection.agent.host.enter(self.paths[name])
+        self._entered[name] = connection

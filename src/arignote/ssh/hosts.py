@@ -16,6 +16,7 @@ from arignote.launch.software import code_hash, version_of
 from arignote.ssh.checks import about_gpus, ask_and_check
 from arignote.ssh.connection import AgentConnection, Event, Events, LostHostError
 from arignote.ssh.console import Console
+from arignote.ssh.protocol.agent import Agent
 from arignote.ssh.python import program
 from arignote.ssh.python.choice import Pythons
 from arignote.ssh.python.differences import Differences
@@ -54,14 +55,14 @@ class Hosts:
         """How many of the signals in `asked` have been dealt with."""
 
     @property
-    def links(self) -> list[AgentConnection]:
+    def connections(self) -> list[AgentConnection]:
         """The links to all hosts, whether open or not."""
         return list(self.by_name.values())
 
     @property
     def answering(self) -> list[str]:
         """The names of the hosts whose agents are alive."""
-        return [name for name, link in self.by_name.items() if link.is_open]
+        return [name for name, connection in self.by_name.items() if connection.is_open]
 
     def connect(self, counted: Collection[str], then: Callable[[AgentConnection], None]) -> None:
         """Start and check all agents; the hosts in `counted` also count their GPUs.
@@ -79,12 +80,12 @@ class Hosts:
             for line in problems[:-1]:
                 self._console.say(f"error: {line}")
             raise UserError(problems[-1])
-        for link in self.links:
-            runs_copy = link.name in self._pythons.copied
-            for line in about_gpus(link, runs_copy=runs_copy):
+        for connection in self.connections:
+            runs_copy = connection.name in self._pythons.copied
+            for line in about_gpus(connection, runs_copy=runs_copy):
                 self._pythons.warn_of_gpus(line)
-            if link.is_remote and not runs_copy:
-                self.differences.compare(link.name, link.facts.packages)
+            if connection.is_remote and not runs_copy:
+                self.differences.compare(connection.name, connection.facts.packages)
         for line in self.differences.lines():
             self._console.remark(line)
 
@@ -148,12 +149,12 @@ class Hosts:
             raise errors[0]
         return results[None], {name: results[name] for name in names}
 
-    def tell_all(self, request: str, **fields: object) -> list[object]:
+    def ask_living(self, request: Callable[[Agent], T]) -> list[T | None]:
         """Return the answers of the hosts that still answer."""
 
-        def call(link: AgentConnection) -> object:
+        def call(connection: AgentConnection) -> T | None:
             with suppress(LostHostError):
-                return link.call(request, **fields)
+                return request(connection.agent)
             return None
 
         return list(self.each(call, self.answering).values())
@@ -173,8 +174,8 @@ class Hosts:
         self.on_event(event)
 
     def _show_crashes(self) -> None:
-        for link in self.links:
-            self._console.show_crashes(link.name, link.crashes.values())
+        for connection in self.connections:
+            self._console.show_crashes(connection.name, connection.crashes.values())
 
     def _renew(self, names: Collection[str]) -> None:
         self.each(AgentConnection.close, names)
@@ -188,16 +189,16 @@ class Hosts:
     ) -> dict[str, str]:
         """Start and check these hosts' agents; return the problems of those that have failed."""
 
-        def open_one(link: AgentConnection) -> str | None:
+        def open_one(connection: AgentConnection) -> str | None:
             """Return the problem or an empty text; None if the host first needs our Python."""
             try:
-                if not self._pythons.start_agent(link):
+                if not self._pythons.start_agent(connection):
                     return None
-                ask_and_check(link, self._settings, counts_gpus=link.name in counted)
+                ask_and_check(connection, self._settings, counts_gpus=connection.name in counted)
             except ArignoteError as error:
-                link.close()
+                connection.close()
                 return str(error)
-            then(link)
+            then(connection)
             return ""
 
         found = self.each(open_one, names)
@@ -218,7 +219,7 @@ class Hosts:
 
     def close(self) -> None:
         """End all agents."""
-        ends = [link.close for link in self.links] + [self._pythons.close]
+        ends = [connection.close for connection in self.connections] + [self._pythons.close]
         threads = [threading.Thread(target=end, daemon=True) for end in ends]
         for thread in threads:
             thread.start()

@@ -138,11 +138,13 @@ class Run:
     def _prepare(self) -> None:
         hosts, job = self._hosts, self._job
         hosts.connect(job.counted, self._warm_up)
-        self._placed = job.place({link.name: link.facts.gpus for link in hosts.links})
+        self._placed = job.place(
+            {connection.name: connection.facts.gpus for connection in hosts.connections}
+        )
         for name in hosts.by_name.keys() - {host.name for host in self._placed}:
             hosts.by_name.pop(name).close()
         left = secrets_left(os.environ, job.settings.environment)
-        if left and any(link.is_remote for link in hosts.links):
+        if left and any(connection.is_remote for connection in hosts.connections):
             self._console.remark(about_secrets(left, job.settings.environment))
         self._folders.choose()
         self._folders.enter()
@@ -153,10 +155,9 @@ class Run:
         """Raise a UserError if a host lacks the script or the program."""
         job = self._job
         found = self._hosts.each(
-            lambda link: link.call(
-                "can_start",
-                words=self._folders.words_for(link.name),
-                offered=job.offered() if link.is_remote else {},
+            lambda connection: connection.agent.torchrun.can_start(
+                words=self._folders.words_for(connection.name),
+                offered=job.offered() if connection.is_remote else {},
             )
         )
         if missing := [name for name in found if not found[name]]:
@@ -164,11 +165,10 @@ class Run:
         if line := job.about_shell(self._placed):
             self._console.remark(line)
 
-    def _warm_up(self, link: AgentConnection) -> None:
-        link.call(
-            "warm_up",
-            offered=self._job.offered() if link.is_remote else {},
-            variables=self._job.required(1, is_remote=link.is_remote),
+    def _warm_up(self, connection: AgentConnection) -> None:
+        connection.agent.torchrun.warm_up(
+            offered=self._job.offered() if connection.is_remote else {},
+            variables=self._job.required(1, is_remote=connection.is_remote),
         )
 
     def _open_plan(self) -> ConnectionPlan:
@@ -236,7 +236,7 @@ class Run:
         """Return whether the files of all hosts have come back."""
         with suppress(LostHostError):
             self._collect(has_succeeded=has_succeeded, is_last=True)
-        return not (self._folders.unreturned or self._folders.has_outside_left)
+        return not (self._folders.unreturned or self._folders.has_external_left)
 
     def _on_event(self, event: Event) -> None:
         if event.name == "saving":
@@ -251,8 +251,8 @@ class Run:
     def _error_for(self, cause: Failure) -> ArignoteError:
         error: ArignoteError
         message = f"{cause.report.message if cause.report else ''}\n{cause.error}"
-        lack = "" if cause.may_pass else self._folders.advice_for(cause.host, message)
-        lack = lack or self._hosts.differences.explain(cause.host)
+        missed = "" if cause.may_pass else self._folders.advice_for(cause.host, message)
+        missed = missed or self._hosts.differences.explain(cause.host)
         if cause.report is not None and not cause.report.expected:
             text = cause.report.text()
             if cause.is_common:
@@ -261,13 +261,13 @@ class Run:
             if not (is_last or cause.report.likely_cause):
                 # Many messages end with general advice.
                 text += f"\n{ERROR_PREFIX}{cause.line()}"
-            error = WorkerError(text + (lack and f"\narignote: {lack}"))
+            error = WorkerError(text + (missed and f"\narignote: {missed}"))
         else:
             line = cause.line()
             if len(self._hosts.answering) < len(self._placed):
                 line += f"; its processes end by themselves within {SILENT_SECONDS + 5:g} s"
             if cause.may_pass and not self._job.settings.restarts:
                 line += "; --restarts N starts the script again"
-            error = ArignoteError(line + (lack and f"; {lack}"))
+            error = ArignoteError(line + (missed and f"; {missed}"))
         error.exit_code = cause.exit_code
         return error

@@ -50,11 +50,14 @@ def is_public(addresses: Iterable[str]) -> bool:
     return any(ip_address(address).is_global for address in addresses)
 
 
-def why_no_open_port(links: Sequence[AgentConnection]) -> str:
+def why_no_open_port(connections: Sequence[AgentConnection]) -> str:
     """Return which public address speaks against an open master port; empty if there is none."""
-    owners = [(f"{link.name} has", link.facts.addresses) for link in links]
+    owners = [(f"{connection.name} has", connection.facts.addresses) for connection in connections]
     # A cloud's machine only knows its private address, but ssh comes from a public one.
-    owners += [(f"ssh to {link.name} uses", link.facts.ssh_addresses) for link in links]
+    owners += [
+        (f"ssh to {connection.name} uses", connection.facts.ssh_addresses)
+        for connection in connections
+    ]
     for owner, addresses in owners:
         for address in addresses:
             if is_public([address]):
@@ -66,13 +69,15 @@ def why_no_open_port(links: Sequence[AgentConnection]) -> str:
     return ""
 
 
-def addresses_to_try(links: Sequence[AgentConnection]) -> list[str]:
+def addresses_to_try(connections: Sequence[AgentConnection]) -> list[str]:
     """Return the first host's addresses, and those under which ssh has seen it."""
-    first = links[0]
+    first = connections[0]
     if first.is_remote:
         seen = first.facts.ssh_addresses[1:]
     else:
-        seen = [address for link in links for address in link.facts.ssh_addresses[:1]]
+        seen = [
+            address for connection in connections for address in connection.facts.ssh_addresses[:1]
+        ]
     found = map(ip_address, dict.fromkeys([*seen, *first.facts.addresses]))
     usable = [address for address in found if not (address.is_loopback or address.is_link_local)]
     return [str(address) for address in usable]
@@ -174,16 +179,18 @@ class ConnectionPlan:
 
     def open(self) -> None:
         """Find a way that works; afterward `mode` is the workers' ARIGNOTE_CONNECT."""
-        first, *others = links = self._hosts.links
+        first, *others = connections = self._hosts.connections
         # After a cut link, another host's sshd still holds the port of the old tunnel.
         ports = self._hosts.each(
-            lambda link: link.call("reserve_port", port=self._port if link is first else 0)
+            lambda connection: connection.agent.port.reserve(
+                self._port if connection is first else 0
+            )
         )
         if self.mode == AUTO and others:
-            self.reason = why_no_open_port(links)
+            self.reason = why_no_open_port(connections)
         if self.mode == AUTO and (self.reason or not others):
             self.mode = TUNNEL
-        first.call("listen", word=self._word, everywhere=self.mode != TUNNEL)
+        first.agent.port.listen(self._word, everywhere=self.mode != TUNNEL)
         if self.mode in (AUTO, TUNNEL):
             # ssh logs in while the direct way is tried.
             self._open_tunnels(first, others, ports)
@@ -191,21 +198,21 @@ class ConnectionPlan:
             self.close()
         else:
             self.mode = TUNNEL
-            self._hosts.each(self._try_tunnel, [link.name for link in others])
-        first.call("stop_listening")
+            self._hosts.each(self._try_tunnel, [connection.name for connection in others])
+        first.agent.port.stop_listening()
 
     def describe(self) -> str:
         """Return the words that follow "they connect"; empty if no traffic leaves the host."""
-        links = self._hosts.links
+        connections = self._hosts.connections
         if self.mode != TUNNEL:
-            first = links[0].name
+            first = connections[0].name
             return (
                 f"directly, so port {self.masters[first].port} lets anyone run code as you unless "
                 f"{CONNECT_VARIABLE}={TUNNEL}"
             )
         if not self.tunnels:
             return ""
-        detour = " that passes this host" if len(self.tunnels) == len(links) else ""
+        detour = " that passes this host" if len(self.tunnels) == len(connections) else ""
         return f"through an ssh tunnel{detour}" + (self.reason and f", because {self.reason}")
 
     def close(self) -> None:
@@ -219,8 +226,10 @@ class ConnectionPlan:
     ) -> bool:
         addresses = addresses_to_try([first, *others])
         seconds = _DIRECT_SECONDS if self.mode == AUTO else _ASKED_SECONDS
-        trial = {"addresses": addresses, "port": port, "word": self._word, "seconds": seconds}
-        found = self._hosts.each(lambda link: link.call("dial", **trial), [n.name for n in others])
+        found = self._hosts.each(
+            lambda connection: connection.agent.port.dial(addresses, port, self._word, seconds),
+            [other.name for other in others],
+        )
         if missing := [name for name, address in found.items() if address is None]:
             if self.mode == AUTO:
                 self.reason = (
@@ -232,12 +241,11 @@ class ConnectionPlan:
                 f"{CONNECT_VARIABLE}={self.mode} needs: unset it, or admit a port and name it "
                 "with --master-port"
             )
+        reached = {name: address for name, address in found.items() if address}
         # Behind NAT, the first host does not have the address under which the others reach it.
-        own = [
-            address for address in [*found.values(), *addresses] if address in first.facts.addresses
-        ]
-        found[first.name] = own[0] if own else LOOPBACK
-        self.masters = {name: Master(address, port) for name, address in found.items()}
+        own = [one for one in [*reached.values(), *addresses] if one in first.facts.addresses]
+        reached[first.name] = own[0] if own else LOOPBACK
+        self.masters = {name: Master(address, port) for name, address in reached.items()}
         return True
 
     def _open_tunnels(
@@ -246,26 +254,25 @@ class ConnectionPlan:
         here = ports[first.name]
         if first.is_remote and others:
             # The hosts may not reach each other, so their tunnels meet on the launcher's host.
-            own = [ports[link.name] for link in others if not link.is_remote]
+            own = [ports[connection.name] for connection in others if not connection.is_remote]
             here = own[0] if own else self._between.reserve(0)
             self.tunnels.append(Tunnel(first.name, "-L", here, ports[first.name]))
-        for link in others:
-            if link.is_remote:
-                self.tunnels.append(Tunnel(link.name, "-R", ports[link.name], here))
+        for connection in others:
+            if connection.is_remote:
+                self.tunnels.append(Tunnel(connection.name, "-R", ports[connection.name], here))
             else:
-                ports[link.name] = here
+                ports[connection.name] = here
         self.masters = {name: Master(LOOPBACK, port) for name, port in ports.items()}
 
-    def _try_tunnel(self, link: AgentConnection) -> None:
-        port = self.masters[link.name].port
-        trial = {"addresses": [LOOPBACK], "port": port, "word": self._word}
+    def _try_tunnel(self, connection: AgentConnection) -> None:
+        port = self.masters[connection.name].port
         used = [
             tunnel
             for tunnel in self.tunnels
-            if tunnel.host in (link.name, self._hosts.links[0].name)
+            if tunnel.host in (connection.name, self._hosts.connections[0].name)
         ]
         deadline = time.monotonic() + _TUNNEL_SECONDS
-        while not link.call("dial", **trial, seconds=_TRIAL_SECONDS):
+        while not connection.agent.port.dial([LOOPBACK], port, self._word, _TRIAL_SECONDS):
             refused = [tunnel for tunnel in used if tunnel.refusal()]
             if refused or time.monotonic() > deadline:
                 tunnel = (refused or used)[-1]
@@ -274,8 +281,8 @@ class ConnectionPlan:
                     f"({tunnel.refusal() or 'nothing answers'}): its sshd needs AllowTcpForwarding "
                     f"yes, which `ssh {shlex.quote(destination(tunnel.host))} sudo sshd -T` shows"
                 )
-        if link.call("is_exposed", port=port):
+        if connection.agent.port.is_exposed(port):
             raise UserError(
-                f"the sshd of {link.name} has GatewayPorts yes, and so opens our tunnel to "
+                f"the sshd of {connection.name} has GatewayPorts yes, and so opens our tunnel to "
                 "everybody: set it to clientspecified, or name that host first in --hosts"
             )

@@ -86,8 +86,8 @@ def test_an_old_checkpoint_stays_until_the_new_one_is_here_and_a_line_says_why(s
     site.customize("""
 import sys
 if "arignote" in sys.orig_argv:
-    from arignote.ssh.sync import requests
-    requests._LONG_SECONDS = 0
+    from arignote.ssh.sync import requests, waits
+    requests.LONG_SECONDS = waits.LONG_SECONDS = 0
 """)
     script = """
 import posix

@@ -6,15 +6,15 @@ from types import SimpleNamespace
 
 import pytest
 
+from arignote.ssh.disk.changes import HOME, Change
 from arignote.ssh.disk.listing import Entry, Type, entry_at
 from arignote.ssh.files import pieces
-from arignote.ssh.rpc import Answer, LocalCalls
-from arignote.ssh.sync.changes import HOME, Change
+from arignote.ssh.protocol.disk import Read
 from arignote.ssh.sync.reconcile import Outcome, decide
 from arignote.ssh.sync.times import Clock
 
-HEAD = Change("a", Entry(Type.FILE, 0), "head", host=2, time=100, barriers=3, by_worker=True)
-NEW = HEAD._replace(content_id="new", base="head", host=HOME, time=100.1)
+HEAD = Change("a", Entry(Type.FILE, 0), "head", disk=2, time=100, barriers=3, by_worker=True)
+NEW = HEAD._replace(content_id="new", base="head", disk=HOME, time=100.1)
 RANKS = [2, 0, 1]
 
 
@@ -22,8 +22,8 @@ RANKS = [2, 0, 1]
     ("fields", "outcome"),
     [
         ({}, Outcome.LOSES),
-        ({"host": 1}, Outcome.WINS),
-        ({"host": 2}, Outcome.FOLLOWS),
+        ({"disk": 1}, Outcome.WINS),
+        ({"disk": 2}, Outcome.FOLLOWS),
         ({"barriers": 4}, Outcome.FOLLOWS),
         ({"has_read_base": True}, Outcome.FOLLOWS),
         ({"time": 103}, Outcome.FOLLOWS),
@@ -31,7 +31,7 @@ RANKS = [2, 0, 1]
         ({"time": 999, "base": "older"}, Outcome.LOSES),
         ({"by_worker": False, "base": "older"}, Outcome.WINS),
         ({"entry": None, "content_id": ""}, Outcome.FOLLOWS),
-        ({"entry": None, "content_id": "", "base": "older", "host": 1}, Outcome.LOSES),
+        ({"entry": None, "content_id": "", "base": "older", "disk": 1}, Outcome.LOSES),
     ],
 )
 def test_only_a_later_change_of_a_host_that_had_the_head_gives_it_up(fields, outcome):
@@ -58,9 +58,8 @@ def test_pieces_shrink_while_others_fill_the_queue_and_grow_afterward(monkeypatc
     def read(pieces):
         sizes.append(pieces[0].size)
         now[0] += 0.1 if 10 < len(sizes) < 60 else 0.001
-        return Answer({}, bytes(sizes[-1]))
+        return Read({}, bytes(sizes[-1]))
 
-    ends = LocalCalls({"read": read, "stage": lambda **_: None})
-    carrier = pieces.Carrier(ends, ends, lambda _: None, is_urgent=lambda: False)
+    carrier = pieces.Carrier(read, lambda *_: None, lambda _: None, is_urgent=lambda: False)
     assert carrier.carry([pieces.Piece("a", 0, 10**7, 10**7)]) == {} and sum(sizes) == 10**7
     assert 20 * sizes[59] < sizes[10] < sizes[-2]

@@ -37,13 +37,13 @@ class Type(IntEnum):
 
     FILE = 0
     FOLDER = 1
-    LINK = 2
+    SYMLINK = 2
 
 
 class Entry(NamedTuple):
     """What we know of a path without reading it. A copy has the same first five fields."""
 
-    type: int
+    type: Type
     mtime_ns: int
     size: int = 0
     mode: int = 0
@@ -57,7 +57,7 @@ Listing = dict[str, Entry]
 
 
 def listing_in(message: Mapping[str, Any]) -> Listing:
-    """Return the listing that has become this JSON."""
+    """Return the listing that a record has in JSON."""
     return {path: Entry(*fields) for path, fields in message.items()}
 
 
@@ -87,7 +87,7 @@ def entry_of(
     if stat.S_ISREG(mode):
         return Entry(Type.FILE, mtime_ns, size, mode & 0o777, "", ctime_ns, inode)
     if stat.S_ISDIR(mode) or stat.S_ISLNK(mode):
-        kind = Type.FOLDER if stat.S_ISDIR(mode) else Type.LINK
+        kind = Type.FOLDER if stat.S_ISDIR(mode) else Type.SYMLINK
         return Entry(kind, mtime_ns, 0, 0, target, ctime_ns, inode)
     return None
 
@@ -113,15 +113,15 @@ def is_gone(path: Path) -> bool:
 
 def target_of(root: Path, path: str) -> str:
     """Return a link's target, in a form that holds on other hosts if it lies in the folder."""
-    link = root / path
-    target = str(link.readlink())
+    symlink = root / path
+    target = str(symlink.readlink())
     if is_placeholder(target) or stays_inside(path, target):
         return target
     # The last name may be that of a placeholder, which we must not follow.
-    end = link.parent / target
+    end = symlink.parent / target
     for resolved in (Path(os.path.realpath(end.parent), end.name), Path(os.path.realpath(end))):
         if resolved.name != ".." and resolved.is_relative_to(root):
-            return os.path.relpath(resolved, link.parent)
+            return os.path.relpath(resolved, symlink.parent)
     return target
 
 

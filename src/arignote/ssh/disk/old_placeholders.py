@@ -34,10 +34,10 @@ def _restore(root: Path, path: str) -> None:
             move(target, root / path)
             return
         (root / path).unlink()
-        place, first_path = json.loads((target.parents[1] / f"{target.name}{_OLD}").read_text())
+        location, first_path = json.loads((target.parents[1] / f"{target.name}{_OLD}").read_text())
         if not os.path.lexists(root / first_path):
-            move(Path(place), root / first_path)
-            remove_empty_folders(Path(place).parent)
+            move(Path(location), root / first_path)
+            remove_empty_folders(Path(location).parent)
 
 
 def repair(root: Path) -> None:

@@ -29,10 +29,10 @@ class Presence(NamedTuple):
     """Whether each name in it is new; None unless it was listed whole."""
 
 
-def examine(places: list[str], since_ns: int, *, lists: bool) -> Presence | None:
+def examine(locations: list[str], since_ns: int, *, lists: bool) -> Presence | None:
     """Return what the first of these places has that exists, preferring a new one."""
     found = []
-    for path in map(Path, places):
+    for path in map(Path, locations):
         with suppress(OSError, ValueError):
             status = path.stat()
             is_folder = stat.S_ISDIR(status.st_mode)

@@ -55,10 +55,10 @@ def secrets_in(folder: str, names: list[str]) -> set[str]:
     """Return those names in an absolute folder that are secret, whatever their contents are."""
     folder = folder.rstrip("/")
     tokens = _tokens(*map(os.environ.get, ("HOME", "HF_HOME", "HF_TOKEN_PATH")))
-    by_place = {name for parent, name in tokens if parent == folder}
+    by_location = {name for parent, name in tokens if parent == folder}
     if folder.endswith("/wandb"):
-        by_place.add("settings")
-    found = {name for name in by_place if name in names}
+        by_location.add("settings")
+    found = {name for name in by_location if name in names}
     if any(map(f"/{'/'.join(names)}".__contains__, _SECRET_PARTS)):
         found.update(filter(is_secret, names))
     return found
@@ -76,7 +76,7 @@ def why_it_stays(root: Path, path: str, entry: Entry) -> str:
     folder, name = os.path.split(whole)
     if any(map(is_secret, path.split("/"))) or secrets_in(folder, [name]):
         return LOOKS_SECRET
-    if entry.type == Type.LINK:
+    if entry.type == Type.SYMLINK:
         return "" if stays_inside(path, entry.target) else LEADS_OUTSIDE
     if not os.access(whole, os.R_OK) and os.path.lexists(whole):
         return "cannot be read"

@@ -11,11 +11,11 @@ import shutil
 import tempfile
 import threading
 import uuid
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, NamedTuple
 
 import xxhash
 
@@ -25,6 +25,15 @@ from arignote.ssh.disk.listing import OURS
 CHUNK_BYTES = 1 << 20
 _ARRIVING = "arriving-"
 _AT_FDCWD, _NO_REPLACE, _EXCHANGE = -100, 1, 2
+
+
+class Piece(NamedTuple):
+    """A part of the file `key`, which has `total` bytes."""
+
+    key: str
+    offset: int
+    size: int
+    total: int
 
 
 class _Partial:
@@ -72,8 +81,8 @@ class Staging:
                     fcntl.flock(self._claims[-1], fcntl.LOCK_SH | fcntl.LOCK_NB)
         return self._folder / uuid.uuid4().hex
 
-    def write(self, pieces: Iterable[Sequence[Any]], data: bytes = b"") -> None:
-        """Store pieces, each given by its file's key, its offset and size, and the file's size."""
+    def write(self, pieces: Iterable[Piece], data: bytes) -> None:
+        """Store pieces, whose bytes follow each other in `data`."""
         rest = memoryview(data)
         for key, offset, size, total in pieces:
             with self._lock:
@@ -171,7 +180,7 @@ def digest_at(path: Path) -> str:
     return ""
 
 
-def link_or_copy(source: Path, target: Path) -> None:
+def hard_link_or_copy(source: Path, target: Path) -> None:
     """Give a file a second name, or copy it where the file system cannot do that."""
     try:
         os.link(source, target, follow_symlinks=False)
@@ -219,7 +228,7 @@ def swap(ours: Path, theirs: Path) -> None:
     # Network file systems lack that call.
     old = ours.with_name(f"{ours.name}.old")
     if flags == _EXCHANGE:
-        link_or_copy(theirs, old)
+        hard_link_or_copy(theirs, old)
     ours.replace(theirs)
     if flags == _EXCHANGE:
         old.rename(ours)

@@ -46,19 +46,19 @@ class Scan:
     Args:
         is_filtered: whether to leave out secret names, and links that lead outside. What only a
             file's contents can show is left to `privacy.why_it_stays`.
-        keeps_links: whether to list the links that lead outside all the same.
+        keeps_symlinks: whether to list the links that lead outside all the same.
 
     Attributes:
         left_out: the paths that the filter has left out, each with the reason.
         caches: the paths of the caches, which no listing has.
-        links: the targets of the links that lead outside, and were kept.
+        symlinks: the targets of the links that lead outside, and were kept.
         hard_linked: some of the files that have several names.
         before_reading: is called with each folder, which lets a watch begin in time.
     """
 
-    def __init__(self, root: Path, *, is_filtered: bool, keeps_links: bool = False) -> None:
-        self.root, self._is_filtered, self._keeps_links = root, is_filtered, keeps_links
-        self.links: dict[str, str] = {}
+    def __init__(self, root: Path, *, is_filtered: bool, keeps_symlinks: bool = False) -> None:
+        self.root, self._is_filtered, self._keeps_symlinks = root, is_filtered, keeps_symlinks
+        self.symlinks: dict[str, str] = {}
         self.left_out: dict[str, str] = {}
         self.caches: list[str] = []
         self.hard_linked: set[str] = set()
@@ -128,8 +128,8 @@ class Scan:
             target = listing.target_of(self.root, path)
             if not self._is_filtered or listing.stays_inside(path, target):
                 return target
-            if self._keeps_links and not is_placeholder(target):
-                self.links[path] = target
+            if self._keeps_symlinks and not is_placeholder(target):
+                self.symlinks[path] = target
                 return target
             self.left_out[path] = privacy.LEADS_OUTSIDE
         return ""
@@ -140,10 +140,10 @@ def row_of(status: os.stat_result) -> bytes:
     return _ROW.pack(*_FIELDS(status))
 
 
-def relinked(tree: Tree, links: Iterable[str], targets: Mapping[str, str]) -> Tree:
+def retargeted(tree: Tree, symlinks: Iterable[str], targets: Mapping[str, str]) -> Tree:
     """Return a tree in which these links have these `targets`; those without one are left out."""
     by_folder: dict[str, list[str]] = {}
-    for path in links:
+    for path in symlinks:
         by_folder.setdefault(listing.parent_of(path), []).append(path)
     found = dict(tree)
     for folder, paths in by_folder.items():
@@ -188,9 +188,9 @@ def unpacked(tree: Mapping[str, bytes], folders: Iterable[str]) -> Listing:
     found: Listing = {}
     for folder in filter(tree.__contains__, folders):
         _, targets, rows = tree[folder].split(b"\0", 2)
-        links = json.loads(targets)
+        symlinks = json.loads(targets)
         for name, row in zip(names_in(tree[folder]), _ROW.iter_unpack(rows), strict=True):
-            if entry := entry_of(*row, links.get(name, "")):  # type: ignore[call-arg]
+            if entry := entry_of(*row, symlinks.get(name, "")):  # type: ignore[call-arg]
                 found[folder + name] = entry
     return found
 

@@ -54,10 +54,10 @@ def has_writer_without_append(path: Path) -> bool:
     """Return whether a process writes at its own position, and so over what others append."""
     for process in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208
         with suppress(OSError):
-            for link in Path("/proc", process, "fd").iterdir():
+            for symlink in Path("/proc", process, "fd").iterdir():
                 with suppress(OSError):
-                    if link.readlink() == path:
-                        words = Path("/proc", process, "fdinfo", link.name).read_text().split()
+                    if symlink.readlink() == path:
+                        words = Path("/proc", process, "fdinfo", symlink.name).read_text().split()
                         flags = int(words[words.index("flags:") + 1], 8)
                         if flags & os.O_ACCMODE and not flags & os.O_APPEND:
                             return True

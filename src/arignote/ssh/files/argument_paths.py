@@ -47,10 +47,10 @@ def paths_in(word: str, root: Path) -> Iterator[Named]:
             yield named._replace(start=start, end=done)
 
 
-def rewritten(word: str, named: list[Named], place: Callable[[Named], str | None]) -> str:
-    """Return an argument in which each path is replaced by its `place`, if it has one."""
+def rewritten(word: str, named: list[Named], location: Callable[[Named], str | None]) -> str:
+    """Return an argument in which each path is replaced by its `location`, if it has one."""
     for argument in reversed(named):
-        if new := place(argument):
+        if new := location(argument):
             word = word[: argument.start] + new + word[argument.end :]
     return word
 

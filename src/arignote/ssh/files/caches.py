@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from arignote.ssh.disk.listing import is_gone
 
@@ -20,7 +19,7 @@ _MOST_PATHS = 10_000
 _SELF_CHECKING = "__pycache__"
 
 
-def describe(root: Path, caches: Iterable[str], record: Path) -> dict[str, Any]:
+def describe(root: Path, caches: Iterable[str], record: Path) -> tuple[list[str], float]:
     """On the mirror's host: return the upper paths of its caches, and the time since their use."""
     waiting = deque(path for path in caches if Path(path).name != _SELF_CHECKING)
     paths = list(waiting)
@@ -31,7 +30,7 @@ def describe(root: Path, caches: Iterable[str], record: Path) -> dict[str, Any]:
                 paths.append(f"{folder}/{entry.name}")
                 waiting += paths[-1:] if entry.is_dir(follow_symlinks=False) else []
     idle_seconds = time.time() - record.stat().st_mtime if record.exists() else 0.0
-    return {"paths": paths[:_MOST_PATHS], "idle_seconds": idle_seconds}
+    return paths[:_MOST_PATHS], idle_seconds
 
 
 def outdated(root: Path, paths: Sequence[str], idle_seconds: float) -> list[str]:

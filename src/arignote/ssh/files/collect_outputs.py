@@ -1,4 +1,4 @@
-"""Bring back what a run has written in the copy of a place, without replacing a file here."""
+"""Bring back what a run has written in an external root's copy, without replacing a file here."""
 
 from __future__ import annotations
 
@@ -24,13 +24,11 @@ from arignote.ssh.disk.listing import (
     is_log,
     is_plain,
     is_same,
-    listing_in,
 )
-from arignote.ssh.disk.staging import Staging, move
+from arignote.ssh.disk.staging import Piece, Staging, move
 from arignote.ssh.files.external_roots import ExternalRoot
-from arignote.ssh.files.pieces import Carrier, Piece
+from arignote.ssh.files.pieces import Carrier
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.rpc import LocalCalls
 
 T = TypeVar("T")
 
@@ -44,68 +42,72 @@ class OutputCollector:
         self._brought: dict[Path, tuple[str, Entry | None]] = {}
         """After a restart, the host that has written one of these files may write it again."""
 
-    def bring(self, place: ExternalRoot, name: str, copy: str) -> None:
-        """Fetch what a host has written in its `copy` of a place.
+    def bring(self, external: ExternalRoot, name: str, copy: str) -> None:
+        """Fetch what a host has written in its `copy` of an external root.
 
         Raises:
             LostHostError, UserError, OSError: some files have stayed there.
         """
-        original = str(place.root)
-        answer = self._ask(name, lambda link: link.call("written_in_mirror", original=original))
-        written = {path: entry for path, entry in listing_in(answer).items() if is_plain(path)}
+        original = str(external.root)
+        answer = self._ask(
+            name, lambda connection: connection.agent.external.written_in_mirror(original)
+        )
+        written = {path: entry for path, entry in answer.items() if is_plain(path)}
         files = {path: entry for path, entry in written.items() if entry.type == Type.FILE}
         # A link from another host would make the next run copy what it leads to.
-        stayed = [path for path, entry in written.items() if entry.type == Type.LINK]
+        stayed = [path for path, entry in written.items() if entry.type == Type.SYMLINK]
         kept: list[str] = []
         if files:
-            is_ours = place.root in place.paths and os.access(place.root, os.W_OK)
-            near = place.root if is_ours else self._working
+            is_ours = external.root in external.paths and os.access(external.root, os.W_OK)
+            near = external.root if is_ours else self._working
             with closing(Staging(near / OURS)) as staging:
-                self._fetch(place, name, files, staging)
+                self._fetch(external, name, files, staging)
                 for path, entry in files.items():
                     if (source := staging.take(path)) is None:
                         stayed.append(path)
-                    elif not self._put(place, name, path, entry, source):
+                    elif not self._put(external, name, path, entry, source):
                         kept.append(path)
         if written:
             settled = {path: entry for path, entry in written.items() if path not in stayed}
             # Each worker may have a checkpoint of its own, which the next run must find as it is.
-            fields = {"written": settled, "rejected": kept}
-            self._ask(name, lambda link: link.call("settle_mirror", original=original, **fields))
+            self._ask(
+                name,
+                lambda connection: connection.agent.external.settle_mirror(original, settled, kept),
+            )
         if named := [path for path in kept if not is_log(path)]:
             self._console.say(
-                f"{name} has written {shorten(named)} in its copy of {place.root}; outside this "
+                f"{name} has written {shorten(named)} in its copy of {external.root}; outside this "
                 "folder we only add files to the folders that you have named, so its version is in "
                 f"{os.path.relpath(self._aside.folder, self._working)}"
             )
         if stayed:
             self._console.say(f"{shorten(stayed)} cannot come back from {name}:{copy}")
 
-    def _fetch(self, place: ExternalRoot, name: str, files: Listing, staging: Staging) -> None:
-        calls = self._hosts.by_name[name].calls
-        read = partial(calls.call, "read_mirror", original=str(place.root))
-        ends = LocalCalls({"read": read, "stage": staging.write})
+    def _fetch(self, external: ExternalRoot, name: str, files: Listing, staging: Staging) -> None:
+        read = partial(self._hosts.by_name[name].agent.external.read_mirror, str(external.root))
         pieces = [Piece(path, 0, entry.size, entry.size) for path, entry in files.items()]
-        what = f"{quantity(len(files), 'file')} of {place.root}"
+        what = f"{quantity(len(files), 'file')} of {external.root}"
         size = sum(piece.size for piece in pieces)
         with self._console.progress(f"fetching {what} from {name}", size) as advance:
-            self._hosts.beside(lambda: Carrier(ends, ends, advance).carry(pieces))
+            self._hosts.beside(lambda: Carrier(read, staging.write, advance).carry(pieces))
         self._console.note_transfer(what, f"from {name}", size)
 
-    def _put(self, place: ExternalRoot, name: str, path: str, entry: Entry, source: Path) -> bool:
+    def _put(
+        self, external: ExternalRoot, name: str, path: str, entry: Entry, source: Path
+    ) -> bool:
         """Give a file its place; return False if it had to go aside."""
-        target = place.root / path
+        target = external.root / path
         with suppress(OSError):
             source.chmod(entry.mode & 0o777)
             os.utime(source, ns=(entry.mtime_ns, entry.mtime_ns))
         with suppress(OSError):
-            if place.covers(target) and has_only_folders_above(place.root, path):
+            if external.covers(target) and has_only_folders_above(external.root, path):
                 writer, brought = self._brought.get(target, ("", None))
-                is_its_own = writer == name and is_same(entry_at(place.root, path), brought)
+                is_its_own = writer == name and is_same(entry_at(external.root, path), brought)
                 if is_its_own or not os.path.lexists(target):
                     target.parent.mkdir(parents=True, exist_ok=True)
                     move(source, target)
-                    self._brought[target] = name, entry_at(place.root, path)
+                    self._brought[target] = name, entry_at(external.root, path)
                     return True
             if target.is_file() and filecmp.cmp(source, target, shallow=False):
                 return True

@@ -57,7 +57,7 @@ def _of_newest_folders(tree: Tree) -> Listing:
             folders.append(folder)
             room -= sums[folder][0]
     return {
-        path: entry for path, entry in unpacked(tree, folders).items() if entry.type != Type.LINK
+        path: entry for path, entry in unpacked(tree, folders).items() if entry.type != Type.SYMLINK
     }
 
 

@@ -11,33 +11,30 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from operator import methodcaller
 from pathlib import Path
-from typing import Any
 
 from arignote.base.errors import UserError, shorten
 from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.disk import privacy, tree
+from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.listing import (
     Type,
     entry_at,
     is_log,
     is_plain,
     is_same,
-    listing_in,
     parent_of,
 )
 from arignote.ssh.files import missing, refusals
 from arignote.ssh.files.argument_paths import Named, is_folder, paths_in, real_path, rewritten
 from arignote.ssh.files.collect_outputs import OutputCollector
 from arignote.ssh.files.external_roots import (
-    Amount,
     ExternalRoot,
     ExternalScan,
     fingerprint,
     measure,
-    places_for,
+    roots_for,
 )
 from arignote.ssh.files.mirror_set import MirrorSet
 from arignote.ssh.files.path_names import PathNames, with_tilde
@@ -86,7 +83,7 @@ class ExternalPaths:
         self._named[0] = [
             argument for argument in self._named[0] if argument.path.is_relative_to(root)
         ]
-        self._links: dict[tuple[str, str], Path] | None = None
+        self._symlinks: dict[tuple[str, str], Path] | None = None
         """Where each link, with its target as written, led at the first start."""
         self._paths: dict[Path, str] = {}
         """The named paths, each with the reason why it is never copied, or an empty text."""
@@ -95,33 +92,38 @@ class ExternalPaths:
         self._copied: list[tuple[ExternalRoot, MirrorSet]] = []
         self._returns = OutputCollector(hosts, console, root)
 
-    def open(self, link: AgentConnection) -> None:
+    def open(self, connection: AgentConnection) -> None:
         """Let a new agent lock its mirrors."""
-        for _, copies in self._of[link.name].copied:
-            copies.open(link)
+        for _, copies in self._of[connection.name].copied:
+            copies.open(connection)
 
-    def compare(self, links: Mapping[str, str]) -> dict[str, dict[str, str]]:
-        """Find out what the hosts lack; return each one's targets for the folder's `links`."""
-        if self._links is None:
-            reals = {link: Path(os.path.realpath(self._root / link[0])) for link in links.items()}
+    def compare(self, symlinks: Mapping[str, str]) -> dict[str, dict[str, str]]:
+        """Find out what the hosts lack; return each one's targets for the folder's `symlinks`."""
+        if self._symlinks is None:
+            reals = {
+                symlink: Path(os.path.realpath(self._root / symlink[0]))
+                for symlink in symlinks.items()
+            }
             # wandb links to its logs, and no script reads them.
-            self._links = {
-                link: real
-                for link, real in reals.items()
-                if not (is_log(link[0]) or privacy.why_never(real) == privacy.HOME)
+            self._symlinks = {
+                symlink: real
+                for symlink, real in reals.items()
+                if not (is_log(symlink[0]) or privacy.why_never(real) == privacy.HOME)
             }
             self._choose()
         else:
-            for place, copies in self._copied:
-                copies.scan(lambda scan: dict(scan.folders()), ExternalScan(place))
+            for external, copies in self._copied:
+                copies.scan(lambda scan: dict(scan.folders()), ExternalScan(external))
                 copies.compare()
             # The run may have created its folder for checkpoints, which all hosts now need.
             appeared = [path for path in self._absent if os.access(path, os.F_OK)]
             self._absent -= set(appeared)
-            for place in places_for(appeared):
-                self._choose_for(place)
+            for external in roots_for(appeared):
+                self._choose_for(external)
         known = {
-            path: self._links[path, to] for path, to in links.items() if (path, to) in self._links
+            path: self._symlinks[path, to]
+            for path, to in symlinks.items()
+            if (path, to) in self._symlinks
         }
         return {
             name: {path: to for path, real in known.items() if (to := self._there(name, real))}
@@ -130,8 +132,8 @@ class ExternalPaths:
 
     def send(self) -> None:
         """Send the files that `compare` has found."""
-        for place, copies in self._copied:
-            copies.send(with_tilde(Path(str(place))))
+        for external, copies in self._copied:
+            copies.send(with_tilde(Path(str(external))))
 
     def left_out(self) -> dict[str, str]:
         """Return the paths that the copies lack, each with the reason."""
@@ -159,7 +161,7 @@ class ExternalPaths:
     def words_for(self, name: str, mirror: str) -> list[str]:
         """Return the script and its arguments for a host that works in `mirror`."""
 
-        def place(argument: Named) -> str | None:
+        def external(argument: Named) -> str | None:
             if argument.path.is_relative_to(self._root):
                 return str(mirror / argument.path.relative_to(self._root))
             if argument.matches:
@@ -170,7 +172,9 @@ class ExternalPaths:
             host = self._of[name]
             own = [n for n in named if n.path in host.own and not self._in_copy(name, n.path)]
             kept = [n for n in own if word[n.start : n.end] in host.spellings]
-            return rewritten(word, [argument for argument in named if argument not in kept], place)
+            return rewritten(
+                word, [argument for argument in named if argument not in kept], external
+            )
 
         return list(map(for_word, self._words, self._named))
 
@@ -178,7 +182,7 @@ class ExternalPaths:
         """Return the folders on a host whose listings must have this host's order, with ours."""
         host = self._of[name]
         own = (path for path in host.own if not self._paths[path] and is_folder(path))
-        found = {copies.paths[name]: str(place.root) for place, copies in host.copied}
+        found = {copies.paths[name]: str(external.root) for external, copies in host.copied}
         return found | {host.own[path]: str(path) for path in own}
 
     def bring_back(self, names: Sequence[str], *, is_last: bool) -> set[str]:
@@ -188,13 +192,13 @@ class ExternalPaths:
             LostHostError: a host is lost, and this is not the last try.
         """
         if is_last:
-            for place, copies in self._copied:
-                self._name_changed(place, copies)
+            for external, copies in self._copied:
+                self._name_changed(external, copies)
         failed = set()
         for name, host in self._of.items():
-            for place, copies in host.copied if name in names else ():
+            for external, copies in host.copied if name in names else ():
                 try:
-                    self._returns.bring(place, name, copies.paths[name])
+                    self._returns.bring(external, name, copies.paths[name])
                 except (LostHostError, UserError, OSError) as error:
                     if isinstance(error, LostHostError) and not is_last:
                         raise
@@ -216,7 +220,7 @@ class ExternalPaths:
 
         for typed, real in self._asked.items():
             yield with_tilde(typed), real
-        for (path, target), real in (self._links or {}).items():
+        for (path, target), real in (self._symlinks or {}).items():
             yield os.path.normpath(self._root / parent_of(path) / target), real
         for word, named in zip(self._words, self._named, strict=True):
             for argument in named:
@@ -234,17 +238,21 @@ class ExternalPaths:
         # A link on the way to a path may lead elsewhere on each host.
         asked = [*((str(path), path) for path in self._paths), *named.items()]
         texts = [text for text, _ in asked]
-        answers = self._hosts.each(
-            lambda link: (link.call("file_time"), link.call("real_paths", paths=texts)), self._of
-        )
+
+        def ask(connection: AgentConnection) -> tuple[int, list[str]]:
+            return connection.agent.external.file_time(), connection.agent.external.real_paths(
+                texts
+            )
+
+        answers = self._hosts.each(ask, self._of)
         for name, (begun_ns, reals) in answers.items():
             self._of[name].begun_ns = begun_ns
             self._of[name].own = {p: r for (_, p), r in zip(asked, reals, strict=True) if r}
             self._of[name].spellings = {text for text, r in zip(texts, reals, strict=True) if r}
         existing = {path: why for path, why in self._paths.items() if os.access(path, os.F_OK)}
         self._absent = {p for p, why in self._paths.items() if not (why or p in existing)}
-        for place in places_for([path for path, why in existing.items() if not why]):
-            self._choose_for(place)
+        for external in roots_for([path for path, why in existing.items() if not why]):
+            self._choose_for(external)
         for path, why in existing.items():
             lacking = [name for name, host in self._of.items() if path not in host.own]
             if why and lacking and (why != privacy.SYSTEM or is_folder(path)):
@@ -256,41 +264,42 @@ class ExternalPaths:
                     + ("name a folder within it" if why == privacy.HOME else advice)
                 )
 
-    def _choose_for(self, place: ExternalRoot) -> None:
+    def _choose_for(self, external: ExternalRoot) -> None:
         """Decide for each host whether it uses its own files, gets a copy, or must do without."""
-        names = [n for n in self._of if not all(self._in_copy(n, path) for path in place.paths)]
+        names = [n for n in self._of if not all(self._in_copy(n, path) for path in external.paths)]
         if not names:
             return
-        scan = ExternalScan(place)
+        scan = ExternalScan(external)
 
-        def ask(link: AgentConnection) -> Any:
-            paths = [self._of[link.name].own.get(path) for path in place.paths]
-            return link.call("measure", paths=paths) if all(paths) else None
+        def ask(connection: AgentConnection) -> Amount | None:
+            paths = [self._of[connection.name].own.get(path, "") for path in external.paths]
+            return connection.agent.external.measure(paths) if all(paths) else None
 
         (ours, found), answers = self._hosts.beside(
             partial(measure, scan, self._most_gb), ask, names
         )
-        lacking, is_asked = [], any(map(place.covers, self._asked.values()))
-        for name, answer in answers.items():
-            theirs = answer and Amount(*answer)
+        lacking, is_asked = [], any(map(external.covers, self._asked.values()))
+        for name, theirs in answers.items():
             # A folder without files is a mount point, or what an earlier run has created.
             if not theirs or (ours.files and not theirs.files and found is not None):
                 lacking.append(name)
             elif not (ours.is_whole and theirs.is_whole):
-                self._console.remark(f"{name} uses its own {place}, which is too large to compare")
-            elif is_asked and (theirs != ours or (found and not self._has_same(name, place))):
+                self._console.remark(
+                    f"{name} uses its own {external}, which is too large to compare"
+                )
+            elif is_asked and (theirs != ours or (found and not self._has_same(name, external))):
                 lacking.append(name)
                 self._console.remark(
-                    f"{name} has other files in {place}: Python gets yours, but compiled code "
+                    f"{name} has other files in {external}: Python gets yours, but compiled code "
                     "would get those, so move them away"
                 )
             elif theirs != ours:
-                self.remarked += place.paths
+                self.remarked += external.paths
                 own = self._of[name].own
-                path = next(iter(place.paths)) if len(place.paths) == 1 else place.root
+                path = next(iter(external.paths)) if len(external.paths) == 1 else external.root
                 self._console.remark(
-                    f"{name} uses its own {place}, whose files differ: {theirs} there, and {ours} "
-                    "here; if the script reads them there, make them equal with "
+                    f"{name} uses its own {external}, whose files differ: {theirs} there, and "
+                    f"{ours} here; if the script reads them there, make them equal with "
                     f"{refusals.rsync_command(path, name, own.get(path, ''))}, and delete the rest"
                 )
         if not lacking:
@@ -302,55 +311,59 @@ class ExternalPaths:
                 f"{'' if ours.is_whole else 'more than '}{size}",
                 f"{refusals.allow(gb)}, or ",
             )
-        elif why := self._copy(place, lacking, scan, found):
+        elif why := self._copy(external, lacking, scan, found):
             advice = ""
         else:
             return
         if is_asked:
-            raise UserError(f"{place} cannot be copied ({why}): {advice}name less with --copy")
-        self.remarked += place.paths
-        path = next(iter(place.paths)) if len(place.paths) == 1 else place.root
+            raise UserError(f"{external} cannot be copied ({why}): {advice}name less with --copy")
+        self.remarked += external.paths
+        path = next(iter(external.paths)) if len(external.paths) == 1 else external.root
         self._console.remark(
-            f"{place} is not copied ({why}), and is missing on {shorten(lacking)}: if the script "
-            f"reads it there, {advice}copy it with {self._how_to_copy(path, lacking[0])}"
+            f"{external} is not copied ({why}), and is missing on {shorten(lacking)}: if the "
+            f"script reads it there, {advice}copy it with {self._how_to_copy(path, lacking[0])}"
         )
 
-    def _has_same(self, name: str, place: ExternalRoot) -> bool:
+    def _has_same(self, name: str, external: ExternalRoot) -> bool:
         """Two versions of a model's weights have the same size."""
-        here, there = [*map(str, place.paths)], [self._of[name].own[p] for p in place.paths]
-        for reads in (False, True):
-            ask = methodcaller("call", "fingerprint", paths=there, reads=reads)
-            ours, theirs = self._hosts.beside(partial(fingerprint, here, reads=reads), ask, [name])
-            if ours == theirs[name]:
-                return True
-        return False
+        here, there = [*map(str, external.paths)], [self._of[name].own[p] for p in external.paths]
+
+        def is_equal(*, reads: bool) -> bool:
+            ours, theirs = self._hosts.beside(
+                partial(fingerprint, here, reads=reads),
+                lambda connection: connection.agent.external.fingerprint(there, reads=reads),
+                [name],
+            )
+            return ours == theirs[name]
+
+        return is_equal(reads=False) or is_equal(reads=True)
 
     def _how_to_copy(self, path: Path, name: str) -> str:
         return missing.how_to_copy(path, self._hosts.by_name[name])
 
     def _copy(
-        self, place: ExternalRoot, names: list[str], scan: ExternalScan, found: tree.Tree
+        self, external: ExternalRoot, names: list[str], scan: ExternalScan, found: tree.Tree
     ) -> str:
-        """Prepare the mirrors of a place; return the problem, such as a full disk, if any."""
-        copies = MirrorSet(self._hosts, self._console, place.root, names, self._run)
+        """Prepare the mirrors of a root; return the problem, such as a full disk, if any."""
+        copies = MirrorSet(self._hosts, self._console, external.root, names, self._run)
         try:
             self._hosts.each(copies.open, names)
             copies.scan(lambda _: found, scan)
             copies.compare()
         except UserError as error:
             return str(error)
-        self._copied.append((place, copies))
+        self._copied.append((external, copies))
         for name in names:
-            self._of[name].copied.append((place, copies))
-            for path in place.paths:
+            self._of[name].copied.append((external, copies))
+            for path in external.paths:
                 self._of[name].own.pop(path, None)
         return ""
 
     def _in_copy(self, name: str, path: Path) -> str | None:
         """Return where a path is in a host's mirrors, or would be if the script created it."""
-        for place, copies in self._of[name].copied:
-            if place.covers(path):
-                within = str(path.relative_to(place.root))
+        for external, copies in self._of[name].copied:
+            if external.covers(path):
+                within = str(path.relative_to(external.root))
                 folder = f"{within}/" if is_folder(path) else parent_of(within)
                 # The filter may have left out a folder on the way.
                 if within == "." or folder in copies.tree or not os.path.lexists(path):
@@ -361,9 +374,9 @@ class ExternalPaths:
         copy = None if self._paths.get(path) else self._in_copy(name, path)
         return copy or self._of[name].own.get(path)
 
-    def _name_changed(self, place: ExternalRoot, copies: MirrorSet) -> None:
+    def _name_changed(self, external: ExternalRoot, copies: MirrorSet) -> None:
         """A worker that has read one of these files in a copy has silently got an old version."""
-        now, _ = self._hosts.beside(lambda: dict(ExternalScan(place).folders()))
+        now, _ = self._hosts.beside(lambda: dict(ExternalScan(external).folders()))
         folders = [folder for folder, packed in copies.tree.items() if now.get(folder) != packed]
         new = tree.unpacked(now, folders)
         if paths := [
@@ -372,9 +385,9 @@ class ExternalPaths:
             if old.type == Type.FILE and not (is_same(old, new.get(path, old)) or is_log(path))
         ]:
             self._console.say(
-                f"{shorten(sorted(paths))} in {place.root} changed here during the run, but not in "
-                f"the copy on {shorten(copies.names)}: if the script reads what it has written, "
-                "let it write into the working folder"
+                f"{shorten(sorted(paths))} in {external.root} changed here during the run, but "
+                f"not in the copy on {shorten(copies.names)}: if the script reads what it has "
+                "written, let it write into the working folder"
             )
 
     def _name_written(self, name: str) -> None:
@@ -387,18 +400,18 @@ class ExternalPaths:
                     paths.setdefault(word[argument.start : argument.end], argument.path)
         if not paths:
             return
-        ask = methodcaller("call", "written_at", paths=list(paths), since_ns=host.begun_ns)
-        found = self._hosts.each(ask, [name])[name]
+        external = self._hosts.by_name[name].agent.external
+        found, _ = self._hosts.beside(partial(external.written_at, list(paths), host.begun_ns))
         for here, (there, entries) in {paths[p]: (p, some) for p, some in found.items()}.items():
             # On a shared disk, this host has the same files.
             if files := [
                 path or here.name
-                for path, entry in listing_in(entries).items()
+                for path, entry in entries.items()
                 if (is_plain(path) or not path)
                 and not is_same(entry, entry_at((here / path).parent, (here / path).name))
             ]:
-                real = self._hosts.each(methodcaller("call", "real_paths", paths=[there]), [name])
-                command = refusals.rsync_command(here, name, real[name][0], is_back=True)
+                (real,), _ = self._hosts.beside(partial(external.real_paths, [there]))
+                command = refusals.rsync_command(here, name, real, is_back=True)
                 self._console.say(
                     f"{name} has written {shorten(files)} in its own {there}, so that has not come "
                     f"back: get it with {command}"

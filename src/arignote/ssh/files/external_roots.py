@@ -1,4 +1,4 @@
-"""A place is a folder outside the working folder, or some of its files; both sides list it."""
+"""An external root is a folder outside the working folder, or some of its files."""
 
 from __future__ import annotations
 
@@ -10,15 +10,14 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
 from arignote.ssh.disk import privacy, tree
+from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.listing import Type, parent_of
 from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.disk.tree import Scan, Tree
-from arignote.ssh.files import refusals
 
-_MOST_PLACES = 16
+_MOST_ROOTS = 16
 _COUNT_SECONDS = 10.0
 """A listing that serves no copy ends after this time."""
 
@@ -39,16 +38,16 @@ class ExternalRoot:
         return any(ancestor in self.paths for ancestor in (path, *path.parents))
 
 
-def one_place(paths: Sequence[Path]) -> ExternalRoot:
-    """Return the smallest place with these paths, none of which lies in another."""
+def one_root(paths: Sequence[Path]) -> ExternalRoot:
+    """Return the smallest root with these paths, none of which lies in another."""
     is_whole = len(paths) == 1 and paths[0].is_dir()
     return ExternalRoot(
         paths, Path(os.path.commonpath([p if is_whole else p.parent for p in paths]))
     )
 
 
-def places_for(paths: Collection[Path]) -> list[ExternalRoot]:
-    """Return one place for each folder, and one for the files of a folder; outer ones first."""
+def roots_for(paths: Collection[Path]) -> list[ExternalRoot]:
+    """Return one root for each folder, and one for the files of a folder; outer ones first."""
     folders = {path for path in paths if path.is_dir()}
     files = defaultdict(list)
     for path in paths:
@@ -56,21 +55,21 @@ def places_for(paths: Collection[Path]) -> list[ExternalRoot]:
             files[path.parent].append(path)
     found = [ExternalRoot([path], path) for path in folders]
     found += [ExternalRoot(some, parent) for parent, some in files.items()]
-    if len(found) > _MOST_PLACES:
-        # Each place costs several round trips, and a subset of a data set may be many links.
+    if len(found) > _MOST_ROOTS:
+        # Each root costs several round trips, and a subset of a data set may be many links.
         outer = [path for path in paths if folders.isdisjoint(path.parents)]
-        return [one_place(outer)]
-    return sorted(found, key=lambda place: place.root)
+        return [one_root(outer)]
+    return sorted(found, key=lambda external: external.root)
 
 
 class ExternalScan(Scan):
-    """Lists a place through the filter. A link that leaves it stands for what it leads to."""
+    """Lists a root through the filter. A symlink that leaves it stands for its target."""
 
-    def __init__(self, place: ExternalRoot) -> None:
-        super().__init__(place.root, is_filtered=True)
+    def __init__(self, external: ExternalRoot) -> None:
+        super().__init__(external.root, is_filtered=True)
         self._only: dict[str, dict[str, None]] = defaultdict(dict)
         """The names in the folders that are not listed whole."""
-        for path in place.paths:
+        for path in external.paths:
             parts = path.relative_to(self.root).parts
             for depth, name in enumerate(parts):
                 self._only["".join(f"{part}/" for part in parts[:depth])][name] = None
@@ -105,25 +104,8 @@ class ExternalScan(Scan):
         return bool(self._only) or resolved != above or not real.is_relative_to(self.root)
 
 
-class Amount(NamedTuple):
-    """The number of a place's files and their bytes; lower bounds unless it `is_whole`."""
-
-    files: int
-    size: int
-    is_whole: bool
-
-    def __str__(self) -> str:
-        text = f"{self.files:,} file{'' if self.files == 1 else 's'} with {self.size:,} bytes"
-        return text if self.is_whole else f"more than {text}"
-
-    def needs_gb(self) -> float:
-        """Return the least `launch.copy_gb` that lets so much be copied."""
-        by_number = self.files / refusals.FILES_PER_GB
-        return max(self.size / 1e9, by_number if by_number > 1 else 0)
-
-
 def measure(scan: Scan, most_gb: float) -> tuple[Amount, Tree | None]:
-    """Return the amount of a place, and its tree unless it needs more than `most_gb`."""
+    """Return the amount of an external root, and its tree unless it needs more than `most_gb`."""
     amount, deadline = Amount(0, 0, is_whole=True), time.monotonic() + _COUNT_SECONDS
     found: Tree | None = {} if most_gb else None
     for folder, packed in scan.folders():
@@ -139,10 +121,10 @@ def measure(scan: Scan, most_gb: float) -> tuple[Amount, Tree | None]:
 
 def fingerprint(paths: Sequence[str], *, reads: bool) -> str:
     """Return a digest of the files at these paths, with their contents or else their times."""
-    place = one_place([*map(Path, paths)])
-    found = dict(ExternalScan(place).folders())
+    external = one_root([*map(Path, paths)])
+    found = dict(ExternalScan(external).folders())
     facts = [
-        (path, digest_at((place.root / path).resolve()) if reads else entry.mtime_ns)
+        (path, digest_at((external.root / path).resolve()) if reads else entry.mtime_ns)
         for path, entry in sorted(tree.unpacked(found, found).items())
         if entry.type == Type.FILE
     ]

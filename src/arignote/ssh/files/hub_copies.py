@@ -13,10 +13,11 @@ from arignote.base.errors import UserError
 from arignote.ssh.connection import AgentConnection
 from arignote.ssh.console import Console
 from arignote.ssh.disk import hub_cache, tree
+from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.listing import Type
 from arignote.ssh.disk.privacy import why_it_stays
 from arignote.ssh.files import refusals
-from arignote.ssh.files.external_roots import Amount, ExternalRoot, ExternalScan
+from arignote.ssh.files.external_roots import ExternalRoot, ExternalScan
 from arignote.ssh.files.mirror_set import send_files
 from arignote.ssh.hosts import Hosts
 
@@ -76,9 +77,11 @@ class HubCopies:
             and not why_it_stays(root, path, entry)
         }
 
-        def ask(link: AgentConnection) -> Any:
-            fields = {"cache": cache, "entry": entry, "paths": list(sizes), "refs": refs}
-            return link.call("lacks_in_hub", **fields, **self._variables(link.name))
+        def ask(connection: AgentConnection) -> list[str] | None:
+            variables = self._variables(connection.name)
+            return connection.agent.external.lacks_in_hub(
+                cache, entry, list(sizes), refs, **variables
+            )
 
         files = {}
         for name, lacking in self._hosts.each(ask, names if sizes else ()).items():
@@ -98,10 +101,13 @@ class HubCopies:
                 files[name] = wanted
         if files:
             stages = self._hosts.each(
-                lambda link: link.call("stage_for_hub", paths=list(files[link.name])), files
+                lambda connection: connection.agent.external.stage_for_hub(
+                    list(files[connection.name])
+                ),
+                files,
             )
             send_files(self._hosts, self._console, root, files, stages, title)
-            self._hosts.each(lambda link: link.call("add_to_hub"), files)
+            self._hosts.each(lambda connection: connection.agent.external.add_to_hub(), files)
 
     def _say(self, line: str) -> None:
         if line not in self._said:

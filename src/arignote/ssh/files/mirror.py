@@ -17,7 +17,6 @@ We only delete below that folder, and never through a link.
 
 from __future__ import annotations
 
-import base64
 import ctypes
 import json
 import os
@@ -25,14 +24,12 @@ import shutil
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
 
 from arignote.base.errors import UserError
 from arignote.ssh.disk import tree
 from arignote.ssh.disk.backups import Aside
 from arignote.ssh.disk.journal import ABSENT, UNKNOWN, Journal
 from arignote.ssh.disk.listing import (
-    Entry,
     Listing,
     Type,
     ancestors,
@@ -46,23 +43,12 @@ from arignote.ssh.disk.listing import (
 from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.disk.tree import Scan, Tree, unpacked
 from arignote.ssh.files import caches, ctimes
+from arignote.ssh.protocol.agent import Leftover, Prepared, Scanned, WriteState
 from arignote.ssh.worker.placeholders import has_placeholders, is_placeholder, name_for
 
 RECORD, _TREES = "record.json", "trees"
 UNFINISHED = "unfinished"
 _ONE_WRITE_BYTES = 4096
-
-
-class Leftover(NamedTuple):
-    """A file that a run has written in a mirror, and that has not come back."""
-
-    entry: Entry
-    state: str
-    """It is "closed", "open", or "unknown" if the agent has ended before it saw the file."""
-    bases: list[Entry]
-    """What the launcher's folder has at its path, unless the user has changed that."""
-    folder: str
-    """The nearest folder above it that the launcher's folder had."""
 
 
 class Mirror:
@@ -115,14 +101,12 @@ class Mirror:
         """Whether we know which of the mirror's files are copies."""
         return bool(self._last_run)
 
-    def scan(self) -> dict[str, Any]:
-        """List the mirror; return whether it has leftovers, and what `caches.outdated` needs."""
+    def scan(self) -> Scanned:
+        """List the mirror."""
         scan = Scan(self.work, is_filtered=False)
         self._now = dict(scan.folders())
-        return {
-            "caches": caches.describe(self.work, scan.caches, self.root / RECORD),
-            "has_leftovers": bool(self.leftovers() or self.held_files()),
-        }
+        paths, idle_seconds = caches.describe(self.work, scan.caches, self.root / RECORD)
+        return Scanned(bool(self.leftovers() or self.held_files()), paths, idle_seconds)
 
     def leftovers(self) -> dict[str, Leftover]:
         """Return the files that only this mirror had at the last `scan`."""
@@ -135,10 +119,12 @@ class Mirror:
             if entry.type == Type.FOLDER or path in pending or is_placeholder(entry.target):
                 continue
             written = journal.written.get(path, UNKNOWN)
-            state = "closed" if is_same(written, entry) else "unknown" if written else "open"
+            state = WriteState.UNKNOWN if written else WriteState.OPEN
+            state = WriteState.CLOSED if is_same(written, entry) else state
             # Earlier releases noted a file only at a barrier. Otherwise the agent has missed it.
-            if state == "unknown" and self.unfinished.exists() and entry.size > _ONE_WRITE_BYTES:
-                state = "open"
+            is_long = entry.size > _ONE_WRITE_BYTES
+            if state is WriteState.UNKNOWN and is_long and self.unfinished.exists():
+                state = WriteState.OPEN
             known = (
                 folder
                 for folder in ancestors(path)
@@ -170,20 +156,15 @@ class Mirror:
         } | set(map(parent_of, [*self._pending, *self._our_changes]))
         return list(self._differing)
 
-    def prepare(
-        self, folders: dict[str, str], outdated: list[str], lazy: list[str]
-    ) -> dict[str, Any]:
+    def prepare(self, folders: Tree, outdated: list[str], lazy: Collection[str]) -> Prepared:
         """Make the mirror equal to the launcher's folder, except for the files that must be sent.
 
-        Returns those files, and how many were kept aside and where. It also returns the hashes of
-        the files whose originals have the same size and time as before, but another ctime or inode.
-
         Args:
-            folders: those of `compare` that the launcher has, packed and in Base64.
+            folders: those of `compare` that the launcher has.
             outdated: the paths in caches that must go.
             lazy: the files for which a placeholder will do.
         """
-        self._wanted = {folder: base64.b64decode(text) for folder, text in folders.items()}
+        self._wanted = folders
         wanted, now = unpacked(self._wanted, folders), unpacked(self._now, self._differing)
         ours, theirs = self._records(self._differing, Journal(self.journal))
         written, pending = changed(now, ours), set(self._pending)
@@ -207,12 +188,12 @@ class Mirror:
         self._save()
         for path in outdated:
             _remove(self.work, path)
-        for link in self.saves.iterdir():
-            link.unlink()
+        for symlink in self.saves.iterdir():
+            symlink.unlink()
         for path in filter(now.__contains__, self._pending):
             new, old = wanted.get(path), now[path]
             # rsync sends only the differences from an old file.
-            if new is None or new.type != old.type or old.type == Type.LINK or path in self.lazy:
+            if new is None or new.type != old.type or old.type == Type.SYMLINK or path in self.lazy:
                 _remove(self.work, path)
         files = sorted(p for p in needed.keys() - self.lazy if needed[p].type == Type.FILE)
         self._check_room(sum(needed[p].size - (now[p].size if p in now else 0) for p in files))
@@ -220,18 +201,14 @@ class Mirror:
         for path in filter(needed.__contains__, self._pending):
             if needed[path].type == Type.FOLDER:
                 (self.work / path).mkdir(exist_ok=True)
-            elif needed[path].type == Type.LINK:
+            elif needed[path].type == Type.SYMLINK:
                 (self.work / path).symlink_to(needed[path].target)
         shutil.rmtree(self.awaited, ignore_errors=True)
         for path in self.lazy:
             name = name_for(wanted[path].size, wanted[path].mtime_ns, wanted[path].mode)
             (self.work / path).symlink_to(self.targets / name)
-        return {
-            "files": files,
-            "doubtful": {path: digest_at(self.work / path) for path in doubtful - self.lazy},
-            "kept": kept,
-            "aside": str(aside.folder) if kept else "",
-        }
+        digests = {path: digest_at(self.work / path) for path in doubtful - self.lazy}
+        return Prepared(files, digests, kept, str(aside.folder) if kept else "")
 
     def commit(self, withheld: list[str]) -> None:
         """Note that the files have arrived, except for those that the launcher has `withheld`."""

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import platform
 import shutil
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from arignote.base.errors import UserError, quantity, shorten
 from arignote.ssh.connection import AgentConnection
@@ -22,7 +20,7 @@ from arignote.ssh.files import caches, refusals
 from arignote.ssh.files.transfer import upload
 from arignote.ssh.hosts import Hosts
 
-Relink = Callable[[Mapping[str, str]], Mapping[str, Mapping[str, str]]]
+Retarget = Callable[[Mapping[str, str]], Mapping[str, Mapping[str, str]]]
 """Given the targets of the links that lead outside, returns those that each host gets."""
 
 
@@ -39,7 +37,7 @@ class MirrorSet:
         self, hosts: Hosts, console: Console, root: Path, names: Sequence[str], run: str
     ) -> None:
         self._hosts, self._console, self._run = hosts, console, run
-        self.root, self.names = root, names
+        self.root, self._original, self.names = root, str(root), names
         self.paths: dict[str, str] = {}
         self.tree: Tree = {}
         self.left_out: dict[str, str] = {}
@@ -48,16 +46,12 @@ class MirrorSet:
         """The sizes of the files that each host needs."""
         self._withheld: dict[str, list[str]] = {}
 
-    def open(self, link: AgentConnection) -> None:
+    def open(self, connection: AgentConnection) -> None:
         """Let a new agent lock its mirror."""
         # Hosts that share a home folder, and launchers on several machines, get their own.
-        digest = hashlib.sha256(ascii([platform.node(), str(self.root), link.name]).encode())
-        self._numbers[link.name], self.paths[link.name] = link.call(
-            "open_mirror",
-            original=str(self.root),
-            name=digest.hexdigest()[:10],
-            run=self._run,
-            number=self._numbers.get(link.name),
+        digest = hashlib.sha256(ascii([platform.node(), str(self.root), connection.name]).encode())
+        self._numbers[connection.name], self.paths[connection.name] = connection.agent.mirrors.open(
+            self._original, digest.hexdigest()[:10], self._run, self._numbers.get(connection.name)
         )
 
     def scan(self, listed: Callable[[Scan], Tree], scan: Scan) -> list[str]:
@@ -68,15 +62,17 @@ class MirrorSet:
         """
         self._scan = scan
         self.tree, self._found = self._hosts.beside(
-            lambda: listed(scan), lambda link: self._call(link, "scan"), self.names
+            lambda: listed(scan),
+            lambda connection: connection.agent.mirrors.scan(self._original),
+            self.names,
         )
-        return [name for name in self.names if self._found[name]["has_leftovers"]]
+        return [name for name in self.names if self._found[name].has_leftovers]
 
     def compare(
         self,
         *,
         has_own_caches: bool = False,
-        relink: Relink | None = None,
+        retarget: Retarget | None = None,
         lazy: Collection[str] = (),
     ) -> None:
         """Find out what the mirrors lack, and remove from them what the folder no longer has.
@@ -86,38 +82,39 @@ class MirrorSet:
             lazy: the files that only travel if a worker asks for them.
         """
         used, whole, found = self._scan, self.tree, self._found
-        targets = relink(used.links) if relink else dict.fromkeys(self.names, used.links)
-        common = {p: to for p, to in used.links.items() if all(p in t for t in targets.values())}
-        self.tree = tree.relinked(whole, used.links, common)
-        self.left_out = used.left_out | dict.fromkeys(used.links.keys() - common, LEADS_OUTSIDE)
+        targets = retarget(used.symlinks) if retarget else dict.fromkeys(self.names, used.symlinks)
+        common = {p: to for p, to in used.symlinks.items() if all(p in t for t in targets.values())}
+        self.tree = tree.retargeted(whole, used.symlinks, common)
+        self.left_out = used.left_out | dict.fromkeys(used.symlinks.keys() - common, LEADS_OUTSIDE)
 
-        def prepare(link: AgentConnection) -> str:
-            its = tree.relinked(whole, used.links, targets[link.name])
+        def prepare(connection: AgentConnection) -> str:
+            its = tree.retargeted(whole, used.symlinks, targets[connection.name])
             digests = {folder: tree.digest(packed) for folder, packed in its.items()}
-            differing = filter(its.__contains__, self._call(link, "compare", digests=digests))
-            folders = {folder: base64.b64encode(its[folder]).decode() for folder in differing}
-            outdated = (
-                caches.outdated(self.root, **found[link.name]["caches"]) if has_own_caches else []
-            )
-            answer = self._call(
-                link, "prepare", folders=folders, outdated=outdated, lazy=list(lazy)
-            )
-            self._choose_files(link.name, answer["files"], answer["doubtful"])
-            kept = quantity(answer["kept"], "file")
-            return answer["aside"] and (
-                f"an earlier run has not brought back {kept} from {link.name}; "
-                f"see {link.name}:{answer['aside']}"
+            mirrors, scanned = connection.agent.mirrors, found[connection.name]
+            differing = filter(its.__contains__, mirrors.compare(self._original, digests))
+            folders = {folder: its[folder] for folder in differing}
+            outdated = []
+            if has_own_caches:
+                outdated = caches.outdated(self.root, scanned.cache_paths, scanned.idle_seconds)
+            answer = mirrors.prepare(self._original, folders, outdated, list(lazy))
+            self._choose_files(connection.name, answer.files, answer.doubtful)
+            return answer.aside and (
+                f"an earlier run has not brought back {quantity(answer.kept, 'file')} from "
+                f"{connection.name}; see {connection.name}:{answer.aside}"
             )
 
         for line in filter(None, self._hosts.each(prepare, self.names).values()):
             self._console.say(line)
 
-    def send(self, outside: str = "") -> None:
-        """Send the files that `compare` has found; see `send_files` for `outside`."""
+    def send(self, external: str = "") -> None:
+        """Send the files that `compare` has found; see `send_files` for `external`."""
         if files := {name: some for name, some in self._files.items() if some}:
-            send_files(self._hosts, self._console, self.root, files, self.paths, outside)
+            send_files(self._hosts, self._console, self.root, files, self.paths, external)
         self._hosts.each(
-            lambda link: self._call(link, "commit", withheld=self._withheld[link.name]), self.names
+            lambda connection: connection.agent.mirrors.commit(
+                self._original, self._withheld[connection.name]
+            ),
+            self.names,
         )
         self._files.clear()
 
@@ -133,9 +130,6 @@ class MirrorSet:
             elif not doubtful.get(path) or doubtful[path] != digest_at(self.root / path):
                 self._files[name][path] = entries[path].size
 
-    def _call(self, link: AgentConnection, method: str, **fields: object) -> Any:
-        return link.call("mirror", original=str(self.root), method=method, fields=fields)
-
 
 def send_files(
     hosts: Hosts,
@@ -143,25 +137,25 @@ def send_files(
     root: Path,
     files: Mapping[str, Mapping[str, int]],
     folders: Mapping[str, str],
-    outside: str,
+    external: str,
 ) -> None:
     """Send each host its `files` of `root`, which are given with their sizes, into its folder.
 
     Args:
-        outside: the name of what we send, unless it is the working folder.
+        external: the name of what we send, unless it is the working folder.
     """
     sizes = {name: sum(some.values()) for name, some in files.items()}
     count = quantity(len({path for some in files.values() for path in some}), "file")
-    what, way = outside or f"{count} of this folder", f"to {shorten(list(files))}"
+    what, way = external or f"{count} of this folder", f"to {shorten(list(files))}"
 
-    def send(link: AgentConnection) -> None:
-        if (program := next(filter(shutil.which, link.facts.programs), None)) is None:
+    def send(connection: AgentConnection) -> None:
+        if (program := next(filter(shutil.which, connection.facts.programs), None)) is None:
             raise UserError(
-                f"this host and {link.name} have neither rsync nor tar in common: run `sudo "
+                f"this host and {connection.name} have neither rsync nor tar in common: run `sudo "
                 f"apt install rsync` on both; {refusals.NO_COPY}"
             )
-        paths, there = list(files[link.name]), folders[link.name]
-        upload(link, program, paths, root, there, advance, follows_links=bool(outside))
+        paths, there = list(files[connection.name]), folders[connection.name]
+        upload(connection, program, paths, root, there, advance, follows_symlinks=bool(external))
 
     with console.progress(f"sending {what} {way}", sum(sizes.values())) as advance:
         hosts.each(send, files)

@@ -56,7 +56,7 @@ def prune(mirrors: Path) -> None:
             if len(folders := list((root / "work").iterdir())) != 1:
                 continue
             mirror = Mirror(root, folders[0].name, "")
-            if mirror.has_record and not mirror.scan()["has_leftovers"]:
+            if mirror.has_record and not mirror.scan().has_leftovers:
                 shutil.rmtree(mirror.work)
                 for name in (RECORD, "trees", "journal"):
                     (root / name).unlink(missing_ok=True)

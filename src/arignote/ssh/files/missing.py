@@ -6,7 +6,7 @@ import os
 import re
 import shlex
 from collections.abc import Sequence
-from operator import methodcaller
+from functools import partial
 from pathlib import Path
 
 from arignote.base.errors import shorten
@@ -36,7 +36,7 @@ def about_arguments(
     }
     for text, path in named.items():
         if os.access(text, os.F_OK) and not path.is_relative_to(root):
-            found = hosts.each(methodcaller("call", "exists", path=text), names)
+            found = hosts.each(partial(_exists, text), names)
             if missing := [name for name in found if not found[name]]:
                 lines.append(
                     f"the argument {text!r} lies outside this folder, and is missing on "
@@ -44,6 +44,10 @@ def about_arguments(
                     f"{how_to_copy(path, hosts.by_name[missing[0]])}"
                 )
     return lines
+
+
+def _exists(path: str, connection: AgentConnection) -> bool:
+    return connection.agent.host.exists(path)
 
 
 def about_git(host: str, error: str, root: Path) -> str:
@@ -74,11 +78,11 @@ def about_kernels(host: str, error: str) -> str:
     )
 
 
-def how_to_copy(path: Path, link: AgentConnection, there: Path | None = None) -> str:
+def how_to_copy(path: Path, connection: AgentConnection, there: Path | None = None) -> str:
     """Return the commands that copy a path to the same one on a host, or to `there`."""
     there, home = there or path, Path(os.path.expanduser("~"))  # noqa: PTH111
-    command = refusals.rsync_command(path, link.name, str(there))
-    is_its_own = there.is_relative_to(link.facts.home) or link.facts.home == "/root"
+    command = refusals.rsync_command(path, connection.name, str(there))
+    is_its_own = there.is_relative_to(connection.facts.home) or connection.facts.home == "/root"
     if is_its_own or not there.is_relative_to(home):
         return command
     # Under another user name, only root can create our home's path.

@@ -11,13 +11,14 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple
 
-from arignote.ssh.rpc import Calls, text_of
+from arignote.ssh.disk.changes import Problem, Why
+from arignote.ssh.disk.staging import Piece
+from arignote.ssh.protocol.disk import Read
+from arignote.ssh.rpc.interfaces import text_of
 
-STALE = "it has changed meanwhile"
 _REQUESTS = 4
 _LEAST_BYTES, _FIRST_BYTES, _MOST_BYTES = 1 << 12, 1 << 16, 1 << 21
 _MOST_PIECES = 256
@@ -27,17 +28,8 @@ _URGENT_SECONDS = 0.2
 """It may take this much longer if a worker waits for files."""
 
 
-class Piece(NamedTuple):
-    """A part of the file `key`, which has `total` bytes."""
-
-    key: str
-    offset: int
-    size: int
-    total: int
-
-
 class Carrier:
-    """Reads files with the request `read` of `source`, and stores them with `stage` of `target`.
+    """Reads files from one disk with `read`, and stores them on another with `stage`.
 
     Args:
         count: is called with the number of bytes of each request.
@@ -46,12 +38,12 @@ class Carrier:
 
     def __init__(
         self,
-        source: Calls,
-        target: Calls,
+        read: Callable[[Sequence[Piece]], Read],
+        stage: Callable[[Sequence[Piece], bytes], None],
         count: Callable[[int], None],
         is_urgent: Callable[[], bool] = lambda: True,
     ) -> None:
-        self._source, self._target, self._count, self._is_urgent = source, target, count, is_urgent
+        self._read, self._stage, self._count, self._is_urgent = read, stage, count, is_urgent
         self._size, self._fastest = _FIRST_BYTES, math.inf
         self._lock = threading.Lock()
         self.under_way: list[int] = []
@@ -59,13 +51,13 @@ class Carrier:
 
     def carry(
         self, parts: Iterable[Piece], is_wanted: Callable[[str], bool] = lambda _: True
-    ) -> dict[str, str]:
+    ) -> dict[str, Problem]:
         """Carry one part of each file; return the problem of each key that has not arrived."""
-        waiting, problems = deque(parts), dict[str, str]()
+        waiting, problems = deque(parts), dict[str, Problem]()
 
         def work() -> None:
             while pieces := self._cut(waiting, problems):
-                problems.update({p.key: STALE for p in pieces if not is_wanted(p.key)})
+                problems.update({p.key: Why.STALE for p in pieces if not is_wanted(p.key)})
                 try:
                     problems.update(self._request(pieces))
                 except OSError as error:
@@ -81,7 +73,7 @@ class Carrier:
         self.under_way.remove(size)
         return problems
 
-    def _cut(self, waiting: deque[Piece], problems: dict[str, str]) -> list[Piece]:
+    def _cut(self, waiting: deque[Piece], problems: dict[str, Problem]) -> list[Piece]:
         pieces: list[Piece] = []
         with self._lock:
             room = self._size
@@ -95,10 +87,10 @@ class Carrier:
                 room -= part.size
         return pieces
 
-    def _request(self, pieces: list[Piece]) -> dict[str, str]:
+    def _request(self, pieces: list[Piece]) -> dict[str, Problem]:
         begun = time.monotonic()
-        problems, data = self._source.call("read", pieces=pieces)
-        self._target.call("stage", data, pieces=[p for p in pieces if p.key not in problems])
+        problems, data = self._read(pieces)
+        self._stage([piece for piece in pieces if piece.key not in problems], data)
         seconds = time.monotonic() - begun
         self._count(len(data))
         self._fastest = min(self._fastest, seconds)
@@ -106,4 +98,4 @@ class Carrier:
             self._size = max(_LEAST_BYTES, int(0.9 * self._size))
         elif 2 * len(data) >= self._size:
             self._size = min(_MOST_BYTES, int(1.15 * self._size))
-        return dict(problems)
+        return problems

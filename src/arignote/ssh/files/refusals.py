@@ -9,6 +9,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from arignote.base.errors import UserError
+from arignote.ssh.disk.amount import FILES_PER_GB
 from arignote.ssh.disk.lazy import lazy_in
 from arignote.ssh.disk.listing import Listing
 from arignote.ssh.disk.privacy import HOME
@@ -16,7 +17,6 @@ from arignote.ssh.disk.tree import Scan, Tree, totals
 from arignote.ssh.files.argument_paths import is_folder
 
 NO_COPY = "to run in the same path on all hosts without a copy, add --set launch.copy_gb=0"
-FILES_PER_GB = 50_000
 
 
 def check_folder(root: Path, host: str) -> None:

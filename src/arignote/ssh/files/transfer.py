@@ -17,6 +17,7 @@ from arignote.base.errors import UserError
 from arignote.base.files import memory_file
 from arignote.ssh.channel import CHUNK_BYTES, Channel, Kind, write_all
 from arignote.ssh.files import rsh
+from arignote.ssh.protocol.agent import Transfer
 
 if TYPE_CHECKING:
     from arignote.ssh.connection import AgentConnection
@@ -31,7 +32,7 @@ _HARMLESS = {"rsync": (0, 24), "tar": (0, 1)}
 _START_SECONDS = _END_SECONDS = 60.0
 
 
-class Receiver:
+class Receiver(Transfer):
     """The program that receives the files on the agent's host."""
 
     def __init__(self, channel: Channel) -> None:
@@ -62,20 +63,20 @@ class Receiver:
 
 
 def upload(
-    link: AgentConnection,
+    connection: AgentConnection,
     program: str,
     paths: Sequence[str],
     folder: Path,
     there: str,
     count: Callable[[int], None],
     *,
-    follows_links: bool = False,
+    follows_symlinks: bool = False,
 ) -> None:
     """Send these files of `folder` into the host's folder `there`.
 
     Args:
         count: is called with the number of bytes that have travelled.
-        follows_links: whether a link stands for the file that it leads to.
+        follows_symlinks: whether a link stands for the file that it leads to.
 
     Raises:
         UserError: one of the two programs has failed.
@@ -85,9 +86,9 @@ def upload(
         # rsync would take a name that begins with # for a comment.
         write_all(names, b"".join(b"./" + os.fsencode(path) + b"\0" for path in paths))
         names.seek(0)
-        pack = [_PACK[0], *(["--dereference"] if follows_links else []), *_PACK[1:]]
+        pack = [_PACK[0], *(["--dereference"] if follows_symlinks else []), *_PACK[1:]]
         if program == "rsync":
-            near, errors, far, source, target = _start_rsync(names, folder, follows_links)
+            near, errors, far, source, target = _start_rsync(names, folder, follows_symlinks)
         else:
             near, errors = _start(pack, folder, names, subprocess.PIPE)
             far, source, target = _UNPACK, cast("IO[bytes]", near.stdout), names
@@ -100,14 +101,14 @@ def upload(
             _deliver(target, data)
 
         def send(data: bytes) -> None:
-            link.send_transfer(data)
+            connection.send_transfer(data)
             count(len(data))
 
-        link.on_transfer = receive
-        link.call("begin_transfer", command=far, folder=there)
+        connection.on_transfer = receive
+        connection.agent.transfer.begin(far, there)
         sender = threading.Thread(target=_send_all, args=(source, send), daemon=True)
         sender.start()
-        problem = link.call("end_transfer")
+        problem = connection.agent.transfer.end()
         if problem and near.args == pack:
             near.kill()
         problem = problem or _problem(near, errors)
@@ -115,13 +116,13 @@ def upload(
         source.close()
     if problem:
         raise UserError(
-            f"the files cannot be copied to {link.name} ({problem}): "
+            f"the files cannot be copied to {connection.name} ({problem}): "
             "check the room on both disks with df, and start again"
         )
 
 
 def _start_rsync(
-    names: IO[bytes], folder: Path, follows_links: bool
+    names: IO[bytes], folder: Path, follows_symlinks: bool
 ) -> tuple[subprocess.Popen[bytes], IO[bytes], list[str], IO[bytes], IO[bytes]]:
     """Return the process, its errors, the command for the far end, and the pipes from and to it."""
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -130,7 +131,7 @@ def _start_rsync(
         # rsync has its own rule for quotes.
         shell = " ".join("'" + word.replace("'", "''") + "'" for word in words)
         # The mirror has its folders already, and must not get their permissions.
-        ends = [*(["--copy-links"] if follows_links else []), "--no-implied-dirs", ".", "h:."]
+        ends = [*(["--copy-links"] if follows_symlinks else []), "--no-implied-dirs", ".", "h:."]
         command = [*_RSYNC, "--files-from=-", "-e", shell, *ends]
         process, errors = _start(command, folder, names, subprocess.DEVNULL, theirs.fileno())
         theirs.close()

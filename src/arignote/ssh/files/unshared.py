@@ -20,7 +20,7 @@ from arignote.ssh.disk import privacy
 from arignote.ssh.disk.listing import file_time_ns
 from arignote.ssh.disk.presence import Presence, counts, examine
 from arignote.ssh.files.path_names import PathNames
-from arignote.ssh.rpc import Calls
+from arignote.ssh.protocol.agent import External
 from arignote.ssh.worker.external_uses import LISTS, MISSES, READS, WRITES
 
 HERE = "this host"
@@ -40,7 +40,7 @@ class Use(NamedTuple):
     inode: int = 0
 
 
-class Lack(NamedTuple):
+class MissingPath(NamedTuple):
     """The `owner` has a path, in the user's spelling, that a `use` has not found."""
 
     use: Use
@@ -62,9 +62,9 @@ class Unshared:
 
     def __init__(
         self,
-        agents: Mapping[str, Calls],
+        agents: Mapping[str, External],
         names: Mapping[str, PathNames],
-        tell: Callable[[Lack], None],
+        tell: Callable[[MissingPath], None],
     ) -> None:
         self._agents, self._names, self._tell = agents, names, tell
         self._since_ns = file_time_ns()
@@ -72,7 +72,7 @@ class Unshared:
         self._misses: Counter[tuple[str, Path]] = Counter()
         self._writes: dict[Path, dict[Use, None]] = defaultdict(dict)
         """By their folders, in the user's spelling."""
-        self._suspected: dict[Lack, float] = {}
+        self._suspected: dict[MissingPath, float] = {}
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
@@ -118,19 +118,23 @@ class Unshared:
         for use, own in self._own(paths).items():
             for owner, found in others.items():
                 if use in found:
-                    for lack in self._lacks(use, paths[use], own, owner, found[use]):
-                        self._suspected.setdefault(lack, time.monotonic())
+                    for missed in self._lacks(use, paths[use], own, owner, found[use]):
+                        self._suspected.setdefault(missed, time.monotonic())
 
     def _lacks(
         self, use: Use, path: Path, own: Presence | None, owner: str, theirs: Presence | None
-    ) -> list[Lack]:
+    ) -> list[MissingPath]:
         if use.how == LISTS:
             return self._lacks_in_folder(use, path, own, owner, theirs)
         if theirs is None or (own and own.version == theirs.version) or self._is_broad(path):
             return []
         if use.how == READS:
             is_stale = own and theirs.is_new and not (own.is_new or own.is_folder)
-            return [Lack(use, path, owner, is_new=True, version=theirs.version)] if is_stale else []
+            return (
+                [MissingPath(use, path, owner, is_new=True, version=theirs.version)]
+                if is_stale
+                else []
+            )
         # One worker may have resumed from an old file, while the other has begun anew.
         is_old_file = not (theirs.is_new or theirs.is_folder or path.suffix == ".lock")
         is_new = theirs.is_new
@@ -139,12 +143,14 @@ class Unshared:
             listed = examine([str(path)], self._since_ns, lists=True)
             is_new = bool(listed and listed.names is not None and all(listed.names.values()))
         return [
-            Lack(use, path, owner, is_new, theirs.version if is_old_file and owner == HERE else "")
+            MissingPath(
+                use, path, owner, is_new, theirs.version if is_old_file and owner == HERE else ""
+            )
         ]
 
     def _lacks_in_folder(
         self, use: Use, path: Path, own: Presence | None, owner: str, theirs: Presence | None
-    ) -> list[Lack]:
+    ) -> list[MissingPath]:
         if own and own.names is None:
             return []
         names = dict(theirs.names or {}) if theirs and own and not self._is_broad(path) else {}
@@ -158,7 +164,7 @@ class Unshared:
         # One old and one new name stand for the others.
         firsts = {names[name]: name for name in reversed(lacking) if counts(name)}
         return [
-            Lack(use._replace(path=f"{use.path}/{name}"), path / name, owner, is_new)
+            MissingPath(use._replace(path=f"{use.path}/{name}"), path / name, owner, is_new)
             for is_new, name in firsts.items()
         ]
 
@@ -169,23 +175,25 @@ class Unshared:
         return os.path.lexists(path) and privacy.why_never(path) in (privacy.HOME, privacy.SYSTEM)
 
     def _confirm(self, *, is_last: bool) -> None:
-        due = [lack for lack in self._suspected if is_last or self._is_due(lack)]
-        own = self._own([lack.use for lack in due])
-        for lack in due:
-            del self._suspected[lack]
-            writes = self._writes.get(lack.path.parent, ())
-            has_written = any((w.host, w.path) == (lack.use.host, lack.use.path) for w in writes)
-            found = own[lack.use]
-            has_other = lack.version and not (found and found.version == lack.version)
+        due = [missed for missed in self._suspected if is_last or self._is_due(missed)]
+        own = self._own([missed.use for missed in due])
+        for missed in due:
+            del self._suspected[missed]
+            writes = self._writes.get(missed.path.parent, ())
+            has_written = any(
+                (w.host, w.path) == (missed.use.host, missed.use.path) for w in writes
+            )
+            found = own[missed.use]
+            has_other = missed.version and not (found and found.version == missed.version)
             if has_other or not (found or has_written):
-                self._tell(lack)
+                self._tell(missed)
 
-    def _is_due(self, lack: Lack) -> bool:
+    def _is_due(self, missed: MissingPath) -> bool:
         # If the owner has missed the path too, each host probably fills a cache of its own.
-        is_cache = lack.is_new and not lack.version and self._misses[lack.owner, lack.path]
-        if is_cache and self._misses[lack.use.host, lack.path] < _POLLS:
+        is_cache = missed.is_new and not missed.version and self._misses[missed.owner, missed.path]
+        if is_cache and self._misses[missed.use.host, missed.path] < _POLLS:
             return False
-        return time.monotonic() - self._suspected[lack] > _GRACE_SECONDS
+        return time.monotonic() - self._suspected[missed] > _GRACE_SECONDS
 
     def _own(self, uses: Collection[Use]) -> dict[Use, Presence | None]:
         found: dict[Use, Presence | None] = {}
@@ -193,11 +201,10 @@ class Unshared:
             found |= self._ask(host, {use: [use.path] for use in uses if use.host == host})
         return found
 
-    def _ask(self, host: str, places: Mapping[Use, list[str]]) -> dict[Use, Presence | None]:
-        asked = [(some, use.how == LISTS) for use, some in places.items()]
+    def _ask(self, host: str, locations: Mapping[Use, list[str]]) -> dict[Use, Presence | None]:
+        asked = [(some, use.how == LISTS) for use, some in locations.items()]
         if host == HERE or not asked:
             found = [examine(some, self._since_ns, lists=lists) for some, lists in asked]
         else:
-            answers = self._agents[host].call("examine", asked=asked).value
-            found = [answer and Presence(*answer) for answer in answers]
-        return dict(zip(places, found, strict=True))
+            found = self._agents[host].examine(asked)
+        return dict(zip(locations, found, strict=True))

@@ -6,46 +6,64 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from arignote.ssh.disk import hub_cache, tree
-from arignote.ssh.disk.listing import Listing, Type, entry_at, file_time_ns, listing_in
+from arignote.ssh.disk.amount import Amount
+from arignote.ssh.disk.changes import Problem, Why
+from arignote.ssh.disk.listing import Listing, Type, entry_at, file_time_ns
+from arignote.ssh.disk.presence import Presence, examine
+from arignote.ssh.disk.staging import Piece
 from arignote.ssh.files.argument_paths import real_path
-from arignote.ssh.files.external_roots import ExternalScan, fingerprint, measure, one_place
+from arignote.ssh.files.external_roots import ExternalScan, fingerprint, measure, one_root
 from arignote.ssh.files.mirror import Mirror
-from arignote.ssh.files.pieces import STALE
 from arignote.ssh.host.environment import with_offered
-from arignote.ssh.rpc import Answer
+from arignote.ssh.protocol.agent import External
+from arignote.ssh.protocol.disk import Read
 
 _SEARCH_SECONDS, _MOST_NAMED = 10.0, 1000
 _TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
 
 
-class ExternalPaths:
-    """`handlers` has the launcher's requests; `mirrors` has this host's by the launcher's paths."""
+class ExternalPaths(External):
+    """`mirrors` has this host's mirrors by the launcher's paths.
+
+    Attributes:
+        started_ns: when the workers have last started.
+    """
 
     def __init__(self, mirrors: Mapping[str, Mirror]) -> None:
         self._mirrors = mirrors
+        self.started_ns = 0
         self._entry = Path()
         """The folder in a Hugging Face cache that the launcher has last asked about."""
         self._stage: Path | None = None
-        self.handlers: dict[str, Callable[..., Any]] = {
-            "file_time": file_time_ns,
-            "real_paths": lambda paths: [_real(path) for path in paths],
-            "measure": lambda paths: measure(ExternalScan(one_place([*map(Path, paths)])), 0)[0],
-            "fingerprint": fingerprint,
-            "written_at": _written_at,
-            "written_in_mirror": lambda original: mirrors[original].written(),
-            "settle_mirror": lambda original, written, rejected: mirrors[original].keep(
-                listing_in(written), set(rejected)
-            ),
-            "lacks_in_hub": self._lacks_in_hub,
-            "stage_for_hub": self._stage_for_hub,
-            "add_to_hub": self._add_to_hub,
-        }
+
+    def file_time(self) -> int:
+        return file_time_ns()
+
+    def real_paths(self, paths: list[str]) -> list[str]:
+        return list(map(_real, paths))
+
+    def measure(self, paths: list[str]) -> Amount:
+        return measure(ExternalScan(one_root([*map(Path, paths)])), 0)[0]
+
+    def fingerprint(self, paths: list[str], *, reads: bool) -> str:
+        return fingerprint(paths, reads=reads)
+
+    def written_at(self, paths: list[str], since_ns: int) -> dict[str, Listing]:
+        return _written_at(paths, since_ns)
+
+    def written_in_mirror(self, original: str) -> Listing:
+        return self._mirrors[original].written()
+
+    def settle_mirror(self, original: str, written: Listing, rejected: Collection[str]) -> None:
+        self._mirrors[original].keep(written, set(rejected))
+
+    def examine(self, asked: Sequence[tuple[list[str], bool]]) -> list[Presence | None]:
+        return [examine(paths, self.started_ns, lists=lists) for paths, lists in asked]
 
     def close(self) -> None:
         """Remove the files that were on their way into a Hugging Face cache."""
@@ -53,18 +71,17 @@ class ExternalPaths:
             shutil.rmtree(self._stage, ignore_errors=True)
             self._stage = None
 
-    def read(self, original: str, pieces: list[Any]) -> Answer:
-        """Return the problems by path, and the bytes of all other pieces of a mirror's files."""
-        problems, parts = {}, []
+    def read_mirror(self, original: str, pieces: Sequence[Piece]) -> Read:
+        problems, parts = dict[str, Problem](), []
         for path, offset, size, _ in pieces:
-            problems[path] = STALE
+            problems[path] = Why.STALE
             with suppress(OSError), (self._mirrors[original].work / path).open("rb", 0) as file:
                 if len(data := os.pread(file.fileno(), size, offset)) == size:
                     parts.append(data)
                     del problems[path]
-        return Answer(problems, b"".join(parts))
+        return Read(problems, b"".join(parts))
 
-    def _lacks_in_hub(
+    def lacks_in_hub(
         self,
         cache: str,
         entry: str,
@@ -81,7 +98,7 @@ class ExternalPaths:
             return None
         return [path for path in paths if not os.path.lexists(self._entry / path)]
 
-    def _stage_for_hub(self, paths: list[str]) -> str:
+    def stage_for_hub(self, paths: list[str]) -> str:
         """Return a folder for these files beside the entry, where a part would count as whole."""
         self.close()
         cache = self._entry.parent
@@ -94,7 +111,7 @@ class ExternalPaths:
             (stage / path).parent.mkdir(parents=True, exist_ok=True)
         return str(stage)
 
-    def _add_to_hub(self) -> None:
+    def add_to_hub(self) -> None:
         assert self._stage is not None
         paths = [file.relative_to(self._stage) for file in self._stage.rglob("*") if file.is_file()]
         # A branch must not name a commit before its files are there.

@@ -12,12 +12,13 @@ from ipaddress import ip_address
 import psutil
 
 from arignote.base.errors import UserError
+from arignote.ssh.protocol import agent as protocol
 
 LOOPBACK = "127.0.0.1"
 _RETRY_SECONDS = 0.05
 
 
-class Port:
+class Port(protocol.Port):
     """Keeps a free port for torchrun or for a tunnel."""
 
     def __init__(self) -> None:
@@ -59,47 +60,48 @@ class Port:
         self.stop_listening()
         self._holder.close()
 
+    def dial(self, addresses: list[str], port: int, word: str, seconds: float) -> str | None:
+        """Return the first of these addresses to answer with `word`; None if none does in time."""
+        deadline = time.monotonic() + seconds
+        found: queue.SimpleQueue[str] = queue.SimpleQueue()
+        is_over = threading.Event()
+
+        def attempt(address: str) -> None:
+            while not is_over.is_set() and (left := deadline - time.monotonic()) > 0:
+                with (
+                    suppress(OSError),
+                    socket.create_connection((address, port), left) as peer,
+                ):
+                    # Another machine may have the same private address, or a tunnel be half open.
+                    if peer.recv(len(word)) == word.encode():
+                        found.put(address)
+                        return
+                time.sleep(_RETRY_SECONDS)
+
+        for address in addresses:
+            threading.Thread(target=attempt, args=(address,), daemon=True).start()
+        try:
+            return found.get(timeout=seconds)
+        except queue.Empty:
+            return None
+        finally:
+            is_over.set()
+
+    def is_exposed(self, port: int) -> bool:
+        """Return whether something listens on this port outside loopback."""
+        listeners = [
+            connection.laddr
+            for connection in psutil.net_connections("tcp")
+            if connection.status == "LISTEN"
+        ]
+        return any(
+            address and address.port == port and not ip_address(address.ip).is_loopback
+            for address in listeners
+        )
+
 
 def _answer(listener: socket.socket, word: str) -> None:
     with suppress(OSError):
         while True:
             with listener.accept()[0] as client, suppress(OSError):
                 client.sendall(word.encode())
-
-
-def dial(addresses: list[str], port: int, word: str, seconds: float) -> str | None:
-    """Return the first of these addresses to answer with `word`; None if none does in time."""
-    deadline = time.monotonic() + seconds
-    found: queue.SimpleQueue[str] = queue.SimpleQueue()
-    is_over = threading.Event()
-
-    def attempt(address: str) -> None:
-        while not is_over.is_set() and (left := deadline - time.monotonic()) > 0:
-            with suppress(OSError), socket.create_connection((address, port), left) as connection:
-                # Another machine may have the same private address, or a tunnel may be half open.
-                if connection.recv(len(word)) == word.encode():
-                    found.put(address)
-                    return
-            time.sleep(_RETRY_SECONDS)
-
-    for address in addresses:
-        threading.Thread(target=attempt, args=(address,), daemon=True).start()
-    try:
-        return found.get(timeout=seconds)
-    except queue.Empty:
-        return None
-    finally:
-        is_over.set()
-
-
-def is_exposed(port: int) -> bool:
-    """Return whether something listens on this port outside loopback."""
-    listeners = [
-        connection.laddr
-        for connection in psutil.net_connections("tcp")
-        if connection.status == "LISTEN"
-    ]
-    return any(
-        address and address.port == port and not ip_address(address.ip).is_loopback
-        for address in listeners
-    )

@@ -25,7 +25,7 @@ def note_saves() -> None:
 
     def note(path: Path) -> None:
         with suppress(OSError):
-            link = folder / SAVES / f"{os.getpid()}-{hash(path)}"
-            link.symlink_to(path.parent.resolve() / path.name)
+            symlink = folder / SAVES / f"{os.getpid()}-{hash(path)}"
+            symlink.symlink_to(path.parent.resolve() / path.name)
 
     patch_of_new_checkpoints(note).hold()

@@ -10,6 +10,7 @@ import sys
 import tempfile
 import threading
 import time
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ from arignote.ssh.host.process_tree import end_descendants
 from arignote.ssh.host.saves import SAVES
 from arignote.ssh.host.standby import Standby
 from arignote.ssh.host.streams import Streams
+from arignote.ssh.protocol import agent as protocol
 from arignote.ssh.worker import wrapper
 from arignote.ssh.worker.agent_client import ABOVE, SETUP
 from arignote.ssh.worker.program import PROGRAM, UNSET
@@ -35,7 +37,7 @@ _SITE = str(Path(__file__).parents[1] / "worker" / "site")
 _LOOK_SECONDS = 0.05
 
 
-class Torchrun:
+class Torchrun(protocol.Torchrun):
     """This host's torchrun, of which one runs at a time.
 
     As under MPI's launchers, the workers report by creating files in a control folder. We call
@@ -55,7 +57,7 @@ class Torchrun:
         environment, _ = with_offered(control.without_variables(os.environ), offered)
         self._standby = Standby(environment | variables)
 
-    def can_start(self, words: list[str], offered: dict[str, str]) -> bool:
+    def can_start(self, words: Sequence[str], offered: dict[str, str]) -> bool:
         """Return whether this host has the script or the program that the words begin with."""
         path = with_offered(os.environ, offered)[0].get("PATH", "")
         return command.find(words, command.search_path(path)) is not None
@@ -63,13 +65,13 @@ class Torchrun:
     def start(
         self,
         options: list[str],
-        words: list[str],
+        words: Sequence[str],
         ranks: list[int],
         offered: dict[str, str],
         variables: dict[str, str],
         restarts: int,
         terminal: dict[str, list[int]],
-        files: dict[str, Any] | None,
+        files: Mapping[str, Any] | None,
         program: dict[str, Any] | None,
     ) -> list[str]:
         """Start torchrun in the current folder; return the offered variables that were left out.
@@ -87,15 +89,15 @@ class Torchrun:
             folder.rmdir()
             folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-", dir="/tmp"))
         self._files.control_folder = folder
-        self._files.started_ns = time.time_ns()
+        self._files.external.started_ns = time.time_ns()
         (folder / REPORTS).touch()
         if files is not None:
             (folder / SETUP).write_text(json.dumps(files))
             # Inner names come first, so that we create nothing through the link of an outer one.
             for name, copy in sorted(files["redirects"].items(), reverse=True):
                 with suppress(FileExistsError):
-                    (link := folder / ABOVE / name[1:]).parent.mkdir(parents=True, exist_ok=True)
-                    link.symlink_to(copy)
+                    (symlink := folder / ABOVE / name[1:]).parent.mkdir(parents=True, exist_ok=True)
+                    symlink.symlink_to(copy)
         if (saves := self._files.saves) is None:
             (folder / SAVES).mkdir()
         else:

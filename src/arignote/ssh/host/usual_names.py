@@ -24,7 +24,7 @@ class UsualNames:
     def __init__(self) -> None:
         self._record: IO[str] | None = None
 
-    def link(self, targets: dict[str, str]) -> None:
+    def add(self, targets: dict[str, str]) -> None:
         """Make those links that this user may make. No existing file is touched."""
         for name, target in targets.items():
             with suppress(OSError):
@@ -32,7 +32,7 @@ class UsualNames:
                     if not folder.exists():
                         folder.mkdir()
                         self._note(folder, "")
-                self._link(Path(name), Path(target))
+                self._symlink(Path(name), Path(target))
 
     def remove(self) -> None:
         """Remove the links and folders of this agent, and those of agents that were killed."""
@@ -50,14 +50,14 @@ class UsualNames:
                             Path(name).unlink()
                 path.unlink()
 
-    def _link(self, name: Path, target: Path) -> None:
+    def _symlink(self, name: Path, target: Path) -> None:
         if not os.path.lexists(name):
             self._note(name, str(target))
             name.symlink_to(target)
         elif name.is_dir() and target.is_dir() and not name.samefile(target):
             # A run that has failed for the lack of the files has often made their folder.
             for child in target.iterdir():
-                self._link(name / child.name, child)
+                self._symlink(name / child.name, child)
 
     def _note(self, name: Path, target: str) -> None:
         if self._record is None:

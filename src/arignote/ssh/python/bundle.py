@@ -60,15 +60,15 @@ class Bundle:
             self._rewrite(path)
         self._free_interpreter()
         start = self._start_script()
-        links = {
+        symlinks = {
             ROOT + path: os.path.relpath(target, Path(path).parent)
-            for path, target in contents.links.items()
+            for path, target in contents.symlinks.items()
         }
         order = {
             "name": contents.name,
             "folders": [ROOT + path for path in contents.folders],
             "files": [[path, _stamp(file), *file[1][:3]] for path, file in self.files.items()],
-            "links": links,
+            "links": symlinks,
             "texts": self._texts,
             "of_system": list(needs.of_system.keys() - needs.private.keys()),
             "start": start,
@@ -89,7 +89,7 @@ class Bundle:
     def _libraries(self, needs: Needs) -> dict[str, tuple[str, File]]:
         named = needs.of_system | needs.private
         found = {f"{LIBRARIES}/{name}": _source(path) for name, path in named.items()}
-        for path in needs.beside - self._contents.links.keys():
+        for path in needs.beside - self._contents.symlinks.keys():
             if os.path.realpath(path) not in self._contents.files:
                 found[ROOT + path] = _source(path)
         return found
@@ -158,9 +158,9 @@ class Bundle:
         program = os.fsdecode(found[group])
         if os.path.realpath(program) not in self._contents.files:
             return text
-        place = f"{os.path.realpath(Path(program).parent)}/{Path(program).name}"
-        is_copied = place in self._contents.files or place in self._contents.links
-        new = _HERE + os.fsencode(place if is_copied else sys.executable)
+        location = f"{os.path.realpath(Path(program).parent)}/{Path(program).name}"
+        is_copied = location in self._contents.files or location in self._contents.symlinks
+        new = _HERE + os.fsencode(location if is_copied else sys.executable)
         return text[: found.start(group)] + new + text[found.end(group) :]
 
     def _free_interpreter(self) -> None:
@@ -176,7 +176,7 @@ class Bundle:
         if len(new) <= len(whole):
             self._replace(program, text.replace(whole + b"\0", new + whole[len(new) :] + b"\0", 1))
             for path in (f"{folder}/{name}" for name in header.needed if "python" in name):
-                if Path(path).is_file() and path not in self._contents.links:
+                if Path(path).is_file() and path not in self._contents.symlinks:
                     self.files[ROOT + path] = _source(path)
 
     def _start_script(self) -> str:

@@ -38,22 +38,22 @@ class Pythons:
         self._deliveries: dict[str, Upload] = {}
         self._warnings: set[str] = set()
 
-    def start_agent(self, link: AgentConnection) -> bool:
+    def start_agent(self, connection: AgentConnection) -> bool:
         """Log in and try to start the agent; return False if the host needs `bring` first."""
         named = self._settings.python
-        link.log_in()
-        if not link.is_remote:
-            link.start_agent(login.own_script())
+        connection.log_in()
+        if not connection.is_remote:
+            connection.start_agent(login.own_script())
             return True
-        if named != login.COPY and link.name not in self.copied:
+        if named != login.COPY and connection.name not in self.copied:
             code = code_hash() if self._settings.check_hosts else ""
-            is_found = link.start_agent(login.search_script(named, code))
+            is_found = connection.start_agent(login.search_script(named, code))
             # After a reboot, Python's disk may come later than sshd.
-            if is_found or named or link.name in self._own:
-                self._own.add(link.name)
+            if is_found or named or connection.name in self._own:
+                self._own.add(connection.name)
                 return True
-        self.copied.add(link.name)
-        return link.start_agent(login.copy_script(self._listed().name))
+        self.copied.add(connection.name)
+        return connection.start_agent(login.copy_script(self._listed().name))
 
     def bring(self, hosts: Hosts, names: Sequence[str]) -> None:
         """Give these hosts the copy; raise an ArignoteError if one cannot have it."""
@@ -98,16 +98,16 @@ class Pythons:
         bundle, _ = hosts.beside(lambda: Bundle(self._listed()))
         deliveries = {name: Upload(name, bundle, self._settings, hosts.events) for name in names}
         self._deliveries = deliveries
-        hosts.each(lambda link: deliveries[link.name].prepare(), names)
+        hosts.each(lambda connection: deliveries[connection.name].prepare(), names)
         # The user can install a compiler while the copy travels.
         for name in (name for name in names if deliveries[name].lacks_compiler):
             self.warn_of_gpus(c_compiler.warning(name, c_compiler.NONE_FOUND, runs_copy=True))
         if left_out := [f"{path} ({why})" for path, why in sorted(bundle.left_out.items())]:
             self._console.remark(f"the copy of this Python leaves out {shorten(left_out)}")
         # The hosts may share this one's uplink, so their trials begin together.
-        forecasts = hosts.each(lambda link: deliveries[link.name].measure(), names)
+        forecasts = hosts.each(lambda connection: deliveries[connection.name].measure(), names)
         size = sum(forecast.size for forecast in forecasts.values())
         self._console.flush_remarks()
         self._console.say(f"{title(forecasts)} ({size_text(size)})")
         with self._console.progress("sending this Python", size) as count:
-            hosts.each(lambda link: deliveries[link.name].send(count), names)
+            hosts.each(lambda connection: deliveries[connection.name].send(count), names)

@@ -63,7 +63,7 @@ class Contents:
     """All that a copy gets from this host, by absolute paths.
 
     Attributes:
-        links: the links that stay links, each with its target, which the copy has too.
+        symlinks: the links that stay links, each with its target, which the copy has too.
         unread: the files of the user's own packages, which may still turn out to hold a key.
         left_out: the paths in those packages that the filter has left out, each with the reason.
         name: a digest that changes with any of the files.
@@ -71,28 +71,30 @@ class Contents:
 
     def __init__(self) -> None:
         self.files: dict[str, File] = {}
-        self.links: dict[str, str] = {}
+        self.symlinks: dict[str, str] = {}
         self.folders: set[str] = set()
         self.unread: list[str] = []
         self.left_out: dict[str, str] = {}
         self._skipped: set[str] = set()
         self._reached = {"/": "/", "//": "/", "": "/"}
-        self._met_links: list[str] = []
+        self._met_symlinks: list[str] = []
         self._followed: dict[str, str] = {}
         """For each folder that we have only reached through a link, the path of that link."""
         path = installed.search_path()
         self._add_interpreter()
         for folder in path:
             self._add_entry(folder)
-        for places in installed.editable_modules().values():
-            for place in places:
-                if not in_working_folder(place):
-                    self._add_own(self.reach(place))
+        for locations in installed.editable_modules().values():
+            for location in locations:
+                if not in_working_folder(location):
+                    self._add_own(self.reach(location))
         self._add_own(self.reach(str(Path(arignote.__file__).parent)))
-        self._settle_links()
+        self._settle_symlinks()
         path = [folder for folder in path if os.path.realpath(folder) in self.folders]
         names = sorted(self.files)
-        digest = xxhash.xxh3_64(ascii([sys.executable, path, sorted(self.links.items())]).encode())
+        digest = xxhash.xxh3_64(
+            ascii([sys.executable, path, sorted(self.symlinks.items())]).encode()
+        )
         digest.update(os.fsencode("\0".join(names)))
         digest.update(b"".join(starmap(_ROW.pack, map(self.files.__getitem__, names))))
         self.name = digest.hexdigest()
@@ -104,7 +106,7 @@ class Contents:
             step = os.path.normpath(Path(self.reach(folder), name))
             self._reached[path] = real = os.path.realpath(step)
             if real != step:
-                self.links[step] = real
+                self.symlinks[step] = real
         return self._reached[path]
 
     def _add_interpreter(self) -> None:
@@ -187,8 +189,10 @@ class Contents:
         for name, entry in tree.unpacked(packed, packed).items():
             if entry.type == listing.Type.FOLDER:
                 self.folders.add(f"{path}/{name}")
-            elif entry.type == listing.Type.LINK:
-                self.links[f"{path}/{name}"] = os.path.normpath(f"{path}/{name}/../{entry.target}")
+            elif entry.type == listing.Type.SYMLINK:
+                self.symlinks[f"{path}/{name}"] = os.path.normpath(
+                    f"{path}/{name}/../{entry.target}"
+                )
             else:
                 self.files[f"{path}/{name}"] = _version(
                     entry.size, entry.mtime_ns, entry.mode, entry.inode
@@ -212,7 +216,7 @@ class Contents:
         elif stat.S_ISDIR(mode):
             self._walk(path)
         elif stat.S_ISLNK(mode):
-            self._met_links.append(path)
+            self._met_symlinks.append(path)
 
     def _walk(self, folder: str) -> None:
         if folder in self.folders:
@@ -234,24 +238,31 @@ class Contents:
         finally:
             os.close(handle)
 
-    def _settle_links(self) -> None:
+    def _settle_symlinks(self) -> None:
         """Keep each link whose target the copy has, and replace the others by their targets."""
-        while self._met_links:
-            links, self._met_links = sorted(set(self._met_links)), []
-            for path in links:
+        while self._met_symlinks:
+            symlinks, self._met_symlinks = sorted(set(self._met_symlinks)), []
+            for path in symlinks:
                 real = os.path.realpath(path)
-                if path in self.links or path in self.folders or path in self.files:
+                if path in self.symlinks or path in self.folders or path in self.files:
                     continue
-                if target := self._place_of(real):
-                    self.links[path] = target
+                if target := self._location_of(real):
+                    self.symlinks[path] = target
                 elif Path(real).is_file():
                     self.files[path] = version_in(Path(real).stat())
                 elif Path(real).is_dir() and not Path(path).is_relative_to(real):
                     self._followed[real] = path
                     (self._walk if is_in_site(real) else self._add_own)(path)
 
-    def _place_of(self, real: str) -> str:
+    def _location_of(self, real: str) -> str:
         """Return where the copy has a file or a folder, or an empty text."""
         above = next(filter(self._followed.__contains__, map(str, Path(real, "_").parents)), "")
-        places = real, self._followed.get(above, "") + real.removeprefix(above)
-        return next((place for place in places if place in self.files or place in self.folders), "")
+        locations = real, self._followed.get(above, "") + real.removeprefix(above)
+        return next(
+            (
+                location
+                for location in locations
+                if location in self.files or location in self.folders
+            ),
+            "",
+        )

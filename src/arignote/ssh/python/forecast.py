@@ -58,12 +58,12 @@ def forecast(missing: Sequence[tuple[str, range]], plain_seconds: float) -> Fore
 def _samples(missing: Sequence[tuple[str, range]]) -> list[bytes]:
     starts = list(accumulate((len(part) for _, part in missing), initial=0))
     samples = []
-    for place in range(0, starts[-1], max(starts[-1] // _SAMPLES, _SAMPLE_BYTES)):
-        number = bisect_right(starts, place) - 1
+    for location in range(0, starts[-1], max(starts[-1] // _SAMPLES, _SAMPLE_BYTES)):
+        number = bisect_right(starts, location) - 1
         path, part = missing[number]
         # The upload itself reports a file that has changed.
         with suppress(OSError), Path(path).open("rb") as file:
-            file.seek(max(0, min(part[place - starts[number]], part.stop - _SAMPLE_BYTES)))
+            file.seek(max(0, min(part[location - starts[number]], part.stop - _SAMPLE_BYTES)))
             samples.append(file.read(_SAMPLE_BYTES))
     return list(filter(None, samples))
 

@@ -87,8 +87,8 @@ def editable_modules() -> dict[str, list[str]]:
         module for name, module in list(sys.modules.items()) if name.startswith("__editable__")
     ]
     mapped = {name: path for hook in hooks for name, path in getattr(hook, "MAPPING", {}).items()}
-    places = {name: [path] for name, path in mapped.items() if Path(path).exists()}
-    return places | _places_of(names)
+    locations = {name: [path] for name, path in mapped.items() if Path(path).exists()}
+    return locations | _locations_of(names)
 
 
 def in_working_folder(path: str) -> str:
@@ -110,26 +110,26 @@ def working_modules() -> dict[str, list[str]]:
         if in_working_folder(folder):
             names |= {name.partition(".")[0] for name in names_in(folder)}
         elif is_in_site(folder):
-            links = (path for path in Path(folder).glob("*") if path.is_symlink())
-            names |= {link.stem for link in links if in_working_folder(str(link))}
-    found = editable_modules() | _places_of(names)
+            symlinks = (path for path in Path(folder).glob("*") if path.is_symlink())
+            names |= {symlink.stem for symlink in symlinks if in_working_folder(str(symlink))}
+    found = editable_modules() | _locations_of(names)
     # Arignote runs before there is a working folder.
     found.pop("arignote", None)
     inside = {name: list(filter(None, map(in_working_folder, found[name]))) for name in found}
-    return {name: places for name, places in inside.items() if places}
+    return {name: locations for name, locations in inside.items() if locations}
 
 
-def _places_of(names: set[str]) -> dict[str, list[str]]:
+def _locations_of(names: set[str]) -> dict[str, list[str]]:
     """Return for each module that exists its file, or the folders of its package."""
-    places, path = {}, search_path()
+    locations, path = {}, search_path()
     for name in sorted(filter(str.isidentifier, names)):
         if spec := next(_specs(name, path), None):
             if spec.has_location and spec.origin:
                 is_package = spec.submodule_search_locations is not None
-                places[name] = [str(Path(spec.origin).parent) if is_package else spec.origin]
+                locations[name] = [str(Path(spec.origin).parent) if is_package else spec.origin]
             elif spec.submodule_search_locations:
-                places[name] = list(filter(os.path.isdir, spec.submodule_search_locations))
-    return places
+                locations[name] = list(filter(os.path.isdir, spec.submodule_search_locations))
+    return locations
 
 
 def _specs(name: str, path: list[str]) -> Iterator[ModuleSpec]:

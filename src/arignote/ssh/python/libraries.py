@@ -61,10 +61,10 @@ def _parse(data: mmap.mmap) -> Header:
             ]
         for _ in range(libraries if kind == _VERSIONS_NEEDED else 0):
             names, step, to_next = struct.unpack_from("<2xH4xII", data, offset)
-            place, offset = offset, offset + to_next
+            location, offset = offset, offset + to_next
             for _ in range(names):
-                place += step
-                at, step = struct.unpack_from("<8xII", data, place)
+                location += step
+                at, step = struct.unpack_from("<8xII", data, location)
                 versions.append(text(table, at))
     glibc = re.findall(r"\bGLIBC_(\d+)\.(\d+)", " ".join(versions))
     return Header(

@@ -174,7 +174,7 @@ class Receiver:
         for number, (path, stamp, *version) in self._files.items():
             if number in missing:
                 _receive(read, f"{self._store}/{stamp}", missing[number], *version)
-            _link(f"{self._store}/{stamp}", f"{copy}/{path}")
+            _hard_link(f"{self._store}/{stamp}", f"{copy}/{path}")
         for path, (text, is_program) in order["texts"].items():
             _write(copy / path, _filled(text.encode("latin-1"), copy / ROOT), is_program)
         for path, target in order["links"].items():
@@ -246,7 +246,7 @@ def _receive(
     os.replace(part, path)  # noqa: PTH105
 
 
-def _link(source: str, target: str) -> None:
+def _hard_link(source: str, target: str) -> None:
     try:
         os.link(source, target)
     except OSError:

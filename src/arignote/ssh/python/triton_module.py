@@ -8,7 +8,6 @@ keys have the paths of a host's libraries.
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import os
 import platform
@@ -67,17 +66,15 @@ def will_fit(libc: str) -> bool:
     return module is not None and module.glibc <= glibc_in(libc)
 
 
-def bring(link: AgentConnection) -> bool:
+def bring(connection: AgentConnection) -> bool:
     """Let the host's workers use the module if it fits there; return whether they do."""
-    key = link.facts.triton_key
+    key = connection.facts.triton_key
     if not key or key != key_of(installed.search_path()):
         return False
-    if link.call("use_triton_module", key=key):
+    if connection.agent.host.use_triton_module(key):
         return True
-    if (module := _built()) is None:
-        return False
-    return bool(
-        link.call("use_triton_module", key=key, data=base64.b64encode(module.data).decode())
+    return (module := _built()) is not None and connection.agent.host.use_triton_module(
+        key, module.data
     )
 
 
@@ -105,7 +102,7 @@ def _compile() -> Module | None:
     return None
 
 
-def use(key: str, data: str = "") -> bool:
+def use(key: str, data: bytes = b"") -> bool:
     """Set this agent's `CC` if the module fits; without `data`, take that of an earlier run."""
     home = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     folder = home.absolute() / "arignote/triton"
@@ -116,7 +113,7 @@ def use(key: str, data: str = "") -> bool:
     program = folder / hashlib.sha256(script).hexdigest()[:16] / c_compiler.PREBUILT
     with suppress(OSError):
         if data:
-            _store(folder / key, base64.b64decode(data))
+            _store(folder / key, data)
         header = header_of(str(folder / key))
         if header.needed and header.glibc <= glibc_in(" ".join(platform.libc_ver())):
             _store(program, script)

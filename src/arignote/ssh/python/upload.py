@@ -41,7 +41,7 @@ class Upload:
 
     def __init__(self, name: str, bundle: Bundle, settings: Launch, events: Events) -> None:
         self._name, self._bundle, self._settings, self._events = name, bundle, settings, events
-        self._link = AgentConnection(name, events)
+        self._connection = AgentConnection(name, events)
         self.lacks_compiler = False
         """Whether `prepare` has found that Triton will fail there for want of a compiler."""
         self._missing: list[tuple[str, File, int]] = []
@@ -77,7 +77,7 @@ class Upload:
     def close(self) -> None:
         """End the connection, and with it the receiver."""
         self._is_closed = True
-        self._link.close()
+        self._connection.close()
 
     def _persist(self, step: Callable[[], Any], mend: Callable[[], Any] = lambda: None) -> Any:
         """Repeat a step after each broken connection, unless nothing has moved for too long."""
@@ -88,7 +88,7 @@ class Upload:
                     mend()
                 return step()
             except LostHostError as error:
-                self._link.close()
+                self._connection.close()
                 if broken_at is None or self._moved_at > broken_at:
                     broken_at = time.monotonic()
                     self._say(f"the connection to {self._name} has broken; the copy will go on")
@@ -101,11 +101,11 @@ class Upload:
                 time.sleep(_RETRY_SECONDS)
 
     def _log_in(self) -> None:
-        self._link.close()
+        self._connection.close()
         if self._is_closed:
-            raise LostHostError(self._link.why_closed)
-        self._link = AgentConnection(self._name, self._events)
-        self._link.log_in()
+            raise LostHostError(self._connection.why_closed)
+        self._connection = AgentConnection(self._name, self._events)
+        self._connection.log_in()
 
     def _ask(self, *lines: str) -> str:
         python = f'"$starter"/{ROOT}{shlex.quote(interpreter())} -SIB -Xutf8'
@@ -113,7 +113,7 @@ class Upload:
             f'cache={login.COPIES}; starter="$cache"/starter-{self._bundle.starter_name}',
             f'run() {{ LD_LIBRARY_PATH="$starter/{LIBRARIES}:$LD_LIBRARY_PATH" {python} "$@"; }}',
         )
-        return self._link.ask(login.script(*shared, *lines))
+        return self._connection.ask(login.script(*shared, *lines))
 
     def _start_receiver(self) -> None:
         self._log_in()
@@ -132,7 +132,7 @@ class Upload:
     def _read_missing(self, length: int) -> None:
         """Note the files that the receiver asks for, each with the bytes that it has."""
         files = list(self._bundle.files.values())
-        asked = json.loads(self._link.read(length, _WORK_SECONDS))
+        asked = json.loads(self._connection.read(length, _WORK_SECONDS))
         self._missing = [(*files[number], have) for number, have in asked]
 
     def _try(self, chunks: list[bytes]) -> None:
@@ -194,9 +194,9 @@ class Upload:
             f'rm -rf "$new" "$starter/${{new##*/}}"; echo {login.GREETING} $said; exit',
         )
         with suppress(BrokenPipeError):
-            self._link.write(archive.getvalue(), _WORK_SECONDS)
-        self._link.end_input()
-        if (said := self._link.answer(_WORK_SECONDS)) != "done":
+            self._connection.write(archive.getvalue(), _WORK_SECONDS)
+        self._connection.end_input()
+        if (said := self._connection.answer(_WORK_SECONDS)) != "done":
             raise self._failure(said[:200])
 
     def _send(self, count: Callable[[int], None]) -> None:
@@ -224,18 +224,18 @@ class Upload:
                     flush()
         flush()
         self._answer()
-        self._link.close()
+        self._connection.close()
 
     def _write(self, data: bytes) -> None:
         try:
-            self._link.write(data, _WORK_SECONDS)
+            self._connection.write(data, _WORK_SECONDS)
         except BrokenPipeError:
             # If the receiver has given up, its last answer says why.
             self._answer()
-            raise LostHostError(self._link.why_closed) from None
+            raise LostHostError(self._connection.why_closed) from None
 
     def _answer(self) -> list[Any]:
-        return self._checked(self._link.answer(_WORK_SECONDS))
+        return self._checked(self._connection.answer(_WORK_SECONDS))
 
     def _checked(self, text: str) -> list[Any]:
         """Decode an answer of the receiver; any other text is the last words of its Python."""

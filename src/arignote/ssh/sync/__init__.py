@@ -10,8 +10,12 @@ Both ends run a `service.py` on an `endpoint.py`. One cycle moves every change, 
     stage     flow.py carries the bytes that contents.py reads, out of sight
     rename    transition.py puts whole files into place, unless the path has changed meanwhile
 
-The cycle runs all the time, and barriers only wait for it (`requests.py`). `session.py` sets it
+The cycle runs all the time, and barriers only wait for it (`waits.py`). `session.py` sets it
 up: for the workers, and before them for what a killed run has left. `final_merge.py` ends it.
+
+A *disk* is the user's folder or a mirror, and has a number; hosts that share a folder share a disk.
+A *version* is a closed file, symlink or folder, and the *head* is the version that all disks should
+have at a path. A version that is not the head goes *aside*, into `.arignote/aside`.
 
 Open files are the exception. `logs.py` appends new lines in place, and a barrier takes snapshots of
 mappings and of texts that end with a whole line.

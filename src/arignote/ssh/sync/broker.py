@@ -16,15 +16,14 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
+from arignote.ssh.disk.changes import FOLDER, HOME, Change, Move, Problem, Report
 from arignote.ssh.disk.listing import ancestors, is_plain, parent_of
-from arignote.ssh.sync.changes import FOLDER, HOME, Change, Move, change_in
 from arignote.ssh.sync.endpoint import Endpoint
 from arignote.ssh.sync.reconcile import Outcome, decide, precedes
 
 _REMEMBERED_SECONDS = 30.0
-"""The news of an earlier write may come this long after a move. A slower host counts as lost."""
+"""The report of an earlier write may come this long after a move. A slower host counts as lost."""
 
 
 @dataclass(eq=False)
@@ -35,7 +34,7 @@ class Task:
     """Its place in the order of all changes."""
     since: int
     """The number of the oldest task that it has replaced, for which a barrier may be waiting."""
-    problem: str = ""
+    problem: Problem = ""
     """Why the last try has failed."""
     retry_at: float = 0.0
     failures: int = 0
@@ -55,6 +54,7 @@ class Broker:
         paths: the latest path of each content id.
         lazy_bytes: for each folder, the size of the checkpoints that the run has saved in it.
         waiters: how many requests of workers are waiting for files.
+        is_lost: returns whether the connection to a disk has ended.
     """
 
     def __init__(self, home: Endpoint, ranks: Sequence[int]) -> None:
@@ -69,6 +69,7 @@ class Broker:
         self.numbers = itertools.count(1)
         self.waiters = 0
         self.why_closed = ""
+        self.is_lost: Callable[[int], bool] = lambda _: False
         self.on_lost_edit: Callable[[Change], None] = lambda _: None
         self._moves: dict[str, tuple[int, Move]] = {}
         self._orphans: set[str] = set()
@@ -76,28 +77,27 @@ class Broker:
 
     def head(self, path: str) -> Change:
         """Return the head of a path."""
-        return self.heads.get(path) or self.home.shown(path)
+        return self.heads.get(path) or self.home.version_at(path)
 
-    def submit(
-        self, host: int, count: int, changes: list[Any], moves: list[Any], closed: list[str]
-    ) -> None:
-        """Take what a disk has recorded; see `Endpoint.take_news`."""
-        news = [self.checked(host, fields) for fields in changes]
+    def submit(self, disk: int, report: Report | None) -> None:
+        """Take what a disk has recorded, if anything."""
+        if report is None:
+            return
+        changes = [self.checked(disk, change) for change in report.changes]
         # A rename's new name comes first, so that the losers can follow it.
-        for change in sorted(news, key=lambda change: change.entry is None):
+        for change in sorted(changes, key=lambda change: change.entry is None):
             self._decide(change)
-        self._note_moves(host, (Move(*fields) for fields in moves))
-        for path in filter(self.tasks[host].__contains__, closed):
-            self.assign(host, path)
-        self.seen[host] = count
+        self._note_moves(disk, report.moves)
+        for path in filter(self.tasks[disk].__contains__, report.closed):
+            self.assign(disk, path)
+        self.seen[disk] = report.total
         self.changed.notify_all()
 
-    def checked(self, host: int, fields: Sequence[Any]) -> Change:
+    def checked(self, disk: int, change: Change) -> Change:
         """Return a disk's change; raise an OSError if its path is none that we would copy."""
-        change = change_in(fields)
         if not is_plain(change.path):
             raise OSError(errno.EINVAL, "another host names files outside its folder")
-        return change._replace(host=host, by_worker=change.by_worker or host != HOME)
+        return change._replace(disk=disk, by_worker=change.by_worker or disk != HOME)
 
     def set_head(self, head: Change, holders: Iterable[int], since: int | None = None) -> None:
         """Let all disks but the `holders` get a new head."""
@@ -107,19 +107,19 @@ class Broker:
             if self.paths.get(old.content_id) == head.path:
                 del self.paths[old.content_id]
         self.heads[head.path], self.paths[head.content_id] = head, head.path
-        for host, tasks in enumerate(self.tasks):
-            if host in holders:
+        for disk, tasks in enumerate(self.tasks):
+            if disk in holders:
                 tasks.pop(head.path, None)
             else:
-                self.assign(host, head.path, since)
+                self.assign(disk, head.path, since)
 
-    def assign(self, host: int, path: str, since: int | None = None) -> None:
+    def assign(self, disk: int, path: str, since: int | None = None) -> None:
         """Let a disk get the head of a path. Not even the name of a secret reaches a mirror."""
         self.heads[path] = self.head(path)
         self.paths.setdefault(self.heads[path].content_id, path)
-        old, number = self.tasks[host].pop(path, None), next(self.numbers)
-        if host == HOME or not self.heads[path].is_private:
-            self.tasks[host][path] = Task(
+        old, number = self.tasks[disk].pop(path, None), next(self.numbers)
+        if disk == HOME or not self.heads[path].is_private:
+            self.tasks[disk][path] = Task(
                 number, min(since or number, old.since if old else number)
             )
 
@@ -132,7 +132,7 @@ class Broker:
     def lose(self, version: Change) -> None:
         """Keep a version that is no head until the end."""
         if version.entry and version.content_id != FOLDER:
-            self.losers[version.host, version.path] = version
+            self.losers[version.disk, version.path] = version
             if version.is_edit:
                 self.on_lost_edit(version)
 
@@ -153,42 +153,42 @@ class Broker:
 
     def _decide(self, change: Change, *, is_there: bool = True, since: int | None = None) -> None:
         """Apply `reconcile.decide`. Unless it `is_there`, even its own disk lacks the change."""
-        path, host = change.path, change.host
-        if is_there and host != HOME and (move := self._move_after(change)):
+        path, disk = change.path, change.disk
+        if is_there and disk != HOME and (move := self._move_after(change)):
             # One disk would have moved this write too. So the version follows the move, and its
             # host gets whatever the old path has now.
-            self.assign(host, path)
+            self.assign(disk, path)
             self._redirect(change, move)
             return
         # The user's folder already shows its own change, which then has no rival.
-        head = self.heads.get(path, Change(path)) if host == HOME else self.head(path)
+        head = self.heads.get(path, Change(path)) if disk == HOME else self.head(path)
         # A host that changes a path again has given up its own earlier version.
-        self._drop_loser(host, path)
+        self._drop_loser(disk, path)
         outcome = decide(head, change, self._ranks)
         if outcome is Outcome.LOSES:
             # Only this disk has left the head, so only it must get the head back.
             self.lose(change)
-            self.assign(host, path)
+            self.assign(disk, path)
             return
         if outcome is Outcome.WINS:
             self.lose(head)
         # Losers share the fate of their path: they go with its removal, and follow its rename,
         # which shows as known contents under a new name.
         before = self.paths.get(change.content_id, path) if change.is_file else path
-        for disk in range(len(self.tasks)):
+        for other in range(len(self.tasks)):
             if not change.entry:
-                self._drop_loser(disk, path)
-            elif before != path and (loser := self.losers.pop((disk, before), None)):
+                self._drop_loser(other, path)
+            elif before != path and (loser := self.losers.pop((other, before), None)):
                 self.lose(loser._replace(path=path))
-        self.set_head(change, [host] if is_there else [], since)
+        self.set_head(change, [disk] if is_there else [], since)
 
-    def _drop_loser(self, host: int, path: str) -> None:
-        if (loser := self.losers.get((host, path))) and not self.is_orphan(loser):
-            del self.losers[host, path]
+    def _drop_loser(self, disk: int, path: str) -> None:
+        if (loser := self.losers.get((disk, path))) and not self.is_orphan(loser):
+            del self.losers[disk, path]
 
-    def _note_moves(self, host: int, moves: Iterable[Move]) -> None:
+    def _note_moves(self, disk: int, moves: Iterable[Move]) -> None:
         """Let a disk's renames and deletions act on the versions that are on their way to it."""
-        if not (fresh := {move.source: (host, move) for move in moves}):
+        if not (fresh := {move.source: (disk, move) for move in moves}):
             return
         oldest = time.time() - _REMEMBERED_SECONDS
         for source in fresh:
@@ -198,23 +198,23 @@ class Broker:
             *itertools.takewhile(lambda p: self._moves[p][1].time < oldest, self._moves)
         ]:
             del self._moves[source]
-        tasks = self.tasks[host]
+        tasks = self.tasks[disk]
         has_folder = any(move.is_folder for _, move in fresh.values())
         for path in filter(tasks.__contains__, list(tasks if has_folder else fresh)):
             head, task = self.heads[path], tasks[path]
-            if (move := self._move_after(head)) and fresh.get(move.source) == (host, move):
+            if (move := self._move_after(head)) and fresh.get(move.source) == (disk, move):
                 if move.target and path not in self.tasks[HOME]:
                     # The bytes are at home, so both names change in one cycle of the mover's flow.
-                    head = head._replace(host=host)
+                    head = head._replace(disk=disk)
                 self._redirect(head, move, task.since)
-                self.set_head(Change(path, host=host), [host])
+                self.set_head(Change(path, disk=disk), [disk])
 
     def _move_after(self, version: Change) -> Move | None:
         """Return another host's move that a version must follow."""
         for source in (version.path, *ancestors(version.path)) if version.entry else ():
             if source in self._moves:
-                host, move = self._moves[source]
-                if host != version.host and precedes(version, move):
+                disk, move = self._moves[source]
+                if disk != version.disk and precedes(version, move):
                     return move
         return None
 

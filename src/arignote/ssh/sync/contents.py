@@ -8,28 +8,32 @@ import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
+from arignote.ssh.disk.changes import HOME, START, Change, Problem, Why
 from arignote.ssh.disk.listing import Type, has_only_folders_above
 from arignote.ssh.disk.privacy import why_it_stays
-from arignote.ssh.disk.staging import CHUNK_BYTES, Staging, digest_of, link_or_copy
+from arignote.ssh.disk.staging import CHUNK_BYTES, Piece, Staging, digest_of, hard_link_or_copy
 from arignote.ssh.disk.writers import READ_FLAGS
-from arignote.ssh.files.pieces import STALE
-from arignote.ssh.rpc import Answer, text_of
-from arignote.ssh.sync.changes import HOME, OPEN, START, Change, change_in
+from arignote.ssh.protocol.disk import Offer, Read
+from arignote.ssh.rpc.interfaces import text_of
 from arignote.ssh.sync.endpoint import Endpoint
+
+
+class _StaleError(OSError):
+    def __init__(self) -> None:
+        super().__init__(errno.ESTALE, str(Why.STALE))
 
 
 class Contents:
     """Any thread may call these methods. A read gives bytes of exactly one version, or fails.
 
     Attributes:
-        held: the files that another version has displaced, by their content ids.
+        displaced: the files that another version has displaced, by their content ids.
     """
 
     def __init__(self, endpoint: Endpoint, staging: Staging) -> None:
         self._endpoint, self.staging = endpoint, staging
-        self.held: dict[str, tuple[Path, Change]] = {}
+        self.displaced: dict[str, tuple[Path, Change]] = {}
         self._preserved: dict[str, tuple[int, Change]] = {}
         self._pinned: list[tuple[int, Change]] = []
 
@@ -37,31 +41,37 @@ class Contents:
         """Return the file that has these contents, with its version; the caller holds the lock."""
         endpoint = self._endpoint
         path = endpoint.holding.get(content_id) or content_id.removeprefix(START)
-        version, entry = endpoint.shown(path), endpoint.scanner.get(path)
+        version, entry = endpoint.version_at(path), endpoint.scanner.get(path)
         is_here = version.content_id == content_id and has_only_folders_above(endpoint.root, path)
         is_intact = version.is_snapshot or path not in endpoint.unfinished
         if not (is_here and is_intact and entry and entry.type == Type.FILE):
-            held = self.held.get(content_id)
-            return held if held and held[1].is_file and not self._is_withheld(held[1]) else None
+            displaced = self.displaced.get(content_id)
+            return (
+                displaced
+                if displaced and displaced[1].is_file and not self._is_withheld(displaced[1])
+                else None
+            )
         version = version._replace(entry=entry)
         return None if self._is_withheld(version) else (endpoint.root / path, version)
 
-    def read(self, pieces: Sequence[Sequence[Any]]) -> Answer:
+    def read(self, pieces: Sequence[Piece]) -> Read:
         """Return the problems by content id, and the bytes of all other pieces."""
         with self._endpoint.lock:
             self._endpoint.refresh()
-        problems, parts = {}, []
+        problems, parts = dict[str, Problem](), []
         for content_id, offset, size, _ in pieces:
             try:
                 data = self._read(content_id, offset, size)
             except OSError as error:
-                problems[content_id] = text_of(error)
+                problems[content_id] = (
+                    Why.STALE if isinstance(error, _StaleError) else text_of(error)
+                )
                 continue
             if len(data) == size:
                 parts.append(data)
             else:
-                problems[content_id] = STALE
-        return Answer(problems, b"".join(parts))
+                problems[content_id] = Why.STALE
+        return Read(problems, b"".join(parts))
 
     def digest(self, content_id: str, size: int) -> str:
         """Return a hash of a version's first bytes; it is empty if this disk lacks them."""
@@ -69,26 +79,26 @@ class Contents:
             return digest_of(handle, size)
         return ""
 
-    def offer(self, versions: Sequence[Any]) -> list[Any]:
-        """Say for each version what this disk has of it.
-
-        That is True for all of it, or `OPEN` if it could not take the version now. Otherwise it is
-        the content id and the size of an earlier file that may be its beginning, or None.
-        """
-        endpoint, answers = self._endpoint, list[Any]()
+    def offer(self, versions: Sequence[Change]) -> list[Offer]:
+        """Return what this disk has of each version."""
+        endpoint, answers = self._endpoint, []
         with endpoint.lock:
             endpoint.refresh()
-            rivals = {version.path: key for key, (_, version) in self.held.items()}
-            for version in map(change_in, versions):
+            rivals = {version.path: key for key, (_, version) in self.displaced.items()}
+            for version in versions:
                 path, key = version.path, version.content_id
-                old = self.find(endpoint.shown(path).content_id) or self.find(rivals.get(path, ""))
+                old = self.find(endpoint.version_at(path).content_id) or self.find(
+                    rivals.get(path, "")
+                )
                 if self.staging.has(key) or self.find(key):
-                    answers.append(True)
+                    answers.append(Offer(has_all=True))
                 elif endpoint.is_open(path):
                     endpoint.blocked.add(path)
-                    answers.append(OPEN)
+                    answers.append(Offer(is_open=True))
+                elif old:
+                    answers.append(Offer(old_id=old[1].content_id, old_size=old[1].size))
                 else:
-                    answers.append(old and [old[1].content_id, old[1].size])
+                    answers.append(Offer())
         return answers
 
     def reuse(self, old: str, new: str, total: int) -> bool:
@@ -97,12 +107,12 @@ class Contents:
             with self._endpoint.lock:
                 found = self.find(old)
             if found and version.size == total:
-                link_or_copy(found[0], path := self.staging.new_path())
+                hard_link_or_copy(found[0], path := self.staging.new_path())
                 self.staging.add(new, path)
                 return True
             for offset in range(0, version.size, CHUNK_BYTES):
                 data = os.pread(handle, min(CHUNK_BYTES, version.size - offset), offset)
-                self.staging.write([(new, offset, len(data), total)], data)
+                self.staging.write([Piece(new, offset, len(data), total)], data)
             return True
         self.staging.discard([new])
         return False
@@ -154,7 +164,7 @@ class Contents:
 
     def _is_withheld(self, version: Change) -> bool:
         """No byte leaves the user's folder, or gets another name in it, without this check."""
-        if self._endpoint.host != HOME or version.entry is None:
+        if self._endpoint.disk != HOME or version.entry is None:
             return False
         return bool(
             version.is_private or why_it_stays(self._endpoint.root, version.path, version.entry)
@@ -170,13 +180,13 @@ class Contents:
             elif (found := self.find(content_id)) and os.path.lexists(found[0]):
                 handle, version = os.open(found[0], READ_FLAGS), found[1]
             else:
-                raise OSError(errno.ESTALE, STALE)
+                raise _StaleError
         try:
             yield handle, version
             # Any write before the end of our read has changed these numbers.
             status, entry = os.fstat(handle), version.entry
             now = status.st_size, status.st_mtime_ns
             if entry and not version.is_snapshot and now != (entry.size, entry.mtime_ns):
-                raise OSError(errno.ESTALE, STALE)
+                raise _StaleError
         finally:
             os.close(handle)

@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
+from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, Move, Report
 from arignote.ssh.disk.journal import ABSENT, UNKNOWN, Journal
 from arignote.ssh.disk.lazy import is_lazy
 from arignote.ssh.disk.listing import Entry, Type, ancestors, entry_at, identity, parent_of
@@ -17,7 +17,6 @@ from arignote.ssh.disk.privacy import why_it_stays
 from arignote.ssh.disk.staging import move
 from arignote.ssh.disk.tree import MOST_HARD_LINKED
 from arignote.ssh.disk.writers import is_being_written
-from arignote.ssh.sync.changes import FOLDER, HOME, START, Change, Move
 from arignote.ssh.sync.scanner import Scanner
 from arignote.ssh.sync.tails import Tails
 from arignote.ssh.sync.times import Clock
@@ -31,7 +30,7 @@ class Endpoint:
     version before, whose bytes it can no longer give to anybody.
 
     Args:
-        host: the number of this disk.
+        disk: the number of this disk.
         journal: that of a mirror; the user's folder has none.
         targets: the folder into which a mirror's placeholders lead.
 
@@ -39,7 +38,7 @@ class Endpoint:
         count: the number of changes so far.
         changed_at: that number as of each path's latest change.
         holding: for each content id, the path that last had it here.
-        unfinished: the files that have changed, and are still open or torn.
+        unfinished: the files that have changed, and are still open or incomplete.
         blocked: the open files that keep out another host's version.
         unsent: a mirror's own versions that have not reached the user's folder.
         lazy: the paths that have a placeholder.
@@ -48,18 +47,18 @@ class Endpoint:
         read: the content id that a worker has last read at each path.
         overwritten: for each path, the time of the file before the present one.
         deleted_in: for each folder, the time of the last deletion anywhere below it.
-        on_news: is called as soon as `take_news` has something.
+        on_report: is called as soon as `take_report` has something.
     """
 
     def __init__(
         self,
         scanner: Scanner,
-        host: int = HOME,
+        disk: int = HOME,
         journal: Journal | None = None,
         targets: Path | None = None,
     ) -> None:
         self.scanner, self.root, self.watch = scanner, scanner.root, scanner.watch
-        self.host, self.journal, self.targets = host, journal, targets
+        self.disk, self.journal, self.targets = disk, journal, targets
         self.lock = threading.RLock()
         self.clock = Clock(self.root)
         self.tails: Tails | None = None
@@ -76,16 +75,16 @@ class Endpoint:
         self.read: dict[str, str] = {}
         self.overwritten: dict[str, int] = {}
         self.deleted_in: dict[str, float] = {}
-        self.on_news: Callable[[], None] = lambda: None
-        self._shown: dict[str, Change] = {}
+        self.on_report: Callable[[], None] = lambda: None
+        self._versions: dict[str, Change] = {}
         self._changes: dict[str, Change] = {}
         self._moves: list[Move] = []
         self._closed: list[str] = []
 
-    def shown(self, path: str) -> Change:
+    def version_at(self, path: str) -> Change:
         """Return the version that this disk has at a path, or a removal."""
-        if path in self._shown:
-            return self._shown[path]
+        if path in self._versions:
+            return self._versions[path]
         if (entry := self.scanner.get(path)) is None:
             return Change(path)
         if is_placeholder(entry.target):
@@ -94,10 +93,10 @@ class Endpoint:
         return self._described(path, entry, START + path)
 
     def current(self, path: str) -> Change:
-        """Like `shown`, but up to date. A `refresh` for each new file would slow a worker down."""
+        """Like `version_at`, but up to date. A `refresh` for each new file would be too slow."""
         if self.watch.may_concern(path) or path in self.unfinished or path in self.lazy:
-            self.refresh([path] if self.watch.why_blind else [])
-        return self.shown(path)
+            self.refresh([path] if self.watch.why_unwatched else [])
+        return self.version_at(path)
 
     def is_open(self, path: str) -> bool:
         """Return whether a process is writing a file now."""
@@ -120,7 +119,7 @@ class Endpoint:
         self._add_other_names(found)
         self.unfinished &= found.keys()
         olds = {path: identity(self.scanner.get(path)) for path in found}
-        renamed = {old: self.shown(path) for path, old in olds.items()}
+        renamed = {old: self.version_at(path) for path, old in olds.items()}
         for path, entry in sorted(found.items()):
             source = None if identity(entry) == olds[path] else renamed.get(identity(entry))
             self._record(path, entry, source, may_be_open=path in snapshots)
@@ -134,24 +133,24 @@ class Endpoint:
         self.blocked.difference_update(self._closed)
         self.save_journal()
         if self._changes or self._moves or self._closed:
-            self.on_news()
+            self.on_report()
 
-    def take_news(self) -> dict[str, Any]:
-        """Return the changes, the moves, and the `blocked` files that are closed now, if any."""
-        news = {"changes": [*self._changes.values()], "moves": self._moves, "closed": self._closed}
+    def take_report(self) -> Report | None:
+        """Return what has been recorded since the last call, if anything."""
+        report = Report([*self._changes.values()], self._moves, self._closed, self.count)
         self._changes, self._moves, self._closed = {}, [], []
-        return {**news, "count": self.count} if any(news.values()) else {}
+        return report if report.changes or report.moves or report.closed else None
 
     def note(self, version: Change, entry: Entry | None) -> None:
         """Take note that the disk has `entry` for this version, or for this removal."""
         path = version.path
-        if (old := self._shown.get(path)) and self.holding.get(old.content_id) == path:
+        if (old := self._versions.get(path)) and self.holding.get(old.content_id) == path:
             del self.holding[old.content_id]
-        if not (entry and self.scanner.get(path)) or version.host != self.host:
+        if not (entry and self.scanner.get(path)) or version.disk != self.disk:
             self.changed_folders.add(parent_of(path))
         if (before := self.scanner.get(path)) and before.type == Type.FILE and version.is_file:
             self.overwritten[path] = before.mtime_ns
-        self._shown[path] = version
+        self._versions[path] = version
         self.scanner.set(path, entry)
         self.unsent.pop(path, None)
         self.unfinished.discard(path)
@@ -174,7 +173,7 @@ class Endpoint:
             self.journal.save()
 
     def adopt(self, path: str, entry: Entry) -> Change:
-        """Return a mirror's file as a version that can be read, but that is no news."""
+        """Return a mirror's file as a version that can be read, but that is not reported."""
         entry = self.clock.correct(path, entry) or entry
         version = self._signed(path, self._described(path, entry, self._new_id()))
         self.note(version := version._replace(time=entry.mtime_ns / 1e9), entry)
@@ -185,7 +184,7 @@ class Endpoint:
         self, path: str, entry: Entry | None, source: Change | None, *, may_be_open: bool
     ) -> None:
         """Record one difference; `source` is the version that was renamed to this path."""
-        change = Change(path, is_private=entry is None and self.shown(path).is_private)
+        change = Change(path, is_private=entry is None and self.version_at(path).is_private)
         if entry and source and source.is_file:
             is_real = entry.type == Type.FILE
             change = self._described(path, entry, source.content_id) if is_real else source
@@ -193,7 +192,7 @@ class Endpoint:
             return
         elif entry:
             is_file = entry.type == Type.FILE
-            is_open = is_file and (self.is_open(path) or self.watch.is_torn(path))
+            is_open = is_file and (self.is_open(path) or self.watch.is_incomplete(path))
             if is_file and self._record_lines(path, entry, is_open=is_open and not may_be_open):
                 return
             # The writer may have finished between our two looks.
@@ -235,7 +234,7 @@ class Endpoint:
         return True
 
     def _new_id(self) -> str:
-        return f"{self.host}.{self.count + 1}"
+        return f"{self.disk}.{self.count + 1}"
 
     def _described(self, path: str, entry: Entry, content_id: str) -> Change:
         return Change(
@@ -250,15 +249,18 @@ class Endpoint:
         """Return a change with what the broker needs to order it."""
         self.count += 1
         self.changed_at[path] = self.count
-        base, is_new = self.shown(path).content_id, change.content_id == f"{self.host}.{self.count}"
-        by_worker = path in self.modes or self.host != HOME
+        base, is_new = (
+            self.version_at(path).content_id,
+            change.content_id == f"{self.disk}.{self.count}",
+        )
+        by_worker = path in self.modes or self.disk != HOME
         mode = self.modes.get(path, "")
         if not (change.is_snapshot or self.is_open(path)):
             self.modes.pop(path, None)
         return change._replace(
             path=path,
             base=base,
-            host=self.host,
+            disk=self.disk,
             time=(is_new and change.time) or time.time() - self.clock.ahead_seconds,
             # The user may write while the workers here are already waiting in a barrier.
             barriers=self.barriers if by_worker else self.finished_barriers,

@@ -1,7 +1,8 @@
 """End a session: let the last files arrive, and put the versions that have no place aside.
 
 Three kinds of versions may still be only on a mirror: losers, heads that the user's folder could
-not take, and torn files. Each goes aside, unless the user's folder has the same bytes at its path.
+not take, and incomplete files. Each goes aside, unless the user's folder has the same
+bytes at its path.
 
 **Invariant: a mirror only counts as returned if it has told its last changes, and none of them is
 lacking here.** Otherwise the next run looks there again (`recovery.py`).
@@ -13,36 +14,39 @@ import os
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from enum import Enum
 from pathlib import Path
 
 from arignote.base.errors import quantity, shorten
 from arignote.ssh.console import Console
 from arignote.ssh.disk.backups import label_of
+from arignote.ssh.disk.changes import HOME, START, Change, Problem, Why
 from arignote.ssh.disk.listing import Type, is_log, is_of_each_host, is_plain, stays_inside
 from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.files import shards
-from arignote.ssh.files.pieces import STALE
 from arignote.ssh.files.refusals import rsync_command
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.sync.changes import HOME, START, Change
 from arignote.ssh.sync.session import Session
 
-_LINES = {
-    "conflict": "two hosts, or a host and you, have written {}; the other version is in {}",
-    "deleted": "another host has deleted {}; your version is in {}",
-    "replaced": "an interrupted run has overwritten {}; the version before is in {}",
-    "link": "a link from another host leads out of this folder: {}; it is now in {}",
-    "orphan": "{} had not arrived when it or its folder was deleted or moved away; it is in {}",
-    "torn": "another host may not have finished writing {}; what it has written is in {}",
-}
 _ONE_SAVE_NS = 30 * 10**9
+
+
+class _Reason(Enum):
+    """Why a version has gone aside, and the line that says so."""
+
+    CONFLICT = "two hosts, or a host and you, have written {}; the other version is in {}"
+    DELETED = "another host has deleted {}; your version is in {}"
+    REPLACED = "an interrupted run has overwritten {}; the version before is in {}"
+    SYMLINK = "a link from another host leads out of this folder: {}; it is now in {}"
+    ORPHAN = "{} had not arrived when it or its folder was deleted or moved away; it is in {}"
+    INCOMPLETE = "another host may not have finished writing {}; what it has written is in {}"
 
 
 class FinalMerge:
     """The last steps of a session, when no worker runs anymore.
 
     Attributes:
-        torn: the mirrors' files that may not be whole, and so get no place in the user's folder.
+        incomplete: the mirrors' files that may not be whole, and so go aside.
         late: the files of an earlier run whose places the user has changed since.
     """
 
@@ -50,26 +54,28 @@ class FinalMerge:
         self._session, self._hosts, self._console = session, hosts, console
         self._broker, self._service = session.broker, session.service
         self._mirrors = range(1, len(session.disks))
-        self.torn: list[Change] = []
+        self.incomplete: list[Change] = []
         self.late: list[Change] = []
-        self._kept: dict[str, set[str]] = defaultdict(set)
-        self._lacking: dict[Change, str] = {}
+        self._kept: dict[_Reason, set[str]] = defaultdict(set)
+        self._lacking: dict[Change, Problem] = {}
         self._unheard: set[int] = set()
 
     def hear_mirrors(self, *, has_succeeded: bool) -> None:
         """Get the last changes of the mirrors that still answer."""
 
-        def finish(host: int) -> list[tuple[str, str]]:
+        def finish(disk: int) -> list[tuple[str, str]]:
             try:
-                answer = self._session.disks[host].call("finish", has_succeeded=has_succeeded).value
+                answer = self._session.disks[disk].finish(has_succeeded)
             except OSError:
-                self._unheard.add(host)
+                self._unheard.add(disk)
                 return []
-            self.torn += [self._broker.checked(host, fields) for fields in answer["torn"]]
-            return list(answer["outside"])
+            self.incomplete += [
+                self._broker.checked(disk, version) for version in answer.incomplete
+            ]
+            return answer.external
 
         names = self._session.names
-        found = self._hosts.each(lambda link: finish(names.index(link.name, 1)), names[1:])
+        found = self._hosts.each(lambda symlink: finish(names.index(symlink.name, 1)), names[1:])
         for name, files in found.items():
             if files := [(alias, path) for alias, path in files if is_plain(path)]:
                 alias, path = files[0]
@@ -93,28 +99,28 @@ class FinalMerge:
         with broker.changed:
             session.logs.flush(is_last=True)
             stuck = [broker.heads[path] for path in broker.tasks[HOME]]
-            losers = [loser for loser in broker.losers.values() if loser.host != HOME]
+            losers = [loser for loser in broker.losers.values() if loser.disk != HOME]
             losers += self.late
             broker.close("the workers of this run have ended")
         self._hosts.beside(session.join_flows)
         others, _ = self._hosts.beside(
-            lambda: [*filter(self._differs, [*losers, *stuck, *self.torn])]
+            lambda: [*filter(self._differs, [*losers, *stuck, *self.incomplete])]
         )
         with self._progress(others):
             self._hosts.beside(lambda: self._put_aside(others))
         self._hosts.beside(lambda: self._sort_displaced(has_succeeded))
-        returned = {host for host in self._mirrors if self._settle(host)}
-        self._note_lagging([*stuck, *set(others).intersection([*self.torn, *self.late])])
+        returned = {disk for disk in self._mirrors if self._settle(disk)}
+        self._note_lagging([*stuck, *set(others).intersection([*self.incomplete, *self.late])])
         self._tell()
-        return {session.names[host] for host in returned}
+        return {session.names[disk] for disk in returned}
 
     @contextmanager
     def _progress(self, versions: Sequence[Change]) -> Iterator[None]:
-        files = [v for v in versions if v.is_file and not self._session.disks[v.host].why_closed]
+        files = [v for v in versions if v.is_file and not self._broker.is_lost(v.disk)]
         if not files:
             yield
             return
-        writers = shorten(sorted({self._session.names[version.host] for version in files}))
+        writers = shorten(sorted({self._session.names[version.disk] for version in files}))
         title = f"fetching {quantity(len(files), 'file')} from {writers}"
         with self._console.progress(title, sum(v.size for v in files)) as self._session.count:
             yield
@@ -122,36 +128,36 @@ class FinalMerge:
     def _differs(self, version: Change) -> bool:
         """Return whether a mirror's version is worth keeping beside that of the user's folder."""
         with self._broker.changed:
-            shown = self._broker.home.shown(version.path)
+            shown = self._broker.home.version_at(version.path)
         if not version.entry or version.entry.type == Type.FOLDER:
             return False
         if not (version.is_file and shown.is_file):
             return version.is_file or not shown.entry or shown.entry.target != version.entry.target
-        flow = self._session.requests.flows[version.host, HOME]
+        flow = self._session.flows[version.disk, HOME]
         with suppress(OSError):
             if shown.size == version.size:
                 return not flow.is_equal(version.content_id, shown.content_id, shown.size)
         return True
 
     def _put_aside(self, versions: Sequence[Change]) -> None:
-        contents, problems = self._service.contents, dict[str, str]()
-        files = [v for v in versions if v.is_file and v.content_id not in contents.held]
-        for host in self._mirrors:
-            own = [version for version in files if version.host == host]
-            flow = self._session.requests.flows[host, HOME]
+        contents, problems = self._service.contents, dict[str, Problem]()
+        files = [v for v in versions if v.is_file and v.content_id not in contents.displaced]
+        for disk in self._mirrors:
+            own = [version for version in files if version.disk == disk]
+            flow = self._session.flows[disk, HOME]
             problems |= flow.stage(own, lambda _: True, asks=False)
         for version in versions:
             assert version.entry is not None
             try:
                 if not version.is_file:
-                    (link := contents.staging.new_path()).symlink_to(version.entry.target)
-                    self._keep(link, version)
+                    (symlink := contents.staging.new_path()).symlink_to(version.entry.target)
+                    self._keep(symlink, version)
                 elif file := contents.staging.take(version.content_id):
                     self._keep(file, version)
-                elif held := contents.held.pop(version.content_id, None):
-                    self._keep(held[0], version)
+                elif displaced := contents.displaced.pop(version.content_id, None):
+                    self._keep(displaced[0], version)
                 # A stale version has been overwritten by its own host.
-                elif (problem := problems.get(version.content_id, "it was deleted")) != STALE:
+                elif (problem := problems.get(version.content_id, "it was deleted")) != Why.STALE:
                     self._lacking[version] = problem
             except OSError as error:
                 self._lacking[version] = str(error.strerror)
@@ -164,80 +170,82 @@ class FinalMerge:
 
     def _keep(self, file: Path, version: Change) -> None:
         assert version.entry is not None
-        kind = "orphan" if self._broker.is_orphan(version) else "conflict"
+        kind = _Reason.ORPHAN if self._broker.is_orphan(version) else _Reason.CONFLICT
         if version.is_file:
             with suppress(OSError):
                 file.chmod(version.entry.mode & 0o777)
                 os.utime(file, ns=(version.entry.mtime_ns,) * 2)
         elif not stays_inside(version.path, version.entry.target):
-            kind = "link"
-        label = label_of(self._session.names[version.host])
+            kind = _Reason.SYMLINK
+        label = label_of(self._session.names[version.disk])
         self._service.transition.aside.keep(file, f"{label}/{version.path}")
         # Each host's wandb links to its own logs.
-        if not (kind == "link" and is_log(version.path)):
-            self._kept["torn" if version in self.torn else kind].add(version.path)
+        if not (kind == _Reason.SYMLINK and is_log(version.path)):
+            self._kept[_Reason.INCOMPLETE if version in self.incomplete else kind].add(version.path)
 
     def _sort_displaced(self, has_succeeded: bool) -> None:
         """Keep those displaced files of the user's folder that somebody may miss."""
         transition, root = self._service.transition, self._session.root
         transition.release({loser.content_id for loser in self._broker.losers.values()})
-        for key, (place, old) in list(self._service.contents.held.items()):
-            if not os.path.lexists(place):
+        for key, (location, old) in list(self._service.contents.displaced.items()):
+            if not os.path.lexists(location):
                 continue
             if not os.path.lexists(root / old.path):
-                self._kept["deleted"].add(old.path)
-            elif (key.startswith(START) and has_succeeded) or _are_equal(place, root / old.path):
+                self._kept[_Reason.DELETED].add(old.path)
+            elif (key.startswith(START) and has_succeeded) or _are_equal(location, root / old.path):
                 # A run that succeeds has meant to overwrite what it found. After a failure, the
                 # older file may be the last good one.
-                transition.delete_held(key)
+                transition.delete_displaced(key)
             else:
-                self._kept["replaced" if key.startswith(START) else "conflict"].add(old.path)
+                self._kept[_Reason.REPLACED if key.startswith(START) else _Reason.CONFLICT].add(
+                    old.path
+                )
 
-    def _settle(self, host: int) -> bool:
-        if host in self._unheard:
+    def _settle(self, disk: int) -> bool:
+        if disk in self._unheard:
             return False
-        lacking = [version.content_id for version in self._lacking if version.host == host]
+        lacking = [version.content_id for version in self._lacking if version.disk == disk]
         with suppress(OSError):
-            self._hosts.beside(lambda: self._session.disks[host].call("settle", lacking=lacking))
+            self._hosts.beside(lambda: self._session.disks[disk].settle(lacking))
             return not lacking
         return False
 
     def _note_lagging(self, versions: Sequence[Change]) -> None:
         """Note the files whose newer versions have not come, although other shards have."""
         broker, names = self._broker, self._session.names
-        lagging = {v.path: (names[v.host], int(1e9 * v.time)) for v in versions if v.is_file}
+        lagging = {v.path: (names[v.disk], int(1e9 * v.time)) for v in versions if v.is_file}
         # We may not even have heard of a lost host's last save.
         for path, before_ns in broker.home.overwritten.items() if self._unheard else ():
-            new = broker.home.shown(path)
-            for host in self._unheard - {new.host}:
-                ranks = self._session.ranks[names[new.host]], self._session.ranks[names[host]]
-                for old in map(broker.home.shown, shards.of_other_ranks(path, *ranks)):
+            new = broker.home.version_at(path)
+            for disk in self._unheard - {new.disk}:
+                ranks = self._session.ranks[names[new.disk]], self._session.ranks[names[disk]]
+                for old in map(broker.home.version_at, shards.of_other_ranks(path, *ranks)):
                     if not (old.entry and new.entry):
                         continue
                     # Of an earlier run's files, we only know that shards are saved together.
                     gap_ns = abs(old.entry.mtime_ns - before_ns)
-                    is_its = old.host == host or (not old.time and gap_ns < _ONE_SAVE_NS)
+                    is_its = old.disk == disk or (not old.time and gap_ns < _ONE_SAVE_NS)
                     if is_its and shards.is_nearer(
                         old.entry.mtime_ns, before_ns, new.entry.mtime_ns
                     ):
-                        lagging.setdefault(old.path, (names[host], new.entry.mtime_ns))
+                        lagging.setdefault(old.path, (names[disk], new.entry.mtime_ns))
         with suppress(OSError):
             shards.note(self._session.root, lagging)
 
     def _tell(self) -> None:
         self._hosts.poll()
-        heads = (head for head in self._broker.heads.values() if head.host != HOME and head.is_file)
+        heads = (head for head in self._broker.heads.values() if head.disk != HOME and head.is_file)
         if files := [head for head in heads if head.path not in self._broker.tasks[HOME]]:
-            writers = shorten(sorted({self._session.names[head.host] for head in files}))
+            writers = shorten(sorted({self._session.names[head.disk] for head in files}))
             size = sum(head.size for head in files)
             self._console.note_transfer(quantity(len(files), "file"), f"from {writers}", size)
         for kind, paths in self._kept.items():
-            place = os.path.relpath(self._service.transition.aside.folder, self._session.root)
+            location = os.path.relpath(self._service.transition.aside.folder, self._session.root)
             named = [path for path in sorted(paths) if not is_of_each_host(path)]
-            if kind == "conflict":
+            if kind == _Reason.CONFLICT:
                 named = [path for path in named if not describes_model(self._session.root / path)]
             if named:
-                self._console.say(_LINES[kind].format(shorten(named), place))
+                self._console.say(kind.value.format(shorten(named), location))
         if self._lacking:
             names = shorten(sorted({version.path for version in self._lacking}))
             self._console.say(

@@ -11,17 +11,18 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from typing import Any
 
+from arignote.ssh.disk.changes import HOME, Change, Problem, Why
 from arignote.ssh.disk.lazy import LARGE_BYTES
-from arignote.ssh.files.pieces import STALE, Carrier, Piece
-from arignote.ssh.rpc import Calls, text_of
+from arignote.ssh.disk.staging import Piece
+from arignote.ssh.files.pieces import Carrier
+from arignote.ssh.protocol.disk import Disk, Offer
+from arignote.ssh.rpc.interfaces import text_of
 from arignote.ssh.sync.broker import Broker, Task
-from arignote.ssh.sync.changes import HOME, LATER, OBSTRUCTED, OPEN, Change
 
 _SMALL_BYTES = 1 << 16
 """Sending so many bytes is quicker than asking whether the other disk has them."""
-_RETRY_SECONDS = {LATER: 0.02, OPEN: math.inf}
+_RETRY_SECONDS: dict[Problem, float] = {Why.LATER: 0.02, Why.OPEN: math.inf}
 """A disk tells us when an open file is closed. All other problems get the next time."""
 _EARLY_BYTES = 1 << 22
 _FAILED_SECONDS = 2.0
@@ -34,14 +35,13 @@ class Flow:
     """Carries changes between two disks, of which one is the user's folder.
 
     Args:
-        disks: the requests of `service.py` on each disk.
         count: is called with the number of bytes that have travelled.
     """
 
     def __init__(
         self,
         broker: Broker,
-        disks: Sequence[Calls],
+        disks: Sequence[Disk],
         source: int,
         target: int,
         count: Callable[[int], None],
@@ -49,7 +49,9 @@ class Flow:
         self._broker, self._from, self._to = broker, source, target
         self._source, self._target = disks[source], disks[target]
         self._tasks = broker.tasks[target]
-        self._carrier = Carrier(self._source, self._target, count, lambda: broker.waiters > 0)
+        self._carrier = Carrier(
+            self._source.read, self._target.stage, count, lambda: broker.waiters > 0
+        )
         self.staged: dict[str, str] = {}
         """The path of each content id that is on its way."""
 
@@ -75,24 +77,24 @@ class Flow:
 
     def stage(
         self, versions: Sequence[Change], is_wanted: Callable[[str], bool], *, asks: bool = True
-    ) -> dict[str, str]:
+    ) -> dict[str, Problem]:
         """Let the target have these versions' bytes; return the problems by content id."""
         versions = list({version.content_id: version for version in versions}.values())
-        answers: list[Any] = [None] * len(versions)
+        offers = [Offer()] * len(versions)
         if asks and (self._to == HOME or sum(version.size for version in versions) > _SMALL_BYTES):
-            answers = self._target.call("offer", versions=versions).value
-        problems, parts = {}, []
-        for version, answer in zip(versions, answers, strict=True):
-            if answer == OPEN:
-                problems[version.content_id] = OPEN
-            elif answer is not True:
-                start = self._reuse(version, *answer) if answer else 0
+            offers = self._target.offer(versions)
+        problems, parts = dict[str, Problem](), []
+        for version, offer in zip(versions, offers, strict=True):
+            if offer.is_open:
+                problems[version.content_id] = Why.OPEN
+            elif not offer.has_all:
+                start = self._reuse(version, offer.old_id, offer.old_size)
                 if not start or start < version.size:
                     parts.append(
                         Piece(version.content_id, start, version.size - start, version.size)
                     )
         if failed := self._carrier.carry(parts, is_wanted):
-            self._target.call("unstage", keys=list(failed))
+            self._target.unstage(list(failed))
         return problems | failed
 
     def is_equal(self, new: str, old: str, size: int) -> bool:
@@ -100,9 +102,9 @@ class Flow:
         # Most files that differ do so early, which spares both disks the whole hash.
         for length in sorted({min(size, _EARLY_BYTES), size}):
             with ThreadPoolExecutor(1) as pool:
-                theirs = pool.submit(self._source.call, "digest", content_id=new, size=length)
-                ours = self._target.call("digest", content_id=old, size=length).value
-                if not ours or ours != theirs.result().value:
+                theirs = pool.submit(self._source.digest, new, length)
+                ours = self._target.digest(old, length)
+                if not ours or ours != theirs.result():
                     return False
         return True
 
@@ -111,19 +113,21 @@ class Flow:
         new = version.content_id
         if not (_SMALL_BYTES < size <= version.size and self.is_equal(new, old, size)):
             return 0
-        return size if self._target.call("reuse", old=old, new=new, total=version.size).value else 0
+        return size if self._target.reuse(old, new, version.size) else 0
 
     def _next(self) -> _Batch:
         """Wait for tasks that are due; return none if the flow is over."""
         broker = self._broker
         with broker.changed:
-            while not (broker.why_closed or self._source.why_closed or self._target.why_closed):
+            while not (broker.why_closed or broker.is_lost(self._from) or broker.is_lost(self._to)):
                 ours = {path: task for path, task in self._tasks.items() if self._is_ours(path)}
                 now = time.monotonic()
                 soonest = min((task.retry_at for task in ours.values()), default=math.inf)
                 if soonest <= now:
                     # Tasks that were put off together also return together.
-                    due = (p for p, t in ours.items() if t.retry_at <= now or t.problem == LATER)
+                    due = (
+                        p for p, t in ours.items() if t.retry_at <= now or t.problem == Why.LATER
+                    )
                     return {path: (broker.heads[path], ours[path]) for path in due}
                 broker.changed.wait(min(soonest - now, _FAILED_SECONDS))
         return {}
@@ -131,13 +135,13 @@ class Flow:
     def _is_ours(self, path: str) -> bool:
         if self._to == HOME:
             # Each task needs a flow, even if its bytes are at home already.
-            return max(self._broker.heads[path].host, HOME + 1) == self._from
+            return max(self._broker.heads[path].disk, HOME + 1) == self._from
         return path not in self._broker.tasks[HOME]
 
     def _is_wanted(self, content_id: str) -> bool:
         # A checkpoint that is saved faster than it travels must still arrive now and then.
         head = self._broker.heads.get(self.staged[content_id])
-        is_resaved = head is not None and head.is_file and head.host == self._from != HOME
+        is_resaved = head is not None and head.is_file and head.disk == self._from != HOME
         return (is_resaved or content_id in self._broker.paths) and not self._broker.why_closed
 
     def _cycle(self, batch: _Batch) -> None:
@@ -145,7 +149,7 @@ class Flow:
         files = [head for head in heads if head.is_file and (self._to == HOME or not head.is_lazy)]
         keys = {head.content_id: head.path for head in files}
         if unused := self.staged.keys() - keys:
-            self._target.call("unstage", keys=list(unused))
+            self._target.unstage(list(unused))
         self.staged = keys
         problems = self.stage(files, self._is_wanted)
         failed = {
@@ -158,9 +162,9 @@ class Flow:
         for head in done:
             keys.pop(head.content_id, None)
         if self._to == HOME and arrivals:
-            self._source.call("note_arrivals", arrivals=arrivals)
+            self._source.note_arrivals(arrivals)
 
-    def _rename(self, batch: _Batch, problems: dict[str, str]) -> list[Change]:
+    def _rename(self, batch: _Batch, problems: dict[str, Problem]) -> list[Change]:
         """Let the target make the changes that still hold; return those that it has made."""
         broker = self._broker
         with broker.changed:
@@ -169,10 +173,10 @@ class Flow:
             changes, keys = [], set()
             for path, (head, _) in batch.items():
                 # A file that changes all the time would never arrive if only its head could.
-                now = broker.heads[path] if path in self._tasks else Change(path, host=-1)
-                holds = now is head or (now.host == head.host and now.is_file and head.is_file)
+                now = broker.heads[path] if path in self._tasks else Change(path, disk=-1)
+                holds = now is head or (now.disk == head.disk and now.is_file and head.is_file)
                 if not holds or (head.is_file and head.content_id in keys):
-                    problems[path] = LATER
+                    problems[path] = Why.LATER
                 elif path not in problems:
                     changes.append(head)
                     keys.add(head.content_id)
@@ -181,19 +185,19 @@ class Flow:
                 changes = [head for head in changes if head.path not in problems]
             if self._to != HOME:
                 changes = [self._as_at_home(head) for head in changes]
-            fields: dict[str, Any] = {"seen": broker.seen[self._to], "kept": broker.kept()}
+            seen, kept = broker.seen[self._to], broker.kept()
         if changes:
-            problems |= self._target.call("apply", changes=changes, **fields).value
+            problems |= self._target.apply(changes, seen, kept)
         self._finish(batch, problems)
         return [head for head in changes if head.path not in problems]
 
     def _as_at_home(self, head: Change) -> Change:
         """A mirror notes the entry of the user's folder, which the next start compares."""
         home = self._broker.home
-        is_there = head.is_file and home.shown(head.path).content_id == head.content_id
+        is_there = head.is_file and home.version_at(head.path).content_id == head.content_id
         return head._replace(entry=home.scanner.get(head.path)) if is_there else head
 
-    def _finish(self, batch: _Batch, problems: dict[str, str]) -> None:
+    def _finish(self, batch: _Batch, problems: dict[str, Problem]) -> None:
         with self._broker.changed:
             now = time.monotonic()
             for path, (_, task) in batch.items():
@@ -201,26 +205,26 @@ class Flow:
                 if current is not task:
                     if current and not why:
                         current.since = task.number + 1
-                elif why == OBSTRUCTED and self._to == HOME:
+                elif why == Why.OBSTRUCTED and self._to == HOME:
                     self._broker.give_up(path)
-                elif why in ("", OBSTRUCTED):
+                elif why in ("", Why.OBSTRUCTED):
                     del self._tasks[path]
                 else:
                     # The user may just have renamed the version's folder, or have deleted ours.
-                    task.failures += 0 if why in (LATER, OPEN) else 1
-                    task.problem = why if why == OPEN or task.failures > 1 else LATER
+                    task.failures += 0 if why in (Why.LATER, Why.OPEN) else 1
+                    task.problem = why if why == Why.OPEN or task.failures > 1 else Why.LATER
                     task.retry_at = now + _RETRY_SECONDS.get(task.problem, _FAILED_SECONDS)
             self._broker.changed.notify_all()
 
 
-def _held_back(changes: Sequence[Change], failed: dict[Change, str]) -> dict[str, str]:
+def _held_back(changes: Sequence[Change], failed: dict[Change, Problem]) -> dict[str, Problem]:
     """Return the changes that share the problem of a large file which has not arrived.
 
     Older checkpoints stay until it is here. After an error, so does a marker that names it.
     """
-    large = [head for head, why in failed.items() if head.size >= LARGE_BYTES and why != OPEN]
+    large = [head for head, why in failed.items() if head.size >= LARGE_BYTES and why != Why.OPEN]
     if not large:
         return {}
     first = min(large, key=lambda head: head.time)
-    after = math.inf if failed[first] in (LATER, STALE) else first.time
+    after = math.inf if failed[first] in (Why.LATER, Why.STALE) else first.time
     return {head.path: failed[first] for head in changes if not head.entry or head.time >= after}

@@ -6,16 +6,16 @@ import errno
 import os
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any
 
+from arignote.ssh.disk.changes import FOLDER, HOME, Change
 from arignote.ssh.disk.lazy import LARGE_BYTES
 from arignote.ssh.disk.listing import ancestors, is_cache, is_plain
 from arignote.ssh.disk.tree import Tree, names_in
-from arignote.ssh.sync.changes import FOLDER, HOME, Change
 from arignote.ssh.sync.listing_order import in_order
 from arignote.ssh.sync.service import Service
+from arignote.ssh.worker.protocol import Access, Workers
 
 _BURST = 32
 _SHARE = 0.01
@@ -41,8 +41,8 @@ class _Budget:
         self._left, self._cost = self._left - 1, max(seconds, 1e-4)
 
 
-class ForWorkers:
-    """Each worker's thread has one here, in which `answer` runs.
+class ForWorkers(Workers):
+    """Each thread of a worker has a thread here, in which its requests run.
 
     Args:
         ranks: the workers that use this disk.
@@ -54,44 +54,25 @@ class ForWorkers:
         self, service: Service, ranks: Sequence[int], original: str, orders: Mapping[str, Tree]
     ) -> None:
         self._service, self._endpoint, self._ranks = service, service.endpoint, set(ranks)
+        self._launcher = service.launcher
         self._original, self._orders = original, orders
         self._entered: Counter[int] = Counter()
-        self._budgets: dict[tuple[str, str], _Budget] = defaultdict(_Budget)
-        self._handlers: dict[str, Callable[..., Any]] = {
-            "enter": self._enter,
-            "leave": self._leave,
-            "catch_up": self._catch_up,
-            "before_write": self._before_write,
-            "before_removal": self._before_removal,
-            # The next step may write to the old name on another host, which must be free by then.
-            "after_move": self._flush,
-            "lock": lambda path: self._ask("lock", path=path),
-            "backlog": self._backlog,
-            "has_raced": self._has_raced,
-            "fetch": self._fetch,
-            "order": self._order,
-            "note_absolute": service.absolute.note,
-        }
+        self._budgets: dict[tuple[Access, str], _Budget] = defaultdict(_Budget)
 
-    def answer(self, request: str, fields: dict[str, Any]) -> Any:
-        """Return the answer to a worker's request."""
-        return self._handlers[request](**fields)
-
-    def _ask(self, request: str, **fields: Any) -> Any:
-        return self._service.launcher.call(request, **fields).value
-
-    def _enter(self, members: list[int], rank: int, mapped: list[str]) -> bool:
+    def enter_barrier(self, members: list[int], rank: int, mapped: list[str]) -> bool:
         """Report all that was done before a barrier; return whether other disks take part."""
         if self._ranks.issuperset(members):
             return False
         service, endpoint = self._service, self._endpoint
         # The run goes on, so no worker has failed while it wrote these files.
-        endpoint.watch.torn.clear()
+        endpoint.watch.incomplete.clear()
         for path in mapped:
             # Only after this does the next write through the mapping renew the file's time.
             with suppress(OSError), (endpoint.root / path).open("rb") as file:
                 os.fdatasync(file)
-        service.publish([""] if endpoint.watch.why_blind else list(endpoint.hard_linked), mapped)
+        service.publish(
+            [""] if endpoint.watch.why_unwatched else list(endpoint.hard_linked), mapped
+        )
         if endpoint.unfinished and (texts := service.open_texts()):
             service.publish((), texts)
         with endpoint.lock:
@@ -101,45 +82,47 @@ class ForWorkers:
             endpoint.barriers = min(self._entered[r] for r in self._ranks.intersection(members))
         return True
 
-    def _leave(self) -> Any:
-        answer = self._ask("try_barrier", why_blind=self._endpoint.watch.why_blind)
-        if answer is None:
-            answer = self._ask("barrier")
+    def leave_barrier(self) -> float:
+        seconds = self._launcher.try_barrier(self._endpoint.watch.why_unwatched)
+        if seconds is None:
+            seconds = self._launcher.barrier()
         self._endpoint.finished_barriers = self._endpoint.barriers
-        return answer
+        return seconds
 
-    def _backlog(self) -> Any:
+    def backlog_seconds(self) -> float:
         self._service.publish()
-        return self._ask("backlog")
+        return self._launcher.backlog_seconds()
 
-    def _catch_up(self, path: str, how: str, insists: bool = False) -> bool:
+    def catch_up(self, path: str, access: Access, insists: bool = False) -> bool:
         """Wait for what any host has done to a path so far; return False if we have not asked.
 
         Args:
-            how: see `Requests.catch_up`. "checks" is a read that would succeed without us, and
-                must not spend the budget of those that have failed.
             insists: whether to ask even if the budget is spent.
         """
-        endpoint, budget = self._endpoint, self._budgets[how, path.rpartition("/")[0].split("/")[0]]
-        how = "reads" if how == "checks" else how
+        endpoint = self._endpoint
+        # A read that would succeed without us must not spend the budget of those that have failed.
+        budget = self._budgets[access, path.rpartition("/")[0].split("/")[0]]
+        access = Access.READ if access is Access.CHECK else access
         # A cache has no changes, but the launcher names a file that a worker misses in one.
-        may_ask = (is_plain(path) or not path or how == "reads") and (insists or budget.allows())
+        may_ask = (is_plain(path) or not path or access is Access.READ) and (
+            insists or budget.allows()
+        )
         begun, is_in_vain = time.monotonic(), False
         if may_ask:
             self._service.publish()
-            is_in_vain = not (self._ask("catch_up", path=path, how=how) or insists)
-        if how == "reads":
+            is_in_vain = not (self._launcher.catch_up(path, access) or insists)
+        if access is Access.READ:
             with endpoint.lock:
-                version = endpoint.shown(path)
+                version = endpoint.version_at(path)
                 if version.time and endpoint.read.get(path) != version.content_id:
                     endpoint.read[path] = version.content_id
                     # This version has arrived by itself, but the next one may not.
-                    is_in_vain &= version.host == endpoint.host
+                    is_in_vain &= version.disk == endpoint.disk
         if is_in_vain:
             budget.spend(time.monotonic() - begun)
         return may_ask
 
-    def _before_write(self, path: str, mode: str) -> None:
+    def before_write(self, path: str, mode: str) -> None:
         """Prepare for an `open` in this mode."""
         if not is_plain(path):
             return
@@ -151,19 +134,19 @@ class ForWorkers:
         elif is_unsent:
             self._before_replacing(old, in_place=True)
         if keeps and ("+" in mode or "b" in mode):
-            self._catch_up(path, "checks" if "+" in mode else "looks")
+            self.catch_up(path, Access.CHECK if "+" in mode else Access.LOOK)
         if keeps and path in endpoint.lazy:
-            self._fetch(path, waits=True)
+            self.fetch(path, waits=True)
         with endpoint.lock:
             endpoint.modes[path] = mode
             if keeps:
-                endpoint.read[path] = endpoint.shown(path).content_id
+                endpoint.read[path] = endpoint.version_at(path).content_id
             if endpoint.tails:
                 endpoint.tails.before_write(path, mode)
             until = time.monotonic() + _IN_USE_SECONDS
             self._service.transition.in_use |= dict.fromkeys(ancestors(path), until)
 
-    def _before_removal(self, path: str, target: str | None) -> bool:
+    def before_removal(self, path: str, target: str | None) -> bool:
         """Wait for the files that a deletion or a rename must act on.
 
         Returns whether the worker must call `after_move`.
@@ -178,7 +161,7 @@ class ForWorkers:
             # A host that saves under a temporary name and then renames the file pays nothing.
             is_temporary = endpoint.modes.pop(path, "")[:1] in ("w", "x") and target
             is_known = is_temporary and path not in endpoint.lazy
-            old = endpoint.shown(path) if is_known else endpoint.current(path)
+            old = endpoint.version_at(path) if is_known else endpoint.current(path)
             replaced = endpoint.current(target) if target else old
             if target:
                 endpoint.modes[target] = "b"
@@ -186,18 +169,28 @@ class ForWorkers:
         if target in endpoint.unsent:
             self._before_replacing(replaced, in_place=False)
         if is_folder:
-            self._catch_up(path, "moves", insists=True)
-        elif not is_temporary and (old.host != endpoint.host or not old.time):
-            self._catch_up(path, "moves")
+            self.catch_up(path, Access.MOVE, insists=True)
+        elif not is_temporary and (old.disk != endpoint.disk or not old.time):
+            self.catch_up(path, Access.MOVE)
         is_leaving = not (target and is_plain(target)) or self._is_in_cache(target)
         if is_leaving and target is not None:
-            self._fetch(path, waits=True)
+            self.fetch(path, waits=True)
         if is_leaving and (is_folder or old.size >= LARGE_BYTES):
             # The newer checkpoint must be in the user's folder before an older one goes.
             self._service.publish()
-            if endpoint.host == HOME or endpoint.unsent:
-                self._ask("flush", path=None)
+            if endpoint.disk == HOME or endpoint.unsent:
+                self._launcher.flush(None)
         return is_folder or path in endpoint.lazy
+
+    def after_move(self, path: str) -> None:
+        # The next step may write to the old name on another host, which must be free by then.
+        self._flush(path)
+
+    def lock(self, path: str) -> bool:
+        return self._launcher.lock(path)
+
+    def note_absolute(self, alias: str, folder: str) -> None:
+        self._service.absolute.note(alias, folder)
 
     def _before_replacing(self, old: Change, *, in_place: bool) -> None:
         """Let a transfer finish although its file is saved again.
@@ -205,14 +198,14 @@ class ForWorkers:
         The worker must not wait for it. Its peers would overwrite their shards meanwhile, and a
         stop at that time would leave shards of two saves.
         """
-        if old.size >= LARGE_BYTES and self._ask("is_under_way", key=old.content_id):
+        if old.size >= LARGE_BYTES and self._launcher.is_under_way(old.content_id):
             self._service.contents.preserve(old.content_id, copies=in_place)
 
     def _flush(self, path: str | None) -> None:
         self._service.publish()
-        self._ask("flush", path=path)
+        self._launcher.flush(path)
 
-    def _has_raced(self, path: str, or_below: bool) -> bool:
+    def has_raced(self, path: str, or_below: bool) -> bool:
         """Return whether another host has changed a path since the last barrier, and forget that.
 
         A script may do the same on each host, such as delete a checkpoint. That must not fail on
@@ -224,7 +217,7 @@ class ForWorkers:
             barriers = [arrived.pop(other, -1) for other in (path, *below)]
             return max(barriers) >= self._endpoint.barriers
 
-    def _fetch(self, path: str, waits: bool) -> None:
+    def fetch(self, path: str, waits: bool) -> None:
         """Replace the placeholders at or below a path; all of them for an empty one.
 
         Args:
@@ -241,13 +234,13 @@ class ForWorkers:
 
         for lazy in awaited() if self._endpoint.lazy else ():
             self._service.publish()
-            if problem := self._ask("fetch", path=lazy, waits=waits):
+            if problem := self._launcher.fetch(lazy, waits):
                 raise OSError(errno.EIO, f"{lazy} cannot be fetched from your folder: {problem}")
 
     def _is_in_cache(self, path: str) -> bool:
         return any(is_cache(self._endpoint.root / folder) for folder in ancestors(path))
 
-    def _order(self, original: str, folder: str, names: list[str]) -> list[str]:
+    def order(self, original: str, folder: str, names: list[str]) -> list[str]:
         is_unchanged = True
         if original == self._original:
             with self._endpoint.lock:
@@ -257,4 +250,4 @@ class ForWorkers:
                 return names
         if is_unchanged and (packed := self._orders.get(original, {}).get(folder)):
             return in_order(names, names_in(packed))
-        return list(self._ask("order", original=original, folder=folder, names=names))
+        return self._launcher.order(original, folder, names)

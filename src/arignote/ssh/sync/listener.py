@@ -3,30 +3,30 @@
 from __future__ import annotations
 
 import errno
-import json
 import os
 import socket
 import struct
 import threading
 import uuid
-from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
 
-from arignote.ssh.rpc import text_of
+from arignote.ssh.rpc.interfaces import Server, text_of
+from arignote.ssh.rpc.values import encode, parse
+from arignote.ssh.worker.protocol import Workers
 
 _CREDENTIALS = struct.Struct("iII")
+_OTHER_VERSION = "the command's Python has an older Arignote than `arignote run`: upgrade it there"
 
 
 class WorkerSocket:
     """It has no file, so nothing is left of it if its process is killed.
 
-    Args:
-        answer: gets the name and the fields of a request.
+    Attributes:
+        server: answers the requests.
     """
 
-    def __init__(self, answer: Callable[[str, dict[str, Any]], Any]) -> None:
-        self._answer = answer
+    def __init__(self, server: Server[Workers]) -> None:
+        self.server = server
         self.address = f"arignote-{uuid.uuid4().hex}"
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(f"\0{self.address}")
@@ -56,8 +56,14 @@ class WorkerSocket:
         with suppress(OSError), connection, connection.makefile("rb") as requests:
             # A worker that is killed may leave a part of a line.
             for line in filter(lambda line: line.endswith(b"\n"), requests):
+                fields, data = parse(line)
+                if len(fields) == 2:
+                    # This is the form of 0.8.0 and earlier, and so is the answer.
+                    connection.sendall(encode({"error": _OTHER_VERSION}))
+                    continue
+                name, arguments, options = fields
                 try:
-                    answer = {"value": self._answer(*json.loads(line))}
+                    answer = [self.server.run(name, arguments, options, data)]
                 except OSError as error:
-                    answer = {"error": text_of(error)}
-                connection.sendall(json.dumps(answer).encode() + b"\n")
+                    answer = [None, text_of(error)]
+                connection.sendall(encode(answer))

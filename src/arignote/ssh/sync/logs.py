@@ -7,12 +7,12 @@ import time
 from collections import deque
 from pathlib import Path
 
+from arignote.ssh.disk.changes import HOME, Change, Lines
 from arignote.ssh.disk.listing import entry_at
 from arignote.ssh.disk.writers import has_writer_without_append
 from arignote.ssh.sync.broker import Broker
-from arignote.ssh.sync.changes import HOME, Change
 from arignote.ssh.sync.reconcile import is_later
-from arignote.ssh.sync.tails import Lines, ends_with_line
+from arignote.ssh.sync.tails import ends_with_line
 from arignote.ssh.sync.transition import Transition
 
 _RECHECK_SECONDS = 5.0
@@ -62,8 +62,8 @@ class Logs:
     def _append(self, lines: Lines) -> bool:
         """Return False if the user's folder cannot take the lines."""
         home, version, path = self._home, lines.version, lines.version.path
-        head = home.shown(path)
-        if head.entry and (not head.is_file or (head.is_private and head.host == HOME)):
+        head = home.version_at(path)
+        if head.entry and (not head.is_file or (head.is_private and head.disk == HOME)):
             return False
         was_equal = version.base == head.content_id and path not in home.unfinished
         try:
@@ -78,9 +78,9 @@ class Logs:
         entry = entry_at(home.root, path)
         if was_equal and entry and entry.size == lines.offset + len(lines.data) == version.size:
             # Both disks have the same file, so it need not travel back.
-            is_ours = home.shown(path).entry is None or head.by_worker
+            is_ours = home.version_at(path).entry is None or head.by_worker
             home.note(version._replace(entry=entry, by_worker=is_ours), entry)
-            self._broker.set_head(version._replace(entry=entry), [HOME, version.host])
+            self._broker.set_head(version._replace(entry=entry), [HOME, version.disk])
         else:
             if head.entry is None or head.by_worker:
                 home.modes.setdefault(path, "a")

@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 
 from arignote.base.errors import shorten
 from arignote.ssh.connection import with_advice
-from arignote.ssh.sync.changes import HOME, Change
+from arignote.ssh.disk.changes import HOME, Change
 
 MOUNTED = "other hosts mount it"
-"""The user can do nothing about this reason for a blind inotify, so it gets no line."""
+"""The user can do nothing about this reason why inotify misses changes, so it gets no line."""
 _ANNOUNCED_BYTES = 50_000_000
 
 
@@ -29,21 +29,21 @@ class Notices:
         self._said: set[object] = set()
         self.missed: dict[str, None] = {}
 
-    def once(self, host: int, text: str) -> None:
+    def once(self, disk: int, text: str) -> None:
         """Say something that a host does."""
-        self._once((host, text), f"{self._names[host]} {text}")
+        self._once((disk, text), f"{self._names[disk]} {text}")
 
-    def blind(self, host: int, advice: str) -> None:
+    def unwatched(self, disk: int, advice: str) -> None:
         """Say that inotify misses changes."""
         if advice != MOUNTED:
             self.once(
-                host, f"cannot watch all folders, so each barrier looks at all files: {advice}"
+                disk, f"cannot watch all folders, so each barrier looks at all files: {advice}"
             )
 
-    def blocked(self, host: int, path: str) -> None:
+    def blocked(self, disk: int, path: str) -> None:
         """Say that an open file keeps out another host's version."""
         self.once(
-            host,
+            disk,
             f"has {path} open for writing, and sees no other host's changes to it until it is "
             "closed: if the workers share open files, use a shared folder",
         )
@@ -51,22 +51,22 @@ class Notices:
     def lost_edit(self, version: Change) -> None:
         """Say that the workers will not see a host's part of a file."""
         self.once(
-            version.host,
+            version.disk,
             f"has changed {version.path} in place while another host did, so the workers will not "
             "see its part: let each worker write a file of its own, or use a shared folder",
         )
 
-    def fetching(self, host: int, version: Change) -> None:
+    def fetching(self, disk: int, version: Change) -> None:
         """Name a large checkpoint for which a worker waits."""
         if version.size >= _ANNOUNCED_BYTES:
-            self.once(host, f"fetches {version.path} ({version.size / 1e6:,.0f} MB)")
+            self.once(disk, f"fetches {version.path} ({version.size / 1e6:,.0f} MB)")
 
     def slow(self, heads: Sequence[Change]) -> None:
         """Name the files for which workers have been waiting long."""
-        files = [head for head in heads if head.is_file and (head.host != HOME or not head.is_lazy)]
+        files = [head for head in heads if head.is_file and (head.disk != HOME or not head.is_lazy)]
         if not (files := sorted(files, key=lambda head: -head.size)):
             return
-        writer, megabytes = files[0].host, sum(head.size for head in files) / 1e6
+        writer, megabytes = files[0].disk, sum(head.size for head in files) / 1e6
         line = (
             f"the workers wait for {shorten([head.path for head in files])} ({megabytes:,.1f} MB) "
             f"from {self._names[writer]}, as on a network disk"
@@ -75,9 +75,9 @@ class Notices:
             line += ": name localhost first in --hosts, so that worker 0 saves on this host"
         self._once(("slow", writer), line)
 
-    def failed(self, host: int, path: str, problem: str) -> str:
+    def failed(self, disk: int, path: str, problem: str) -> str:
         """Return the error for a file that cannot reach a disk."""
-        return f"{path} cannot reach {self._names[host]}: {with_advice(problem)}"
+        return f"{path} cannot reach {self._names[disk]}: {with_advice(problem)}"
 
     def _once(self, subject: object, line: str) -> None:
         if subject not in self._said:

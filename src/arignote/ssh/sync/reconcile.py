@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import Enum, auto
 
-from arignote.ssh.sync.changes import FOLDER, Change, Move
+from arignote.ssh.disk.changes import FOLDER, Change, Move
 
 _SAME_SAVE_SECONDS = 1.0
 _SLOW_DISK_RATE = 50e6
@@ -43,7 +43,7 @@ def decide(head: Change, change: Change, ranks: Sequence[int]) -> Outcome:
     if head.content_id == change.content_id or (head.content_id == FOLDER and not change.entry):
         # Both hosts have done the same, or a folder goes, which a disk only allows if it is empty.
         return Outcome.FOLLOWS
-    if head.is_private and not head.by_worker and change.host != head.host:
+    if head.is_private and not head.by_worker and change.disk != head.disk:
         # No other host has seen the user's secret, whatever base it names.
         return Outcome.LOSES
     if change.base == head.content_id and (not change.entry or is_later(change, head)):
@@ -55,7 +55,7 @@ def decide(head: Change, change: Change, ranks: Sequence[int]) -> Outcome:
 
     # The writes are concurrent. On one disk chance would decide, and we choose alike in every run.
     def priority(version: Change) -> int:
-        return ranks[version.host] if version.by_worker else -1
+        return ranks[version.disk] if version.by_worker else -1
 
     return Outcome.WINS if priority(change) <= priority(head) else Outcome.LOSES
 
@@ -66,7 +66,7 @@ def is_later(change: Change, head: Change) -> bool:
     If all workers save under one name, the fastest one's file reaches the others before they
     write. Letting the slowest win would be correct too, but would send its whole file.
     """
-    if change.host == head.host or not change.by_worker:
+    if change.disk == head.disk or not change.by_worker:
         return True
     if change.barriers > head.barriers or change.has_read_base:
         return True

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import closing
-from functools import partial
 from pathlib import Path
-from typing import Any
 
 from arignote.base.errors import shorten
 from arignote.ssh.connection import AgentConnection
 from arignote.ssh.console import Console
+from arignote.ssh.disk.changes import Change, Report
 from arignote.ssh.disk.journal import ABSENT
-from arignote.ssh.disk.listing import Entry, is_same
+from arignote.ssh.disk.listing import is_same
 from arignote.ssh.disk.tree import Scan
 from arignote.ssh.hosts import Hosts
+from arignote.ssh.protocol.agent import Leftover, WriteState
 from arignote.ssh.sync.final_merge import FinalMerge
 from arignote.ssh.sync.scanner import Scanner
 from arignote.ssh.sync.session import Session
@@ -28,41 +28,42 @@ def recover(hosts: Hosts, console: Console, root: Path, names: Sequence[str]) ->
     A mirror's deletions are not made up for, since a power cut or a cleaner may have caused them.
     """
 
-    def ask(link: AgentConnection) -> Any:
-        ahead, _ = clock_ahead(partial(link.call, "clock"))
-        host = 1 + names.index(link.name)
-        return link.call("recover_mirror", original=str(root), host=host, ahead=ahead)
+    def ask(connection: AgentConnection) -> list[tuple[Change, Leftover]]:
+        ahead, _ = clock_ahead(connection.agent.host.clock)
+        return connection.agent.mirrors.recover(str(root), 1 + names.index(connection.name), ahead)
 
     tree, found = hosts.beside(lambda: dict(Scan(root, is_filtered=False).folders()), ask, names)
-    scanner = Scanner(Writes(root, why_blind="no worker runs"), tree)
+    scanner = Scanner(Writes(root, why_unwatched="no worker runs"), tree)
     ranks = {"localhost": [], **{name: [rank] for rank, name in enumerate(names, 1)}}
     with closing(Session(hosts, scanner, ranks)) as session:
         merge = FinalMerge(session, hosts, console)
-        for host, name in enumerate(names, 1):
+        for disk, name in enumerate(names, 1):
             with session.broker.changed:
-                paths = _submit(session, merge, host, found[name])
+                paths = _submit(session, merge, disk, found[name])
             if paths:
                 console.say(f"an interrupted run has left {shorten(paths)} on {name}")
         return merge.run(has_succeeded=False)
 
 
-def _submit(session: Session, merge: FinalMerge, host: int, leftovers: list[Any]) -> list[str]:
+def _submit(
+    session: Session, merge: FinalMerge, disk: int, leftovers: list[tuple[Change, Leftover]]
+) -> list[str]:
     """Let each file take its place if that is safe, and otherwise go aside; return their paths."""
     broker, changes, paths = session.broker, [], []
-    for fields, state, bases, folder in leftovers:
-        version = broker.checked(host, fields)
-        now = broker.home.shown(version.path)
+    for change, (_, state, bases, folder) in leftovers:
+        version = broker.checked(disk, change)
+        now = broker.home.version_at(version.path)
         paths.append(version.path)
         # The user may have edited the file since, or have deleted its folder to begin anew.
-        is_unchanged = any(is_same(now.entry or ABSENT, Entry(*base)) for base in bases)
-        has_folder = not folder or broker.home.shown(folder).entry
-        if state == "open" or (state == "unknown" and now.entry):
+        is_unchanged = any(is_same(now.entry or ABSENT, base) for base in bases)
+        has_folder = not folder or broker.home.version_at(folder).entry
+        if state is WriteState.OPEN or (state is WriteState.UNKNOWN and now.entry):
             # A file that may be cut off must not replace a whole one. If we cannot tell, and its
             # place is free, it destroys nothing there.
-            merge.torn.append(version)
+            merge.incomplete.append(version)
         elif is_unchanged and has_folder:
             changes.append(version._replace(base=now.content_id, has_read_base=True))
         else:
             merge.late.append(version)
-    broker.submit(host, 0, changes, [], [])
+    broker.submit(disk, Report(changes, [], [], 0))
     return paths

@@ -5,41 +5,34 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from typing import Any
 
 from arignote.ssh.disk.backups import Aside
+from arignote.ssh.disk.changes import Change, Problem, Why
 from arignote.ssh.disk.listing import Entry, entry_at, is_log
-from arignote.ssh.disk.staging import Staging
+from arignote.ssh.disk.staging import Piece, Staging
 from arignote.ssh.disk.writers import is_locked
-from arignote.ssh.rpc import Calls
+from arignote.ssh.protocol.disk import Disk, Launcher, Offer, Read, Remains
 from arignote.ssh.sync.absolute_writes import AbsoluteWrites
-from arignote.ssh.sync.changes import LATER, Change, change_in
 from arignote.ssh.sync.contents import Contents
 from arignote.ssh.sync.endpoint import Endpoint
 from arignote.ssh.sync.tails import ends_with_line
 from arignote.ssh.sync.transition import Transition
 
-REQUESTS = (
-    *("read", "digest", "offer", "reuse", "stage", "unstage", "apply", "note_arrivals"),
-    *("look", "set_clock", "finish", "settle", "deliver", "is_locked"),
-)
-"""The names in `Service.handlers`."""
 _IDLE_SECONDS = 0.5
 _CLOSE_SECONDS = 2.0
 
 
-class Service:
+class Service(Disk):
     """Any thread may call these methods.
 
     Attributes:
-        launcher: the requests of `requests.py`.
-        handlers: the launcher's requests.
+        on_returned: is called when the user's folder has all of this mirror's files.
         open_at_barrier: the files that were still being written at the last barrier.
     """
 
-    launcher: Calls
+    launcher: Launcher
 
     def __init__(self, endpoint: Endpoint, staging: Staging, aside: Aside, label: str) -> None:
         self.endpoint, self.contents = endpoint, Contents(endpoint, staging)
@@ -50,22 +43,39 @@ class Service:
         """The logs with lines that are only in the launcher's memory."""
         self._publishing = threading.Lock()
         self._is_over = threading.Event()
-        self.handlers: dict[str, Callable[..., Any]] = {
-            "read": self.contents.read,
-            "digest": self.contents.digest,
-            "offer": self.contents.offer,
-            "reuse": self.contents.reuse,
-            "stage": staging.write,
-            "unstage": staging.discard,
-            "apply": self.transition.apply,
-            "note_arrivals": self._note_arrivals,
-            "deliver": self._deliver,
-            "is_locked": lambda path: is_locked(endpoint.root / path),
-            "look": self.look,
-            "set_clock": lambda seconds: setattr(endpoint.clock, "ahead_seconds", seconds),
-            "finish": self._finish,
-            "settle": self._settle,
-        }
+        self.on_returned: Callable[[], None] = lambda: None
+
+    def offer(self, versions: Sequence[Change]) -> list[Offer]:
+        return self.contents.offer(versions)
+
+    def digest(self, content_id: str, size: int) -> str:
+        return self.contents.digest(content_id, size)
+
+    def reuse(self, old: str, new: str, total: int) -> bool:
+        return self.contents.reuse(old, new, total)
+
+    def read(self, pieces: Sequence[Piece]) -> Read:
+        return self.contents.read(pieces)
+
+    def stage(self, pieces: Sequence[Piece], data: bytes) -> None:
+        self.contents.staging.write(pieces, data)
+
+    def unstage(self, keys: Collection[str]) -> None:
+        self.contents.staging.discard(keys)
+
+    def apply(
+        self, changes: Sequence[Change], seen: int, kept: Collection[str]
+    ) -> dict[str, Problem]:
+        return self.transition.apply(changes, seen, kept)
+
+    def is_locked(self, path: str) -> bool:
+        return is_locked(self.endpoint.root / path)
+
+    def clock(self) -> float:
+        return time.time()
+
+    def set_clock(self, ahead_seconds: float) -> None:
+        self.endpoint.clock.ahead_seconds = ahead_seconds
 
     def follow(self) -> None:
         """Report this disk's changes as they happen, until the workers have ended."""
@@ -75,7 +85,7 @@ class Service:
             begun = time.thread_time()
             # The next barrier fails with the same error, and a lost launcher ends this process.
             with suppress(OSError):
-                self.publish([""] if watch.why_blind else [])
+                self.publish([""] if watch.why_unwatched else [])
             # So the scans take at most a tenth of a core.
             self._is_over.wait(9 * (time.thread_time() - begun))
             watch.has_events.wait(_IDLE_SECONDS)
@@ -88,16 +98,12 @@ class Service:
             while has_more:
                 with endpoint.lock:
                     endpoint.refresh(also, snapshots)
-                    news, count, unsent = endpoint.take_news(), endpoint.count, []
+                    report, count, unsent = endpoint.take_report(), endpoint.count, []
                     if endpoint.tails:
                         unsent, endpoint.tails.unsent = endpoint.tails.unsent, []
-                if not (news or unsent):
+                if not (report or unsent):
                     return
-                lines = [(*some[:3], len(some.data)) for some in unsent]
-                data = b"".join(some.data for some in unsent)
-                waiting, _ = self.launcher.call(
-                    "publish", data, news=news, count=count, lines=lines
-                )
+                waiting = self.launcher.publish(report, count, unsent)
                 has_more, also = any(some.is_cut for some in unsent), ()
                 with endpoint.lock:
                     for some in unsent:
@@ -117,7 +123,9 @@ class Service:
                 open across a barrier, as that is now.
         """
         takes_open = reads and (is_log(path) or path in self.open_at_barrier)
-        self.publish([path] if self.endpoint.watch.why_blind else [], [path] if takes_open else [])
+        self.publish(
+            [path] if self.endpoint.watch.why_unwatched else [], [path] if takes_open else []
+        )
         return os.path.lexists(self.endpoint.root / path)
 
     def open_texts(self) -> list[str]:
@@ -146,51 +154,51 @@ class Service:
         self.absolute.close()
         self.endpoint.watch.close()
 
-    def _deliver(self, version: list[Any], seen: int) -> str:
-        """Replace a placeholder by its staged file; return the problem, if any."""
-        real = change_in(version)._replace(is_lazy=False)
+    def deliver(self, version: Change, seen: int) -> Problem:
+        real = version._replace(is_lazy=False)
         with self.endpoint.lock:
-            problem = LATER if real.path in self.endpoint.lazy else ""
-            if problem and self.endpoint.shown(real.path).content_id == real.content_id:
+            problem: Problem = Why.LATER if real.path in self.endpoint.lazy else ""
+            if problem and self.endpoint.version_at(real.path).content_id == real.content_id:
                 problem = self.transition.apply([real], seen, None).get(real.path, "")
             else:
                 self.contents.staging.discard([real.content_id])
         return problem
 
-    def _note_arrivals(self, arrivals: list[Any]) -> None:
+    def note_arrivals(self, arrivals: Sequence[tuple[Change, Entry | None]]) -> None:
         with self.endpoint.lock:
-            for fields, theirs in arrivals:
-                version = change_in(fields)
+            for version, theirs in arrivals:
                 self.contents.release(version.path)
                 # Another host's version may have come since.
-                if self.endpoint.shown(version.path).host == self.endpoint.host:
-                    self.endpoint.note_synced(version, theirs and Entry(*theirs))
+                if self.endpoint.version_at(version.path).disk == self.endpoint.disk:
+                    self.endpoint.note_synced(version, theirs)
             self.endpoint.save_journal()
 
-    def _finish(self, has_succeeded: bool) -> dict[str, Any]:
-        """Publish a mirror's last changes; return its torn files, and those outside of it."""
+    def finish(self, has_succeeded: bool) -> Remains:
         self._is_over.set()
         endpoint = self.endpoint
         self.publish([""])
         with endpoint.lock:
             whole = [path for path in endpoint.unfinished if has_succeeded or is_log(path)]
             # A table that grows by lines is worth having, unless it would replace a whole one.
-            olds = map(endpoint.shown, self.open_texts())
+            olds = map(endpoint.version_at, self.open_texts())
             whole += [old.path for old in olds if old.is_snapshot or not old.entry]
         self.publish((), set(whole))
         with endpoint.lock:
             entries = {path: entry_at(endpoint.root, path) for path in endpoint.unfinished}
-            torn = [endpoint.adopt(path, entry) for path, entry in entries.items() if entry]
-        return {"torn": torn, "outside": self.absolute.others()}
+            incomplete = [endpoint.adopt(path, entry) for path, entry in entries.items() if entry]
+        return Remains(incomplete, self.absolute.others())
 
-    def _settle(self, lacking: list[str]) -> None:
-        """Note that all of a mirror's versions have been dealt with, except for these."""
+    def settle(self, lacking: Collection[str]) -> None:
         endpoint, left = self.endpoint, set(lacking)
         with endpoint.lock:
-            logs = (log for path, log in self._unwritten.items() if endpoint.shown(path) == log)
+            logs = (
+                log for path, log in self._unwritten.items() if endpoint.version_at(path) == log
+            )
             unsent = [*logs, *endpoint.unsent.values()]
             for version in unsent:
                 if version.content_id not in left:
                     endpoint.note_synced(version)
             self.transition.release(left)
             endpoint.save_journal()
+        if not left:
+            self.on_returned()

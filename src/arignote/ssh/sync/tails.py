@@ -6,25 +6,12 @@ import os
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
 
+from arignote.ssh.disk.changes import Change, Lines
 from arignote.ssh.disk.listing import Entry, entry_at, is_log
-from arignote.ssh.sync.changes import Change
 
 _MOST_BYTES = 1 << 18
 _CHECKED_BYTES = 256
-
-
-class Lines(NamedTuple):
-    """The bytes that have made `version` of a log, from `offset` on."""
-
-    version: Change
-    offset: int
-    starts_anew: bool
-    """Whether the writer has emptied the file first."""
-    data: bytes
-    is_cut: bool = False
-    """Whether more lines were there than one message takes."""
 
 
 @dataclass

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from arignote.ssh.disk.changes import FOLDER, Change
 from arignote.ssh.disk.listing import (
     Entry,
     Type,
@@ -19,7 +20,6 @@ from arignote.ssh.disk.listing import (
     parent_of,
 )
 from arignote.ssh.disk.writers import leased
-from arignote.ssh.sync.changes import FOLDER, Change
 
 _LEAST_SECONDS = 0.05
 """A smaller difference between two clocks may be an error of our measurement."""
@@ -40,7 +40,7 @@ class Clock:
 
     def correct(self, path: str, entry: Entry | None) -> Entry | None:
         """Set the time of a file or a folder if this clock has given it; return its entry."""
-        if abs(self.ahead_seconds) < _LEAST_SECONDS or not entry or entry.type == Type.LINK:
+        if abs(self.ahead_seconds) < _LEAST_SECONDS or not entry or entry.type == Type.SYMLINK:
             return entry
         ahead_ns, age_ns = int(1e9 * self.ahead_seconds), entry.ctime_ns - entry.mtime_ns
         # A ctime is always this clock's, so it shows whether the time is corrected or copied.

@@ -10,7 +10,8 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
 from arignote.ssh.disk.listing import Listing, parent_of
-from arignote.ssh.rpc import Calls
+from arignote.ssh.protocol.agent import Mirrors
+from arignote.ssh.protocol.disk import Disk
 from arignote.ssh.sync.broker import Broker
 from arignote.ssh.sync.flow import Flow
 
@@ -36,8 +37,8 @@ class Traffic:
     def __init__(
         self,
         broker: Broker,
-        disks: Sequence[Calls],
-        agents: Sequence[Calls],
+        disks: Sequence[Disk],
+        agents: Sequence[Mirrors],
         flows: Collection[Flow],
         lazy: Listing,
     ) -> None:
@@ -66,7 +67,7 @@ class Traffic:
                 size, self._bytes = self._bytes, 0
                 if size >= _BURST_BYTES or any(flow.is_busy for flow in self._flows):
                     for agent in self._agents:
-                        agent.call("note_transfer")
+                        agent.note_transfer()
                 elif not self._rate and self._backlog() > _PROBED_FROM_BYTES:
                     self._rate = min(map(_rate_to, self._mirrors))
                 elif time.monotonic() >= clocks_at:
@@ -81,11 +82,11 @@ class Traffic:
     def _compare_clocks(self) -> None:
         """Clocks drift by seconds in a day, and may be set at any time."""
         for index, mirror in enumerate(self._mirrors):
-            ahead, seconds = clock_ahead(lambda: mirror.call("clock").value)  # noqa: B023
+            ahead, seconds = clock_ahead(mirror.clock)
             self._round_trips[index] = min(self._round_trips[index], seconds)
             # A full link delays one direction more than the other.
             if seconds < self._round_trips[index] + 0.02:
-                mirror.call("set_clock", seconds=ahead)
+                mirror.set_clock(ahead)
 
 
 def clock_ahead(ask: Callable[[], float]) -> tuple[float, float]:
@@ -97,8 +98,8 @@ def clock_ahead(ask: Callable[[], float]) -> tuple[float, float]:
     return min(trials)[::-1]
 
 
-def _rate_to(mirror: Calls) -> float:
+def _rate_to(mirror: Disk) -> float:
     """Return a lower bound of the link's bytes per second."""
     data, begun = os.urandom(_PROBE_BYTES), time.monotonic()
-    mirror.call("stage", data, pieces=[])
+    mirror.stage([], data)
     return len(data) / (time.monotonic() - begun)

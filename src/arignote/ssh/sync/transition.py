@@ -13,9 +13,9 @@ import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from arignote.ssh.disk.backups import Aside, remove_empty_folders
+from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, Problem, Why
 from arignote.ssh.disk.lazy import LARGE_BYTES
 from arignote.ssh.disk.listing import (
     Entry,
@@ -27,19 +27,9 @@ from arignote.ssh.disk.listing import (
     is_same,
     stays_inside,
 )
-from arignote.ssh.disk.staging import beside, link_or_copy, swap
+from arignote.ssh.disk.staging import beside, hard_link_or_copy, swap
 from arignote.ssh.disk.writers import is_being_written
-from arignote.ssh.rpc import text_of
-from arignote.ssh.sync.changes import (
-    FOLDER,
-    HOME,
-    LATER,
-    OBSTRUCTED,
-    OPEN,
-    START,
-    Change,
-    change_in,
-)
+from arignote.ssh.rpc.interfaces import text_of
 from arignote.ssh.sync.contents import Contents
 from arignote.ssh.sync.endpoint import Endpoint
 from arignote.ssh.sync.times import keeping_times
@@ -66,22 +56,24 @@ class Transition:
         self.in_use: dict[str, float] = {}
         self._deferred_at: dict[str, float] = {}
 
-    def apply(self, changes: Sequence[Any], seen: int, kept: Collection[str] | None) -> Any:
+    def apply(
+        self, changes: Sequence[Change], seen: int, kept: Collection[str] | None
+    ) -> dict[str, Problem]:
         """Make these changes; return why some paths have not taken theirs.
 
         Args:
             seen: how many of this disk's changes the broker knew when it decided.
             kept: the content ids whose bytes must stay somewhere; None if only placeholders go.
         """
-        endpoint, wanted = self._endpoint, list(map(change_in, changes))
+        endpoint, wanted = self._endpoint, list(changes)
         with endpoint.lock:
             endpoint.refresh(change.path for change in wanted if change.content_id != FOLDER)
             wanted = [change for change in wanted if not self._has(change)]
             problems = {c.path: why for c in wanted if (why := self._why_not(c, seen))}
-            delayed = (c for c in wanted if c.entry and problems.get(c.path) == LATER)
+            delayed = (c for c in wanted if c.entry and problems.get(c.path) == Why.LATER)
             if any(c.size >= LARGE_BYTES or not endpoint.scanner.get(c.path) for c in delayed):
                 # A marker or a deletion must not overtake the file that was written before it.
-                return {change.path: LATER for change in wanted} | problems
+                return {change.path: Why.LATER for change in wanted} | problems
             wanted = [change for change in wanted if change.path not in problems]
             try:
                 with keeping_times(self._root, wanted):
@@ -95,15 +87,15 @@ class Transition:
 
     def release(self, kept: Collection[str]) -> None:
         """Delete the displaced files that nobody needs anymore."""
-        for key, (_, version) in list(self._contents.held.items()):
+        for key, (_, version) in list(self._contents.displaced.items()):
             if key not in kept and not self._is_users(version):
-                self.delete_held(key)
+                self.delete_displaced(key)
 
-    def delete_held(self, content_id: str) -> None:
+    def delete_displaced(self, content_id: str) -> None:
         """Delete a displaced file."""
-        place, _ = self._contents.held.pop(content_id)
-        place.unlink(missing_ok=True)
-        remove_empty_folders(place.parent)
+        location, _ = self._contents.displaced.pop(content_id)
+        location.unlink(missing_ok=True)
+        remove_empty_folders(location.parent)
 
     def make_parents(self, path: str) -> bool:
         """Create the folders above a path; return False if a link, a file or a cache is there."""
@@ -124,29 +116,32 @@ class Transition:
 
     def _has(self, change: Change) -> bool:
         is_fetched = change.path in self._endpoint.lazy and not change.is_lazy
-        return self._endpoint.shown(change.path).content_id == change.content_id and not is_fetched
+        return (
+            self._endpoint.version_at(change.path).content_id == change.content_id
+            and not is_fetched
+        )
 
-    def _why_not(self, change: Change, seen: int) -> str:
+    def _why_not(self, change: Change, seen: int) -> Problem:
         endpoint, path, now = self._endpoint, change.path, time.monotonic()
-        if endpoint.is_open(path) or path in endpoint.watch.torn:
-            if path not in endpoint.watch.torn:
+        if endpoint.is_open(path) or path in endpoint.watch.incomplete:
+            if path not in endpoint.watch.incomplete:
                 endpoint.blocked.add(path)
-            return OPEN
+            return Why.OPEN
         if endpoint.changed_at.get(path, 0) > seen or path in endpoint.unfinished:
             # The broker has decided without this disk's latest change. To obey would destroy a
             # version that it has never weighed, so it must hear of that one first.
-            return LATER
+            return Why.LATER
         if not change.entry:
-            return LATER if self.in_use.get(path, 0) > now else ""
-        if change.entry.type == Type.LINK and not stays_inside(path, change.entry.target):
-            return OBSTRUCTED
+            return Why.LATER if self.in_use.get(path, 0) > now else ""
+        if change.entry.type == Type.SYMLINK and not stays_inside(path, change.entry.target):
+            return Why.OBSTRUCTED
         deleted_at = endpoint.deleted_in.get(top := path.partition("/")[0], 0)
         is_early = now - deleted_at < _QUIET_SECONDS and endpoint.scanner.get(path) is None
         if is_early and now - self._deferred_at.setdefault(top, now) < _MOST_QUIET_SECONDS:
-            return LATER
+            return Why.LATER
         return ""
 
-    def _apply(self, changes: list[Change], problems: dict[str, str], kept: set[str]) -> None:
+    def _apply(self, changes: list[Change], problems: dict[str, Problem], kept: set[str]) -> None:
         versions = [change for change in changes if change.entry]
         removals = sorted((change for change in changes if not change.entry), reverse=True)
         files = {version.path for version in versions if version.content_id != FOLDER}
@@ -168,7 +163,7 @@ class Transition:
         in_the_way = [change for change in removals if not files.isdisjoint(ancestors(change.path))]
         folders = sorted(version for version in versions if version.content_id == FOLDER)
         in_order = sorted((v for v in versions if v.path in files), key=lambda v: v.time)
-        stop = ""
+        stop: Problem = ""
         for change in dict.fromkeys([*in_the_way, *folders, *in_order, *removals]):
             try:
                 new = ready.get(change.path) or self._staging.new_path()
@@ -179,17 +174,17 @@ class Transition:
                 problems[change.path] = why
             if why and change.entry:
                 self._unprepare(change, ready[change.path])
-                stop = "" if why == OBSTRUCTED else why
+                stop = "" if why == Why.OBSTRUCTED else why
         for version in versions:
             # A file that was only renamed needs no copy aside.
-            if version.path not in problems and version.content_id in self._contents.held:
-                self.delete_held(version.content_id)
+            if version.path not in problems and version.content_id in self._contents.displaced:
+                self.delete_displaced(version.content_id)
 
     def _prepare(self, version: Change, leaving: set[Path]) -> Path:
         """Return a name in the staging folder that has the version; it is free for a folder."""
         entry, new = version.entry, self._staging.new_path()
         assert entry is not None
-        if entry.type == Type.LINK:
+        if entry.type == Type.SYMLINK:
             new.symlink_to(entry.target)
         if entry.type != Type.FILE:
             return new
@@ -197,7 +192,7 @@ class Transition:
             new = staged
         elif found := self._contents.find(version.content_id):
             # Two names of one file would both change with a later write.
-            (link_or_copy if found[0] in leaving else shutil.copy2)(found[0], new)
+            (hard_link_or_copy if found[0] in leaving else shutil.copy2)(found[0], new)
             leaving.discard(found[0])
             if not is_same(entry_at(new.parent, new.name), found[1].entry):
                 new.unlink()
@@ -216,26 +211,30 @@ class Transition:
         else:
             new.unlink(missing_ok=True)
 
-    def _change(self, change: Change, new: Path, kept: set[str], problems: dict[str, str]) -> str:
+    def _change(
+        self, change: Change, new: Path, kept: set[str], problems: dict[str, Problem]
+    ) -> Problem:
         """Give a path the file `new`, a folder, or nothing; return why that has failed."""
         endpoint, path, whole = self._endpoint, change.path, self._root / change.path
         if self._has(change):
             return ""
-        old, old_entry = endpoint.shown(path), endpoint.scanner.get(path)
+        old, old_entry = endpoint.version_at(path), endpoint.scanner.get(path)
         if not (
             self.make_parents(path) if change.entry else has_only_folders_above(self._root, path)
         ):
-            return OBSTRUCTED
+            return Why.OBSTRUCTED
         if old.content_id == FOLDER:
             if not _remove_folder(whole):
                 # What the other host has not removed stays, and so does its folder.
                 below = {why for other, why in problems.items() if other.startswith(f"{path}/")}
-                return LATER if LATER in below else OBSTRUCTED
+                return Why.LATER if Why.LATER in below else Why.OBSTRUCTED
             endpoint.note(Change(path), old_entry := None)
         elif old_entry is None and os.path.lexists(whole):
             endpoint.refresh([path])
             return (
-                LATER if endpoint.scanner.get(path) or path in endpoint.unfinished else OBSTRUCTED
+                Why.LATER
+                if endpoint.scanner.get(path) or path in endpoint.unfinished
+                else Why.OBSTRUCTED
             )
         entry = change.entry if change.content_id != FOLDER else None
         if entry and entry.type == Type.FILE:
@@ -245,7 +244,7 @@ class Transition:
         elif entry or old_entry:
             is_swapped, entry = _swap_checked(new, whole, old_entry, entry)
             if not is_swapped:
-                return LATER
+                return Why.LATER
             if old_entry and path not in endpoint.lazy:
                 self._hold(new, old._replace(entry=old_entry), kept)
             new.unlink(missing_ok=True)
@@ -267,17 +266,17 @@ class Transition:
         self.arrived[path] = change.barriers
         self._deferred_at.pop(path.partition("/")[0], None)
 
-    def _hold(self, place: Path, old: Change, kept: Collection[str]) -> None:
+    def _hold(self, location: Path, old: Change, kept: Collection[str]) -> None:
         is_elsewhere = self._endpoint.holding.get(old.content_id, old.path) != old.path
         if (old.content_id in kept or self._is_users(old)) and not is_elsewhere:
-            place = self.aside.keep(place, f"{self._label}/{old.path}")
-            self._contents.held[old.content_id] = place, old
+            location = self.aside.keep(location, f"{self._label}/{old.path}")
+            self._contents.displaced[old.content_id] = location, old
 
     def _is_users(self, version: Change) -> bool:
         is_older = version.content_id.startswith(START)
         # Compiled code writes checkpoints without telling us, and they must not pile up aside.
         is_of_run = version.by_worker or version.is_lazy
-        return self._endpoint.host == HOME and (is_older or not is_of_run)
+        return self._endpoint.disk == HOME and (is_older or not is_of_run)
 
 
 def _with_properties(file: Path, wanted: Entry, path: str) -> Entry:
@@ -314,7 +313,7 @@ def _swap_checked(
     # by its name anymore, so a writer either still has it open, or has changed it already.
     is_open = is_being_written(ours)
     taken = entry_at(ours.parent, ours.name)
-    if taken and expected and taken.type == expected.type == Type.LINK:
+    if taken and expected and taken.type == expected.type == Type.SYMLINK:
         # A link's target has another meaning in our folder. A placeholder may be written through.
         taken = taken._replace(target=expected.target)
         is_open = is_placeholder(expected.target) and os.path.lexists(expected.target)
@@ -335,5 +334,5 @@ def _remove_folder(folder: Path) -> bool:
     return True
 
 
-def _problem(error: OSError) -> str:
-    return LATER if isinstance(error, _RACES) else text_of(error)
+def _problem(error: OSError) -> Problem:
+    return Why.LATER if isinstance(error, _RACES) else text_of(error)

@@ -14,8 +14,8 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from arignote.ssh.disk.changes import Move
 from arignote.ssh.disk.listing import OURS, ancestors
-from arignote.ssh.sync.changes import Move
 from arignote.ssh.worker.placeholders import is_placeholder
 
 _MODIFY, _ATTRIB, _CLOSE_WRITE = 0x2, 0x4, 0x8
@@ -91,30 +91,32 @@ class Writes(_Inotify):
     """The paths that may have changed.
 
     Attributes:
-        why_blind: why inotify misses changes, so that we must scan; it is empty if it misses none.
+        why_unwatched: why inotify misses changes, so that we must scan; empty if it misses none.
         has_events: is set by each event.
         unclosed: the files that were written and not closed since.
-        torn: the files that a process had open when it was killed (`worker/sentinels.py`), or has
-            closed on a full disk. We only look for them if `finds_torn` is set.
+        incomplete: the files that a process had open when it was killed (`worker/sentinels.py`),
+            or has closed on a full disk. We only look for them if `finds_incomplete` is set.
     """
 
-    def __init__(self, root: Path, why_blind: str = "") -> None:
+    def __init__(self, root: Path, why_unwatched: str = "") -> None:
         self._paths: dict[str, bool] = {}
         self._moves: dict[object, Move] = {}
         self._dying: dict[str, float] = {}
         self.has_events = threading.Event()
         self.unclosed: set[str] = set()
-        self.torn: set[str] = set()
-        self.finds_torn = False
+        self.incomplete: set[str] = set()
+        self.finds_incomplete = False
         super().__init__(root)
-        self.why_blind = why_blind
-        if not why_blind:
+        self.why_unwatched = why_unwatched
+        if not why_unwatched:
             self._probe()
 
     def follow(self, folder: str) -> None:
         """Watch a folder. An absolute one has sentinels, or the targets of placeholders."""
-        if not (self.why_blind or self.add(folder)):
-            self.why_blind = "raise fs.inotify.max_user_watches and max_user_instances with sysctl"
+        if not (self.why_unwatched or self.add(folder)):
+            self.why_unwatched = (
+                "raise fs.inotify.max_user_watches and max_user_instances with sysctl"
+            )
 
     def take(self) -> dict[str, bool]:
         """Return the paths since the last call, each with whether its bytes were written.
@@ -137,7 +139,7 @@ class Writes(_Inotify):
         with self._lock:
             self._drain()
             is_named = any(map(self._paths.__contains__, ("", path, *ancestors(path))))
-        return is_named or bool(self.why_blind)
+        return is_named or bool(self.why_unwatched)
 
     def take_moves(self) -> list[Move]:
         """Return the deletions and renames since the last call, with this host's times."""
@@ -151,11 +153,11 @@ class Writes(_Inotify):
             self._drain()
             self._moves = {key: m for key, m in self._moves.items() if m.source not in sources}
 
-    def is_torn(self, path: str) -> bool:
+    def is_incomplete(self, path: str) -> bool:
         """Return whether a file that is closed by now may lack its end."""
         with self._lock:
             self._drain()
-        return path in self.torn
+        return path in self.incomplete
 
     def _cuts_files_off(self) -> bool:
         with suppress(OSError):
@@ -169,8 +171,8 @@ class Writes(_Inotify):
         with suppress(OSError), tempfile.TemporaryDirectory("", f"{OURS}-", self.root) as folder:
             self.follow(f"{Path(folder).name}/")
             Path(folder, "probe").touch()
-            if not (self.why_blind or self.take()):
-                self.why_blind = "use a folder on one of Linux's own file systems"
+            if not (self.why_unwatched or self.take()):
+                self.why_unwatched = "use a folder on one of Linux's own file systems"
 
     def _note(self, mask: int, cookie: int, path: str) -> None:
         if path.startswith("/"):
@@ -190,9 +192,9 @@ class Writes(_Inotify):
             self.unclosed.add(path)
         elif not mask & _ATTRIB:
             self.unclosed.discard(path)
-            self.torn.discard(path)
-        if mask & _CLOSE_WRITE and self.finds_torn and self._cuts_files_off():
-            self.torn.add(path)
+            self.incomplete.discard(path)
+        if mask & _CLOSE_WRITE and self.finds_incomplete and self._cuts_files_off():
+            self.incomplete.add(path)
         if mask & (_MOVED_FROM | _DELETE) and f"{OURS}-" not in path:
             self._moves[cookie or path] = Move(path, "", time.time(), bool(mask & _IS_FOLDER))
         elif mask & _MOVED_TO and cookie in self._moves:

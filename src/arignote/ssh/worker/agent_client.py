@@ -11,6 +11,11 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
+from arignote.base.own_builtins import own_builtins
+from arignote.ssh.rpc.interfaces import Request, stub
+from arignote.ssh.rpc.values import encode, parse
+from arignote.ssh.worker.protocol import Workers
+
 SETUP = "files.json"
 """This file in the control folder has the arguments of `Agent`, if it has other hosts."""
 ABOVE = "above"
@@ -23,6 +28,7 @@ class Agent:
     Attributes:
         root: this host's working folder.
         has_copies: whether any host works in a mirror. Otherwise there is nobody to ask.
+        disk: the service of this host's folder, if `has_copies`.
         redirects: where this host has each usual name of a path of `--copy`.
         aliases: the paths that it has on the other hosts.
         originals: for each folder on this host whose listings must have the launcher's order, the
@@ -48,11 +54,10 @@ class Agent:
         self.originals, self.begun_ns = originals, begun_ns
         self.ctimes, self.sentinels = ctimes or {}, sentinels
         self._local = threading.local()
+        with own_builtins():
+            self.disk = stub(Workers, self._call)
 
-    def ask(self, request: str, **fields: Any) -> Any:
-        """Return the agent's answer; raise an OSError if it has none."""
-        if not self.has_copies:
-            return None
+    def _call(self, request: Request, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         own = self._local
         if getattr(own, "pid", None) != os.getpid():
             connection = _Connection(socket.AF_UNIX)
@@ -61,17 +66,17 @@ class Agent:
             own.connection = connection
         # If a signal interrupts the wait, the next request must not get this one's answer.
         connection, own.pid = own.connection, None
-        connection.sendall(json.dumps([request, fields]).encode() + b"\n")
+        connection.sendall(encode([request.name, arguments, options]))
         parts = [b""]
         while not parts[-1].endswith(b"\n"):
             parts.append(connection.recv(1 << 16))
             if not parts[-1]:
                 raise OSError(errno.EIO, "the process of Arignote that copies files has ended")
         own.connection, own.pid = connection, os.getpid()
-        answer = json.loads(b"".join(parts))
-        if "error" in answer:
-            raise OSError(errno.EIO, answer["error"])
-        return answer["value"]
+        (result, *errors), data = parse(b"".join(parts))
+        if errors:
+            raise OSError(errno.EIO, errors[0])
+        return request.result(result, data)
 
 
 class _Connection(socket.socket):

@@ -43,7 +43,7 @@ def _saving(save: Callable[..., None]) -> Callable[..., None]:
         is_file = paths().is_worker and isinstance(f, str | os.PathLike) and dist.is_available()
         with suppress(OSError):
             if is_file and paths().agent.has_copies and os.path.getsize(f) > _SLOW_BYTES:
-                allow_for_files(paths().agent.ask("backlog"))
+                allow_for_files(paths().agent.disk.backlog_seconds())
 
     return saving
 
@@ -76,7 +76,7 @@ def _around_start(original: Callable[..., None], *arguments: Any, **options: Any
 
 
 def _leave() -> None:
-    allow_for_files(paths().agent.ask("leave"))
+    allow_for_files(paths().agent.disk.leave_barrier())
 
 
 class _Work(dist.Work):

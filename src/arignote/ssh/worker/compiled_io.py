@@ -35,8 +35,9 @@ def _starting(original: Function, position: int) -> Function:
     def start(*arguments: Any, **options: Any) -> Any:
         command = arguments[position] if len(arguments) > position else options.get("args")
         program = command[0] if command and isinstance(command, list | tuple) else command
-        if program != sys.executable and not _READS_NO_CHECKPOINT.fullmatch(str(program)):
-            paths().agent.ask("fetch", path="", waits=False)
+        may_read = program != sys.executable and not _READS_NO_CHECKPOINT.fullmatch(str(program))
+        if may_read and paths().agent.has_copies:
+            paths().agent.disk.fetch("", waits=False)
         return original(*arguments, **options)
 
     return start

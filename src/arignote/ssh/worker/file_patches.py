@@ -23,6 +23,7 @@ from arignote.ssh.worker.listings import Listings
 from arignote.ssh.worker.locks import shared_flock
 from arignote.ssh.worker.paths import Paths, paths
 from arignote.ssh.worker.placeholders import is_placeholder
+from arignote.ssh.worker.protocol import Access
 from arignote.ssh.worker.replacing import imitation, replace
 from arignote.ssh.worker.status import status_of, with_ctime
 
@@ -114,7 +115,9 @@ def _stat(paths: Paths, original: Function) -> Function:
         try:
             return _as_written(paths, path, dir_fd, original(path, dir_fd=dir_fd))
         except _NOT_FOUND:
-            if not (paths.placeholder_at(path, dir_fd) or paths.catch_up(path, dir_fd, "looks")):
+            if not (
+                paths.placeholder_at(path, dir_fd) or paths.catch_up(path, dir_fd, Access.LOOK)
+            ):
                 raise
         caller = sys._getframe(1)
         names = {caller.f_code.co_name, caller.f_back and caller.f_back.f_code.co_name}
@@ -136,7 +139,7 @@ def _lstat(paths: Paths, original: Function) -> Function:
         try:
             status = original(path, dir_fd=dir_fd)
         except FileNotFoundError:
-            if not paths.catch_up(path, dir_fd, "looks"):
+            if not paths.catch_up(path, dir_fd, Access.LOOK):
                 raise
             status = None
         status = status or original(path, dir_fd=dir_fd)
@@ -155,7 +158,7 @@ def _access(paths: Paths, original: Function) -> Function:
     def access(path: Any, mode: int, **options: Any) -> bool:
         if original(path := paths.located(path), mode, **options):
             return True
-        paths.catch_up(path, options.get("dir_fd"), "looks")
+        paths.catch_up(path, options.get("dir_fd"), Access.LOOK)
         paths.fetch(path, options.get("dir_fd"), waits=False)
         return bool(original(path, mode, **options))
 
@@ -182,7 +185,7 @@ def _mkdir(paths: Paths, original: Function) -> Function:
             original(ours, mode, dir_fd=dir_fd)
         except (FileNotFoundError, FileExistsError):
             # Another host may have made the folder above, or have renamed this one.
-            if not paths.catch_up(ours, dir_fd, "looks"):
+            if not paths.catch_up(ours, dir_fd, Access.LOOK):
                 raise
             is_made = False
         else:

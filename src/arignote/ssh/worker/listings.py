@@ -13,6 +13,7 @@ from typing import Any
 
 from arignote.ssh.worker.external_uses import LISTS
 from arignote.ssh.worker.paths import Paths
+from arignote.ssh.worker.protocol import Access
 
 _OURS = ".arignote"
 _MOST_CACHED = 4096
@@ -31,9 +32,9 @@ class Listings:
         def listdir(path: Any = None) -> Any:
             path = "." if path is None else path
             listed = self._paths.located(path)
-            if not (place := self._place_of(listed)):
+            if not (location := self._location_of(listed)):
                 return original(listed)
-            names = self._in_order(place, list(map(os.fsdecode, original(listed))))
+            names = self._in_order(location, list(map(os.fsdecode, original(listed))))
             return list(map(os.fsencode if _is_bytes(path) else str, names))
 
         return listdir
@@ -53,34 +54,33 @@ class Listings:
         def scandir(path: Any = None) -> Any:
             path = "." if path is None else path
             listed = self._paths.located(path)
-            if not (place := self._place_of(listed)):
+            if not (location := self._location_of(listed)):
                 return original(listed)
             found = entries_of(path, listed)
-            return _Entries(map(found.__getitem__, self._in_order(place, list(found))))
+            return _Entries(map(found.__getitem__, self._in_order(location, list(found))))
 
         return scandir
 
-    def _place_of(self, path: Any) -> tuple[str, str] | None:
+    def _location_of(self, path: Any) -> tuple[str, str] | None:
         """Catch up on a folder; return the launcher's folder that has it, and its path in that."""
         if not (whole := self._paths.real(path)):
             return None
-        if not self._paths.catch_up(whole, None, "lists"):
+        if not self._paths.catch_up(whole, None, Access.LIST):
             self._paths.external.note(LISTS, path)
         for root, original in self._paths.agent.originals.items():
             if f"{whole}/".startswith(f"{root}/"):
                 return original, f"{whole}/"[len(root) + 1 :]
         return None
 
-    def _in_order(self, place: tuple[str, str], names: list[str]) -> list[str]:
-        original, folder = place
+    def _in_order(self, location: tuple[str, str], names: list[str]) -> list[str]:
+        original, folder = location
         key = f"{original}/{folder}"
         known = self._orders.get(key)
         if known is None or known[0] != names:
             shown = [name for name in names if name.partition("-")[0] != _OURS]
-            order = self._paths.agent.ask("order", original=original, folder=folder, names=shown)
-            if order is None:
-                # Nobody can tell us the launcher's order, so all hosts sort.
-                order = sorted(shown)
+            agent = self._paths.agent
+            # Without copies, nobody can tell us the launcher's order, so all hosts sort.
+            order = agent.disk.order(original, folder, shown) if agent.has_copies else sorted(shown)
             if len(self._orders) >= _MOST_CACHED:
                 self._orders.clear()
             known = self._orders[key] = names, order

@@ -26,7 +26,7 @@ def shared_flock(paths: Paths, original: Callable[[Any, int], None]) -> Callable
         if not operation & fcntl.LOCK_EX:
             return
         path = paths.within(paths.real(file if isinstance(file, int) else file.fileno())) or ""
-        while path.endswith(".lock") and not paths.agent.ask("lock", path=path):
+        while path.endswith(".lock") and not paths.agent.disk.lock(path):
             original(file, fcntl.LOCK_UN)
             if operation & fcntl.LOCK_NB:
                 raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))

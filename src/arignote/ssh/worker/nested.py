@@ -31,12 +31,12 @@ def start(
     Raises:
         SystemExit: the program has failed, and has said why.
     """
-    if (place := rank_env.find()) is None:
+    if (env := rank_env.find()) is None:
         return {}
     _remove_log_folder(config)
-    place.mention_options()
-    variables = {name: value for name in wrapper.PLACE if (value := place.variables[name])}
-    variables |= rank_env.enough_gpus(place)
+    env.mention_options()
+    variables = {name: value for name in wrapper.PLACE if (value := env.variables[name])}
+    variables |= rank_env.enough_gpus(env)
     rank, local_rank = int(variables["RANK"]), variables.get("LOCAL_RANK", "0")
     mark(f"{wrapper.LAUNCHED}{rank}_{time.time_ns()}")
     # `torch.distributed.launch` passes the local rank as an argument.
@@ -47,10 +47,10 @@ def start(
     if callable(entrypoint):
         os.environ.update(variables)
         return {rank: entrypoint(*arguments)}
-    variables[PLACE_VARIABLE] = json.dumps(place._replace(is_passed_on=True))
+    variables[PLACE_VARIABLE] = json.dumps(env._replace(is_passed_on=True))
     code = _run([entrypoint, *map(str, arguments)], {**os.environ, **variables})
     if code < 0:
-        place.mark(f"{wrapper.KILLED}{-code}")
+        env.mark(f"{wrapper.KILLED}{-code}")
     if code == -signal.SIGINT:
         # A shell only leaves its script after Ctrl-C if its command has died of that signal.
         with suppress(ValueError):

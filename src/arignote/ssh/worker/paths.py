@@ -17,8 +17,9 @@ from arignote.ssh.worker.agent_client import Agent
 from arignote.ssh.worker.external_uses import MISSES, READS, WRITES, ExternalUses
 from arignote.ssh.worker.mappings import Mappings
 from arignote.ssh.worker.placeholders import is_placeholder
+from arignote.ssh.worker.protocol import Access
 
-_MOST_LINKS = 40
+_MOST_SYMLINKS = 40
 _MUTED_SECONDS = 0.1
 _MOST_CHECKED = 8
 """A process that reads more files of one kind is loading samples."""
@@ -31,7 +32,7 @@ class Paths:
     def __init__(self, agent: Agent) -> None:
         self.agent = agent
         self.external, self._mappings = ExternalUses(agent.root, self.real), Mappings(agent.root)
-        self._muted: dict[tuple[str, str], float] = {}
+        self._muted: dict[tuple[Access, str], float] = {}
         self._read: dict[tuple[str, str], set[str]] = defaultdict(set)
         self._noted: set[tuple[str, str]] = set()
         self.is_worker = os.getenv("ARIGNOTE_STARTED") == str(os.getpid())
@@ -41,7 +42,7 @@ class Paths:
         """Report this host's changes; return whether the worker must ask to leave the barrier."""
         self.is_worker = True
         mapped = self._mappings.paths()
-        return bool(self.agent.ask("enter", members=members, rank=rank, mapped=mapped))
+        return self.agent.has_copies and self.agent.disk.enter_barrier(members, rank, mapped)
 
     def located(self, path: Any) -> Any:
         """Return this host's path for one that it has under another name; otherwise `path`."""
@@ -71,7 +72,7 @@ class Paths:
             text = os.fsdecode(path)
             if not text.startswith("/"):
                 text = f"{os.getcwd() if dir_fd is None else self.real(dir_fd)}/{text}"
-            for _ in range(_MOST_LINKS):
+            for _ in range(_MOST_SYMLINKS):
                 parent, name = os.path.split(text.rstrip("/") or "/")
                 text = os.path.normpath(os.path.join(_real_folder(parent), name))
                 if not (target := follows and _target(text)) or is_placeholder(target):
@@ -95,19 +96,19 @@ class Paths:
     def fetch(self, path: Any, dir_fd: int | None = None, *, waits: bool = True) -> bool:
         """Fetch the file at `path` if it has a placeholder; return whether it had."""
         if self.placeholder_at(path, dir_fd) and (own := self.within(self.real(path, dir_fd))):
-            self.agent.ask("fetch", path=own, waits=waits)
+            self.agent.disk.fetch(own, waits)
             return True
         return False
 
-    def catch_up(self, path: Any, dir_fd: int | None, how: str) -> bool:
+    def catch_up(self, path: Any, dir_fd: int | None, access: Access) -> bool:
         """Wait for other hosts' changes to a path; return whether it is in the working folder."""
         if (own := self.within(self.real(path, dir_fd))) is None:
-            if how in ("looks", "reads") and dir_fd is None and not _exists(path):
+            if access in (Access.LOOK, Access.READ) and dir_fd is None and not _exists(path):
                 self.external.note(MISSES, path)
             return False
-        kind = how, own.rpartition("/")[0].partition("/")[0]
+        kind = access, own.rpartition("/")[0].partition("/")[0]
         is_muted = self._muted.get(kind, 0) > time.monotonic()
-        if not (is_muted or self.agent.ask("catch_up", path=own, how=how)):
+        if not (is_muted or self.agent.disk.catch_up(own, access)):
             self._muted[kind] = time.monotonic() + _MUTED_SECONDS
         return True
 
@@ -124,11 +125,11 @@ class Paths:
         known = self._read[text.rpartition("/")[0].partition("/")[0], os.path.splitext(text)[1]]
         if len(known) <= _MOST_CHECKED and threading.current_thread() is threading.main_thread():
             known.add(text)
-            self.catch_up(path, None, "checks")
+            self.catch_up(path, None, Access.CHECK)
 
     def obtain(self, path: Any, dir_fd: int | None = None) -> bool:
         """A read has failed: return whether another try may find the file."""
-        is_ours = not isinstance(path, int) and self.catch_up(path, dir_fd, "reads")
+        is_ours = not isinstance(path, int) and self.catch_up(path, dir_fd, Access.READ)
         return self.fetch(path, dir_fd) or is_ours
 
     def before_write(self, path: Any, dir_fd: int | None, mode: str) -> None:
@@ -138,7 +139,7 @@ class Paths:
         if (own := self.within(whole)) is None:
             self.external.note(WRITES, path if dir_fd is None else whole)
             return
-        self.agent.ask("before_write", path=own, mode=mode)
+        self.agent.disk.before_write(own, mode)
         self.find_folder(os.path.dirname(whole))
         if "+" in mode:
             self._mappings.forget()
@@ -147,14 +148,14 @@ class Paths:
         """A file is to be created in this folder, which another host may have made or removed."""
         if _is_folder(whole) or not (own := self.within(whole)):
             return
-        self.agent.ask("catch_up", path=own, how="looks", insists=True)
+        self.agent.disk.catch_up(own, Access.LOOK, insists=True)
         if not _is_folder(whole) and self.has_raced(whole):
             os.makedirs(whole, exist_ok=True)
 
     def has_raced(self, path: Any, dir_fd: int | None = None, *, or_below: bool = False) -> bool:
         """Return whether another host has changed this path since the last barrier."""
         own = self.within(self.real(path, dir_fd, follows=False))
-        return bool(own and self.agent.ask("has_raced", path=own, or_below=or_below))
+        return bool(own and self.agent.disk.has_raced(own, or_below))
 
     def _in_copy(self, text: str) -> str:
         """Return where this host has a path of `--copy`, or an empty text."""
@@ -170,9 +171,9 @@ class Paths:
 
     def _note_alias(self, alias: str, folder: str) -> None:
         """Compiled code may use the same folder next."""
-        if (alias, folder) not in self._noted:
+        if self.agent.has_copies and (alias, folder) not in self._noted:
             self._noted.add((alias, folder))
-            self.agent.ask("note_absolute", alias=alias, folder="" if folder == "." else folder)
+            self.agent.disk.note_absolute(alias, "" if folder == "." else folder)
 
 
 @cache

@@ -64,12 +64,14 @@ class _Finder:
         ahead = list(takewhile(lambda folder: folder not in self._first_path, sys.path))
         if path is None and (spec := PathFinder.find_spec(name, ahead)) and spec.loader:
             return spec
-        places = [os.path.normpath(f"{self._root}/{place}") for place in self._modules[name]]
-        for file in (f"{places[0]}/__init__.py", places[0], f"{places[0]}.py"):
+        locations = [
+            os.path.normpath(f"{self._root}/{location}") for location in self._modules[name]
+        ]
+        for file in (f"{locations[0]}/__init__.py", locations[0], f"{locations[0]}.py"):
             if os.path.isfile(file):
                 return spec_from_file_location(name, file)
         own = PathFinder.find_spec(name, path)
-        if not (folders := list(filter(os.path.isdir, places))):
+        if not (folders := list(filter(os.path.isdir, locations))):
             return None
         # Other packages may have more parts of a namespace package.
         spec = ModuleSpec(name, None, is_package=True)

@@ -67,10 +67,10 @@ def find() -> RankEnv | None:
     # A script that calls `arignote.attach` joins the run without a process group.
     if PLACE_VARIABLE not in os.environ or "ARIGNOTE_JOINED" in os.environ:
         return None
-    place = RankEnv(*json.loads(os.environ[PLACE_VARIABLE]))
+    env = RankEnv(*json.loads(os.environ[PLACE_VARIABLE]))
     # A script may have copied its variables before it created its group.
-    is_taken = any(map(wrapper.is_alive, wrapper.numbers(place.folder, wrapper.GROUP)))
-    return None if is_taken or not os.path.isdir(place.folder) else place
+    is_taken = any(map(wrapper.is_alive, wrapper.numbers(env.folder, wrapper.GROUP)))
+    return None if is_taken or not os.path.isdir(env.folder) else env
 
 
 @cache
@@ -80,23 +80,23 @@ def take(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> None:
     Args:
         start: takes the place of a torchrun within the command.
     """
-    if (place := find()) is None:
+    if (env := find()) is None:
         return
     if any("from multiprocessing." in word for word in sys.orig_argv):
         after_import(launchers.GROUPS_MODULE, launchers.patch_of_default_group(_keep).hold)
         return
-    _undo_launcher(place)
+    _undo_launcher(env)
     after_import(launchers.LAUNCHER_MODULE, launchers.patch_of_launcher(start).hold)
     launchers.prepare_launchers()
-    if place.is_passed_on:
+    if env.is_passed_on:
         os.environ[_STARTED] = str(os.getpid())
-        _note_processes(place)
-    after_import(launchers.GROUPS_MODULE, lambda: _watch_groups(place))
+        _note_processes(env)
+    after_import(launchers.GROUPS_MODULE, lambda: _watch_groups(env))
 
 
-def _undo_launcher(place: RankEnv) -> None:
+def _undo_launcher(env: RankEnv) -> None:
     """Restore what a shell has exported, or a launcher that starts only one process has set."""
-    ours = place.variables
+    ours = env.variables
     if any(os.environ.get(name) != ours[name] for name in ("RANK", "WORLD_SIZE")):
         return  # The command starts workers of its own.
     # What this very script has set is its own choice.
@@ -106,26 +106,26 @@ def _undo_launcher(place: RankEnv) -> None:
             value = os.environ.get(name)
             if value != ours[name] and f"{name}={value}" in inherited:
                 os.environ[name] = ours[name] or ""
-                place.mention_options()
+                env.mention_options()
         uses_cpu = ours[_USES_CPU]
         # `accelerate launch` writes its default so, with which workers on CPUs would train alone.
         if f"{_USES_CPU}=False" in inherited and os.environ.get(_USES_CPU) == "False" != uses_cpu:
             del os.environ[_USES_CPU]
             if uses_cpu is not None:
                 os.environ[_USES_CPU] = uses_cpu
-            os.environ.update(enough_gpus(place))
-            place.mention_options()
+            os.environ.update(enough_gpus(env))
+            env.mention_options()
 
 
-def enough_gpus(place: RankEnv) -> dict[str, str]:
+def enough_gpus(env: RankEnv) -> dict[str, str]:
     """Return the variables that give each worker a GPU, if the command has listed too few."""
-    workers, restored = int(place.variables["LOCAL_WORLD_SIZE"] or 1), {}
+    workers, restored = int(env.variables["LOCAL_WORLD_SIZE"] or 1), {}
     for name in wrapper.VISIBLE:
-        listed, ours = os.environ.get(name, ""), place.variables[name]
+        listed, ours = os.environ.get(name, ""), env.variables[name]
         # A list that hides all GPUs asks for the CPU.
         if listed not in ("", "-1", ours) and len(listed.split(",")) < workers:
             restored[name] = ours or ",".join(map(str, range(workers)))
-            if place.variables["LOCAL_RANK"] == "0":
+            if env.variables["LOCAL_RANK"] == "0":
                 sys.stderr.write(
                     f"arignote: each of this host's {workers} workers needs a GPU, so they get "
                     f"{name}={restored[name]} instead of the command's {listed}\n"
@@ -133,21 +133,21 @@ def enough_gpus(place: RankEnv) -> dict[str, str]:
     return restored
 
 
-def _note_processes(place: RankEnv) -> None:
+def _note_processes(env: RankEnv) -> None:
     """Let the launcher find this process, and learn if a signal kills a child that trains."""
     pid = os.getpid()
-    place.mark(f"{wrapper.RUNNING}{pid}")
+    env.mark(f"{wrapper.RUNNING}{pid}")
 
     @atexit.register
     def unmark() -> None:
         if os.getpid() == pid:
             with suppress(OSError):
-                os.unlink(f"{place.folder}/{wrapper.RUNNING}{pid}")
+                os.unlink(f"{env.folder}/{wrapper.RUNNING}{pid}")
 
     def ended(child: int, code: int) -> None:
         # A launcher would turn the signal into the exit code 1, after which we do not restart.
-        if code < 0 and child in wrapper.numbers(place.folder, wrapper.GROUP):
-            place.mark(f"{wrapper.KILLED}{-code}")
+        if code < 0 and child in wrapper.numbers(env.folder, wrapper.GROUP):
+            env.mark(f"{wrapper.KILLED}{-code}")
 
     launchers.patch_of_wait(lambda: subprocess.Popen, ended).hold()
     after_import("psutil", launchers.patch_of_wait(_process_of_psutil, ended).hold)
@@ -157,17 +157,15 @@ def _process_of_psutil() -> object:
     return sys.modules["psutil"].Process
 
 
-def _watch_groups(place: RankEnv) -> None:
+def _watch_groups(env: RankEnv) -> None:
     def created(size: int) -> None:
         _keep(size)
         if os.environ.get(_STARTED) == str(os.getpid()):
-            place.mark(f"{wrapper.GROUP}{os.getpid()}")
-        if str(size) == place.variables["WORLD_SIZE"]:
-            place.mark(f"{wrapper.TRAINING}{earlier}")
-            if place.is_passed_on:
-                ranks = [
-                    int(place.variables[name] or 0) for name in wrapper.PLACE if "RANK" in name
-                ]
+            env.mark(f"{wrapper.GROUP}{os.getpid()}")
+        if str(size) == env.variables["WORLD_SIZE"]:
+            env.mark(f"{wrapper.TRAINING}{earlier}")
+            if env.is_passed_on:
+                ranks = [int(env.variables[name] or 0) for name in wrapper.PLACE if "RANK" in name]
                 # `accelerate launch` passes this option on as a variable.
                 precision = f"--mixed_precision={os.getenv('ACCELERATE_MIXED_PRECISION', 'no')}"
                 report(
@@ -175,7 +173,7 @@ def _watch_groups(place: RankEnv) -> None:
                 )
 
     # torchrun's store outlives a training, and gloo would find the earlier one's addresses there.
-    if earlier := len(wrapper.numbers(place.folder, wrapper.TRAINING)):
+    if earlier := len(wrapper.numbers(env.folder, wrapper.TRAINING)):
         launchers.patch_of_group_keys(f"training-{earlier}").hold()
     launchers.patch_of_default_group(created).hold()
 

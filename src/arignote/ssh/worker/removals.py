@@ -69,7 +69,7 @@ def _rmtree(paths: Paths, original: Function) -> Function:
 
 def _before_deletion(paths: Paths, path: Any, dir_fd: int | None) -> None:
     if own := paths.within(paths.real(path, dir_fd, follows=False)):
-        paths.agent.ask("before_removal", path=own, target=None)
+        paths.agent.disk.before_removal(own, None)
 
 
 def _rename(paths: Paths, original: Function) -> Function:
@@ -78,7 +78,7 @@ def _rename(paths: Paths, original: Function) -> Function:
         old = paths.real(src, folders.get("src_dir_fd"), follows=False)
         new = paths.real(dst, folders.get("dst_dir_fd"), follows=False)
         source, target = paths.within(old), paths.within(new) or ""
-        must_wait = source and paths.agent.ask("before_removal", path=source, target=target)
+        must_wait = source and paths.agent.disk.before_removal(source, target)
         paths.find_folder(os.path.dirname(new))
         try:
             original(src, dst, **folders)
@@ -87,7 +87,7 @@ def _rename(paths: Paths, original: Function) -> Function:
                 raise
         if not target:
             paths.external.note(WRITES, new)
-        if must_wait:
-            paths.agent.ask("after_move", path=source)
+        if source and must_wait:
+            paths.agent.disk.after_move(source)
 
     return rename

@@ -19,10 +19,10 @@ _WITH_OWN_NAMES = ("io", "tarfile", "bz2", "tokenize", "pathlib", "glob")
 class _Builtin(staticmethod):  # type: ignore[type-arg]
     """Like a built-in function, it becomes no method in a class, and is pickled by its name."""
 
-    place: tuple[str, str]
+    location: tuple[str, str]
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return getattr, (_Module(self.place[0]), self.place[1])
+        return getattr, (_Module(self.location[0]), self.location[1])
 
 
 class _Module:
@@ -37,7 +37,7 @@ def replace(module: ModuleType, name: str, wrap: Callable[[Any], Callable[..., A
     """Replace `module.name` by `wrap` of it, also where the standard library has kept it."""
     original = getattr(module, name)
     replacement = _Builtin(update_wrapper(wrap(original), original))
-    replacement.place = module.__name__, name
+    replacement.location = module.__name__, name
     registry.replace(module, name, replacement)
     for other in filter(None, map(sys.modules.get, _WITH_OWN_NAMES)):
         classes = (value for value in vars(other).values() if isinstance(value, type))
@@ -46,7 +46,7 @@ def replace(module: ModuleType, name: str, wrap: Callable[[Any], Callable[..., A
                 if value is original or (
                     type(value) is staticmethod and value.__func__ is original
                 ):
-                    registry.replace(owner, alias, replacement, alias_of=replacement.place)
+                    registry.replace(owner, alias, replacement, alias_of=replacement.location)
     kinds = "fd", "dir_fd", "follow_symlinks", "effective_ids"
     for supported in (getattr(os, f"supports_{kind}") for kind in kinds):
         if original in supported:

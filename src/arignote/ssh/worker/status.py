@@ -11,7 +11,7 @@ from typing import Any
 from arignote.ssh.worker.placeholders import properties_in
 
 
-def status_of(target: str, link: os.stat_result) -> os.stat_result:
+def status_of(target: str, symlink: os.stat_result) -> os.stat_result:
     """Return what `stat` would show for the file that a placeholder stands for."""
     with suppress(OSError):
         # Compiled code has written through the link.
@@ -19,8 +19,8 @@ def status_of(target: str, link: os.stat_result) -> os.stat_result:
     size, time_ns, mode = properties_in(target)
     times = {f"st_{kind}time": time_ns / 1e9 for kind in "amc"}
     more = times | {f"{name}_ns": time_ns for name in times}
-    more |= {"st_blksize": link.st_blksize, "st_blocks": -(-size // 512), "st_rdev": 0}
-    return os.stat_result((stat.S_IFREG | mode, *link[1:6], size, *[time_ns // 10**9] * 3), more)
+    more |= {"st_blksize": symlink.st_blksize, "st_blocks": -(-size // 512), "st_rdev": 0}
+    return os.stat_result((stat.S_IFREG | mode, *symlink[1:6], size, *[time_ns // 10**9] * 3), more)
 
 
 def with_ctime(status: os.stat_result, time_ns: int) -> os.stat_result:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from enum import Enum
+from typing import NamedTuple
 
 from arignote.ssh.disk.listing import Entry, Type
 
@@ -14,8 +14,21 @@ FOLDER = "folder"
 START = "start:"
 """The content id of a file that was there when the workers started is this text and its path."""
 
-OPEN, LATER, OBSTRUCTED = "it is open for writing", "later", "something is in its way"
-"""Why a disk has not taken a change. Any other text is an error of that disk."""
+
+class Why(Enum):
+    """Why a disk has not taken a change, or has not given a version."""
+
+    OPEN = "it is open for writing"
+    LATER = "later"
+    OBSTRUCTED = "something is in its way"
+    STALE = "it has changed meanwhile"
+
+    def __str__(self) -> str:
+        return self.value
+
+
+Problem = Why | str
+"""A text is an error of that disk, and an empty one means success."""
 
 
 class Change(NamedTuple):
@@ -28,7 +41,7 @@ class Change(NamedTuple):
     """Names the contents, and so stays with a file that is renamed."""
     base: str = ""
     """The content id that the host had at this path before."""
-    host: int = HOME
+    disk: int = HOME
     time: float = 0.0
     """When it was made, by the user's clock."""
     barriers: int = 0
@@ -64,7 +77,24 @@ class Move(NamedTuple):
     is_folder: bool
 
 
-def change_in(fields: Sequence[Any]) -> Change:
-    """Return the change that has become this JSON."""
-    path, entry, *rest = fields
-    return Change(path, entry and Entry(*entry), *rest)
+class Report(NamedTuple):
+    """What a disk has recorded since its last report."""
+
+    changes: list[Change]
+    moves: list[Move]
+    closed: list[str]
+    """The files that had kept out another host's version, and are closed now."""
+    total: int
+    """The number of all its changes so far."""
+
+
+class Lines(NamedTuple):
+    """The bytes that have made `version` of a log, from `offset` on."""
+
+    version: Change
+    offset: int
+    starts_anew: bool
+    """Whether the writer has emptied the file first."""
+    data: bytes
+    is_cut: bool = False
+    """Whether more lines were there than one message takes."""

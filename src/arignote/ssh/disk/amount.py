@@ -1,0 +1,24 @@
+"""How much a copy of some paths would carry."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+FILES_PER_GB = 50_000
+
+
+class Amount(NamedTuple):
+    """The number of a place's files and their bytes; lower bounds unless it `is_whole`."""
+
+    files: int
+    size: int
+    is_whole: bool
+
+    def __str__(self) -> str:
+        text = f"{self.files:,} file{'' if self.files == 1 else 's'} with {self.size:,} bytes"
+        return text if self.is_whole else f"more than {text}"
+
+    def needs_gb(self) -> float:
+        """Return the least `launch.copy_gb` that lets so much be copied."""
+        by_number = self.files / FILES_PER_GB
+        return max(self.size / 1e9, by_number if by_number > 1 else 0)

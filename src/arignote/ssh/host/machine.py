@@ -1,0 +1,40 @@
+"""The requests that concern an agent's host as a whole."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+from arignote.ssh import facts
+from arignote.ssh.host.usual_names import UsualNames
+from arignote.ssh.protocol.agent import Facts, Host
+from arignote.ssh.python import triton_module
+
+
+class Machine(Host):
+    """The host on which this agent runs."""
+
+    def __init__(self) -> None:
+        self.usual_names = UsualNames()
+
+    def facts(self, *, counts_gpus: bool, is_remote: bool, offered: dict[str, str]) -> Facts:
+        return facts.collect(counts_gpus=counts_gpus, is_remote=is_remote, offered=offered)
+
+    def use_triton_module(self, key: str, data: bytes = b"") -> bool:
+        return triton_module.use(key, data)
+
+    def clock(self) -> float:
+        return time.time()
+
+    def exists(self, path: str) -> bool:
+        return os.path.lexists(path)
+
+    def enter(self, path: str) -> None:
+        os.chdir(path)
+
+    def inode(self) -> int:
+        return Path.cwd().stat().st_ino
+
+    def add_usual_names(self, targets: dict[str, str]) -> None:
+        self.usual_names.add(targets)

@@ -1,0 +1,101 @@
+"""Wait until the flows have done the tasks that a worker or the launcher needs."""
+
+from __future__ import annotations
+
+import errno
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+
+from arignote.base.errors import shorten
+from arignote.ssh.disk.changes import HOME, Why
+from arignote.ssh.disk.listing import is_log, is_of_each_host
+from arignote.ssh.sync.broker import Broker, Task
+from arignote.ssh.sync.logs import Logs
+from arignote.ssh.sync.notices import Notices
+
+LONG_SECONDS = 5.0
+"""A longer wait gets a line."""
+STUCK_SECONDS = 300.0
+"""We wait so long for a file that is being written again, or for a disk that puts a change off."""
+_MOST_NAMED = 1000
+
+
+class Waits:
+    """Any thread may call these methods."""
+
+    def __init__(self, broker: Broker, logs: Logs, notices: Notices) -> None:
+        self._broker, self._logs, self._notices = broker, logs, notices
+
+    def wait(self, disks: Collection[int], matters: Callable[[str], bool]) -> bool:
+        """Wait until these disks have the changes so far to the paths that matter.
+
+        Nobody waits for a file that is open on either side, since its writer may be waiting for us.
+        If a host is lost, the launcher ends the workers, which must not fail before for its files.
+
+        Returns:
+            Whether there was anything to wait for.
+
+        Raises:
+            OSError: a disk cannot take or give a file.
+        """
+        broker, begun, has_waited = self._broker, time.monotonic(), False
+        with broker.changed, ExitStack() as stack:
+            self._logs.flush()
+            limit, stuck_at = next(broker.numbers), begun + STUCK_SECONDS
+            while pending := self._pending(disks, matters, limit):
+                if not has_waited:
+                    stack.enter_context(self.waiting())
+                has_waited, now = True, time.monotonic()
+                heads = [broker.heads[path] for _, path, _ in pending]
+                if broker.why_closed:
+                    raise OSError(errno.EIO, broker.why_closed)
+                if not all(task.problem == Why.LATER for _, _, task in pending):
+                    stuck_at = now + STUCK_SECONDS
+                elif now > stuck_at:
+                    paths = shorten([head.path for head in heads])
+                    raise OSError(errno.EBUSY, f"{paths} cannot be replaced: stop changing it")
+                if now - begun > LONG_SECONDS:
+                    self._notices.slow(list(dict.fromkeys(heads)))
+                broker.changed.wait(1.0)
+                if self._logs.waiting:
+                    self._logs.flush()
+                    limit = limit if self._logs.waiting else next(broker.numbers)
+        return has_waited
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Tell the flows that a worker waits."""
+        broker = self._broker
+        with broker.changed:
+            broker.waiters += 1
+            broker.changed.notify_all()
+        try:
+            yield
+        finally:
+            with broker.changed:
+                broker.waiters -= 1
+
+    def _pending(
+        self, disks: Collection[int], matters: Callable[[str], bool], limit: int
+    ) -> Sequence[tuple[int, str, Task]]:
+        broker, found = self._broker, []
+        for disk in disks:
+            for path, own in broker.tasks[disk].items():
+                if own.since > limit or not matters(path):
+                    continue
+                # A mirror only gets what the user's folder has.
+                first = HOME if path in broker.tasks[HOME] else disk
+                task, writer = broker.tasks[first][path], broker.heads[path].disk
+                is_lost = broker.is_lost(first) or broker.is_lost(writer)
+                if task.problem in ("", Why.LATER) or is_lost:
+                    found.append((first, path, task))
+                    if len(found) == _MOST_NAMED:
+                        return found
+                elif task.problem == Why.OPEN and not (
+                    is_log(path) or path.endswith(".lock") or is_of_each_host(path)
+                ):
+                    self._notices.blocked(first, path)
+                elif task.problem not in (Why.OPEN, Why.STALE):
+                    raise OSError(errno.EIO, self._notices.failed(first, path, str(task.problem)))
+        return found
