@@ -4,7 +4,6 @@ import hashlib
 import queue
 import threading
 import weakref
-from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from types import SimpleNamespace
@@ -36,16 +35,20 @@ class Member:
         self._mail, self._is_fast = mail, is_fast
         self.calls, self.waits = [], 0
 
+    def _box(self, *key):
+        # With a defaultdict, two threads could each get a new queue for one key.
+        return self._mail.setdefault(key, queue.SimpleQueue())
+
     def all_to_all(self, output, given, received, sent):
         self.calls.append((received, sent))
         for rank, part in enumerate(given.split(sent)):
-            self._mail[self.rank(), rank, len(self.calls)].put(part.numpy().tobytes())
+            self._box(self.rank(), rank, len(self.calls)).put(part.numpy().tobytes())
         number, kept = len(self.calls), [given]
 
         def wait():
             self.waits += 1
             for rank, part in enumerate(output.split(received)):
-                data = self._mail[rank, self.rank(), number].get(timeout=60)
+                data = self._box(rank, self.rank(), number).get(timeout=60)
                 memoryview(part.numpy()).cast("B")[:] = data
             kept.clear()
 
@@ -63,7 +66,7 @@ def all_to_all_of_threads(monkeypatch):
 
 def on_hosts(hosts, work, fast=()):
     """Return `work(sums, member)` of each worker; messages arrive at once for those in `fast`."""
-    mail, size = defaultdict(queue.SimpleQueue), len(hosts)
+    mail, size = {}, len(hosts)
 
     def run(rank):
         member = Member(rank, size, mail, rank in fast)
