@@ -144,5 +144,6 @@ print(*before, has_compiler, huggingface_hub.constants.HF_HOME)
 @pytest.mark.slow
 def test_a_framework_finds_its_libraries_with_its_own_variables(environment, tmp_path):
     for home in (tmp_path / "first", tmp_path / "second"):
-        process = start(environment | {"HF_HOME": str(home)}, "-c", IS_WARM + FRAMEWORKS)
-        assert process.communicate()[0] == f"True\nTrue False False False {home}\n"
+        for has_libraries in [False] * pool.PLAIN_STARTS + [True]:
+            process = start(environment | {"HF_HOME": str(home)}, "-c", IS_WARM + FRAMEWORKS)
+            assert process.communicate()[0] == f"True\n{has_libraries} False False False {home}\n"

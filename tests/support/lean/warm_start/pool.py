@@ -11,6 +11,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+from collections import Counter
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -18,6 +19,8 @@ from warm_start.stub import MESSAGE_BYTES, SOCKET, confinement, rights
 
 _LEAN = str(Path(__file__).parents[1])
 _WARM = "from warm_start import program, warm; program.run(warm.serve({}))"
+PLAIN_STARTS = 2
+"""A warm process with the frameworks only pays if more programs than these have wanted it."""
 _MOST_WARM = 24
 """Each takes about 300 MB. The one that has been idle longest makes room for a new one."""
 
@@ -56,7 +59,8 @@ def _start_warm(request, folder):
     """Return a new warm process, and the channel to it."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     variables = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
-    variables |= request["import_variables"] | {"PYTHONPATH": _LEAN}
+    variables |= request["import_variables"] | (request["framework_variables"] or {})
+    variables["PYTHONPATH"] = _LEAN
     if request["wrong_clock"]:
         handle, library = tempfile.mkstemp(".so", dir=Path(folder).parent)
         with open(handle, "wb") as file:
@@ -64,7 +68,7 @@ def _start_warm(request, folder):
         variables["LD_PRELOAD"] = f"{library} {variables.get('LD_PRELOAD', '')}"
     with theirs:
         process = subprocess.Popen(
-            [sys.executable, "-c", _WARM.format(request["uses_frameworks"])],
+            [sys.executable, "-c", _WARM.format(bool(request["framework_variables"]))],
             env=variables,
             cwd=_LEAN,
             stdin=theirs,
@@ -83,6 +87,7 @@ def _can_serve(request):
 
 
 def _serve(listener, folder, warm):
+    wanted = Counter()
     while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:
         # If the channel closes without an answer, the stub starts cold.
         with listener.accept()[0] as channel, suppress(OSError, EOFError):
@@ -94,7 +99,13 @@ def _serve(listener, folder, warm):
             # Forks of one process have the same hashes and addresses. That would hide an order of
             # a set on which workers disagree, so neighbors come from different processes.
             key = frozenset(variables.items()), threads, request["has_odd_rank"]
-            key += request["uses_frameworks"], request["wrong_clock"]
+            key += (request["wrong_clock"],)
+            if theirs := request["framework_variables"]:
+                wanted[longer := (*key, frozenset(theirs.items()))] += 1
+                if wanted[longer] > PLAIN_STARTS:
+                    key = longer
+                else:
+                    request["framework_variables"] = None
             warm[key] = warm.pop(key, None) or _start_warm(request, folder)
             socket.send_fds(warm[key][1], [b"."], [channel.fileno()])
             if len(warm) > _MOST_WARM:

@@ -85,12 +85,13 @@ def _program_to_fork():
     return text if is_suited else ""
 
 
-def _uses_frameworks(program):
-    # Without this variable, they would read HOME.
-    if "HF_HOME" not in os.environ:
-        return False
+def _framework_variables(program):
+    """Return what the frameworks' libraries read; None if a fork must not have imported those."""
     sets_variable = re.search(rf"""environ\b.*["']({_READ_BY_FRAMEWORKS})""", program)
-    return bool(re.search(_FRAMEWORKS, program)) and not sets_variable
+    # Without HF_HOME, they would read HOME.
+    if sets_variable or "HF_HOME" not in os.environ or not re.search(_FRAMEWORKS, program):
+        return None
+    return {k: v for k, v in os.environ.items() if re.match(_READ_BY_FRAMEWORKS, k)}
 
 
 def open_files():
@@ -156,10 +157,9 @@ def namespace(kind):
     return os.readlink(path) if os.path.lexists(path) else ""
 
 
-def _import_variables(uses_frameworks):
+def _import_variables():
     """Return them in one spelling, since each set of them costs a warm process."""
-    read = f"{_READ_AT_IMPORT}|{_READ_BY_FRAMEWORKS}" if uses_frameworks else _READ_AT_IMPORT
-    variables = {k: v for k, v in os.environ.items() if re.match(read, k)}
+    variables = {k: v for k, v in os.environ.items() if re.match(_READ_AT_IMPORT, k)}
     if sys.orig_argv[1] == "-u":
         variables["PYTHONUNBUFFERED"] = "1"
     defaults = {"LANG": "C.UTF-8", "LC_CTYPE": "C.UTF-8"}
@@ -170,16 +170,15 @@ def _import_variables(uses_frameworks):
 def _describe(pool, program, files, blocked):
     import resource
 
-    uses_frameworks = _uses_frameworks(program)
     rank = next((os.environ[name] for name in _RANKS if name in os.environ), "0")
     umask = os.umask(0)
     os.umask(umask)
     limits = [value for name, value in vars(resource).items() if name.startswith("RLIMIT_")]
     return {
-        "import_variables": _import_variables(uses_frameworks),
+        "import_variables": _import_variables(),
         "writes_bytecode": not sys.dont_write_bytecode,
         "has_odd_rank": rank.endswith(tuple("13579")),
-        "uses_frameworks": uses_frameworks,
+        "framework_variables": _framework_variables(program),
         "confinement": confinement(),
         "rights": rights(),
         "user": _plain_user(),
