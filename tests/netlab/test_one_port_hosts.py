@@ -222,6 +222,7 @@ def run(way, *children):
     [one.start() for one in started], [one.join() for one in started]
 if __name__ == "__main__":
     dist.init_process_group("gloo")
+    dist.barrier()  # Otherwise gloo may still be connecting on the other worker.
     dist.destroy_process_group()
     run("spawn", ("spawned", RANK))
     run("fork", ("forked", RANK))
