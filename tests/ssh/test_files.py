@@ -202,3 +202,19 @@ def test_only_old_mirrors_without_an_only_copy_are_pruned(tmp_path):
         prune(mirrors)
     assert [name for name in extras if not (mirrors / name / "work/p/a").exists()] == ["old"]
     assert (mirrors / "old/aside/1/a").exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "temporary"),
+    [("a", ".a.x7Qk2Z"), (".hidden", ".hidden.x7Qk2Z"), ("n" * 255, f".{'n' * 247}.x7Qk2Z")],
+    ids=["plain", "hidden", "long"],
+)
+def test_a_temporary_file_of_rsync_is_no_result(tmp_path, name, temporary):
+    source = make(tmp_path / "source", {f"data/{name}": "whole"})
+    prepare(Mirror(root := make(tmp_path / "mirror", {"lock": ""}), "p", "first"), source)
+    make(root / "work/p", {f"data/{temporary}": "wh", "data/.other.x7Qk2Z": "a program's"})
+    mirror = Mirror(root, "p", "second")
+    mirror.scan()
+    assert list(mirror.leftovers()) == ["data/.other.x7Qk2Z"]
+    assert send(mirror, source)["kept"] == 1
+    assert [path.name for path in (mirror.work / "data").iterdir()] == [name]

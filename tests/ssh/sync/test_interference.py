@@ -82,7 +82,7 @@ assert sizes == { {path: len(text) for path, text in expected.items() if "aside"
 
 
 def test_an_old_checkpoint_stays_until_the_new_one_is_here_and_a_line_says_why(site):
-    (site.project / "1.pt").write_text(LARGE), (site.homes / "stalled").touch()
+    (site.homes / "stalled").touch()
     site.customize("""
 import sys
 if "arignote" in sys.orig_argv:
@@ -91,6 +91,8 @@ if "arignote" in sys.orig_argv:
 """)
     script = """
 import posix
+rank and write("1.pt", LARGE)
+barrier()
 rank or (write("2.pt", LARGE), write("latest", "2"), posix.unlink("1.pt"))
 barrier()
 assert Path(os.environ["ARIGNOTE_CONTROL"], "transfer").exists(), "the rules were not told"

@@ -56,6 +56,8 @@ class Change(NamedTuple):
     is_lazy: bool = False
     is_private: bool = False
     """Whether it must not reach a mirror."""
+    is_unannounced: bool = False
+    """Whether it is a removal in a mirror that may be no part of the run; see `deletions.py`."""
 
     @property
     def is_file(self) -> bool:

@@ -20,6 +20,7 @@ from __future__ import annotations
 import ctypes
 import json
 import os
+import re
 import shutil
 from collections.abc import Collection, Iterable
 from contextlib import suppress
@@ -49,6 +50,24 @@ from arignote.ssh.worker.placeholders import has_placeholders, is_placeholder, n
 RECORD, _TREES = "record.json", "trees"
 UNFINISHED = "unfinished"
 _ONE_WRITE_BYTES = 4096
+_OF_RSYNC = re.compile(r"(.*/)?\.([^/]+)\.[A-Za-z0-9]{6}", re.DOTALL)
+_LONG_NAME_BYTES = 200
+
+
+class _UnderWay:
+    """Has the paths of an interrupted transfer, and rsync's temporary files for them."""
+
+    def __init__(self, paths: Iterable[str]) -> None:
+        self.paths = set(paths)
+
+    def __contains__(self, path: str) -> bool:
+        if path in self.paths or not (match := _OF_RSYNC.fullmatch(path)):
+            return path in self.paths
+        # rsync shortens a long name, and adds no dot to a hidden one.
+        starts = tuple(f"{match[1] or ''}{dot}{match[2]}" for dot in ("", "."))
+        if len(os.fsencode(match[2])) > _LONG_NAME_BYTES:
+            return any(other.startswith(starts) for other in self.paths)
+        return not self.paths.isdisjoint(starts)
 
 
 class Mirror:
@@ -101,6 +120,10 @@ class Mirror:
         """Whether we know which of the mirror's files are copies."""
         return bool(self._last_run)
 
+    def is_intact(self) -> bool:
+        """Return whether the mirror and its records are still there while the workers run."""
+        return all(path.exists() for path in (self.work, self.targets, self.root / RECORD))
+
     def scan(self) -> Scanned:
         """List the mirror."""
         scan = Scan(self.work, is_filtered=False)
@@ -113,7 +136,7 @@ class Mirror:
         folders = [f for f, packed in self._now.items() if packed != self.ours.get(f)]
         if not (folders and self.has_record):
             return {}
-        journal, pending, found = Journal(self.journal), set(self._pending), {}
+        journal, pending, found = Journal(self.journal), _UnderWay(self._pending), {}
         ours, theirs = self._records(folders, journal)
         for path, entry in changed(unpacked(self._now, folders), ours).items():
             if entry.type == Type.FOLDER or path in pending or is_placeholder(entry.target):
@@ -167,7 +190,7 @@ class Mirror:
         self._wanted = folders
         wanted, now = unpacked(self._wanted, folders), unpacked(self._now, self._differing)
         ours, theirs = self._records(self._differing, Journal(self.journal))
-        written, pending = changed(now, ours), set(self._pending)
+        written, pending = changed(now, ours), _UnderWay(self._pending)
         kept, aside = 0, Aside(self.root / "aside")
         for path, entry in written.items():
             is_known = path in pending or is_same(entry, wanted.get(path))
@@ -175,7 +198,7 @@ class Mirror:
                 aside.keep(self.work / path, path)
                 del now[path]
                 kept += 1
-        usable = (now.keys() & theirs.keys()) - written.keys() - pending
+        usable = (now.keys() & theirs.keys()) - written.keys() - pending.paths
         usable = {path for path in usable if not is_placeholder(now[path].target)}
         needed = changed(wanted, {path: theirs[path] for path in usable})
         doubtful = {

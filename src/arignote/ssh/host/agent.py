@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import faulthandler
 import os
+import platform
 import queue
 import signal
 import threading
@@ -12,6 +13,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import NoReturn
 
 from arignote.base.errors import UserError, require_linux
@@ -38,7 +40,7 @@ class Agent:
         self._calls.has_deadline = False
         self._calls.server = Server[protocol.Agent](protocol.Agent, self)
         self.host, self.port, self.transfer = Machine(), ports.Port(), Receiver(channel)
-        self.mirrors = Files(self._calls)
+        self.mirrors = Files(self._calls, self._give_up)
         self.external = self.mirrors.external
         self.torchrun = Torchrun(channel, self.mirrors)
 
@@ -78,6 +80,14 @@ class Agent:
             else:
                 self._calls.receive(data)
         self._exit(0)
+
+    def _give_up(self, mirror: Path) -> None:
+        """End the agent, so that the launcher treats this host as lost."""
+        line = f"somebody has deleted {mirror} on {platform.node()}; your folder stays as it is"
+        self._channel.tell("said", line=line)
+        # The caller holds a lock that the clean-up needs.
+        self._channel.close()
+        os.kill(os.getpid(), signal.SIGTERM)
 
     def _crash(self, error: BaseException | None) -> NoReturn:
         """Print the traceback, which the launcher shows, and end the agent."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import shutil
 import threading
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 from arignote.base import control
@@ -22,6 +22,7 @@ from arignote.ssh.protocol.agent import Leftover, Mirrors, Prepared, Scanned, Wr
 from arignote.ssh.protocol.disk import Launcher
 from arignote.ssh.rpc.calls import Calls
 from arignote.ssh.rpc.interfaces import Server, stub
+from arignote.ssh.sync.deletions import Deletions
 from arignote.ssh.sync.endpoint import Endpoint
 from arignote.ssh.sync.for_workers import ForWorkers
 from arignote.ssh.sync.listener import WorkerSocket
@@ -33,9 +34,14 @@ from arignote.ssh.worker.protocol import Workers
 
 
 class Files(Mirrors):
-    """The mirrors that this agent has locked, and the service of one of them."""
+    """The mirrors that this agent has locked, and the service of one of them.
 
-    def __init__(self, calls: Calls) -> None:
+    Args:
+        on_lost: is called with a mirror that somebody has removed during the run.
+    """
+
+    def __init__(self, calls: Calls, on_lost: Callable[[Path], None]) -> None:
+        self._on_lost = on_lost
         self._mirrors: dict[str, Mirror] = {}
         """By the launcher's paths of their folders."""
         self.control_folder: Path | None = None
@@ -85,6 +91,9 @@ class Files(Mirrors):
         service = self._begin(mirror, Scanner(watch, mirror.ours), disk, ahead)
         service.endpoint.lazy.update(mirror.lazy)
         service.endpoint.tails = Tails(mirror.work)
+        service.endpoint.deletions = Deletions(
+            mirror.is_intact, partial(self._on_lost, mirror.root)
+        )
         service.absolute.add(aliases)
         orders = {path: other.theirs for path, other in self._mirrors.items()}
         workers = ForWorkers(service, ranks, original, orders)

@@ -17,6 +17,8 @@ A *disk* is the user's folder or a mirror, and has a number; hosts that share a 
 A *version* is a closed file, symlink or folder, and the *head* is the version that all disks should
 have at a path. A version that is not the head goes *aside*, into `.arignote/aside`.
 
+A mirror is only a cache, so its deletions are examined first (`deletions.py`).
+
 Open files are the exception. `logs.py` appends new lines in place, and a barrier takes snapshots of
 mappings and of texts that end with a whole line.
 """

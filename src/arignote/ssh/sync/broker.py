@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from arignote.ssh.disk.changes import FOLDER, HOME, Change, Move, Problem, Report
+from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, Move, Problem, Report
 from arignote.ssh.disk.listing import ancestors, is_plain, parent_of
 from arignote.ssh.sync.endpoint import Endpoint
 from arignote.ssh.sync.reconcile import Outcome, decide, precedes
@@ -54,6 +54,7 @@ class Broker:
         paths: the latest path of each content id.
         lazy_bytes: for each folder, the size of the checkpoints that the run has saved in it.
         waiters: how many requests of workers are waiting for files.
+        on_resent: is called with a disk that has lost one of the user's files, and gets it again.
         is_lost: returns whether the connection to a disk has ended.
     """
 
@@ -69,6 +70,7 @@ class Broker:
         self.numbers = itertools.count(1)
         self.waiters = 0
         self.why_closed = ""
+        self.on_resent: Callable[[int], None] = lambda _: None
         self.is_lost: Callable[[int], bool] = lambda _: False
         self.on_lost_edit: Callable[[Change], None] = lambda _: None
         self._moves: dict[str, tuple[int, Move]] = {}
@@ -162,8 +164,13 @@ class Broker:
             return
         # The user's folder already shows its own change, which then has no rival.
         head = self.heads.get(path, Change(path)) if disk == HOME else self.head(path)
+        if change.is_unannounced and head.entry and not _is_of_run(head):
+            self.assign(disk, path)
+            self.on_resent(disk)
+            return
         # A host that changes a path again has given up its own earlier version.
-        self._drop_loser(disk, path)
+        if not change.is_unannounced:
+            self._drop_loser(disk, path)
         outcome = decide(head, change, self._ranks)
         if outcome is Outcome.LOSES:
             # Only this disk has left the head, so only it must get the head back.
@@ -176,7 +183,7 @@ class Broker:
         # which shows as known contents under a new name.
         before = self.paths.get(change.content_id, path) if change.is_file else path
         for other in range(len(self.tasks)):
-            if not change.entry:
+            if not (change.entry or change.is_unannounced):
                 self._drop_loser(other, path)
             elif before != path and (loser := self.losers.pop((other, before), None)):
                 self.lose(loser._replace(path=path))
@@ -228,3 +235,9 @@ class Broker:
             # The version has no place left, but the mover has never seen it, so it must be kept.
             self._orphans.add(version.content_id)
             self.lose(version)
+
+
+def _is_of_run(version: Change) -> bool:
+    """Return whether the run has made a version. Compiled code saves without telling us."""
+    is_new = version.time > 0 and not version.content_id.startswith(START)
+    return is_new and (version.by_worker or version.is_lazy or version.content_id == FOLDER)

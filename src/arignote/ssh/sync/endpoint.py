@@ -17,6 +17,7 @@ from arignote.ssh.disk.privacy import why_it_stays
 from arignote.ssh.disk.staging import move
 from arignote.ssh.disk.tree import MOST_HARD_LINKED
 from arignote.ssh.disk.writers import is_being_written
+from arignote.ssh.sync.deletions import Deletions
 from arignote.ssh.sync.scanner import Scanner
 from arignote.ssh.sync.tails import Tails
 from arignote.ssh.sync.times import Clock
@@ -62,6 +63,7 @@ class Endpoint:
         self.lock = threading.RLock()
         self.clock = Clock(self.root)
         self.tails: Tails | None = None
+        self.deletions: Deletions | None = None
         self.count = self.barriers = self.finished_barriers = 0
         self.changed_at: dict[str, int] = {}
         self.changed_folders: set[str] = set()
@@ -80,6 +82,11 @@ class Endpoint:
         self._changes: dict[str, Change] = {}
         self._moves: list[Move] = []
         self._closed: list[str] = []
+
+    @property
+    def unsettled(self) -> Collection[str]:
+        """The paths that are missing, and whose removal is not recorded yet."""
+        return self.deletions.unsettled if self.deletions else ()
 
     def version_at(self, path: str) -> Change:
         """Return the version that this disk has at a path, or a removal."""
@@ -110,7 +117,7 @@ class Endpoint:
             also: see `Scanner.differences`.
             snapshots: the files to take as they are, even if they are open.
         """
-        paths = [*also, *snapshots]
+        paths = [*also, *snapshots, *self.unsettled]
         # Each barrier comes here several times.
         if not (paths or self.unfinished or self.blocked or self.lazy) and self.watch.is_quiet():
             return
@@ -120,13 +127,22 @@ class Endpoint:
         self.unfinished &= found.keys()
         olds = {path: identity(self.scanner.get(path)) for path in found}
         renamed = {old: self.version_at(path) for path, old in olds.items()}
+        moves = self.watch.take_moves()
+        unannounced = self._unannounced(found, moves)
+        if self.deletions and self.deletions.is_over:
+            return
         for path, entry in sorted(found.items()):
             source = None if identity(entry) == olds[path] else renamed.get(identity(entry))
-            self._record(path, entry, source, may_be_open=path in snapshots)
+            if path not in self.unsettled:
+                self._record(path, entry, source, may_be_open=path in snapshots)
+        for path in unannounced.difference(self.unsettled):
+            self._changes[path] = self._changes[path]._replace(is_unannounced=True)
         for folder in {parent_of(path)[:-1] for path in found} - {""}:
             self.clock.correct(folder, entry_at(self.root, folder))
-        for moved in self.watch.take_moves():
-            self._moves.append(moved._replace(time=moved.time - self.clock.ahead_seconds))
+        for moved in moves:
+            # A deletion would also act on the versions that are on their way here.
+            if moved.target or not self.deletions or self.deletions.is_announced(moved.source):
+                self._moves.append(moved._replace(time=moved.time - self.clock.ahead_seconds))
             if not moved.target:
                 self.deleted_in |= dict.fromkeys(ancestors(moved.source), time.monotonic())
         self._closed += [path for path in self.blocked if not self.is_open(path)]
@@ -179,6 +195,21 @@ class Endpoint:
         self.note(version := version._replace(time=entry.mtime_ns / 1e9), entry)
         self.unsent[path] = version
         return version
+
+    def _unannounced(self, found: dict[str, Entry | None], moves: list[Move]) -> set[str]:
+        """Return the paths that have gone from a mirror, and neither by a worker nor a rename."""
+        if self.deletions is None:
+            return set()
+        renamed = set(map(identity, filter(None, found.values())))
+        sources = {move.source for move in moves if move.target in found}
+
+        def is_renamed(path: str) -> bool:
+            old = self.scanner.get(path)
+            if old and old.type == Type.FOLDER:
+                return not sources.isdisjoint((path, *ancestors(path)))
+            return identity(old) in renamed
+
+        return self.deletions.settle([p for p in found if not (found[p] or is_renamed(p))])
 
     def _record(
         self, path: str, entry: Entry | None, source: Change | None, *, may_be_open: bool
@@ -281,7 +312,11 @@ class Endpoint:
 
     def _adopt_writes(self, found: dict[str, Entry | None]) -> None:
         """Compiled code writes through a placeholder, so its file must take that link's place."""
-        if not (self.lazy and self.targets and (names := os.listdir(self.targets))):  # noqa: PTH208
+        names = []
+        # Whoever clears the cache may begin with this folder.
+        with suppress(FileNotFoundError):
+            names = os.listdir(self.targets) if self.lazy and self.targets else []  # noqa: PTH208
+        if not names:
             return
         written = {f"{self.targets}/{name}" for name in names}
         # The script may have renamed the link since.

@@ -73,6 +73,7 @@ class ForWorkers(Workers):
         service.publish(
             [""] if endpoint.watch.why_unwatched else list(endpoint.hard_linked), mapped
         )
+        service.settle_deletions()
         if endpoint.unfinished and (texts := service.open_texts()):
             service.publish((), texts)
         with endpoint.lock:
@@ -110,6 +111,8 @@ class ForWorkers(Workers):
         begun, is_in_vain = time.monotonic(), False
         if may_ask:
             self._service.publish()
+            if path in endpoint.unsettled:
+                self._service.settle_deletions()
             is_in_vain = not (self._launcher.catch_up(path, access) or insists)
         if access is Access.READ:
             with endpoint.lock:
@@ -128,7 +131,12 @@ class ForWorkers(Workers):
             return
         endpoint, keeps = self._endpoint, "w" not in mode and "x" not in mode
         with endpoint.lock:
+            self._withdraw(path)
             old, is_unsent = endpoint.current(path), path in endpoint.unsent
+        if keeps and path in endpoint.unsettled:
+            # The few new bytes must not replace the whole file in the user's folder.
+            self._service.settle_deletions()
+            self._flush(path)
         if is_unsent and keeps:
             self._flush(path)
         elif is_unsent:
@@ -146,13 +154,14 @@ class ForWorkers(Workers):
             until = time.monotonic() + _IN_USE_SECONDS
             self._service.transition.in_use |= dict.fromkeys(ancestors(path), until)
 
-    def before_removal(self, path: str, target: str | None) -> bool:
+    def before_removal(self, path: str, target: str | None, or_below: bool) -> bool:
         """Wait for the files that a deletion or a rename must act on.
 
         Returns whether the worker must call `after_move`.
 
         Args:
             target: the new name, which is empty outside the folder; None for a deletion.
+            or_below: whether what lies in a folder goes too.
         """
         endpoint = self._endpoint
         if not is_plain(path):
@@ -180,6 +189,14 @@ class ForWorkers(Workers):
             self._service.publish()
             if endpoint.disk == HOME or endpoint.unsent:
                 self._launcher.flush(None)
+        # This comes after the waits, which may be longer than an announcement lasts.
+        with endpoint.lock:
+            if target:
+                self._withdraw(target)
+            if endpoint.deletions:
+                endpoint.deletions.announce(path)
+                if or_below:
+                    endpoint.deletions.announce(f"{path}/")
         return is_folder or path in endpoint.lazy
 
     def after_move(self, path: str) -> None:
@@ -200,6 +217,13 @@ class ForWorkers(Workers):
         """
         if old.size >= LARGE_BYTES and self._launcher.is_under_way(old.content_id):
             self._service.contents.preserve(old.content_id, copies=in_place)
+
+    def _withdraw(self, path: str) -> None:
+        """End the announcements for a path that is written again; the caller holds the lock."""
+        deletions = self._endpoint.deletions
+        if deletions and deletions.announcements_for(path):
+            self._endpoint.refresh([""] if self._endpoint.watch.why_unwatched else [])
+            deletions.withdraw(path)
 
     def _flush(self, path: str | None) -> None:
         self._service.publish()

@@ -56,6 +56,14 @@ class Notices:
             "see its part: let each worker write a file of its own, or use a shared folder",
         )
 
+    def resent(self, disk: int) -> None:
+        """Say that a deletion in a mirror is undone."""
+        self.once(
+            disk,
+            "has lost files of yours from its copy, and gets them again: a script must delete "
+            "those with Python",
+        )
+
     def fetching(self, disk: int, version: Change) -> None:
         """Name a large checkpoint for which a worker waits."""
         if version.size >= _ANNOUNCED_BYTES:

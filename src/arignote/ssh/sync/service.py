@@ -21,6 +21,7 @@ from arignote.ssh.sync.tails import ends_with_line
 from arignote.ssh.sync.transition import Transition
 
 _IDLE_SECONDS = 0.5
+_SETTLING_SECONDS = 0.1
 _CLOSE_SECONDS = 2.0
 
 
@@ -115,6 +116,13 @@ class Service(Disk):
                             endpoint.note_synced(self._unwritten.pop(path))
                     endpoint.save_journal()
 
+    def settle_deletions(self) -> None:
+        """Publish the deletions that no worker has announced, once they have paused."""
+        awaited = set(self.endpoint.unsettled)
+        while not awaited.isdisjoint(self.endpoint.unsettled):
+            time.sleep(_SETTLING_SECONDS)
+            self.publish()
+
     def look(self, path: str, reads: bool) -> bool:
         """Publish, since a worker needs a path; return whether this disk has anything there.
 
@@ -150,6 +158,9 @@ class Service(Disk):
                 self.endpoint.refresh()
             self.contents.staging.close()
             self.endpoint.journal = None
+            if self.endpoint.deletions:
+                # The next transfer removes files, which a late thread must not take for a loss.
+                self.endpoint.deletions.is_over = True
             self.endpoint.lock.release()
         self.absolute.close()
         self.endpoint.watch.close()
@@ -177,6 +188,7 @@ class Service(Disk):
         self._is_over.set()
         endpoint = self.endpoint
         self.publish([""])
+        self.settle_deletions()
         with endpoint.lock:
             whole = [path for path in endpoint.unfinished if has_succeeded or is_log(path)]
             # A table that grows by lines is worth having, unless it would replace a whole one.

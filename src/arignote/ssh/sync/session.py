@@ -59,6 +59,7 @@ class Session:
         self.logs = Logs(self.broker, self.service.transition)
         self.notices = Notices(self.names, lowest.index(0) if 0 in lowest else HOME, self._say)
         self.broker.on_lost_edit = self.notices.lost_edit
+        self.broker.on_resent = self.notices.resent
         self._waits = Waits(self.broker, self.logs, self.notices)
         self._cycle = Cycle(
             self.broker, self.service.contents, self.logs, self.notices, self._waits, self._order

@@ -55,6 +55,8 @@ class Transition:
         self.arrived: dict[str, int] = {}
         self.in_use: dict[str, float] = {}
         self._deferred_at: dict[str, float] = {}
+        self._spared: set[str] = set()
+        """The content ids of the files that an unannounced removal has displaced."""
 
     def apply(
         self, changes: Sequence[Change], seen: int, kept: Collection[str] | None
@@ -127,7 +129,8 @@ class Transition:
             if path not in endpoint.watch.incomplete:
                 endpoint.blocked.add(path)
             return Why.OPEN
-        if endpoint.changed_at.get(path, 0) > seen or path in endpoint.unfinished:
+        is_unrecorded = path in endpoint.unfinished or path in endpoint.unsettled
+        if endpoint.changed_at.get(path, 0) > seen or is_unrecorded:
             # The broker has decided without this disk's latest change. To obey would destroy a
             # version that it has never weighed, so it must hear of that one first.
             return Why.LATER
@@ -245,6 +248,8 @@ class Transition:
             is_swapped, entry = _swap_checked(new, whole, old_entry, entry)
             if not is_swapped:
                 return Why.LATER
+            if change.is_unannounced:
+                self._spared.add(old.content_id)
             if old_entry and path not in endpoint.lazy:
                 self._hold(new, old._replace(entry=old_entry), kept)
             new.unlink(missing_ok=True)
@@ -273,10 +278,10 @@ class Transition:
             self._contents.displaced[old.content_id] = location, old
 
     def _is_users(self, version: Change) -> bool:
-        is_older = version.content_id.startswith(START)
+        must_stay = version.content_id.startswith(START) or version.content_id in self._spared
         # Compiled code writes checkpoints without telling us, and they must not pile up aside.
         is_of_run = version.by_worker or version.is_lazy
-        return self._endpoint.disk == HOME and (is_older or not is_of_run)
+        return self._endpoint.disk == HOME and (must_stay or not is_of_run)
 
 
 def _with_properties(file: Path, wanted: Entry, path: str) -> Entry:

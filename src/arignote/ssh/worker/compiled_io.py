@@ -1,10 +1,8 @@
-"""Ask for files on behalf of compiled code and other programs, which bypass Python's `open`."""
+"""Ask for files on behalf of compiled code, which bypasses Python's `open`."""
 
 from __future__ import annotations
 
 import os
-import re
-import subprocess
 import sys
 from collections.abc import Callable
 from functools import wraps
@@ -12,35 +10,9 @@ from typing import Any
 
 from arignote.base.internals import registry
 from arignote.ssh.worker.paths import paths
-from arignote.ssh.worker.replacing import imitation, replace
+from arignote.ssh.worker.replacing import imitation
 
 Function = Callable[..., Any]
-_READS_NO_CHECKPOINT = re.compile(
-    r"(\S*/)?(python[\d.]*|git|nvidia-smi|rocm-smi|uname|hostname|lscpu|ldconfig|which|file|df|pip"
-    r"|(\S*-)?(gcc|g\+\+)|cc|c\+\+|clang\S*|ld|objdump|nvcc|ptxas\S*|ninja|wandb-\w+|openssl)"
-    r"( [^;&|\n]*)?"
-)
-"""Libraries start these programs by themselves. A Python has our patches."""
-
-
-def patch_programs() -> None:
-    """Fetch all checkpoints before another program starts, since it may read any."""
-    for name in ("system", "execv", "execve", "posix_spawn", "posix_spawnp"):
-        replace(os, name, lambda original: _starting(original, 0))
-    registry.replace(subprocess.Popen, "__init__", _starting(subprocess.Popen.__init__, 1))
-
-
-def _starting(original: Function, position: int) -> Function:
-    @wraps(original)
-    def start(*arguments: Any, **options: Any) -> Any:
-        command = arguments[position] if len(arguments) > position else options.get("args")
-        program = command[0] if command and isinstance(command, list | tuple) else command
-        may_read = program != sys.executable and not _READS_NO_CHECKPOINT.fullmatch(str(program))
-        if may_read and paths().agent.has_copies:
-            paths().agent.disk.fetch("", waits=False)
-        return original(*arguments, **options)
-
-    return start
 
 
 def noting_write(save: Function, name: str = "f") -> Function:

@@ -18,7 +18,7 @@ from functools import cache, partial
 from typing import Any
 
 from arignote.base.internals import registry
-from arignote.ssh.worker import compiled_io, removals, sentinels
+from arignote.ssh.worker import programs, removals, sentinels
 from arignote.ssh.worker.listings import Listings
 from arignote.ssh.worker.locks import shared_flock
 from arignote.ssh.worker.paths import Paths, paths
@@ -63,7 +63,7 @@ def install() -> None:
     registry.replace(io, "FileIO", imitation(io.FileIO, _open(paths(), io.FileIO)))
     replace(fcntl, "flock", partial(shared_flock, paths()))
     removals.install(paths())
-    compiled_io.patch_programs()
+    programs.install()
 
 
 def _open(paths: Paths, original: Function) -> Function:

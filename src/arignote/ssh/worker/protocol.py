@@ -42,7 +42,7 @@ class Workers(Protocol):
     def before_write(self, path: str, mode: str) -> None:
         """Prepare for an `open` in this mode."""
 
-    def before_removal(self, path: str, target: str | None) -> bool:
+    def before_removal(self, path: str, target: str | None, or_below: bool) -> bool:
         """Prepare for a deletion or a rename; return whether `after_move` must follow."""
 
     def after_move(self, path: str) -> None:

@@ -35,7 +35,7 @@ def _remove(paths: Paths, original: Function) -> Function:
     def remove(path: Any, *, dir_fd: int | None = None) -> None:
         path = paths.located(path)
         if not getattr(_in_tree, "is_set", False):
-            _before_deletion(paths, path, dir_fd)
+            _before_deletion(paths, path, dir_fd, or_below=False)
         try:
             original(path, dir_fd=dir_fd)
         except FileNotFoundError:
@@ -49,7 +49,7 @@ def _rmtree(paths: Paths, original: Function) -> Function:
     @wraps(original)
     def rmtree(path: Any, *arguments: Any, **options: Any) -> None:
         path, dir_fd = paths.located(path), options.get("dir_fd")
-        _before_deletion(paths, path, dir_fd)
+        _before_deletion(paths, path, dir_fd, or_below=True)
         while True:
             _in_tree.is_set = True
             try:
@@ -67,9 +67,9 @@ def _rmtree(paths: Paths, original: Function) -> Function:
     return rmtree
 
 
-def _before_deletion(paths: Paths, path: Any, dir_fd: int | None) -> None:
+def _before_deletion(paths: Paths, path: Any, dir_fd: int | None, *, or_below: bool) -> None:
     if own := paths.within(paths.real(path, dir_fd, follows=False)):
-        paths.agent.disk.before_removal(own, None)
+        paths.agent.disk.before_removal(own, None, or_below)
 
 
 def _rename(paths: Paths, original: Function) -> Function:
@@ -78,7 +78,7 @@ def _rename(paths: Paths, original: Function) -> Function:
         old = paths.real(src, folders.get("src_dir_fd"), follows=False)
         new = paths.real(dst, folders.get("dst_dir_fd"), follows=False)
         source, target = paths.within(old), paths.within(new) or ""
-        must_wait = source and paths.agent.disk.before_removal(source, target)
+        must_wait = source and paths.agent.disk.before_removal(source, target, or_below=True)
         paths.find_folder(os.path.dirname(new))
         try:
             original(src, dst, **folders)

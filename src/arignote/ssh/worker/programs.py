@@ -1,0 +1,128 @@
+"""Fetch the checkpoints that another program may read, since it has none of our patches.
+
+An installed program gets those that its words name, also within a folder or by a pattern. The
+user's own programs and shell scripts may read any, and so get all.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from functools import wraps
+from typing import Any
+
+from arignote.base.internals import registry
+from arignote.ssh.worker.paths import paths
+from arignote.ssh.worker.replacing import replace
+
+Function = Callable[..., Any]
+_READS_NONE = re.compile(
+    r"python[\d.]*|pip|git|mkdir|touch|echo|df|which|file|uname|hostname|lscpu|ldconfig|openssl"
+    r"|nvidia-smi|rocm-smi|wandb-\w+|(\S*-)?(gcc|g\+\+)|cc|c\+\+|clang\S*|ld|objdump|nvcc|ptxas\S*"
+    r"|ninja"
+)
+"""These need no checkpoint, even if they name its folder. A Python has our patches."""
+_SHELLS = ("sh", "bash", "dash", "zsh")
+_HIDE_WORDS = (*_SHELLS, "cd", "source", "eval", "xargs", "make")
+"""With one of these, the words do not show what is read."""
+_INSTALLED = ("/usr/", "/bin/", "/sbin/", "/opt/", "/snap/", "/nix/")
+_SCRIPTS = (".sh", ".bash", ".pl", ".rb", ".js", ".R", ".jl", ".lua")
+
+
+def install() -> None:
+    """Replace the functions that start programs."""
+    replace(os, "system", lambda original: _starting(original, _of_system))
+    for name in ("execv", "execve", "posix_spawn", "posix_spawnp"):
+        replace(os, name, lambda original: _starting(original, _of_exec))
+    registry.replace(subprocess.Popen, "__init__", _starting(subprocess.Popen.__init__, _of_popen))
+
+
+def _of_system(command: Any) -> tuple[list[Any], Any]:
+    return ["sh", "-c", command], None
+
+
+def _of_exec(path: Any, argv: Any, *_: Any, **__: Any) -> tuple[list[Any], Any]:
+    return [path, *argv[1:]], None
+
+
+def _of_popen(_: Any, args: Any, *__: Any, **options: Any) -> tuple[list[Any], Any]:
+    # To read an iterator would empty it.
+    words = list(args) if isinstance(args, list | tuple) else [args]
+    if options.get("executable") and not options.get("shell"):
+        words[0] = options["executable"]
+    return ["sh", "-c", *words] if options.get("shell") else words, options.get("cwd")
+
+
+def _starting(original: Function, command_of: Callable[..., tuple[list[Any], Any]]) -> Function:
+    @wraps(original)
+    def start(*arguments: Any, **options: Any) -> Any:
+        if paths().agent.has_copies:
+            try:
+                words, folder = command_of(*arguments, **options)
+                wanted = set(_wanted([*map(os.fsdecode, words)], os.fsdecode(folder or ".")))
+            except (TypeError, ValueError, LookupError):
+                wanted = {""}
+            for path in [""] if "" in wanted else sorted(wanted):
+                paths().agent.disk.fetch(path, waits=False)
+        return original(*arguments, **options)
+
+    return start
+
+
+def _wanted(words: Sequence[str], folder: str) -> Iterator[str]:
+    """Yield the paths in the working folder that a command may read; an empty one means all."""
+    name = os.path.basename(words[0])
+    if words[0] == sys.executable or _READS_NONE.fullmatch(name):
+        return
+    if name in _SHELLS and len(words) == 3 and re.fullmatch("-[a-z]*c", words[1]):
+        if re.search("[$`]", words[2]):
+            yield ""
+        for command in _commands_in(words[2].replace("\\\n", "")):
+            yield from _wanted(command, folder)
+        return
+    # A program such as `timeout` or `env` runs one of its words.
+    hides = words[0] == "." or any(os.path.basename(word) in _HIDE_WORDS for word in words)
+    if hides or any(_is_own_program(word, folder) for word in words):
+        yield ""
+    for word in words[1:]:
+        for text in {word, *re.split("[=,:@]", word), word[2:] if word[:1] == "-" else word} - {""}:
+            whole = os.path.join(folder, os.path.expanduser(text))
+            for path in (whole, *(glob.iglob(whole) if re.search(r"[*?[]", text) else ())):
+                real = paths().real(path)
+                if (own := paths().within(real)) is not None:
+                    yield own
+                elif ".." in text and paths().agent.root.startswith(f"{real}/"):
+                    yield ""
+        if re.search(r"\{.*(,|\.\.).*\}", word):
+            yield ""
+
+
+def _commands_in(line: str) -> Iterator[list[str]]:
+    """Yield the words of each simple command in a shell's line."""
+    reader = shlex.shlex(line, posix=True, punctuation_chars=";&|()\n")
+    reader.whitespace, reader.commenters, reader.whitespace_split = " \t<>", "", True
+    words: list[str] = []
+    for word in (*reader, ";"):
+        if word.strip(";&|()\n"):
+            words.append(word)
+        elif word and words:
+            yield words
+            words = []
+
+
+def _is_own_program(word: str, folder: str) -> bool:
+    if word.endswith(_SCRIPTS):
+        return True
+    # `shutil.which` would fetch a checkpoint of that name, which is harmless: the word names it.
+    if not (found := shutil.which(os.path.join(folder, word) if "/" in word else word)):
+        return False
+    # An environment may lie in the working folder.
+    prefixes = (*_INSTALLED, f"{sys.prefix}/", f"{sys.base_prefix}/")
+    is_ours = os.path.basename(found).startswith("arignote-")
+    return not (is_ours or paths().real(found).startswith(prefixes))
