@@ -71,7 +71,8 @@ def test_new_durations_replace_the_stored_ones(tmp_path, monkeypatch):
         """<testsuite><testcase classname="tests.x.test_a" name="test_a[a b]" time="2"/>
         <testcase classname="tests.x.test_a" name="test_a[failed]" time="99"><error/></testcase>
         <testcase classname="tests.x.test_a.TestB" name="test_b" time="1.5"/>
-        <testcase classname="tests.x.test_a" name="test_c" time="0.5"/></testsuite>"""
+        <testcase classname="tests.x.test_a" name="test_c" time="0.5"/>
+        <testcase time="0.004"/></testsuite>"""
     )
     cases = dict.fromkeys(slow, "test-slow") | dict.fromkeys(quick, "test")
     durations.store(cases, durations.results_in(tmp_path / "report.xml"))

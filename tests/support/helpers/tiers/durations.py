@@ -72,7 +72,8 @@ def wall_seconds(seconds, jobs):
 def results_in(report):
     """Return the results by their cases, from a file that `pytest --junitxml` has written."""
     results = {}
-    for case in ElementTree.parse(report).iter("testcase"):
+    # A case that Ctrl-C has interrupted has no name, and no result.
+    for case in ElementTree.parse(report).iterfind(".//testcase[@name]"):
         tags = {child.tag for child in case}
         outcome = "skipped" if "skipped" in tags else "passed"
         outcome = "failed" if tags & {"failure", "error"} else outcome
