@@ -10,7 +10,7 @@ import pytest
 
 from arignote.ssh.disk import hub_cache, privacy
 from arignote.ssh.files.argument_paths import paths_in, rewritten
-from arignote.ssh.files.external_roots import ExternalScan, one_root
+from arignote.ssh.files.external_roots import one_root
 
 OTHER_DISK = """
 if os.path.exists(os.path.expanduser("~/own-disk")):
@@ -263,7 +263,7 @@ def test_no_link_in_the_working_folder_is_followed_for_a_folder_above_it(tmp_pat
     (project / ".arignote/aside/planted").symlink_to(tmp_path / "private")
     (project / "planted").symlink_to(".arignote/aside/planted")
     (project.parent / "mine").symlink_to(tmp_path / "private")
-    found = dict(ExternalScan(one_root([project.parent])).folders())
+    found = dict(one_root([project.parent]).scan().folders())
     assert sorted(found) == ["", "mine/", "project/"]
 
 

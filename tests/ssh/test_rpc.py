@@ -86,7 +86,7 @@ class Target:
 def ends():
     near = Calls(lambda frame: far.receive(frame), "b")
     far = Calls(near.receive, "a")
-    far.server = Server(Whole, Target())
+    far.servers[""] = Server(Whole, Target())
     return near, far, stub(Whole, near.call).part
 
 

@@ -5,18 +5,20 @@ from __future__ import annotations
 import os
 import re
 import shlex
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import accumulate, zip_longest
+from itertools import zip_longest
 from pathlib import Path
 
 from arignote.base.errors import shorten
 from arignote.ssh.connection import Event
-from arignote.ssh.disk import privacy, tree
-from arignote.ssh.disk.amount import FILES_PER_GB
+from arignote.ssh.disk import hub_cache, privacy
 from arignote.ssh.files import missing
 from arignote.ssh.files.argument_paths import is_folder
+from arignote.ssh.files.external_roots import ExternalRoot, measure
 from arignote.ssh.files.path_names import PathNames, with_tilde
 from arignote.ssh.files.unshared import HERE, MissingPath, Unshared, Use
+from arignote.ssh.host.command import is_shell_script
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
 from arignote.ssh.worker.external_uses import LISTS, READS
@@ -30,7 +32,16 @@ _OF_EACH_WORKER = re.compile(
     r"|(n|num_)?(device|gpu)(s|_ids?)?|nproc\w*|j|\w*(workers|threads|num_proc)"
 )
 """These options are meant to differ between workers or hosts."""
-_PERSONAL = ("Desktop", "Documents", "Downloads", "Pictures")
+_PERSONAL = frozenset(
+    {"Desktop", "Documents", "Downloads", "Music", "Pictures", "Public", "Videos"}
+    | {"Dropbox", "Nextcloud", "OneDrive"}
+)
+_OF_LIBRARY = re.compile(
+    r".*/(\.cache/(torch(/hub(/checkpoints)?)?|clip|whisper|(kagglehub|modelscope)(/\w+)?)"
+    r"|\.(fastai|keras)(/\w+)?|\.local/share|nltk_data)|/(mnt|media|opt|srv)"
+)
+_COLLECTION = re.compile(r".*/((\w+_)?datasets|models)", re.IGNORECASE)
+"""These two kinds of folders have many models or data sets."""
 
 
 class Differences:
@@ -43,6 +54,8 @@ class Differences:
         self._named: dict[bool, list[Path]] = {True: [], False: []}
         """The paths that a line has named, by whether the run has written them."""
         self._known: list[Path] = []
+        self._advised: dict[str, list[Path]] = defaultdict(list)
+        """The paths of `--copy` that each host needs."""
         self._commands: dict[tuple[int, int], tuple[list[str], list[int]]] = {}
         self._has_named_command = False
 
@@ -86,6 +99,16 @@ class Differences:
                 )
         self._hosts.poll()
 
+    def advice_for(self, host: str) -> str:
+        """Return the options that give a failed worker all that it has missed on a host."""
+        paths = self._advised[host]
+        outer = sorted(path for path in paths if not any(map(paths.__contains__, path.parents)))
+        return (
+            f"{host} has missed files of yours: add {' '.join(map(_option, outer))}"
+            if outer
+            else ""
+        )
+
     def _tell(self, missed: MissingPath) -> None:
         host, path, named = missed.use.host, missed.path, self._named[missed.is_new]
         # Workers that meet in a folder leave their locks there, and a copy would not help them.
@@ -113,21 +136,51 @@ class Differences:
 
     def _whole_of(self, missed: MissingPath) -> Path:
         """A program that has missed one file of a folder would next miss the others."""
-        whole = missed.path
-        if missed.use.how == LISTS:
-            return whole.parent
-        if not (missed.use.inode or is_folder(whole)) and self._may_advise(whole.parent):
-            whole = whole.parent
-        # If the user has followed our advice for several neighbors, we must not go on one by one.
-        neighbors = [path for path in self._job.copies if path.parent == whole.parent]
-        return whole.parent if neighbors[1:] and self._may_advise(whole.parent) else whole
+        host = missed.use.host
+        whole = (
+            missed.path.parent
+            if missed.use.how == LISTS and self._may_advise(missed.path.parent)
+            else missed.path
+        )
+        if missed.owner != HERE:
+            return whole
+        external = self._hosts.by_name[host].agent.external
+        for folder in whole.parents:
+            if self._is_too_broad(folder) or external.has_old_files(
+                self._names[host].usual(folder)
+            ):
+                break
+            # A project may have a folder `models`, with its other files beside that.
+            if not _COLLECTION.fullmatch(str(folder)):
+                if not self._fits(folder):
+                    break
+                whole = folder
+        return whole
 
     def _may_advise(self, folder: Path) -> bool:
-        if folder.name in _PERSONAL or not self._may_copy(folder):
-            return False
-        totals = (tree.totals(some) for _, some in tree.Scan(folder, is_filtered=True).folders())
-        needs = (max(files / FILES_PER_GB, size / 1e9) for files, size, _ in totals)
-        return all(gb <= self._job.settings.copy_gb for gb in accumulate(needs))
+        return not (self._is_too_broad(folder) or _COLLECTION.fullmatch(str(folder)))
+
+    def _is_too_broad(self, folder: Path) -> bool:
+        """Return whether we name neither this folder nor one above it."""
+        has_cache = any(
+            cache.is_relative_to(folder) for cache in hub_cache.folders(os.environ).values()
+        )
+        is_of_library = _OF_LIBRARY.fullmatch(str(folder))
+        return bool(
+            folder.name in _PERSONAL or has_cache or is_of_library or not self._may_copy(folder)
+        )
+
+    def _fits(self, folder: Path) -> bool:
+        scan = ExternalRoot([folder], folder).scan()
+        return (
+            measure(
+                scan,
+                self._job.settings.copy_gb,
+                allows_lazy=not is_shell_script(self._job.words),
+                seconds=0,
+            ).tree
+            is not None
+        )
 
     def _may_copy(self, folder: Path) -> bool:
         return not (privacy.why_never(folder) or Path.cwd().is_relative_to(folder))
@@ -137,10 +190,10 @@ class Differences:
         if privacy.why_never(whole) or not self._job.settings.copy_gb:
             there = Path(missed.use.path)
             return f"copy it with {missing.how_to_copy(missed.path, connection, there)}"
-        short = with_tilde(whole)
-        return (
-            f"add --copy {f'~/{shlex.quote(short[2:])}' if short[0] == '~' else shlex.quote(short)}"
-        )
+        if is_folder(whole) and self._is_too_broad(whole):
+            return "name the part of it that the program needs with --copy"
+        self._advised[missed.use.host].append(whole)
+        return f"add {_option(whole)}"
 
     def _compare_commands(
         self, host: str, training: int, ranks: list[int], words: list[str]
@@ -168,6 +221,11 @@ class Differences:
 
     def _say(self, line: str) -> None:
         self._hosts.events.put(Event("", "said", {"line": line}))
+
+
+def _option(path: Path) -> str:
+    short = with_tilde(path)
+    return f"--copy {f'~/{shlex.quote(short[2:])}' if short[0] == '~' else shlex.quote(short)}"
 
 
 def differing_argument(

@@ -1,4 +1,4 @@
-"""The launcher's side: give each host the working folder, and bring back what the run wrote."""
+"""The launcher's side: give each host the user's folders, and bring back what the run wrote."""
 
 from __future__ import annotations
 
@@ -17,23 +17,24 @@ from arignote.launch.hosts import Host
 from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.disk.backups import Aside
-from arignote.ssh.disk.listing import OURS, Listing
+from arignote.ssh.disk.listing import OURS, file_time_ns
 from arignote.ssh.disk.old_placeholders import repair
+from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.tree import Scan, Tree
+from arignote.ssh.disk.watch import MOUNTED
 from arignote.ssh.files import checkpoints, missing, refusals, shards
 from arignote.ssh.files.external_paths import ExternalPaths
 from arignote.ssh.files.hub_copies import HubCopies
 from arignote.ssh.files.mirror_set import MirrorSet
 from arignote.ssh.files.path_names import PathNames
+from arignote.ssh.files.run_notes import Noted, RunNote
 from arignote.ssh.host import command
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job, moved
-from arignote.ssh.sync.final_merge import FinalMerge
-from arignote.ssh.sync.notices import MOUNTED
-from arignote.ssh.sync.recovery import recover
-from arignote.ssh.sync.scanner import Scanner
-from arignote.ssh.sync.session import Session
-from arignote.ssh.sync.watch import Writes
+from arignote.ssh.sync.interrupted import InterruptedRuns
+from arignote.ssh.sync.recovery import recover, recover_all
+from arignote.ssh.sync.sessions import Sessions
+from arignote.ssh.worker.protocol import WORKING
 
 _MOST_NAMED = 20
 _LAST_LINES = 4
@@ -49,21 +50,19 @@ class Folders:
         self.root = Path.cwd()
         self.paths: dict[str, str] = {}
         """The working folder of each host."""
-        self.unreturned: set[str] = set()
-        """The hosts whose files have not come back since the workers have last started."""
-        self.has_external_left = False
-        """Whether files have stayed in a copy of a path outside the working folder."""
+        self._unreturned: set[tuple[str, str]] = set()
+        """The key and the host of each mirror whose files have not come back yet."""
         self._sharing: list[str] = []
         self._run = uuid.uuid4().hex
-        self._copies = MirrorSet(hosts, console, self.root, [], self._run)
+        self._copies = MirrorSet(hosts, console, Original.of_working(self.root), [], self._run)
+        self._note = RunNote(self.root, self._run)
         self._external = self._external_for([])
         self._hub = HubCopies(hosts, console, job.words, self._variables_for, self._most_gb)
         self._errors: dict[str, bytes] = {}
         """The end of what the workers of each host have printed to stderr."""
-        self._session: Session | None = None
-        self._watch: Writes | None = None
-        self._lazy: Listing = {}
-        self._hard_linked: set[str] = set()
+        self._sessions: Sessions | None = None
+        self._setups: dict[str, dict[str, Any]] = {}
+        self._ranks: dict[str, list[int]] = {}
         self._entered: dict[str, AgentConnection] = {}
         self._saves: set[Path] = set()
         self._begun_at = 0.0
@@ -79,6 +78,18 @@ class Folders:
         return [*self._external.remarked, *map(Path, self._external.left_out())]
 
     @property
+    def unreturned(self) -> dict[str, list[str]]:
+        """For each host, the mirrors whose files have not come back since the workers' start."""
+        found: dict[str, list[str]] = {}
+        for mirror in self._noted():
+            found.setdefault(mirror.host, []).append(mirror.path)
+        return found
+
+    @property
+    def _all_copies(self) -> list[MirrorSet]:
+        return [copies for copies in (self._copies, *self._external.copies) if copies.names]
+
+    @property
     def _remote(self) -> list[str]:
         return [connection.name for connection in self._hosts.connections if connection.is_remote]
 
@@ -87,7 +98,10 @@ class Folders:
         connections = self._hosts.by_name
         return {
             name: PathNames(
-                self.root, self.paths[name], connections[name].facts.home, self._originals(name)
+                self.root,
+                self.paths[name],
+                connections[name].facts.home,
+                self._originals(name) | self._mirrors_on(name),
             )
             for name in self._remote
         }
@@ -119,11 +133,13 @@ class Folders:
             )
         elif others:
             refusals.check_folder(self.root, others[0])
-            self._copies = MirrorSet(self._hosts, self._console, self.root, others, self._run)
-            self._external = self._external_for(others)
-        if self._job.copies:
-            # A host that mounts the working folder may still lack these paths.
-            self._external = self._external_for(self._remote)
+            self._copies.names = others
+        earlier = InterruptedRuns(self._hosts, self._console, self.root)
+        earlier.fetch()
+        self._saves = earlier.saves
+        self.move_half_written(0)
+        # A host that mounts the working folder may still lack the paths of `--copy`.
+        self._external = self._external_for(self._remote if self._job.copies else self.mirrored)
 
     def enter(self) -> None:
         """Let each new agent enter its folder."""
@@ -137,28 +153,21 @@ class Folders:
                 self._console.remark(line)
         repair(self.root)
         if not self.mirrored:
-            shards.check(self.root)
             self._external.compare({})
+            shards.check(self.root)
             self._send_external(is_first=is_first)
             return
         if names := self._scan(is_first=is_first):
-            self._console.summarize("copied")
-            if left := sorted(set(names) - recover(self._hosts, self._console, self.root, names)):
-                raise UserError(
-                    f"an interrupted run has left files in {left[0]}:{self.paths[left[0]]} that "
-                    "cannot come back: copy or delete them yourself, and start again"
-                )
-            self._console.summarize("brought back")
+            self._recover(self._copies, names)
             self._note_saves_on(names)
             self.move_half_written(0)
             self._scan(is_first=is_first)
-        shards.check(self.root)
         self._copies.compare(
             has_own_caches=bool(self._sharing),
             retarget=self._external.compare,
-            # A shell asks for no file.
-            lazy=() if command.is_shell_script(self._job.words) else self._lazy,
+            lazy=self._copies.lazy if self._external.allows_lazy else (),
         )
+        shards.check(self.root)
         self._copies.send()
         self._send_external(is_first=is_first)
         self._hub.send(self.mirrored)
@@ -175,42 +184,57 @@ class Folders:
         self._saves.clear()
         self._errors.clear()
         self._begun_at = time.time()
-        self.unreturned = set(self.mirrored)
-        if self._watch is None:
+        if not (copies := self._all_copies):
             return
-        home = next((host.name for host in placed if host.name not in self.mirrored), "this host")
-        ranks: dict[str, list[int]] = {name: [] for name in (home, *self.mirrored)}
+        self._ranks = {host.name: [] for host in placed}
         for rank, name in enumerate(host.name for host in placed for _ in range(host.slots)):
-            ranks[name if name in self.mirrored else home].append(rank)
-        self._session = Session(self._hosts, Scanner(self._watch, self._copies.tree), ranks)
-        self._session.serve_workers(
-            {host.name: self.paths[host.name] for host in placed},
-            {name: self._originals(name) for name in self._remote},
-            self._lazy,
-            self._hard_linked,
+            self._ranks[name].append(rank)
+        self._unreturned = {(some.original.key, name) for some in copies for name in some.names}
+        self._note.begun_ns, self._note.workers = file_time_ns(), sum(host.slots for host in placed)
+        self._note.save(self._noted())
+        own = [path for name in self._remote for path in self._originals(name).values()]
+        self._sessions = Sessions(self._hosts, copies, self._ranks, own, self._most_gb)
+        self._setups = self._sessions.serve_workers(
+            {name: self.paths[name] for name in self._ranks}
         )
 
     def setup_for(self, name: str) -> dict[str, Any] | None:
         """Return what a host's workers need to reach their agent; None if they need none."""
         if not self._remote:
             return None
-        if self._session is not None:
-            setup = self._session.setups.get(name)
-        else:
-            # All hosts must list the copied folders in one order.
-            copied = {
-                here: here for host in self._remote for here in self._originals(host).values()
+        setup = {"address": "", "root": self.paths[name], "aliases": [], "begun_ns": 0}
+        originals, redirects = self._originals(name), self._redirects(name)
+        if self._sessions is None:
+            # All hosts must list the folders that some have themselves in one order.
+            own = (path for host in self._remote for path in self._originals(host).values())
+            return setup | {
+                "originals": {path: path for path in own} | originals,
+                "redirects": redirects,
             }
-            setup = {"address": "", "root": self.paths[name], "aliases": [], "begun_ns": 0}
-            setup["originals"] = copied | self._originals(name)
-        return setup and setup | {"redirects": self._redirects(name)}
+        originals = {self.paths[name]: WORKING} | originals if self.mirrored else originals
+        for copies in self._external.copies:
+            # A mirror of a folder above the working folder lacks that one.
+            if name in copies.names and copies.original.covers(self.root.parent):
+                there = copies.paths[name] / self.root.relative_to(copies.root)
+                redirects[str(there)] = self.paths[name]
+        outside = self._external.setup_for(name, self.path_names().get(name))
+        return (
+            setup
+            | self._setups[name]
+            | {"originals": originals, "redirects": redirects, "outside": outside}
+        )
 
     def note_save(self, host: str, fields: Mapping[str, Any]) -> None:
         """Take note of a checkpoint that the Trainer has begun."""
-        if (path := Path(fields["path"])).is_relative_to(self.paths[host]):
-            if host in self.mirrored or host in self._sharing:
-                self._saves.add(self.root / path.relative_to(self.paths[host]))
-        elif not self._hosts.by_name[host].is_remote:
+        path = Path(fields["path"])
+        for copies in self._all_copies:
+            if host in copies.names and path.is_relative_to(copies.paths[host]):
+                if copies.original.scope.covers(
+                    str(within := path.relative_to(copies.paths[host]))
+                ):
+                    self._saves.add(copies.root / within)
+                return
+        if host not in self._remote or (host in self._sharing and path.is_relative_to(self.root)):
             self._saves.add(path)
 
     def note_error(self, host: str, data: bytes) -> None:
@@ -223,18 +247,24 @@ class Folders:
         # Many programs ask git at their start, and go on without its answer.
         last_lines = "\n".join(error.splitlines()[-_LAST_LINES:])
         advice = host in self.mirrored and missing.about_git(host, last_lines, self.root)
-        advice = advice or (host in self._remote and missing.about_token(host, error))
+        if host in self._remote:
+            names = self.path_names()[host]
+            advice = (
+                advice
+                or missing.about_token(host, error)
+                or missing.about_datasets(host, error, names)
+            )
         return advice or missing.about_kernels(host, error)
 
     def name_missing_files(self, host: str, message: str) -> None:
         """After a worker has failed, name the files that its host did not have."""
-        if self._session is None:
+        if self._sessions is None:
             return
         error = self._errors.get(host, b"").decode(errors="replace") + message
         with suppress(ArignoteError):
             lazy = (
                 self._hosts.by_name[host].agent.mirrors.placeholders()
-                if host in self.mirrored
+                if host in self._remote
                 else []
             )
             if paths := [path for path in lazy if Path(path).name in error]:
@@ -242,7 +272,7 @@ class Folders:
                     f"{host} had not fetched {shorten(paths)} yet; if compiled code has missed "
                     "one of these files, call os.path.exists on it first"
                 )
-        if missed := list(self._session.notices.missed):
+        if missed := self._sessions.missed:
             self._console.say(
                 f"a worker has missed {shorten(missed)}, which another host has in a cache or as a "
                 "secret: let each host write its own, or use another name"
@@ -254,74 +284,96 @@ class Folders:
         Raises:
             LostHostError: a host is lost, and this is not the last try.
         """
-        if self._session is not None:
-            with closing(self._session) as session:
-                self._session = None
-                merge = FinalMerge(session, self._hosts, self._console)
-                merge.hear_mirrors(has_succeeded=has_succeeded)
-                self.unreturned -= merge.run(has_succeeded=has_succeeded)
+        if self._sessions is not None:
+            with closing(self._sessions) as sessions:
+                self._sessions = None
+                self._unreturned -= sessions.merge(self._console, has_succeeded=has_succeeded)
+            self._note.save(self._noted())
         connections = self._hosts.by_name
+        with_mirrors = {name for copies in self._all_copies for name in copies.names}
         names = [
             n
-            for n in self.mirrored
+            for n in with_mirrors
             if connections[n].is_open and self._entered.get(n) is connections[n]
         ]
-        self._hosts.each(lambda connection: connection.agent.mirrors.end_service(), names)
+        self._hosts.each(lambda connection: connection.agent.mirrors.end_services(), names)
         self._hosts.poll()
-        if not is_last and (lost := [name for name in self.mirrored if name not in names]):
+        if not is_last and (lost := sorted(with_mirrors.difference(names))):
             raise LostHostError(connections[lost[0]].why_closed)
-        if not is_last and self.unreturned:
-            self.unreturned -= recover(
-                self._hosts, self._console, self.root, sorted(self.unreturned)
-            )
-        self._note_saves_on(names)
-        names += [
-            n for n in self._external.names if n not in self.mirrored and connections[n].is_open
-        ]
-        self.has_external_left = bool(self._external.bring_back(names, is_last=is_last))
+        for copies in () if is_last else self._all_copies:
+            key = copies.original.key
+            if left := [name for name in copies.names if (key, name) in self._unreturned]:
+                done = recover(self._hosts, self._console, copies.original, left)
+                self._unreturned -= {(key, name) for name in done}
+                self._note.save(self._noted())
+        self._note_saves_on([name for name in names if name in self.mirrored])
+        if is_last:
+            self._external.name_written()
 
     def close(self) -> None:
-        """Stop following the user's folder."""
-        if self._session is not None:
-            self._session.close()
-        if self._watch is not None:
-            self._watch.close()
+        """Stop following the user's folders."""
+        if self._sessions is not None:
+            self._sessions.close()
+        for copies in self._all_copies:
+            copies.close()
+        self._note.close()
 
     def move_half_written(self, workers: int) -> None:
         """Move the checkpoints that the Trainer has not finished out of the script's sight."""
-        elsewhere = self._hosts.by_name.keys() - self._sharing
-        returned = set(self.mirrored) - self.unreturned
-        found: list[Path] = []
         for save in sorted(self._saves):
-            lacks_parts = elsewhere - returned if save.is_relative_to(self.root) else elsewhere
-            found += checkpoints.half_written([save], 0 if lacks_parts else workers, self._begun_at)
-        for path in found:
-            top = self.root if path.is_relative_to(self.root) else path.parent
-            kept = Aside(top / OURS / "aside").keep(path, str(path.relative_to(top)))
-            self._console.say(
-                f"the Trainer has left {os.path.relpath(path)} half written; it is now in "
-                f"{os.path.relpath(kept.parent)}"
+            is_inside = save.is_relative_to(self.root)
+            # The parts of the other hosts have not come here.
+            here = set(self._sharing) if is_inside else self._hosts.by_name.keys() - self._remote
+            copied = [copies for copies in self._all_copies if copies.original.covers(save)]
+            for copies in copied:
+                here |= {
+                    n for n in copies.names if (copies.original.key, n) not in self._unreturned
+                }
+            parts = 0 if self._hosts.by_name.keys() - here else workers
+            for path in checkpoints.half_written([save], parts, self._begun_at):
+                # We create no folder of ours in an outside folder that we copy.
+                top = self.root if is_inside or copied or self.mirrored else path.parent
+                within = path.relative_to(top if path.is_relative_to(top) else path.anchor)
+                kept = Aside(top / OURS / "aside").keep(path, str(within))
+                self._console.say(
+                    f"the Trainer has left {os.path.relpath(path)} half written; it is now in "
+                    f"{os.path.relpath(kept.parent)}"
+                )
+
+    def _noted(self) -> list[Noted]:
+        return [
+            Noted(
+                name,
+                path,
+                copies.original.prefix,
+                copies.original.scope.fields(),
+                self._ranks[name],
             )
+            for copies in self._all_copies
+            for name, path in copies.paths.items()
+            if (copies.original.key, name) in self._unreturned
+        ]
+
+    def _recover(self, copies: MirrorSet, names: list[str]) -> None:
+        paths = {name: copies.paths[name] for name in names}
+        recover_all(self._hosts, self._console, copies.original, paths)
 
     def _scan(self, *, is_first: bool) -> list[str]:
         """List the user's folder and the mirrors; return the hosts that have leftovers."""
-        self.close()
         is_mounted = any(self._hosts.by_name[name].is_remote for name in self._sharing)
-        self._watch = Writes(self.root, MOUNTED if is_mounted else "")
         scan = Scan(self.root, is_filtered=True, keeps_symlinks=True)
-        # Each folder is watched before it is listed, so no edit falls between the two.
-        scan.before_reading, self._hard_linked = self._watch.follow, scan.hard_linked
+        scan.before_reading = self._copies.watch_anew(MOUNTED if is_mounted else "").follow
 
         def listed(scan: Scan) -> Tree:
             most_gb = self._most_gb if is_first else math.inf
-            found, self._lazy = refusals.list_within(scan, most_gb, self.mirrored[0])
+            found, self._copies.lazy = refusals.list_within(scan, most_gb, self.mirrored[0])
             return found
 
         return self._copies.scan(listed, scan)
 
     def _note_saves_on(self, names: Sequence[str]) -> None:
         saves = self._hosts.each(
-            lambda connection: connection.agent.mirrors.begun_saves(str(self.root)), names
+            lambda connection: connection.agent.mirrors.begun_saves(WORKING), names
         )
         for name, paths in saves.items():
             for path in paths:
@@ -329,7 +381,7 @@ class Folders:
 
     def _external_for(self, names: Sequence[str]) -> ExternalPaths:
         words = self._job.words
-        return ExternalPaths(
+        external = ExternalPaths(
             self._hosts,
             self._console,
             self.root,
@@ -339,6 +391,12 @@ class Folders:
             self._most_gb,
             self._job.copies,
         )
+        external.allows_lazy, external.recover = not command.is_shell_script(words), self._recover
+        return external
+
+    def _mirrors_on(self, name: str) -> dict[str, str]:
+        """Return a host's mirrors of outside folders, each with the user's path of that folder."""
+        return {c.paths[name]: str(c.root) for c in self._external.copies if name in c.names}
 
     def _originals(self, name: str) -> dict[str, str]:
         return self._external.originals(name) if name in self._external.names else {}

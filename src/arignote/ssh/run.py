@@ -1,7 +1,7 @@
 """A whole run over ssh: check the hosts, start the workers, restart them, and bring files back.
 
 A restart is for all workers, and the script resumes from its own files. **Invariant: workers only
-start when all hosts show the same checkpoints in the working folder.** Otherwise they would resume
+start when all hosts show the same checkpoints in our copies.** Otherwise they would resume
 from different steps. So a restart has this order:
 
 1. `Attempt.run` ends the processes on the hosts that answer. On a lost host they end by themselves,
@@ -9,7 +9,7 @@ from different steps. So a restart has this order:
 2. All hosts must answer again. The run never goes on with fewer, which would change its batch.
 3. The mirrors' last files come back, since a mirror may have the only copy of a newer shard.
 4. The Trainer's half-written checkpoints go aside. Before step 3, a whole one could look like that.
-5. The user's folder goes to the mirrors.
+5. The user's folders go to the mirrors.
 
 If a host is lost on the way, we begin again at step 2. `cause.py` says whether a restart can help.
 """
@@ -24,7 +24,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from arignote.base import control, wording
-from arignote.base.errors import ArignoteError, UserError, WorkerError, failed
+from arignote.base.errors import ArignoteError, UserError, WorkerError, failed, shorten
 from arignote.base.failure import ERROR_PREFIX
 from arignote.comm import connect_mode
 from arignote.launch.hosts import Host
@@ -129,10 +129,10 @@ class Run:
         self._folders.close()
         if self._asked:
             self._console.say(f"the run was stopped by {signal.Signals(self._asked[0]).name}")
-        for name in sorted(self._folders.unreturned):
+        for name, paths in sorted(self._folders.unreturned.items()):
             self._console.say(
                 f"what the run has last written on {name} has not come back, if anything: it is in "
-                f"{name}:{self._folders.paths[name]}, and the next run fetches it"
+                f"{name}:{shorten(paths)}, and the next run fetches it"
             )
 
     def _prepare(self) -> None:
@@ -236,7 +236,7 @@ class Run:
         """Return whether the files of all hosts have come back."""
         with suppress(LostHostError):
             self._collect(has_succeeded=has_succeeded, is_last=True)
-        return not (self._folders.unreturned or self._folders.has_external_left)
+        return not self._folders.unreturned
 
     def _on_event(self, event: Event) -> None:
         if event.name == "saving":
@@ -252,6 +252,7 @@ class Run:
         error: ArignoteError
         message = f"{cause.report.message if cause.report else ''}\n{cause.error}"
         missed = "" if cause.may_pass else self._folders.advice_for(cause.host, message)
+        missed = missed or ("" if cause.may_pass else self._differences.advice_for(cause.host))
         missed = missed or self._hosts.differences.explain(cause.host)
         if cause.report is not None and not cause.report.expected:
             text = cause.report.text()

@@ -22,6 +22,7 @@ class Why(Enum):
     LATER = "later"
     OBSTRUCTED = "something is in its way"
     STALE = "it has changed meanwhile"
+    FULL = "it does not fit there"
 
     def __str__(self) -> str:
         return self.value
@@ -58,6 +59,8 @@ class Change(NamedTuple):
     """Whether it must not reach a mirror."""
     is_unannounced: bool = False
     """Whether it is a removal in a mirror that may be no part of the run; see `deletions.py`."""
+    is_deferred: bool = False
+    """Whether it is only lazy because it seems to be no part of the run; see `unknown.py`."""
 
     @property
     def is_file(self) -> bool:

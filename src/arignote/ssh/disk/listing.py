@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from arignote.ssh.worker.placeholders import is_placeholder
+from arignote.ssh.worker.scope import Scope
 
 OURS = ".arignote"
 """The folder in the working folder for what we keep aside."""
@@ -131,6 +132,11 @@ def stays_inside(path: str, target: str) -> bool:
     upward = parts.count("..")
     is_plain = not target.startswith("/") and ".." not in parts[upward:]
     return is_plain and upward <= path.count("/")
+
+
+def stays_in_scope(path: str, target: str, scope: Scope) -> bool:
+    """Return whether a link at `path` leads to what we copy anyway."""
+    return stays_inside(path, target) and scope.covers(os.path.normpath(parent_of(path) + target))
 
 
 def has_only_folders_above(root: Path, path: str) -> bool:

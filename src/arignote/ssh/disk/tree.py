@@ -52,6 +52,7 @@ class Scan:
         left_out: the paths that the filter has left out, each with the reason.
         caches: the paths of the caches, which no listing has.
         symlinks: the targets of the links that lead outside, and were kept.
+        followed: the inodes of the links that are listed as their targets; see `ExternalScan`.
         hard_linked: some of the files that have several names.
         before_reading: is called with each folder, which lets a watch begin in time.
     """
@@ -61,6 +62,7 @@ class Scan:
         self.symlinks: dict[str, str] = {}
         self.left_out: dict[str, str] = {}
         self.caches: list[str] = []
+        self.followed: dict[str, int] = {}
         self.hard_linked: set[str] = set()
         self.before_reading: Callable[[str], None] = lambda _: None
 

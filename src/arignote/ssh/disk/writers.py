@@ -5,12 +5,14 @@ from __future__ import annotations
 import fcntl
 import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
 
 READ_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+_forked: dict[tuple[int, int], set[Path]] = {}
+"""By the device and inode of a file, the workers' descriptors of it that a child has inherited."""
 
 
 @contextmanager
@@ -35,9 +37,21 @@ def leased(path: Path) -> Iterator[bool | None]:
 
 
 def is_being_written(path: Path) -> bool | None:
-    """Return what `leased` yields."""
+    """Like `leased`, but a descriptor that a worker's child has only inherited does not count."""
     with leased(path) as is_open:
+        pass
+    if not (is_open and (file := _file_at(path)) in _forked):
         return is_open
+    descriptors = tuple(_forked[file])
+    if any(_file_at(descriptor) == file for descriptor in descriptors):
+        return True
+    return any(not _is_inherited(found, descriptors) for found, _ in _writers_of(path))
+
+
+def note_fork(pid: int, descriptors: Iterable[int]) -> None:
+    """A worker forks, as for a loader, which would keep these files open after it closes them."""
+    for descriptor in (Path(f"/proc/{pid}/fd/{number}") for number in descriptors):
+        _forked.setdefault(_file_at(descriptor), set()).add(descriptor)
 
 
 def is_locked(path: Path) -> bool:
@@ -52,21 +66,44 @@ def is_locked(path: Path) -> bool:
 
 def has_writer_without_append(path: Path) -> bool:
     """Return whether a process writes at its own position, and so over what others append."""
+    return any(not flags & os.O_APPEND for _, flags in _writers_of(path))
+
+
+def type_of_device(device: int) -> str:
+    """Return a text that begins with the name of a file system's type."""
+    return _types_of_devices().get(device, "")
+
+
+def _writers_of(path: Path) -> Iterator[tuple[Path, int]]:
+    """Yield each descriptor in /proc that is open for writing to a file, with its flags."""
     for process in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208
         with suppress(OSError):
             for symlink in Path("/proc", process, "fd").iterdir():
                 with suppress(OSError):
                     if symlink.readlink() == path:
                         words = Path("/proc", process, "fdinfo", symlink.name).read_text().split()
-                        flags = int(words[words.index("flags:") + 1], 8)
-                        if flags & os.O_ACCMODE and not flags & os.O_APPEND:
-                            return True
-    return False
+                        if (flags := int(words[words.index("flags:") + 1], 8)) & os.O_ACCMODE:
+                            yield symlink, flags
+
+
+def _is_inherited(descriptor: Path, of_workers: Collection[Path]) -> bool:
+    try:
+        parent = (descriptor.parents[1] / "stat").read_bytes().rpartition(b")")[2].split()[1]
+    except (OSError, IndexError):
+        return True  # That process has ended.
+    return Path(f"/proc/{int(parent)}/fd/{descriptor.name}") in of_workers
+
+
+def _file_at(path: Path) -> tuple[int, int]:
+    with suppress(OSError):
+        status = path.stat()
+        return status.st_dev, status.st_ino
+    return 0, 0
 
 
 def _is_remote(handle: int) -> bool:
     """NFS and other network file systems refuse leases, also on files that nobody writes."""
-    return _types_of_devices().get(os.fstat(handle).st_dev, "").startswith(("nfs", "cifs", "smb"))
+    return type_of_device(os.fstat(handle).st_dev).startswith(("nfs", "cifs", "smb"))
 
 
 @cache

@@ -5,5 +5,6 @@ Such a host works in a *mirror*, which is a folder in our cache. Both sides list
 on, `ssh/sync/` keeps the copies alike.
 
 `external_paths.py` copies the paths outside that folder which arguments and links name, and
-`hub_copies.py` sends models and data sets from the Hugging Face cache.
+`hub_copies.py` sends models and data sets from the Hugging Face cache. `run_notes.py` remembers the
+mirrors of a run until their files have come back.
 """

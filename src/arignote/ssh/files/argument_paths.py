@@ -17,6 +17,7 @@ _START = re.compile(
 _ENDS, _CUTS = re.compile(_END), re.compile(f"/|{_END}")
 _PATTERN = re.compile(r"(.*?)/([^/]*[*?{\[][^/]*)")
 _REMOTE = re.compile(r"(.*=)?(?!file:)[\w.@-]+:")
+_OF_OUTPUT = re.compile(r"^-o$|(?<![a-z])(out|sav|ckpt|checkpoint|result)", re.IGNORECASE)
 _MOST_CHARACTERS = 4096
 
 
@@ -45,6 +46,15 @@ def paths_in(word: str, root: Path) -> Iterator[Named]:
             named = _path_at(word[start : start + _MOST_CHARACTERS], root)
             done = start + named.end
             yield named._replace(start=start, end=done)
+
+
+def speaks_of_output(before: str) -> bool:
+    """Return whether the option that this text ends with names an output or a save.
+
+    >>> list(map(speaks_of_output, ["--output_dir ", "a saveTo=", "-o ", "--timeout ", "--out a "]))
+    [True, True, True, False, False]
+    """
+    return _OF_OUTPUT.search(re.split(r"[\s,{]", before.rstrip(" =:\"'["))[-1]) is not None
 
 
 def rewritten(word: str, named: list[Named], location: Callable[[Named], str | None]) -> str:

@@ -1,44 +1,53 @@
 """Copy external paths to the hosts that lack them, and rewrite the arguments and links to them.
 
 A host that has such a path uses its own. The others get a mirror of it, to which their arguments
-and links then lead. Unlike the working folder, it is only brought up to date between two starts.
+and links then lead. It takes part in the same cycle as the working folder (`ssh/sync/`).
 """
 
 from __future__ import annotations
 
+import itertools
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from arignote.base.errors import UserError, shorten
 from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
-from arignote.ssh.disk import privacy, tree
+from arignote.ssh.disk import privacy
 from arignote.ssh.disk.amount import Amount
-from arignote.ssh.disk.listing import (
-    Type,
-    entry_at,
-    is_log,
-    is_plain,
-    is_same,
-    parent_of,
+from arignote.ssh.disk.listing import entry_at, is_log, is_plain, is_same, parent_of
+from arignote.ssh.disk.original import Original
+from arignote.ssh.disk.presence import examine
+from arignote.ssh.disk.tree import Tree
+from arignote.ssh.files import missing, new_paths, refusals, shards
+from arignote.ssh.files.argument_paths import (
+    Named,
+    is_folder,
+    paths_in,
+    real_path,
+    rewritten,
+    speaks_of_output,
 )
-from arignote.ssh.files import missing, refusals
-from arignote.ssh.files.argument_paths import Named, is_folder, paths_in, real_path, rewritten
-from arignote.ssh.files.collect_outputs import OutputCollector
 from arignote.ssh.files.external_roots import (
     ExternalRoot,
     ExternalScan,
+    Measured,
     fingerprint,
     measure,
     roots_for,
+    roots_for_new,
 )
 from arignote.ssh.files.mirror_set import MirrorSet
 from arignote.ssh.files.path_names import PathNames, with_tilde
 from arignote.ssh.hosts import Hosts
+
+_MOST_COMPARED = 64
+"""Of a host's own shards, we compare the newest."""
 
 
 @dataclass
@@ -57,6 +66,10 @@ class ExternalPaths:
     """The outside paths of a run whose working folder `root` has mirrors on the hosts in `names`.
 
     The first start chooses them. Only the main thread calls these methods, except for `open`.
+
+    Attributes:
+        allows_lazy: whether the program asks for its checkpoints, which a shell does not.
+        recover: fetches what an earlier run has left in some mirrors on these hosts.
     """
 
     def __init__(
@@ -70,7 +83,8 @@ class ExternalPaths:
         most_gb: float,
         asked: Sequence[Path],
     ) -> None:
-        self.names = names
+        self.names, self.allows_lazy = names, True
+        self.recover: Callable[[MirrorSet, list[str]], None] = lambda *_: None
         self._asked = {path: real_path(path, root) for path in asked}
         """The paths of `--copy`, each with its form without links."""
         self.remarked: list[Path] = []
@@ -90,7 +104,12 @@ class ExternalPaths:
         self._absent: set[Path] = set()
         """The named paths that this host has lacked so far."""
         self._copied: list[tuple[ExternalRoot, MirrorSet]] = []
-        self._returns = OutputCollector(hosts, console, root)
+        self._keys = itertools.count(1)
+
+    @property
+    def copies(self) -> list[MirrorSet]:
+        """The mirrors of each external root."""
+        return [copies for _, copies in self._copied]
 
     def open(self, connection: AgentConnection) -> None:
         """Let a new agent lock its mirrors."""
@@ -113,8 +132,8 @@ class ExternalPaths:
             self._choose()
         else:
             for external, copies in self._copied:
-                copies.scan(lambda scan: dict(scan.folders()), ExternalScan(external))
-                copies.compare()
+                self._list_again(external, copies)
+                copies.compare(lazy=copies.lazy)
             # The run may have created its folder for checkpoints, which all hosts now need.
             appeared = [path for path in self._absent if os.access(path, os.F_OK)]
             self._absent -= set(appeared)
@@ -158,6 +177,26 @@ class ExternalPaths:
                     found[text] = there
         return found
 
+    def setup_for(self, name: str, usual: PathNames | None) -> list[dict[str, Any]]:
+        """Return the arguments of `worker/outside.Folder` for each cycle that a host is in.
+
+        Args:
+            usual: the names of paths on that host, unless it is this one.
+        """
+        found = []
+        for external, copies in self._copied:
+            if name not in copies.names and usual:
+                continue
+            own = copies.paths.get(name, str(external.root))
+            # A script may broadcast the path that its own host has for a file.
+            roots = {str(external.root), *copies.paths.values()} - {own}
+            paths = list(map(external.relative, external.paths))
+            names = {str(Path(root, path)): path for root in roots for path in paths}
+            names |= self._typed_names(name, external, usual) if usual else {}
+            scope = external.scope.fields()
+            found.append({"key": copies.original.key, "root": own, "scope": scope, "names": names})
+        return found
+
     def words_for(self, name: str, mirror: str) -> list[str]:
         """Return the script and its arguments for a host that works in `mirror`."""
 
@@ -179,59 +218,47 @@ class ExternalPaths:
         return list(map(for_word, self._words, self._named))
 
     def originals(self, name: str) -> dict[str, str]:
-        """Return the folders on a host whose listings must have this host's order, with ours."""
+        """Return a host's own folders, whose listings must have this host's order, with ours."""
         host = self._of[name]
         own = (path for path in host.own if not self._paths[path] and is_folder(path))
-        found = {copies.paths[name]: str(external.root) for external, copies in host.copied}
-        return found | {host.own[path]: str(path) for path in own}
+        return {host.own[path]: str(path) for path in own}
 
-    def bring_back(self, names: Sequence[str], *, is_last: bool) -> set[str]:
-        """Fetch or name what the run has written; return the hosts whose files have stayed there.
+    def name_written(self) -> None:
+        """Name the files that the hosts have written at named paths of their own."""
+        for name in self._of.keys() & set(self._hosts.answering):
+            with suppress(LostHostError):
+                self._name_written(name)
 
-        Raises:
-            LostHostError: a host is lost, and this is not the last try.
-        """
-        if is_last:
-            for external, copies in self._copied:
-                self._name_changed(external, copies)
-        failed = set()
-        for name, host in self._of.items():
-            for external, copies in host.copied if name in names else ():
-                try:
-                    self._returns.bring(external, name, copies.paths[name])
-                except (LostHostError, UserError, OSError) as error:
-                    if isinstance(error, LostHostError) and not is_last:
-                        raise
-                    failed.add(name)
-                    self._console.say(
-                        f"what the run has written in {name}:{copies.paths[name]} has not come "
-                        f"back ({error})"
-                    )
-            if is_last and name in names:
-                with suppress(LostHostError):
-                    self._name_written(name)
-        return failed
+    def _typed_names(self, name: str, external: ExternalRoot, usual: PathNames) -> dict[str, str]:
+        """Return what the user's names of a root's paths mean on a host."""
+        home, found = self._hosts.by_name[name].facts.home, {}
+        for text, path, _ in self._spellings():
+            if path in external.paths:
+                names = [home + text[1:]] if text.startswith("~/") else [text]
+                names += usual.from_folder(Path(text))
+                found |= dict.fromkeys(names, external.relative(path))
+        return found
 
-    def _spellings(self) -> Iterator[tuple[str, Path]]:
-        """Yield each named path as it is written, but absolute, and without links."""
+    def _spellings(self) -> Iterator[tuple[str, Path, str]]:
+        """Yield each named path as it is written but absolute, without links, and its option."""
 
         def absolute(text: str) -> str:
             return text if text.startswith(("/", "~")) else os.path.normpath(self._root / text)
 
         for typed, real in self._asked.items():
-            yield with_tilde(typed), real
+            yield with_tilde(typed), real, ""
         for (path, target), real in (self._symlinks or {}).items():
-            yield os.path.normpath(self._root / parent_of(path) / target), real
-        for word, named in zip(self._words, self._named, strict=True):
+            yield os.path.normpath(self._root / parent_of(path) / target), real, path
+        for before, word, named in zip(["", *self._words], self._words, self._named, strict=False):
             for argument in named:
                 text = absolute(word[argument.start : argument.end] or "/")
                 if argument.matches and not privacy.why_never(argument.path):
-                    yield from ((f"{text}/{path.name}", path) for path in argument.matches)
+                    yield from ((f"{text}/{path.name}", path, "") for path in argument.matches)
                 else:
-                    yield text, argument.path
+                    yield text, argument.path, f"{before} {word[: argument.start]}"
 
     def _choose(self) -> None:
-        named = {text: p for text, p in self._spellings() if not p.is_relative_to(self._root)}
+        named = {text: p for text, p, _ in self._spellings() if not p.is_relative_to(self._root)}
         self._paths = {path: privacy.why_never(path) for path in named.values()}
         if not named:
             return
@@ -253,6 +280,7 @@ class ExternalPaths:
         self._absent = {p for p, why in self._paths.items() if not (why or p in existing)}
         for external in roots_for([path for path, why in existing.items() if not why]):
             self._choose_for(external)
+        self._choose_new()
         for path, why in existing.items():
             lacking = [name for name, host in self._of.items() if path not in host.own]
             if why and lacking and (why != privacy.SYSTEM or is_folder(path)):
@@ -264,20 +292,77 @@ class ExternalPaths:
                     + ("name a folder within it" if why == privacy.HOME else advice)
                 )
 
+    def _choose_new(self) -> None:
+        """Give the hosts mirrors for the named paths that the run may be about to create."""
+        has_worker_here = any(not connection.is_remote for connection in self._hosts.connections)
+        outputs = {path for _, path, option in self._spellings() if speaks_of_output(option)}
+        patterns = {p for named in self._named for argument in named for p in argument.matches}
+        paths = [
+            path
+            for path in sorted(self._absent - patterns)
+            if not any(path in host.own for host in self._of.values())
+            and not all(self._in_copy(name, path) for name in self._of)
+            and new_paths.counts(path, is_output=path in outputs, has_worker_here=has_worker_here)
+        ]
+        for external in roots_for_new(paths):
+            names = new_paths.hosts_without(
+                self._hosts, self._without_copy(external), external.root
+            )
+            if names:
+                copies, scan = self._watched(external)
+                measured, _ = self._hosts.beside(partial(self._measure, scan))
+                self._copy_or_say(external, copies, names, scan, measured)
+
+    def _without_copy(self, external: ExternalRoot) -> list[str]:
+        return [n for n in self._of if not all(self._in_copy(n, path) for path in external.paths)]
+
+    def _watched(self, external: ExternalRoot) -> tuple[MirrorSet, ExternalScan]:
+        """Return mirrors on no host yet, and a listing that lets their watch begin."""
+        original = Original(str(next(self._keys)), external.root, external.scope, self._root)
+        folder = (
+            external.whole
+            if external.whole in external.paths and is_folder(external.whole)
+            else None
+        )
+        title = f"{folder.name}/" if folder else "new" if external.is_new else ""
+        copies = MirrorSet(self._hosts, self._console, original, [], self._run, title, folder)
+        return copies, self._watched_scan(external, copies)
+
+    def _watched_scan(self, external: ExternalRoot, copies: MirrorSet) -> ExternalScan:
+        scan, watch = external.scan(), copies.watch_anew("")
+
+        def follow(folder: str) -> None:
+            # inotify would give a folder that has two names only one of them.
+            if not scan.is_behind_symlink(folder[:-1]):
+                watch.follow(folder)
+
+        scan.before_reading = follow
+        return scan
+
+    def _measure(self, scan: ExternalScan, *, refuses: bool = True) -> Measured:
+        return measure(scan, self._most_gb, allows_lazy=self.allows_lazy, refuses=refuses)
+
+    def _list_again(self, external: ExternalRoot, copies: MirrorSet) -> None:
+        scan = self._watched_scan(external, copies)
+
+        def listed(_: object) -> Tree:
+            _, found, copies.lazy = self._measure(scan, refuses=False)
+            return found or {}
+
+        copies.scan(listed, scan)
+
     def _choose_for(self, external: ExternalRoot) -> None:
         """Decide for each host whether it uses its own files, gets a copy, or must do without."""
-        names = [n for n in self._of if not all(self._in_copy(n, path) for path in external.paths)]
-        if not names:
+        if not (names := self._without_copy(external)):
             return
-        scan = ExternalScan(external)
+        copies, scan = self._watched(external)
 
         def ask(connection: AgentConnection) -> Amount | None:
             paths = [self._of[connection.name].own.get(path, "") for path in external.paths]
             return connection.agent.external.measure(paths) if all(paths) else None
 
-        (ours, found), answers = self._hosts.beside(
-            partial(measure, scan, self._most_gb), ask, names
-        )
+        measured, answers = self._hosts.beside(partial(self._measure, scan), ask, names)
+        ours, found, _ = measured
         lacking, is_asked = [], any(map(external.covers, self._asked.values()))
         for name, theirs in answers.items():
             # A folder without files is a mount point, or what an earlier run has created.
@@ -295,13 +380,54 @@ class ExternalPaths:
                 )
             elif theirs != ours:
                 self.remarked += external.paths
-                own = self._of[name].own
-                path = next(iter(external.paths)) if len(external.paths) == 1 else external.root
+                own, path = self._of[name].own, external.whole
                 self._console.remark(
                     f"{name} uses its own {external}, whose files differ: {theirs} there, and "
                     f"{ours} here; if the script reads them there, make them equal with "
                     f"{refusals.rsync_command(path, name, own.get(path, ''))}, and delete the rest"
                 )
+            elif found and not is_asked:
+                self._compare_shards(name, external, found)
+        self._copy_or_say(external, copies, lacking, scan, measured)
+
+    def _compare_shards(self, name: str, external: ExternalRoot, found: Tree) -> None:
+        """Each host may have kept its own worker's shards, whose sizes are the same."""
+        own, entries = self._of[name].own, shards.in_tree(found)
+        newest = sorted(entries, key=lambda path: -entries[path].mtime_ns)[:_MOST_COMPARED]
+        pairs = {}
+        for path in (external.root / path for path in newest):
+            top = next(filter(external.paths.__contains__, (path, *path.parents)))
+            pairs[path] = str(own[top] / path.relative_to(top))
+        if not pairs:
+            return
+        ours, answers = self._hosts.beside(
+            lambda: [examine([str(path)], 0, lists=False) for path in pairs],
+            lambda connection: connection.agent.external.examine(
+                [([p], False) for p in pairs.values()]
+            ),
+            [name],
+        )
+        compared = zip(pairs, ours, answers[name], strict=True)
+        if differing := [
+            p.name for p, one, other in compared if one and one.version != (other and other.version)
+        ]:
+            self.remarked += external.paths
+            self._console.remark(
+                f"{name} uses its own {external}, whose shards differ from yours "
+                f"({shorten(differing)}): move it away on {name}, so that it gets a copy"
+            )
+
+    def _copy_or_say(
+        self,
+        external: ExternalRoot,
+        copies: MirrorSet,
+        lacking: list[str],
+        scan: ExternalScan,
+        measured: Measured,
+    ) -> None:
+        ours, found, copies.lazy = measured
+        if not lacking or found is None:
+            copies.close()
         if not lacking:
             return
         if found is None:
@@ -311,14 +437,14 @@ class ExternalPaths:
                 f"{'' if ours.is_whole else 'more than '}{size}",
                 f"{refusals.allow(gb)}, or ",
             )
-        elif why := self._copy(external, lacking, scan, found):
+        elif why := self._copy(external, copies, lacking, scan, found):
             advice = ""
         else:
             return
-        if is_asked:
+        if any(map(external.covers, self._asked.values())):
             raise UserError(f"{external} cannot be copied ({why}): {advice}name less with --copy")
         self.remarked += external.paths
-        path = next(iter(external.paths)) if len(external.paths) == 1 else external.root
+        path = external.whole
         self._console.remark(
             f"{external} is not copied ({why}), and is missing on {shorten(lacking)}: if the "
             f"script reads it there, {advice}copy it with {self._how_to_copy(path, lacking[0])}"
@@ -342,17 +468,31 @@ class ExternalPaths:
         return missing.how_to_copy(path, self._hosts.by_name[name])
 
     def _copy(
-        self, external: ExternalRoot, names: list[str], scan: ExternalScan, found: tree.Tree
+        self,
+        external: ExternalRoot,
+        copies: MirrorSet,
+        names: list[str],
+        scan: ExternalScan,
+        found: Tree,
     ) -> str:
         """Prepare the mirrors of a root; return the problem, such as a full disk, if any."""
-        copies = MirrorSet(self._hosts, self._console, external.root, names, self._run)
+        copies.names = names
         try:
             self._hosts.each(copies.open, names)
-            copies.scan(lambda _: found, scan)
-            copies.compare()
+            left = copies.scan(lambda _: found, scan)
         except UserError as error:
+            copies.close()
+            return str(error)
+        if left:
+            self.recover(copies, left)
+            self._list_again(external, copies)
+        try:
+            copies.compare(lazy=copies.lazy)
+        except UserError as error:
+            copies.close()
             return str(error)
         self._copied.append((external, copies))
+        self._absent -= external.paths.keys()
         for name in names:
             self._of[name].copied.append((external, copies))
             for path in external.paths:
@@ -363,10 +503,10 @@ class ExternalPaths:
         """Return where a path is in a host's mirrors, or would be if the script created it."""
         for external, copies in self._of[name].copied:
             if external.covers(path):
-                within = str(path.relative_to(external.root))
+                within = external.relative(path)
                 folder = f"{within}/" if is_folder(path) else parent_of(within)
                 # The filter may have left out a folder on the way.
-                if within == "." or folder in copies.tree or not os.path.lexists(path):
+                if folder in copies.tree or not os.path.lexists(path):
                     return str(Path(copies.paths[name], within))
         return None
 
@@ -374,26 +514,14 @@ class ExternalPaths:
         copy = None if self._paths.get(path) else self._in_copy(name, path)
         return copy or self._of[name].own.get(path)
 
-    def _name_changed(self, external: ExternalRoot, copies: MirrorSet) -> None:
-        """A worker that has read one of these files in a copy has silently got an old version."""
-        now, _ = self._hosts.beside(lambda: dict(ExternalScan(external).folders()))
-        folders = [folder for folder, packed in copies.tree.items() if now.get(folder) != packed]
-        new = tree.unpacked(now, folders)
-        if paths := [
-            path
-            for path, old in tree.unpacked(copies.tree, folders).items()
-            if old.type == Type.FILE and not (is_same(old, new.get(path, old)) or is_log(path))
-        ]:
-            self._console.say(
-                f"{shorten(sorted(paths))} in {external.root} changed here during the run, but "
-                f"not in the copy on {shorten(copies.names)}: if the script reads what it has "
-                "written, let it write into the working folder"
-            )
-
     def _name_written(self, name: str) -> None:
         """Name the files that a host has written at the named paths on its own disk."""
         host = self._of[name]
-        paths = {host.own.get(p, str(p)): p for p, why in self._paths.items() if not why}
+        paths = {
+            host.own.get(path, str(path)): path
+            for path, why in self._paths.items()
+            if not (why or self._in_copy(name, path))
+        }
         for word, named in zip(self._words, self._named, strict=True):
             for argument in named:
                 if str(argument.path) in paths and not self._there(name, argument.path):

@@ -10,12 +10,16 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from arignote.ssh.disk import privacy, tree
 from arignote.ssh.disk.amount import Amount
-from arignote.ssh.disk.listing import Type, parent_of
+from arignote.ssh.disk.lazy import lazy_in
+from arignote.ssh.disk.listing import Listing, Type, parent_of, stays_in_scope, target_of
 from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.disk.tree import Scan, Tree
+from arignote.ssh.files.argument_paths import is_folder
+from arignote.ssh.worker.scope import Scope, upward
 
 _MOST_ROOTS = 16
 _COUNT_SECONDS = 10.0
@@ -23,19 +27,56 @@ _COUNT_SECONDS = 10.0
 
 
 class ExternalRoot:
-    """The files and folders at these `paths`, and the folder `root` that has them all."""
+    """The files and folders at these `paths`, and the folder `root` that has them all.
 
-    def __init__(self, paths: Iterable[Path], root: Path) -> None:
-        self.paths, self.root = dict.fromkeys(paths), root
+    A root that gets mirrors lies above its paths, so that the run may create or replace those.
+
+    Args:
+        is_new: whether the paths do not exist yet. The names that extend them then count too.
+    """
+
+    def __init__(self, paths: Iterable[Path], root: Path, *, is_new: bool = False) -> None:
+        self.paths, self.root, self.is_new = dict.fromkeys(paths), root, is_new
+        named, working = list(map(self.relative, self.paths)), Path.cwd()
+        excluded = _unrelated(self.paths) if is_new else []
+        # The working folder has a cycle of its own.
+        excluded += [working] if any(map(self.paths.__contains__, working.parents)) else []
+        self.scope = Scope(named, named if is_new else (), map(self.relative, excluded))
 
     def __str__(self) -> str:
         if len(self.paths) == 1:
             return str(next(iter(self.paths)))
         return f"{self.root} ({len(self.paths):,} paths in it)"
 
+    @property
+    def whole(self) -> Path:
+        """The only path, or else the root."""
+        return next(iter(self.paths)) if len(self.paths) == 1 else self.root
+
+    def relative(self, path: Path) -> str:
+        """Return a path below the root as the scope has it."""
+        return "/".join(path.relative_to(self.root).parts)
+
     def covers(self, path: Path) -> bool:
         """Return whether a path is one of ours, or lies in one."""
-        return any(ancestor in self.paths for ancestor in (path, *path.parents))
+        return path.is_relative_to(self.root) and self.scope.covers(self.relative(path))
+
+    def scan(self) -> ExternalScan:
+        """Return a new listing."""
+        return ExternalScan(self.root, self.scope)
+
+
+def _unrelated(stems: Iterable[Path]) -> list[Path]:
+    """Return what is there already, and extends a name without being one of its files."""
+    found = []
+    for stem in stems:
+        with suppress(OSError):
+            for path in (p for p in stem.parent.iterdir() if p.name.startswith(stem.name)):
+                seam = path.name[len(stem.name) - 1 :][:2]
+                is_other_word = seam.isalpha() or seam.isdigit()
+                if is_other_word or path.is_symlink() or path.is_dir() or privacy.why_never(path):
+                    found.append(path)
+    return found
 
 
 def one_root(paths: Sequence[Path]) -> ExternalRoot:
@@ -53,76 +94,133 @@ def roots_for(paths: Collection[Path]) -> list[ExternalRoot]:
     for path in paths:
         if path not in folders:
             files[path.parent].append(path)
-    found = [ExternalRoot([path], path) for path in folders]
+    found = [ExternalRoot([path], path.parent) for path in folders]
     found += [ExternalRoot(some, parent) for parent, some in files.items()]
     if len(found) > _MOST_ROOTS:
         # Each root costs several round trips, and a subset of a data set may be many links.
         outer = [path for path in paths if folders.isdisjoint(path.parents)]
-        return [one_root(outer)]
-    return sorted(found, key=lambda external: external.root)
+        return [ExternalRoot(outer, Path(os.path.commonpath([path.parent for path in outer])))]
+    return sorted(found, key=lambda external: external.whole)
+
+
+def roots_for_new(paths: Collection[Path]) -> list[ExternalRoot]:
+    """Return one root for the missing paths that have the same nearest folder."""
+    groups = defaultdict(list)
+    for path in paths:
+        groups[nearest_folder(path)].append(path)
+    return [ExternalRoot(some, root, is_new=True) for root, some in groups.items()]
+
+
+def nearest_folder(path: Path) -> Path:
+    """Return the first folder above a path that exists."""
+    return next(filter(is_folder, path.parents))
 
 
 class ExternalScan(Scan):
     """Lists a root through the filter. A symlink that leaves it stands for its target."""
 
-    def __init__(self, external: ExternalRoot) -> None:
-        super().__init__(external.root, is_filtered=True)
-        self._only: dict[str, dict[str, None]] = defaultdict(dict)
-        """The names in the folders that are not listed whole."""
-        for path in external.paths:
-            parts = path.relative_to(self.root).parts
-            for depth, name in enumerate(parts):
-                self._only["".join(f"{part}/" for part in parts[:depth])][name] = None
+    def __init__(self, root: Path, scope: Scope) -> None:
+        super().__init__(root, is_filtered=True)
+        self._scope = scope
+
+    def is_behind_symlink(self, path: str) -> bool:
+        """Return whether the listing has a path only because it has followed a link."""
+        return bool(self.followed) and any(map(self.followed.__contains__, upward(path)))
 
     def _read(self, folder: str) -> tuple[list[str], list[bytes]]:
-        if folder in self._only:
-            rows = {}
-            for name in self._only[folder]:
-                with suppress(OSError):
-                    rows[name] = tree.row_of((self.root / folder / name).lstat())
-        else:
+        scope = self._scope
+        if scope.covers(folder[:-1]):
             rows = dict(zip(*super()._read(folder), strict=True))
+            for name in scope.excluded_in(folder):
+                rows.pop(name, None)
+        else:
+            rows = {}
+            for name in scope.names_in(self.root, folder):
+                with suppress(OSError):
+                    status = (self.root / folder / name).lstat()
+                    if stat.S_ISDIR(status.st_mode) or scope.covers(folder + name):
+                        rows[name] = tree.row_of(status)
         for name in [name for name, row in rows.items() if stat.S_ISLNK(row[1] << 8)]:
             with suppress(OSError):
-                real = Path(os.path.realpath(self.root / folder / name, strict=True))
+                symlink = self.root / folder / name
+                real = Path(os.path.realpath(symlink, strict=True))
                 if why := privacy.why_never(real):
                     self.left_out[folder + name] = why
                     del rows[name]
-                elif self._must_follow(folder, real):
+                elif self._must_follow(folder + name, real):
+                    self.followed[folder + name] = symlink.lstat().st_ino
                     rows[name] = tree.row_of(real.stat())
         return list(rows), list(rows.values())
 
-    def _must_follow(self, folder: str, real: Path) -> bool:
-        above = [self.root / folder]
-        while folder:
-            above.append(self.root / (folder := parent_of(folder[:-1])))
+    def _target(self, path: str) -> str:
+        if (target := super()._target(path)) and not stays_in_scope(path, target, self._scope):
+            self.left_out[path] = privacy.LEADS_OUTSIDE
+            return ""
+        return target
+
+    def _must_follow(self, path: str, real: Path) -> bool:
+        above = [self.root / folder for folder in upward(parent_of(path)[:-1])]
         resolved = [folder.resolve() for folder in above]
         if resolved[0].is_relative_to(Path.cwd()) and not self.root.is_relative_to(Path.cwd()):
             return False  # In the working folder, another host may have made the link.
         if any(folder.is_relative_to(real) for folder in resolved):
             return False  # The listing would never end.
-        return bool(self._only) or resolved != above or not real.is_relative_to(self.root)
+        if resolved != above or not real.is_relative_to(self.root):
+            return True
+        return not stays_in_scope(path, target_of(self.root, path), self._scope)
 
 
-def measure(scan: Scan, most_gb: float) -> tuple[Amount, Tree | None]:
-    """Return the amount of an external root, and its tree unless it needs more than `most_gb`."""
-    amount, deadline = Amount(0, 0, is_whole=True), time.monotonic() + _COUNT_SECONDS
+class Measured(NamedTuple):
+    """What an external root has."""
+
+    amount: Amount
+    tree: Tree | None
+    """It is None if too much would have to be copied."""
+    lazy: Listing
+    """The checkpoints, if they take the root above the limit."""
+
+
+def measure(
+    scan: ExternalScan,
+    most_gb: float,
+    *,
+    allows_lazy: bool = False,
+    refuses: bool = True,
+    seconds: float = _COUNT_SECONDS,
+) -> Measured:
+    """List an external root.
+
+    Args:
+        refuses: whether the tree may be too large. Otherwise the limit only decides what is lazy.
+        seconds: how long we may go on counting one that is too large.
+    """
+    amount, deadline = Amount(0, 0, is_whole=True), time.monotonic() + seconds
     found: Tree | None = {} if most_gb else None
+    lazy: Listing = {}
+    unexamined, lazy_bytes = [], 0
     for folder, packed in scan.folders():
         if found is None and time.monotonic() > deadline:
-            return amount._replace(is_whole=False), None
+            return Measured(amount._replace(is_whole=False), None, {})
         sizes = tree.sizes_of_files(packed)
         amount = Amount(amount.files + len(sizes), amount.size + sum(sizes), is_whole=True)
-        if found is not None:
-            found[folder] = packed
-            found = found if amount.needs_gb() <= most_gb else None
-    return amount, found
+        if found is None:
+            continue
+        found[folder] = packed
+        unexamined.append(folder)
+        while allows_lazy and unexamined and amount.needs_gb() > most_gb:
+            some = lazy_in(scan.root, other := unexamined.pop(), found[other])
+            # During the run, we read nothing through a link.
+            lazy |= (some := {p: e for p, e in some.items() if not scan.is_behind_symlink(p)})
+            lazy_bytes += sum(entry.size for entry in some.values())
+        if refuses and amount._replace(size=amount.size - lazy_bytes).needs_gb() > most_gb:
+            found = None
+    return Measured(amount, found, lazy)
 
 
 def fingerprint(paths: Sequence[str], *, reads: bool) -> str:
     """Return a digest of the files at these paths, with their contents or else their times."""
     external = one_root([*map(Path, paths)])
-    found = dict(ExternalScan(external).folders())
+    found = dict(external.scan().folders())
     facts = [
         (path, digest_at((external.root / path).resolve()) if reads else entry.mtime_ns)
         for path, entry in sorted(tree.unpacked(found, found).items())

@@ -17,7 +17,7 @@ from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.listing import Type
 from arignote.ssh.disk.privacy import why_it_stays
 from arignote.ssh.files import refusals
-from arignote.ssh.files.external_roots import ExternalRoot, ExternalScan
+from arignote.ssh.files.external_roots import ExternalRoot
 from arignote.ssh.files.mirror_set import send_files
 from arignote.ssh.hosts import Hosts
 
@@ -66,7 +66,7 @@ class HubCopies:
                 if snapshot.name in (self._ids or ())
             ),
         }
-        listed = dict(ExternalScan(ExternalRoot([root], root)).folders())
+        listed = dict(ExternalRoot([root], root).scan().folders())
         # A link that has stayed one leads to a blob of this entry.
         sizes = {
             path: (root / path).stat().st_size

@@ -22,9 +22,10 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import TypeVar
 
 from arignote.base.errors import UserError
 from arignote.ssh.disk import tree
@@ -47,6 +48,7 @@ from arignote.ssh.files import caches, ctimes
 from arignote.ssh.protocol.agent import Leftover, Prepared, Scanned, WriteState
 from arignote.ssh.worker.placeholders import has_placeholders, is_placeholder, name_for
 
+T = TypeVar("T")
 RECORD, _TREES = "record.json", "trees"
 UNFINISHED = "unfinished"
 _ONE_WRITE_BYTES = 4096
@@ -76,6 +78,7 @@ class Mirror:
     Args:
         root: the folder with our records, which this process has locked.
         run: tells this run from others.
+        lock: the descriptor that holds that lock.
 
     Attributes:
         work: the mirror itself.
@@ -84,8 +87,8 @@ class Mirror:
         ours: the mirror's tree after that transfer.
     """
 
-    def __init__(self, root: Path, folder: str, run: str) -> None:
-        self.root, self._run = root, run
+    def __init__(self, root: Path, folder: str, run: str, lock: int | None = None) -> None:
+        self.root, self._run, self._lock = root, run, lock
         self.awaited, self.held = root / "awaited", root / "held"
         self.unfinished = root / UNFINISHED
         self.targets = self.awaited / "targets"
@@ -119,6 +122,12 @@ class Mirror:
     def has_record(self) -> bool:
         """Whether we know which of the mirror's files are copies."""
         return bool(self._last_run)
+
+    def unlock(self) -> None:
+        """Leave the mirror to others."""
+        if self._lock is not None:
+            os.close(self._lock)
+            self._lock = None
 
     def is_intact(self) -> bool:
         """Return whether the mirror and its records are still there while the workers run."""
@@ -259,30 +268,35 @@ class Mirror:
             os.close(handle)
         self.journal.unlink(missing_ok=True)
         if self._differing:
-            with (self.root / f"{_TREES}.new").open("wb") as file:
-                tree.write(self.theirs, file)
-                tree.write(self.ours, file)
-            (self.root / f"{_TREES}.new").replace(self.root / _TREES)
+            self._save_trees()
         # The launcher looks at the withheld files again at its next start.
         self._their_changes = dict.fromkeys(withheld, UNKNOWN)
         self._our_changes = dict(self._their_changes)
         self._pending, self._now, self._wanted = [], {}, {}
         self._save()
 
-    def written(self) -> Listing:
-        """Return what this run has written in a mirror that no agent has followed."""
-        if not self.is_of_this_run:
-            return {}
-        self._now = dict(Scan(self.work, is_filtered=False).folders())
-        return {path: leftover.entry for path, leftover in sorted(self.leftovers().items())}
+    def take_over(self, other: Mirror) -> None:
+        """Let this empty mirror of a folder get another one, which has one folder in that."""
+        top = f"{other.work.name}/"
 
-    def keep(self, written: Listing, rejected: Collection[str]) -> None:
-        """Note that these files have come back. The `rejected` stay until the originals change."""
-        self._our_changes |= written
-        self._their_changes |= {
-            path: entry for path, entry in written.items() if path not in rejected
-        }
+        def below(some: Mapping[str, T]) -> dict[str, T]:
+            return {top + path: value for path, value in some.items()}
+
+        self.theirs, self.ours = below(other.theirs), below(other.ours)
+        self._their_changes, self._our_changes = map(
+            below, (other._their_changes, other._our_changes)
+        )
+        self._pending = [top + path for path in other._pending]
+        # Files without a record would count as the work of a run.
+        self._save_trees()
         self._save()
+        other.work.rename(self.work / top)
+        other.forget()
+
+    def forget(self) -> None:
+        """Remove the records of a mirror whose files are gone."""
+        for name in (RECORD, _TREES, self.journal.name):
+            (self.root / name).unlink(missing_ok=True)
 
     def _records(self, folders: Collection[str], journal: Journal) -> tuple[Listing, Listing]:
         """Return what the mirror and the launcher's folder had when they last agreed."""
@@ -317,6 +331,12 @@ class Mirror:
             # Release 0.6.0 has written no trees, and had all paths in the record.
             with (self.root / _TREES).open("rb") as file:
                 self.theirs, self.ours = tree.read(file), tree.read(file)
+
+    def _save_trees(self) -> None:
+        with (self.root / f"{_TREES}.new").open("wb") as file:
+            tree.write(self.theirs, file)
+            tree.write(self.ours, file)
+        (self.root / f"{_TREES}.new").replace(self.root / _TREES)
 
     def _save(self) -> None:
         self._last_run = self._run

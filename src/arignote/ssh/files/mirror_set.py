@@ -12,35 +12,61 @@ from arignote.base.errors import UserError, quantity, shorten
 from arignote.ssh.connection import AgentConnection
 from arignote.ssh.console import Console
 from arignote.ssh.disk import tree
-from arignote.ssh.disk.listing import parent_of
+from arignote.ssh.disk.listing import Listing, parent_of
+from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.privacy import LEADS_OUTSIDE, why_it_stays
 from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.disk.tree import Scan, Tree
+from arignote.ssh.disk.watch import Writes
 from arignote.ssh.files import caches, refusals
 from arignote.ssh.files.transfer import upload
 from arignote.ssh.hosts import Hosts
+from arignote.ssh.protocol.agent import MirrorName
 
 Retarget = Callable[[Mapping[str, str]], Mapping[str, Mapping[str, str]]]
 """Given the targets of the links that lead outside, returns those that each host gets."""
 
 
 class MirrorSet:
-    """The mirrors of the folder `root` on the hosts with these `names`.
+    """The mirrors of a folder on the hosts with these `names`.
+
+    Args:
+        title: tells these mirrors from those of other paths in that folder, across runs.
+        former: the path in it whose mirrors of release 0.8.0 or earlier we take over.
 
     Attributes:
         paths: where each of these hosts has its mirror.
         tree: the listing of the folder at the last `compare`.
         left_out: the paths that must not travel, each with the reason.
+        lazy: the checkpoints in that listing that only travel if a worker asks for them.
+        watch: has the changes since that listing has begun.
     """
 
+    listed: Scan
+
     def __init__(
-        self, hosts: Hosts, console: Console, root: Path, names: Sequence[str], run: str
+        self,
+        hosts: Hosts,
+        console: Console,
+        original: Original,
+        names: Sequence[str],
+        run: str,
+        title: str = "",
+        former: Path | None = None,
     ) -> None:
         self._hosts, self._console, self._run = hosts, console, run
-        self.root, self._original, self.names = root, str(root), names
+        self.original, self.root, self._key, self.names = (
+            original,
+            original.root,
+            original.key,
+            names,
+        )
+        self._title, self._former = title, former
         self.paths: dict[str, str] = {}
         self.tree: Tree = {}
         self.left_out: dict[str, str] = {}
+        self.lazy: Listing = {}
+        self.watch: Writes | None = None
         self._numbers: dict[str, int] = {}
         self._files: dict[str, dict[str, int]] = {}
         """The sizes of the files that each host needs."""
@@ -48,11 +74,26 @@ class MirrorSet:
 
     def open(self, connection: AgentConnection) -> None:
         """Let a new agent lock its mirror."""
-        # Hosts that share a home folder, and launchers on several machines, get their own.
-        digest = hashlib.sha256(ascii([platform.node(), str(self.root), connection.name]).encode())
-        self._numbers[connection.name], self.paths[connection.name] = connection.agent.mirrors.open(
-            self._original, digest.hexdigest()[:10], self._run, self._numbers.get(connection.name)
+        name = connection.name
+        former = _name_for(self._former, name) if self._former else None
+        self._numbers[name], self.paths[name] = connection.agent.mirrors.open(
+            self._key,
+            _name_for(self.root, name, self._title),
+            self._run,
+            self._numbers.get(name),
+            former,
         )
+
+    def watch_anew(self, why_unwatched: str) -> Writes:
+        """Begin to note the changes. Each folder must be watched before it is listed."""
+        self.close()
+        self.watch = Writes(self.root, why_unwatched, may_probe=self.original.scope.is_whole)
+        return self.watch
+
+    def close(self) -> None:
+        """Stop watching."""
+        if self.watch is not None:
+            self.watch.close()
 
     def scan(self, listed: Callable[[Scan], Tree], scan: Scan) -> list[str]:
         """List the folder and its mirrors; return the hosts on which a run has left files.
@@ -60,10 +101,10 @@ class MirrorSet:
         Args:
             listed: returns the tree of `scan`, or raises a UserError if it is too large.
         """
-        self._scan = scan
+        self.listed = scan
         self.tree, self._found = self._hosts.beside(
             lambda: listed(scan),
-            lambda connection: connection.agent.mirrors.scan(self._original),
+            lambda connection: connection.agent.mirrors.scan(self._key),
             self.names,
         )
         return [name for name in self.names if self._found[name].has_leftovers]
@@ -81,7 +122,7 @@ class MirrorSet:
             has_own_caches: whether workers use the folder itself, and so fill its caches.
             lazy: the files that only travel if a worker asks for them.
         """
-        used, whole, found = self._scan, self.tree, self._found
+        used, whole, found = self.listed, self.tree, self._found
         targets = retarget(used.symlinks) if retarget else dict.fromkeys(self.names, used.symlinks)
         common = {p: to for p, to in used.symlinks.items() if all(p in t for t in targets.values())}
         self.tree = tree.retargeted(whole, used.symlinks, common)
@@ -91,12 +132,12 @@ class MirrorSet:
             its = tree.retargeted(whole, used.symlinks, targets[connection.name])
             digests = {folder: tree.digest(packed) for folder, packed in its.items()}
             mirrors, scanned = connection.agent.mirrors, found[connection.name]
-            differing = filter(its.__contains__, mirrors.compare(self._original, digests))
+            differing = filter(its.__contains__, mirrors.compare(self._key, digests))
             folders = {folder: its[folder] for folder in differing}
             outdated = []
             if has_own_caches:
                 outdated = caches.outdated(self.root, scanned.cache_paths, scanned.idle_seconds)
-            answer = mirrors.prepare(self._original, folders, outdated, list(lazy))
+            answer = mirrors.prepare(self._key, folders, outdated, list(lazy))
             self._choose_files(connection.name, answer.files, answer.doubtful)
             return answer.aside and (
                 f"an earlier run has not brought back {quantity(answer.kept, 'file')} from "
@@ -112,7 +153,7 @@ class MirrorSet:
             send_files(self._hosts, self._console, self.root, files, self.paths, external)
         self._hosts.each(
             lambda connection: connection.agent.mirrors.commit(
-                self._original, self._withheld[connection.name]
+                self._key, self._withheld[connection.name]
             ),
             self.names,
         )
@@ -129,6 +170,12 @@ class MirrorSet:
                 self._withheld[name].append(path)
             elif not doubtful.get(path) or doubtful[path] != digest_at(self.root / path):
                 self._files[name][path] = entries[path].size
+
+
+def _name_for(folder: Path, host: str, title: str = "") -> MirrorName:
+    # Hosts that share a home folder, and launchers on several machines, get their own.
+    words = [platform.node(), str(folder), host, *filter(None, [title])]
+    return MirrorName(hashlib.sha256(ascii(words).encode()).hexdigest()[:10], folder.name or "top")
 
 
 def send_files(

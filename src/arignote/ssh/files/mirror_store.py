@@ -13,6 +13,7 @@ from pathlib import Path
 from arignote.base.errors import UserError
 from arignote.ssh.channel import SILENT_SECONDS
 from arignote.ssh.files.mirror import RECORD, UNFINISHED, Mirror
+from arignote.ssh.protocol.agent import Reopened
 
 _LOCK_SECONDS = 3 * SILENT_SECONDS
 _UNUSED_SECONDS = 30 * 86400
@@ -33,16 +34,44 @@ def open_mirror(name: str, folder: str, run: str, number: int | None) -> tuple[i
     """
     mirrors = mirrors_folder()
     mirrors.mkdir(mode=0o700, parents=True, exist_ok=True)
+    lock: int | None
     if number is None:
         # A mirror in which a run was interrupted comes first, so that its files come back.
         marks = mirrors.glob(f"{name}-*[0-9]/{UNFINISHED}")
         first = sorted(int(mark.parent.name.rpartition("-")[2]) for mark in marks)
         numbers = itertools.chain(first, itertools.count(1))
-        number = next(n for n in numbers if _lock(mirrors / f"{name}-{n}", 0))
+        locks = ((n, _lock(mirrors / f"{name}-{n}", 0)) for n in numbers)
+        number, lock = next((n, lock) for n, lock in locks if lock is not None)
     # This run's last agent may not have noticed yet that its connection is gone.
-    elif not _lock(mirrors / f"{name}-{number}", _LOCK_SECONDS):
+    elif (lock := _lock(mirrors / f"{name}-{number}", _LOCK_SECONDS)) is None:
         raise UserError(f"another run has taken {mirrors}/{name}-{number}: start again")
-    return number, Mirror(mirrors / f"{name}-{number}", folder, run)
+    return number, Mirror(mirrors / f"{name}-{number}", folder, run, lock)
+
+
+def reopen_mirror(path: Path, run: str) -> tuple[Reopened, Mirror | None]:
+    """Lock the mirror that a run has had at this path, if it is still as that run has left it."""
+    root = mirrors_folder() / path.parent.parent.name
+    if not ((root / "work" / path.name).is_dir() and (root / RECORD).exists()):
+        return Reopened.ABSENT, None
+    if not Mirror(root, path.name, run).is_of_this_run:
+        return Reopened.TAKEN, None
+    if (lock := _lock(root, _LOCK_SECONDS)) is None:
+        raise UserError(f"an interrupted run still uses {root}: start again in a minute")
+    mirror = Mirror(root, path.name, run, lock)
+    return Reopened.HAS_LEFTOVERS if mirror.scan().has_leftovers else Reopened.CLEAN, mirror
+
+
+def adopt(mirror: Mirror, name: str, folder: str) -> None:
+    """Give a new mirror the copy that a release up to 0.8.0 has made of a folder in it."""
+    for root in sorted(mirror.root.parent.glob(f"{name}-*[0-9]")):
+        if mirror.has_record or any(mirror.work.iterdir()):
+            return
+        if (root / "work" / folder).is_dir() and (lock := _lock(root, 0)) is not None:
+            other = Mirror(root, folder, "", lock)
+            # With these files, the folder has been a working folder.
+            if other.has_record and not (other.journal.exists() or other.unfinished.exists()):
+                mirror.take_over(other)
+            other.unlock()
 
 
 def prune(mirrors: Path) -> None:
@@ -58,20 +87,19 @@ def prune(mirrors: Path) -> None:
             mirror = Mirror(root, folders[0].name, "")
             if mirror.has_record and not mirror.scan().has_leftovers:
                 shutil.rmtree(mirror.work)
-                for name in (RECORD, "trees", "journal"):
-                    (root / name).unlink(missing_ok=True)
+                mirror.forget()
 
 
-def _lock(root: Path, seconds: float) -> bool:
-    """Lock a mirror until this process ends; return False if another one keeps it for so long."""
+def _lock(root: Path, seconds: float) -> int | None:
+    """Return a descriptor that locks a mirror; None if another process keeps it for so long."""
     root.mkdir(exist_ok=True)
     handle = os.open(root / "lock", os.O_RDWR | os.O_CREAT, 0o600)
     deadline = time.monotonic() + seconds
     while True:
         with suppress(BlockingIOError):
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return True
+            return handle
         if time.monotonic() >= deadline:
             os.close(handle)
-            return False
+            return None
         time.sleep(0.1)

@@ -11,13 +11,16 @@ from pathlib import Path
 
 from arignote.base.errors import shorten
 from arignote.ssh.connection import AgentConnection
+from arignote.ssh.disk import hub_cache
 from arignote.ssh.files import refusals
 from arignote.ssh.files.argument_paths import paths_in
+from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.hosts import Hosts
 
 _NO_GIT = re.compile(
     r"[Nn]ot a git repository|InvalidGitRepository|Command '(\['|)git\b|['/]\.git\b"
 )
+_NO_TABLE = re.compile(r"FileNotFoundError[^\n/]*(/[^\n'\"]+\.arrow)")
 _NO_TOKEN = re.compile(r"401 (Client Error|Unauthorized)|GatedRepoError|private repository")
 
 
@@ -66,6 +69,18 @@ def about_token(host: str, error: str) -> str:
         f"{host} does not get your Hugging Face token: if the model is in your cache, put "
         "HF_HUB_OFFLINE=1 before our command"
     )
+
+
+def about_datasets(host: str, error: str, names: PathNames) -> str:
+    """Return the advice if a worker has failed to map a table in the cache of `datasets`."""
+    cache = hub_cache.folders(os.environ)["datasets"]
+    for text in _NO_TABLE.findall(error):
+        if Path(os.path.realpath(names.here(text))).is_relative_to(cache):
+            return (
+                f"{host} has its own cache of `datasets`, which lacks {Path(text).name}: to share "
+                "one, put HF_DATASETS_CACHE=$PWD/datasets-cache before our command"
+            )
+    return ""
 
 
 def about_kernels(host: str, error: str) -> str:

@@ -42,8 +42,12 @@ class PathNames:
 
     def usual(self, path: Path) -> list[str]:
         """Return the names by which the program may ask for a path of the user."""
-        nearest = _moved(path, self._anchors[:-1])[:1]
-        return list(dict.fromkeys([*nearest, *_moved(path, self._anchors[-1:]), str(path)]))
+        names = *self.from_folder(path), *_moved(path, self._anchors[-1:]), str(path)
+        return list(dict.fromkeys(names))
+
+    def from_folder(self, path: Path) -> list[str]:
+        """Return where a relative name of a path leads from the mirror, if that is in our cache."""
+        return _moved(path, self._anchors[:-1])[:1]
 
 
 def _is_mirror(folder: Path) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import glob
 import json
+import os
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
@@ -17,22 +18,46 @@ from typing import Any
 
 from arignote.base.errors import UserError
 from arignote.ssh.disk.backups import make_folder, remove_empty_folders
-from arignote.ssh.disk.listing import OURS, entry_at
+from arignote.ssh.disk.listing import OURS, Entry, Type, entry_at
+from arignote.ssh.disk.original import Original
+from arignote.ssh.disk.tree import Tree, totals, unpacked
 
 _RECORD = f"{OURS}/lagging.json"
-_DIGITS = re.compile(r"\d+")
+_NUMBER = re.compile(
+    r"(?:step|epoch|iter|iteration|version|fold|seed)[-_=]?\d+|checkpoint-\d+/|(?P<rank>\d+)",
+    re.IGNORECASE,
+)
+"""Only in its group may a number be a rank. The others tell checkpoints apart."""
+_SHARD = re.compile(
+    r"(rank|shard|worker|proc|states?)[-_]?\d|\.(pth?|ckpt|safetensors|distcp|bin|pkl|pth?\.tar)$"
+)
+_MOST_IN_FOLDER = 2048
+"""A larger folder has samples."""
 _TEXTS = (".log", ".txt", ".csv", ".tsv", ".jsonl", ".out")
 
 
 def _pattern(path: str) -> str:
     """Return what the paths of all shards of a checkpoint have in common."""
-    return _DIGITS.sub("*", glob.escape(path))
+    return _NUMBER.sub(lambda number: "*" if number["rank"] else number[0], glob.escape(path))
+
+
+def in_tree(tree: Tree) -> dict[str, Entry]:
+    """Return the files that may be shards of checkpoints."""
+    entries = unpacked(
+        tree, (f for f, packed in tree.items() if totals(packed)[0] <= _MOST_IN_FOLDER)
+    )
+    return {
+        path: entry
+        for path, entry in entries.items()
+        if entry.type == Type.FILE and _SHARD.search(path) and not path.endswith(_TEXTS)
+        if any(number["rank"] for number in _NUMBER.finditer(path))
+    }
 
 
 def of_other_ranks(path: str, own: Collection[int], others: Collection[int]) -> Iterator[str]:
     """Yield the paths in which one of the `others` stands for one of the `own` ranks."""
-    for number in _DIGITS.finditer(path):
-        for rank in others if int(number[0]) in own else ():
+    for number in _NUMBER.finditer(path):
+        for rank in others if number["rank"] and int(number[0]) in own else ():
             yield f"{path[: number.start()]}{rank:0{len(number[0])}}{path[number.end() :]}"
 
 
@@ -41,29 +66,31 @@ def is_nearer(time_ns: int, first_ns: int, second_ns: int) -> bool:
     return abs(time_ns - first_ns) < abs(time_ns - second_ns)
 
 
-def note(root: Path, lagging: Mapping[str, tuple[str, int]]) -> None:
+def note(original: Original, lagging: Mapping[str, tuple[str, int]]) -> None:
     """Record those files beside which another shard is newer.
 
     Args:
         lagging: for each path, the host and the time of the version that has not arrived.
     """
-    found = {}
+    root, prefix, found = original.root, original.prefix, {}
     for path, (host, new_ns) in lagging.items():
         if path.endswith(_TEXTS) or not (old := entry_at(root, path)) or old.mtime_ns >= new_ns:
             continue
         for other in glob.iglob(_pattern(path), root_dir=root):  # noqa: PTH207
-            entry = entry_at(root, other) if _pattern(other) == _pattern(path) else None
+            is_alike = _pattern(other) == _pattern(path) and original.scope.covers(other)
+            entry = entry_at(root, other) if is_alike else None
             if entry and is_nearer(entry.mtime_ns, new_ns, old.mtime_ns):
-                found[path] = [old.mtime_ns, host, other]
+                found[prefix + path] = [old.mtime_ns, host, prefix + other]
     if found:
-        make_folder(root / OURS)
-        (root / _RECORD).write_text(json.dumps(_read(root) | found))
+        make_folder(original.working / OURS)
+        (original.working / _RECORD).write_text(json.dumps(_read(original.working) | found))
 
 
 def check(root: Path) -> None:
     """Raise a UserError if a recorded file is still in its place."""
     for path, (time_ns, host, other) in _read(root).items():
-        if (entry := entry_at(root, path)) and entry.mtime_ns == time_ns and entry_at(root, other):
+        entry = entry_at((root / path).parent, Path(path).name)
+        if entry and entry.mtime_ns == time_ns and os.path.lexists(root / other):
             raise UserError(
                 f"{path} is of an earlier save than {other}, because {host} was interrupted: move "
                 f"that checkpoint away, or delete {_RECORD} to use it as it is"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import faulthandler
 import os
 import platform
@@ -27,7 +26,6 @@ from arignote.ssh.host.torchrun import Torchrun
 from arignote.ssh.protocol import agent as protocol
 from arignote.ssh.rpc.calls import Calls
 from arignote.ssh.rpc.interfaces import Server
-from arignote.ssh.sync.service import Service
 
 
 class Agent:
@@ -38,17 +36,11 @@ class Agent:
         self._calls = Calls(partial(channel.send, Kind.CALL), "the launcher")
         # A checkpoint may take hours, and each of the launcher's own steps has a deadline.
         self._calls.has_deadline = False
-        self._calls.server = Server[protocol.Agent](protocol.Agent, self)
+        self._calls.servers[""] = Server[protocol.Agent](protocol.Agent, self)
         self.host, self.port, self.transfer = Machine(), ports.Port(), Receiver(channel)
         self.mirrors = Files(self._calls, self._give_up)
         self.external = self.mirrors.external
         self.torchrun = Torchrun(channel, self.mirrors)
-
-    @property
-    def disk(self) -> Service:
-        if (service := self.mirrors.service) is None:
-            raise OSError(errno.EIO, "the workers of this run have ended")
-        return service
 
     def serve(self) -> NoReturn:
         """Run the requests in turn until the launcher is gone."""
@@ -105,7 +97,7 @@ class Agent:
         self._channel.close()
         end_descendants()
         self.torchrun.remove_folder()
-        self.mirrors.end_service()
+        self.mirrors.end_services()
         self.host.usual_names.remove()
 
 

@@ -6,36 +6,31 @@ import os
 import shutil
 import tempfile
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from arignote.ssh.disk import hub_cache, tree
 from arignote.ssh.disk.amount import Amount
-from arignote.ssh.disk.changes import Problem, Why
 from arignote.ssh.disk.listing import Listing, Type, entry_at, file_time_ns
 from arignote.ssh.disk.presence import Presence, examine
-from arignote.ssh.disk.staging import Piece
 from arignote.ssh.files.argument_paths import real_path
-from arignote.ssh.files.external_roots import ExternalScan, fingerprint, measure, one_root
-from arignote.ssh.files.mirror import Mirror
+from arignote.ssh.files.external_roots import fingerprint, measure, one_root
 from arignote.ssh.host.environment import with_offered
 from arignote.ssh.protocol.agent import External
-from arignote.ssh.protocol.disk import Read
 
 _SEARCH_SECONDS, _MOST_NAMED = 10.0, 1000
 _TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
 
 
 class ExternalPaths(External):
-    """`mirrors` has this host's mirrors by the launcher's paths.
+    """None of these paths lies in a mirror.
 
     Attributes:
         started_ns: when the workers have last started.
     """
 
-    def __init__(self, mirrors: Mapping[str, Mirror]) -> None:
-        self._mirrors = mirrors
+    def __init__(self) -> None:
         self.started_ns = 0
         self._entry = Path()
         """The folder in a Hugging Face cache that the launcher has last asked about."""
@@ -48,7 +43,7 @@ class ExternalPaths(External):
         return list(map(_real, paths))
 
     def measure(self, paths: list[str]) -> Amount:
-        return measure(ExternalScan(one_root([*map(Path, paths)])), 0)[0]
+        return measure(one_root([*map(Path, paths)]).scan(), 0).amount
 
     def fingerprint(self, paths: list[str], *, reads: bool) -> str:
         return fingerprint(paths, reads=reads)
@@ -56,11 +51,13 @@ class ExternalPaths(External):
     def written_at(self, paths: list[str], since_ns: int) -> dict[str, Listing]:
         return _written_at(paths, since_ns)
 
-    def written_in_mirror(self, original: str) -> Listing:
-        return self._mirrors[original].written()
-
-    def settle_mirror(self, original: str, written: Listing, rejected: Collection[str]) -> None:
-        self._mirrors[original].keep(written, set(rejected))
+    def has_old_files(self, paths: list[str]) -> bool:
+        for path in paths:
+            for folder, _, names in os.walk(path):
+                entries = (entry_at(Path(folder), name) for name in names)
+                if any(entry and entry.ctime_ns < self.started_ns for entry in entries):
+                    return True
+        return False
 
     def examine(self, asked: Sequence[tuple[list[str], bool]]) -> list[Presence | None]:
         return [examine(paths, self.started_ns, lists=lists) for paths, lists in asked]
@@ -70,16 +67,6 @@ class ExternalPaths(External):
         if self._stage is not None:
             shutil.rmtree(self._stage, ignore_errors=True)
             self._stage = None
-
-    def read_mirror(self, original: str, pieces: Sequence[Piece]) -> Read:
-        problems, parts = dict[str, Problem](), []
-        for path, offset, size, _ in pieces:
-            problems[path] = Why.STALE
-            with suppress(OSError), (self._mirrors[original].work / path).open("rb", 0) as file:
-                if len(data := os.pread(file.fileno(), size, offset)) == size:
-                    parts.append(data)
-                    del problems[path]
-        return Read(problems, b"".join(parts))
 
     def lacks_in_hub(
         self,

@@ -15,97 +15,111 @@ from arignote.ssh.disk.changes import Change
 from arignote.ssh.disk.journal import Journal
 from arignote.ssh.disk.listing import entry_at
 from arignote.ssh.disk.staging import Staging
+from arignote.ssh.disk.watch import Writes
 from arignote.ssh.files.mirror import Mirror
-from arignote.ssh.files.mirror_store import open_mirror, prune
+from arignote.ssh.files.mirror_store import adopt, open_mirror, prune, reopen_mirror
 from arignote.ssh.host.external_paths import ExternalPaths
-from arignote.ssh.protocol.agent import Leftover, Mirrors, Prepared, Scanned, WriteState
-from arignote.ssh.protocol.disk import Launcher
+from arignote.ssh.protocol.agent import (
+    Leftover,
+    MirrorName,
+    Mirrors,
+    Prepared,
+    Reopened,
+    Scanned,
+    WriteState,
+)
+from arignote.ssh.protocol.disk import Disk, Launcher
 from arignote.ssh.rpc.calls import Calls
 from arignote.ssh.rpc.interfaces import Server, stub
 from arignote.ssh.sync.deletions import Deletions
 from arignote.ssh.sync.endpoint import Endpoint
 from arignote.ssh.sync.for_workers import ForWorkers
 from arignote.ssh.sync.listener import WorkerSocket
+from arignote.ssh.sync.router import Router
 from arignote.ssh.sync.scanner import Scanner
 from arignote.ssh.sync.service import Service
 from arignote.ssh.sync.tails import Tails
-from arignote.ssh.sync.watch import Writes
-from arignote.ssh.worker.protocol import Workers
+from arignote.ssh.worker.protocol import WORKING, FolderRequests, Workers
 
 
 class Files(Mirrors):
-    """The mirrors that this agent has locked, and the service of one of them.
+    """The mirrors that this agent has locked, and their services.
 
     Args:
         on_lost: is called with a mirror that somebody has removed during the run.
     """
 
     def __init__(self, calls: Calls, on_lost: Callable[[Path], None]) -> None:
-        self._on_lost = on_lost
+        self._calls, self._on_lost = calls, on_lost
         self._mirrors: dict[str, Mirror] = {}
-        """By the launcher's paths of their folders."""
+        self._services: dict[str, Service] = {}
         self.control_folder: Path | None = None
-        self.service: Service | None = None
-        self.external = ExternalPaths(self._mirrors)
-        self._launcher = stub(Launcher, calls.call)
+        self.external = ExternalPaths()
         self._is_following = False
-        # Unless this host has a mirror, it mounts the user's folder, which the launcher serves.
-        self._forwarding = Server[Workers](Workers, stub(Workers, calls.call))
+        self._forwarding = stub(Workers, calls.call)
 
     @property
     def saves(self) -> Path | None:
         """Where the workers note their checkpoints if the current folder is a mirror."""
-        return next((m.saves for m in self._mirrors.values() if m.work == Path.cwd()), None)
+        return self._mirrors[WORKING].saves if WORKING in self._mirrors else None
 
-    def open(self, original: str, name: str, run: str, number: int | None) -> tuple[int, str]:
-        number, self._mirrors[original] = open_mirror(name, Path(original).name, run, number)
-        return number, str(self._mirrors[original].work)
+    def open(
+        self, key: str, name: MirrorName, run: str, number: int | None, former: MirrorName | None
+    ) -> tuple[int, str]:
+        number, self._mirrors[key] = open_mirror(*name, run, number)
+        if former is not None:
+            adopt(self._mirrors[key], *former)
+        return number, str(self._mirrors[key].work)
 
-    def scan(self, original: str) -> Scanned:
-        return self._at_rest(original).scan()
+    def reopen(self, key: str, path: str, run: str) -> Reopened:
+        found, mirror = reopen_mirror(Path(path), run)
+        if mirror is not None:
+            self._mirrors[key] = mirror
+        return found
 
-    def compare(self, original: str, digests: dict[str, str]) -> list[str]:
-        return self._at_rest(original).compare(digests)
+    def release(self, key: str) -> None:
+        self._at_rest(key).unlock()
+        del self._mirrors[key]
+
+    def scan(self, key: str) -> Scanned:
+        return self._at_rest(key).scan()
+
+    def compare(self, key: str, digests: dict[str, str]) -> list[str]:
+        return self._at_rest(key).compare(digests)
 
     def prepare(
-        self, original: str, folders: dict[str, bytes], outdated: list[str], lazy: Collection[str]
+        self, key: str, folders: dict[str, bytes], outdated: list[str], lazy: Collection[str]
     ) -> Prepared:
-        return self._at_rest(original).prepare(folders, outdated, lazy)
+        return self._at_rest(key).prepare(folders, outdated, lazy)
 
-    def commit(self, original: str, withheld: list[str]) -> None:
-        self._at_rest(original).commit(withheld)
+    def commit(self, key: str, withheld: list[str]) -> None:
+        self._at_rest(key).commit(withheld)
 
     def follow(
-        self, original: str, disk: int, ahead: float, ranks: Sequence[int], aliases: dict[str, int]
+        self, disks: dict[str, int], ahead: float, ranks: Sequence[int], aliases: dict[str, int]
     ) -> tuple[str, str]:
-        mirror = self._mirrors[original]
-        # By now, this run has locked all the mirrors that it needs.
-        prune(mirror.root.parent)
-        sentinels, watch = mirror.awaited / "sentinels", Writes(mirror.work)
-        for folder in (mirror.targets, sentinels):
-            folder.mkdir(parents=True, exist_ok=True)
-        mirror.unfinished.touch()
-        watch.finds_incomplete = True
-        for path in (f"{sentinels}/", f"{mirror.targets}/", *mirror.ours):
-            watch.follow(path)
-        service = self._begin(mirror, Scanner(watch, mirror.ours), disk, ahead)
-        service.endpoint.lazy.update(mirror.lazy)
-        service.endpoint.tails = Tails(mirror.work)
-        service.endpoint.deletions = Deletions(
-            mirror.is_intact, partial(self._on_lost, mirror.root)
-        )
-        service.absolute.add(aliases)
-        orders = {path: other.theirs for path, other in self._mirrors.items()}
-        workers = ForWorkers(service, ranks, original, orders)
-        self._listener.server, self._is_following = Server[Workers](Workers, workers), True
-        threading.Thread(target=service.follow, daemon=True).start()
-        return self._listener.address, str(sentinels)
+        workers, sentinels = {}, ""
+        for key, disk in disks.items():
+            mirror = self._mirrors[key]
+            if not sentinels:
+                # By now, this run has locked all the mirrors that it needs.
+                prune(mirror.root.parent)
+                sentinels = str(mirror.awaited / "sentinels")
+            service = self._follow(key, disk, ahead, Path(sentinels))
+            service.absolute.add(aliases if key == WORKING else {})
+            workers[key] = ForWorkers(service, ranks, key, mirror.theirs)
+            threading.Thread(target=service.follow, daemon=True).start()
+        # Without a mirror of the working folder, this host mounts it, and the launcher serves it.
+        first: FolderRequests = workers.get(WORKING) or self._forwarding
+        self._listener.server = Server[Workers](Workers, Router(first, workers))
+        self._is_following = True
+        return self._listener.address, sentinels
 
-    def recover(self, original: str, disk: int, ahead: float) -> list[tuple[Change, Leftover]]:
-        mirror = self._mirrors[original]
+    def recover(self, key: str, disk: int, ahead: float) -> list[tuple[Change, Leftover]]:
+        mirror = self._mirrors[key]
         mirror.scan()
         scanner = Scanner(Writes(mirror.work, why_unwatched="no worker runs"), {})
-        service = self._begin(mirror, scanner, disk, ahead)
+        service = self._begin(key, scanner, disk, ahead)
         service.endpoint.clock.begun_ns = 0
         leftovers = mirror.leftovers().items()
         found = [(service.endpoint.adopt(path, one.entry), one) for path, one in leftovers]
@@ -116,26 +130,24 @@ class Files(Mirrors):
                 found.append((version, Leftover(entry, WriteState.CLOSED, [], "")))
         return found
 
-    def forward_workers(self) -> str:
-        return self._listener.address
-
     def placeholders(self) -> list[str]:
-        return sorted(self.service.endpoint.lazy) if self.service else []
+        return sorted(path for service in self._services.values() for path in service.endpoint.lazy)
 
-    def begun_saves(self, original: str) -> list[str]:
-        return [str(symlink.readlink()) for symlink in self._mirrors[original].saves.iterdir()]
+    def begun_saves(self, key: str) -> list[str]:
+        return [str(symlink.readlink()) for symlink in self._mirrors[key].saves.iterdir()]
 
-    def end_service(self) -> None:
+    def end_services(self) -> None:
         self.external.close()
-        if (service := self.service) is None:
-            return
-        service.close()
+        services = dict(self._services)
+        for key, service in services.items():
+            self._calls.servers.pop(key, None)
+            service.close()
         if self._is_following:
-            for mirror in self._mirrors.values():
-                mirror.note_use()
-                shutil.rmtree(mirror.awaited, ignore_errors=True)
-            self._listener.server = self._forwarding
-        self.service, self._is_following = None, False
+            for key in services:
+                self._mirrors[key].note_use()
+                shutil.rmtree(self._mirrors[key].awaited, ignore_errors=True)
+            self._listener.server = Server[Workers](Workers, self._forwarding)
+        self._services, self._is_following = {}, False
 
     def note_transfer(self) -> None:
         with suppress(OSError):
@@ -144,20 +156,35 @@ class Files(Mirrors):
 
     @cached_property
     def _listener(self) -> WorkerSocket:
-        return WorkerSocket(self._forwarding)
+        return WorkerSocket(Server[Workers](Workers, self._forwarding))
 
-    def _at_rest(self, original: str) -> Mirror:
-        self.end_service()
-        return self._mirrors[original]
+    def _at_rest(self, key: str) -> Mirror:
+        self.end_services()
+        return self._mirrors[key]
 
-    def _begin(self, mirror: Mirror, scanner: Scanner, disk: int, ahead: float) -> Service:
+    def _follow(self, key: str, disk: int, ahead: float, sentinels: Path) -> Service:
+        mirror = self._mirrors[key]
+        watch = Writes(mirror.work)
+        for folder in (mirror.targets, sentinels):
+            folder.mkdir(parents=True, exist_ok=True)
+        mirror.unfinished.touch()
+        watch.finds_incomplete = True
+        for path in (f"{sentinels}/", f"{mirror.targets}/", *mirror.ours):
+            watch.follow(path)
+        service = self._begin(key, Scanner(watch, mirror.ours), disk, ahead)
+        service.endpoint.lazy.update(mirror.lazy)
+        service.endpoint.tails = Tails(mirror.work)
+        service.endpoint.deletions = Deletions(
+            mirror.is_intact, partial(self._on_lost, mirror.root)
+        )
+        return service
+
+    def _begin(self, key: str, scanner: Scanner, disk: int, ahead: float) -> Service:
+        mirror = self._mirrors[key]
         endpoint = Endpoint(scanner, disk, Journal(mirror.journal), mirror.targets)
         endpoint.clock.ahead_seconds = ahead
         service = Service(endpoint, Staging(mirror.awaited), Aside(mirror.held), "own")
-        service.launcher, service.on_returned = self._launcher, self._note_returned
-        self.service = service
+        service.launcher = stub(Launcher, partial(self._calls.call, key=key))
+        service.on_returned = partial(mirror.unfinished.unlink, missing_ok=True)
+        self._services[key], self._calls.servers[key] = service, Server[Disk](Disk, service)
         return service
-
-    def _note_returned(self) -> None:
-        for mirror in self._mirrors.values():
-            mirror.unfinished.unlink(missing_ok=True)

@@ -1,8 +1,8 @@
 """What the launcher asks the agent of a host.
 
 A request `in_turn` raises a UserError if the agent cannot fulfill it, and a LostHostError if the
-connection has ended. The others raise an OSError in both cases. `original` is always the launcher's
-path of a folder that has a mirror on that host.
+connection has ended. The others raise an OSError in both cases. `key` is always that of an
+`Original` which has a mirror on that host.
 """
 
 from __future__ import annotations
@@ -15,8 +15,6 @@ from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.changes import Change
 from arignote.ssh.disk.listing import Entry, Listing
 from arignote.ssh.disk.presence import Presence
-from arignote.ssh.disk.staging import Piece
-from arignote.ssh.protocol.disk import Disk, Read
 from arignote.ssh.rpc.interfaces import in_turn
 
 
@@ -47,6 +45,24 @@ class Facts(NamedTuple):
     """What Triton misses, if this is another host than the launcher's and it has GPUs."""
     triton_key: str = ""
     """With such a problem, what a module from another host must fit (`triton_module.py`)."""
+
+
+class MirrorName(NamedTuple):
+    """A mirror lies at `DIGEST-N/work/FOLDER`."""
+
+    digest: str
+    folder: str
+
+
+class Reopened(Enum):
+    """What has become of the mirror of an interrupted run."""
+
+    ABSENT = auto()
+    TAKEN = auto()
+    """A later run has used it, and so has fetched its files."""
+    CLEAN = auto()
+    HAS_LEFTOVERS = auto()
+    """In these two cases it is locked now."""
 
 
 class Scanned(NamedTuple):
@@ -161,52 +177,62 @@ class Mirrors(Protocol):
     """The host's mirrors. `host/files.py` answers, mostly through `files/mirror.py`."""
 
     @in_turn
-    def open(self, original: str, name: str, run: str, number: int | None) -> tuple[int, str]:
-        """Lock a mirror; return its number and its path."""
+    def open(
+        self, key: str, name: MirrorName, run: str, number: int | None, former: MirrorName | None
+    ) -> tuple[int, str]:
+        """Lock a mirror; return its number and its path. A new one takes a `former` one's files."""
 
     @in_turn
-    def scan(self, original: str) -> Scanned:
+    def reopen(self, key: str, path: str, run: str) -> Reopened:
+        """Lock the mirror that an interrupted run has had at this path, if this host has it."""
+
+    @in_turn
+    def release(self, key: str) -> None:
+        """Unlock a mirror."""
+
+    @in_turn
+    def scan(self, key: str) -> Scanned:
         """List a mirror. Each transfer makes this request and the next three."""
 
     @in_turn
-    def compare(self, original: str, digests: dict[str, str]) -> list[str]:
+    def compare(self, key: str, digests: dict[str, str]) -> list[str]:
         """Return the folders that have changed on either side, given the launcher's digests."""
 
     @in_turn
     def prepare(
-        self, original: str, folders: dict[str, bytes], outdated: list[str], lazy: Collection[str]
+        self, key: str, folders: dict[str, bytes], outdated: list[str], lazy: Collection[str]
     ) -> Prepared:
         """Make a mirror equal to its original, except for the files that must be sent."""
 
     @in_turn
-    def commit(self, original: str, withheld: list[str]) -> None:
+    def commit(self, key: str, withheld: list[str]) -> None:
         """The files have arrived, except for those that the launcher has `withheld`."""
 
     @in_turn
     def follow(
-        self, original: str, disk: int, ahead: float, ranks: Sequence[int], aliases: dict[str, int]
+        self, disks: dict[str, int], ahead: float, ranks: Sequence[int], aliases: dict[str, int]
     ) -> tuple[str, str]:
-        """Start the service of a mirror; return its socket's address and its sentinels' folder."""
+        """Serve the workers; return the address of their socket, and their sentinels' folder.
+
+        Args:
+            disks: for the key of each mirror here, its number among that folder's disks.
+        """
 
     @in_turn
-    def recover(self, original: str, disk: int, ahead: float) -> list[tuple[Change, Leftover]]:
+    def recover(self, key: str, disk: int, ahead: float) -> list[tuple[Change, Leftover]]:
         """Start a service that only offers a mirror's leftovers, and return those."""
 
     @in_turn
-    def forward_workers(self) -> str:
-        """Return the address of a socket that passes the workers' requests on to the launcher."""
-
-    @in_turn
     def placeholders(self) -> list[str]:
-        """Return the paths that the service has not fetched."""
+        """Return the paths that the services have not fetched."""
 
     @in_turn
-    def begun_saves(self, original: str) -> list[str]:
+    def begun_saves(self, key: str) -> list[str]:
         """Return the checkpoints that the Trainer has begun in a mirror."""
 
     @in_turn
-    def end_service(self) -> None:
-        """Stop following the mirror, and remove what was on its way."""
+    def end_services(self) -> None:
+        """Stop following the mirrors, and remove what was on its way."""
 
     def note_transfer(self) -> None:
         """Let the workers know that files fill the link."""
@@ -235,16 +261,8 @@ class External(Protocol):
     def written_at(self, paths: list[str], since_ns: int) -> dict[str, Listing]:
         """Return the files at these paths that have changed since; a file's own name is empty."""
 
-    @in_turn
-    def written_in_mirror(self, original: str) -> Listing:
-        """Return what this run has written in a mirror that no service has followed."""
-
-    def read_mirror(self, original: str, pieces: Sequence[Piece]) -> Read:
-        """Return pieces of such a mirror's files, whose keys are their paths."""
-
-    @in_turn
-    def settle_mirror(self, original: str, written: Listing, rejected: Collection[str]) -> None:
-        """These files have come back. The `rejected` stay until their originals change."""
+    def has_old_files(self, paths: list[str]) -> bool:
+        """Return whether one of these folders has a file from before the workers' start."""
 
     def examine(self, asked: Sequence[tuple[list[str], bool]]) -> list[Presence | None]:
         """Return `presence.examine` for each list of paths, and whether to list them."""
@@ -326,10 +344,6 @@ class Agent(Protocol):
 
     @property
     def external(self) -> External: ...
-
-    @property
-    def disk(self) -> Disk:
-        """The service that `Mirrors.follow` or `Mirrors.recover` has started."""
 
     @property
     def torchrun(self) -> Torchrun: ...

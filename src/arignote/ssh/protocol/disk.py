@@ -21,6 +21,7 @@ class Offer(NamedTuple):
     old_id: str = ""
     old_size: int = 0
     """These two describe an earlier file, which may be the version's beginning."""
+    has_room: bool = True
 
 
 class Read(NamedTuple):
@@ -39,7 +40,7 @@ class Remains(NamedTuple):
 
 
 class Disk(Protocol):
-    """The launcher's requests to one copy of the working folder. `sync/service.py` answers."""
+    """The launcher's requests to one copy of a folder. `sync/service.py` answers."""
 
     def offer(self, versions: Sequence[Change]) -> list[Offer]:
         """Return what this disk has of each version."""
@@ -101,7 +102,7 @@ class Launcher(Protocol):
         """Like `barrier`, but return None if it may have to wait, and so needs a thread."""
 
     def barrier(self) -> float:
-        """Wait until all disks have all changes so far; return the `backlog_seconds`."""
+        """Wait until all folders' disks have all changes so far; return the `backlog_seconds`."""
 
     def backlog_seconds(self) -> float:
         """Return how long a worker may have to wait for files."""

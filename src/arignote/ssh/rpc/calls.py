@@ -1,7 +1,7 @@
 """Requests in both directions between the launcher and an agent, from any number of threads.
 
-A request is `[number, name, arguments, keyword arguments]`. Its answer is `[number, result]`, or
-`[number, None, error]`.
+A request is `[number, name, arguments, keyword arguments, key]`. Its answer is `[number, result]`,
+or `[number, None, error]`. The key tells the servers of one interface apart.
 """
 
 from __future__ import annotations
@@ -50,16 +50,16 @@ class Calls:
         peer: the name of the other end.
 
     Attributes:
-        server: answers the other end's requests.
-        refusal: the error that they get without a server.
+        servers: answer the other end's requests, by their keys.
+        refusal: the error that a request gets without a server.
         turns: the requests that the main thread must run, by calling them.
         active_at: when a byte has last moved, apart from heartbeats and events.
     """
 
     def __init__(self, send: Callable[[bytes], None], peer: str) -> None:
         self._send, self._peer = send, peer
-        self.server: Server[Any] | None = None
-        self.refusal = "this process serves no requests"
+        self.servers: dict[str, Server[Any]] = {}
+        self.refusal = "the workers of this run have ended"
         self.turns: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._numbers = itertools.count()
         self._waiting: dict[int, queue.SimpleQueue[tuple[list[Any], memoryview] | None]] = {}
@@ -67,14 +67,16 @@ class Calls:
         self.has_deadline = True
         self.active_at = 0.0
 
-    def call(self, request: Request, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    def call(
+        self, request: Request, arguments: tuple[Any, ...], options: dict[str, Any], key: str = ""
+    ) -> Any:
         """Return the other end's result; raise one of this file's errors if there is none."""
         number = next(self._numbers)
         self._waiting[number] = queue.SimpleQueue()
         try:
             if self.why_closed:
                 raise ClosedError(errno.EIO, self.why_closed)
-            self._transmit([number, request.name, arguments, options], request.scheduling)
+            self._transmit([number, request.name, arguments, options, key], request.scheduling)
             answer = self._answer_to(number, request.scheduling)
         finally:
             del self._waiting[number]
@@ -93,9 +95,10 @@ class Calls:
             if (answers := self._waiting.get(number)) is not None:
                 answers.put((fields, data))
             return
-        request = self.server.requests.get(fields[0]) if self.server else None
+        server = self.servers.get(fields[3])
+        request = server.requests.get(fields[0]) if server else None
         scheduling = request.scheduling if request else Scheduling.QUICK
-        serve = partial(self._serve, number, fields, data, scheduling)
+        serve = partial(self._serve, server, number, fields, data, scheduling)
         if scheduling is Scheduling.QUICK:
             serve()
         elif scheduling is Scheduling.IN_TURN:
@@ -128,14 +131,19 @@ class Calls:
         raise StalledError(errno.EIO, problem)
 
     def _serve(
-        self, number: int, fields: list[Any], data: memoryview, scheduling: Scheduling
+        self,
+        server: Server[Any] | None,
+        number: int,
+        fields: list[Any],
+        data: memoryview,
+        scheduling: Scheduling,
     ) -> None:
-        name, arguments, options = fields
+        name, arguments, options, _ = fields
         is_in_turn = scheduling is Scheduling.IN_TURN
         try:
-            if self.server is None:
+            if server is None:
                 raise OSError(errno.EINVAL, self.refusal)
-            answer = [number, self.server.run(name, arguments, options, data)]
+            answer = [number, server.run(name, arguments, options, data)]
         except OSError as error:
             answer = [number, None, str(error) if is_in_turn else text_of(error)]
         except UserError as error:

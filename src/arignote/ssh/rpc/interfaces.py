@@ -54,7 +54,10 @@ Send = Callable[[Request, tuple[Any, ...], dict[str, Any]], Any]
 
 
 def _requests(interface: Any, prefix: str) -> Iterator[Request]:
-    for name, member in vars(interface).items():
+    members = {
+        name: one for base in reversed(interface.__mro__) for name, one in vars(base).items()
+    }
+    for name, member in members.items():
         if isinstance(member, property):
             yield from _requests(get_type_hints(member.fget)["return"], f"{prefix}.{name}")
         elif isinstance(member, FunctionType) and not name.startswith("_"):

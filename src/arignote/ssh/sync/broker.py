@@ -21,6 +21,7 @@ from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, Move, Problem
 from arignote.ssh.disk.listing import ancestors, is_plain, parent_of
 from arignote.ssh.sync.endpoint import Endpoint
 from arignote.ssh.sync.reconcile import Outcome, decide, precedes
+from arignote.ssh.sync.unknown import TOO_MUCH, UnknownFiles
 
 _REMEMBERED_SECONDS = 30.0
 """The report of an earlier write may come this long after a move. A slower host counts as lost."""
@@ -51,6 +52,7 @@ class Broker:
         tasks: for each disk, the paths whose heads it lacks.
         seen: for each disk, how many of its changes we know.
         losers: the versions that go aside in the end, by their disks and paths.
+        refused: the content ids of the losers that the user's folder has not accepted.
         paths: the latest path of each content id.
         lazy_bytes: for each folder, the size of the checkpoints that the run has saved in it.
         waiters: how many requests of workers are waiting for files.
@@ -65,6 +67,8 @@ class Broker:
         self.tasks: list[dict[str, Task]] = [{} for _ in ranks]
         self.seen = [0] * len(ranks)
         self.losers: dict[tuple[int, str], Change] = {}
+        self.refused: set[str] = set()
+        self.unknown = UnknownFiles()
         self.paths: dict[str, str] = {}
         self.lazy_bytes: Counter[str] = Counter()
         self.numbers = itertools.count(1)
@@ -88,8 +92,14 @@ class Broker:
         changes = [self.checked(disk, change) for change in report.changes]
         # A rename's new name comes first, so that the losers can follow it.
         for change in sorted(changes, key=lambda change: change.entry is None):
-            self._decide(change)
-        self._note_moves(disk, report.moves)
+            if disk == HOME or self.home.accepts(change):
+                self._decide(change)
+            else:
+                self._refuse(change)
+        # Whatever is renamed to a path that we do not copy has left the folder.
+        scope = self.home.scanner.scope
+        moves = (m if scope.covers(m.target) else m._replace(target="") for m in report.moves)
+        self._note_moves(disk, (move for move in moves if scope.reaches(move.source)))
         for path in filter(self.tasks[disk].__contains__, report.closed):
             self.assign(disk, path)
         self.seen[disk] = report.total
@@ -103,6 +113,9 @@ class Broker:
 
     def set_head(self, head: Change, holders: Iterable[int], since: int | None = None) -> None:
         """Let all disks but the `holders` get a new head."""
+        if not self.unknown.admit(head, is_renamed=head.content_id in self.paths):
+            for mirror in range(HOME + 1, len(self.tasks)):
+                self.unknown.defer(mirror, head.path, TOO_MUCH)
         self.lazy_bytes[parent_of(head.path)] += head.size if head.is_lazy else 0
         if old := self.heads.get(head.path):
             self.lazy_bytes[parent_of(head.path)] -= old.size if old.is_lazy and old.time else 0
@@ -124,6 +137,13 @@ class Broker:
             self.tasks[disk][path] = Task(
                 number, min(since or number, old.since if old else number)
             )
+
+    def defer(self, disk: int, path: str, why: str) -> None:
+        """Let a mirror get a placeholder for a file of unknown origin."""
+        if not self.unknown.is_deferred(disk, path):
+            self.unknown.defer(disk, path, why)
+            self.assign(disk, path)
+            self.changed.notify_all()
 
     def give_up(self, path: str) -> None:
         """The user's folder cannot take a head, so each disk keeps what it has."""
@@ -189,6 +209,13 @@ class Broker:
                 self.lose(loser._replace(path=path))
         self.set_head(change, [disk] if is_there else [], since)
 
+    def _refuse(self, change: Change) -> None:
+        """Each disk keeps what it has, and a version goes aside in the end."""
+        self._drop_loser(change.disk, change.path)
+        if change.entry and change.content_id != FOLDER:
+            self.losers[change.disk, change.path] = change
+            self.refused.add(change.content_id)
+
     def _drop_loser(self, disk: int, path: str) -> None:
         if (loser := self.losers.get((disk, path))) and not self.is_orphan(loser):
             del self.losers[disk, path]
@@ -227,7 +254,7 @@ class Broker:
 
     def _redirect(self, version: Change, move: Move, since: int | None = None) -> None:
         path = move.target + version.path.removeprefix(move.source)
-        if move.target and is_plain(path):
+        if move.target and is_plain(path) and self.home.accepts(version._replace(path=path)):
             self._decide(
                 version._replace(path=path, has_read_base=True), is_there=False, since=since
             )

@@ -18,6 +18,9 @@ from arignote.ssh.protocol.disk import Offer, Read
 from arignote.ssh.rpc.interfaces import text_of
 from arignote.ssh.sync.endpoint import Endpoint
 
+_SHARE_OF_ROOM = 0.9
+"""The workers need the rest of a disk's free room for their own files."""
+
 
 class _StaleError(OSError):
     def __init__(self) -> None:
@@ -85,6 +88,7 @@ class Contents:
         with endpoint.lock:
             endpoint.refresh()
             rivals = {version.path: key for key, (_, version) in self.displaced.items()}
+            room = _SHARE_OF_ROOM * shutil.disk_usage(endpoint.root).free
             for version in versions:
                 path, key = version.path, version.content_id
                 old = self.find(endpoint.version_at(path).content_id) or self.find(
@@ -95,10 +99,12 @@ class Contents:
                 elif endpoint.is_open(path):
                     endpoint.blocked.add(path)
                     answers.append(Offer(is_open=True))
-                elif old:
-                    answers.append(Offer(old_id=old[1].content_id, old_size=old[1].size))
                 else:
-                    answers.append(Offer())
+                    offer = (
+                        Offer(old_id=old[1].content_id, old_size=old[1].size) if old else Offer()
+                    )
+                    answers.append(offer._replace(has_room=version.size <= room))
+                    room -= version.size if version.size <= room else 0
         return answers
 
     def reuse(self, old: str, new: str, total: int) -> bool:

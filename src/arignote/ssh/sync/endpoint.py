@@ -1,4 +1,4 @@
-"""One copy of the working folder: which version it has at each path, and what it has changed."""
+"""One copy of a folder: which version it has at each path, and what it has changed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,15 @@ from pathlib import Path
 from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, Move, Report
 from arignote.ssh.disk.journal import ABSENT, UNKNOWN, Journal
 from arignote.ssh.disk.lazy import is_lazy
-from arignote.ssh.disk.listing import Entry, Type, ancestors, entry_at, identity, parent_of
+from arignote.ssh.disk.listing import (
+    Entry,
+    Type,
+    ancestors,
+    entry_at,
+    identity,
+    parent_of,
+    stays_in_scope,
+)
 from arignote.ssh.disk.privacy import why_it_stays
 from arignote.ssh.disk.staging import move
 from arignote.ssh.disk.tree import MOST_HARD_LINKED
@@ -104,6 +112,19 @@ class Endpoint:
         if self.watch.may_concern(path) or path in self.unfinished or path in self.lazy:
             self.refresh([path] if self.watch.why_unwatched else [])
         return self.version_at(path)
+
+    def accepts(self, change: Change) -> bool:
+        """Return whether another host may make a change in a folder outside the working folder."""
+        path, entry, scope = change.path, change.entry, self.scanner.scope
+        if scope.is_whole:
+            return True
+        if not (scope.covers(path) if entry and entry.type != Type.FOLDER else scope.reaches(path)):
+            return False
+        # The next start would copy what such a link leads to.
+        if self._leaves_scope(path, entry) or self.scanner.is_behind_symlink(path):
+            return False
+        folder = next(filter(self.scanner.get, ancestors(path)), "")
+        return os.access(self.root / folder, os.W_OK)
 
     def is_open(self, path: str) -> bool:
         """Return whether a process is writing a file now."""
@@ -273,8 +294,14 @@ class Endpoint:
             entry,
             FOLDER if entry.type == Type.FOLDER else content_id,
             is_lazy=is_lazy(self.root, path, entry),
-            is_private=bool(why_it_stays(self.root, path, entry)),
+            is_private=bool(why_it_stays(self.root, path, entry))
+            or self._leaves_scope(path, entry),
         )
+
+    def _leaves_scope(self, path: str, entry: Entry | None) -> bool:
+        if entry is None or entry.type != Type.SYMLINK:
+            return False
+        return not stays_in_scope(path, entry.target, self.scanner.scope)
 
     def _signed(self, path: str, change: Change) -> Change:
         """Return a change with what the broker needs to order it."""

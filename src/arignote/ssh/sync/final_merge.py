@@ -19,7 +19,6 @@ from pathlib import Path
 
 from arignote.base.errors import quantity, shorten
 from arignote.ssh.console import Console
-from arignote.ssh.disk.backups import label_of
 from arignote.ssh.disk.changes import HOME, START, Change, Problem, Why
 from arignote.ssh.disk.listing import Type, is_log, is_of_each_host, is_plain, stays_inside
 from arignote.ssh.disk.staging import digest_at
@@ -38,6 +37,7 @@ class _Reason(Enum):
     DELETED = "another host has deleted {}; your version is in {}"
     REPLACED = "an interrupted run has overwritten {}; the version before is in {}"
     SYMLINK = "a link from another host leads out of this folder: {}; it is now in {}"
+    REFUSED = "another host has written {}, where we may not write here; it is in {}"
     ORPHAN = "{} had not arrived when it or its folder was deleted or moved away; it is in {}"
     INCOMPLETE = "another host may not have finished writing {}; what it has written is in {}"
 
@@ -171,16 +171,17 @@ class FinalMerge:
     def _keep(self, file: Path, version: Change) -> None:
         assert version.entry is not None
         kind = _Reason.ORPHAN if self._broker.is_orphan(version) else _Reason.CONFLICT
+        kind = _Reason.REFUSED if version.content_id in self._broker.refused else kind
         if version.is_file:
             with suppress(OSError):
                 file.chmod(version.entry.mode & 0o777)
                 os.utime(file, ns=(version.entry.mtime_ns,) * 2)
         elif not stays_inside(version.path, version.entry.target):
             kind = _Reason.SYMLINK
-        label = label_of(self._session.names[version.disk])
+        label = self._session.label_of(version.disk)
         self._service.transition.aside.keep(file, f"{label}/{version.path}")
         # Each host's wandb links to its own logs.
-        if not (kind == _Reason.SYMLINK and is_log(version.path)):
+        if not (kind in (_Reason.SYMLINK, _Reason.REFUSED) and is_log(version.path)):
             self._kept[_Reason.INCOMPLETE if version in self.incomplete else kind].add(version.path)
 
     def _sort_displaced(self, has_succeeded: bool) -> None:
@@ -230,24 +231,25 @@ class FinalMerge:
                     ):
                         lagging.setdefault(old.path, (names[disk], new.entry.mtime_ns))
         with suppress(OSError):
-            shards.note(self._session.root, lagging)
+            shards.note(self._session.original, lagging)
 
     def _tell(self) -> None:
         self._hosts.poll()
+        prefix, working = self._session.original.prefix, self._session.original.working
         heads = (head for head in self._broker.heads.values() if head.disk != HOME and head.is_file)
         if files := [head for head in heads if head.path not in self._broker.tasks[HOME]]:
             writers = shorten(sorted({self._session.names[head.disk] for head in files}))
             size = sum(head.size for head in files)
             self._console.note_transfer(quantity(len(files), "file"), f"from {writers}", size)
         for kind, paths in self._kept.items():
-            location = os.path.relpath(self._service.transition.aside.folder, self._session.root)
+            location = os.path.relpath(self._service.transition.aside.folder, working)
             named = [path for path in sorted(paths) if not is_of_each_host(path)]
             if kind == _Reason.CONFLICT:
                 named = [path for path in named if not describes_model(self._session.root / path)]
             if named:
-                self._console.say(kind.value.format(shorten(named), location))
+                self._console.say(kind.value.format(shorten([prefix + p for p in named]), location))
         if self._lacking:
-            names = shorten(sorted({version.path for version in self._lacking}))
+            names = shorten(sorted({prefix + version.path for version in self._lacking}))
             self._console.say(
                 f"{names} could not be fetched ({next(iter(self._lacking.values()))})"
             )

@@ -19,6 +19,7 @@ from arignote.ssh.files.pieces import Carrier
 from arignote.ssh.protocol.disk import Disk, Offer
 from arignote.ssh.rpc.interfaces import text_of
 from arignote.ssh.sync.broker import Broker, Task
+from arignote.ssh.sync.unknown import is_unknown
 
 _SMALL_BYTES = 1 << 16
 """Sending so many bytes is quicker than asking whether the other disk has them."""
@@ -87,6 +88,8 @@ class Flow:
         for version, offer in zip(versions, offers, strict=True):
             if offer.is_open:
                 problems[version.content_id] = Why.OPEN
+            elif not offer.has_room and is_unknown(version):
+                problems[version.content_id] = Why.FULL
             elif not offer.has_all:
                 start = self._reuse(version, offer.old_id, offer.old_size)
                 if not start or start < version.size:
@@ -142,11 +145,16 @@ class Flow:
         # A checkpoint that is saved faster than it travels must still arrive now and then.
         head = self._broker.heads.get(self.staged[content_id])
         is_resaved = head is not None and head.is_file and head.disk == self._from != HOME
-        return (is_resaved or content_id in self._broker.paths) and not self._broker.why_closed
+        is_wanted = is_resaved or content_id in self._broker.paths
+        return is_wanted and not (self._broker.why_closed or (head and self._is_lazy(head)))
+
+    def _is_lazy(self, head: Change) -> bool:
+        is_deferred = self._broker.unknown.is_deferred(self._to, head.path)
+        return self._to != HOME and (head.is_lazy or is_deferred)
 
     def _cycle(self, batch: _Batch) -> None:
         heads = [head for head, _ in batch.values()]
-        files = [head for head in heads if head.is_file and (self._to == HOME or not head.is_lazy)]
+        files = [head for head in heads if head.is_file and not self._is_lazy(head)]
         keys = {head.content_id: head.path for head in files}
         if unused := self.staged.keys() - keys:
             self._target.unstage(list(unused))
@@ -194,13 +202,15 @@ class Flow:
     def _as_at_home(self, head: Change) -> Change:
         """A mirror notes the entry of the user's folder, which the next start compares."""
         home = self._broker.home
+        if self._broker.unknown.is_deferred(self._to, head.path):
+            head = head._replace(is_lazy=True, is_deferred=True)
         is_there = head.is_file and home.version_at(head.path).content_id == head.content_id
         return head._replace(entry=home.scanner.get(head.path)) if is_there else head
 
     def _finish(self, batch: _Batch, problems: dict[str, Problem]) -> None:
         with self._broker.changed:
             now = time.monotonic()
-            for path, (_, task) in batch.items():
+            for path, (head, task) in batch.items():
                 why, current = problems.get(path, ""), self._tasks.get(path)
                 if current is not task:
                     if current and not why:
@@ -209,12 +219,20 @@ class Flow:
                     self._broker.give_up(path)
                 elif why in ("", Why.OBSTRUCTED):
                     del self._tasks[path]
+                elif self._must_defer(head, why):
+                    self._broker.defer(self._to, path, str(why))
                 else:
                     # The user may just have renamed the version's folder, or have deleted ours.
                     task.failures += 0 if why in (Why.LATER, Why.OPEN) else 1
                     task.problem = why if why == Why.OPEN or task.failures > 1 else Why.LATER
                     task.retry_at = now + _RETRY_SECONDS.get(task.problem, _FAILED_SECONDS)
             self._broker.changed.notify_all()
+
+    def _must_defer(self, head: Change, why: Problem) -> bool:
+        broker = self._broker
+        if self._to == HOME or broker.why_closed or broker.is_lost(self._to) or self._is_lazy(head):
+            return False
+        return is_unknown(head) and why not in (Why.LATER, Why.OPEN, Why.STALE)
 
 
 def _held_back(changes: Sequence[Change], failed: dict[Change, Problem]) -> dict[str, Problem]:

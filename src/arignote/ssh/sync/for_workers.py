@@ -6,7 +6,7 @@ import errno
 import os
 import time
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from arignote.ssh.disk.changes import FOLDER, HOME, Change
@@ -15,7 +15,7 @@ from arignote.ssh.disk.listing import ancestors, is_cache, is_plain
 from arignote.ssh.disk.tree import Tree, names_in
 from arignote.ssh.sync.listing_order import in_order
 from arignote.ssh.sync.service import Service
-from arignote.ssh.worker.protocol import Access, Workers
+from arignote.ssh.worker.protocol import Access, FolderRequests
 
 _BURST = 32
 _SHARE = 0.01
@@ -41,21 +41,20 @@ class _Budget:
         self._left, self._cost = self._left - 1, max(seconds, 1e-4)
 
 
-class ForWorkers(Workers):
+class ForWorkers(FolderRequests):
     """Each thread of a worker has a thread here, in which its requests run.
 
     Args:
         ranks: the workers that use this disk.
-        original: the path of the user's folder.
-        orders: for the launcher's folders that have a mirror here, the launcher's trees.
+        key: that of the folder.
+        theirs: in a mirror, the launcher's tree.
     """
 
     def __init__(
-        self, service: Service, ranks: Sequence[int], original: str, orders: Mapping[str, Tree]
+        self, service: Service, ranks: Sequence[int], key: str, theirs: Tree | None = None
     ) -> None:
         self._service, self._endpoint, self._ranks = service, service.endpoint, set(ranks)
-        self._launcher = service.launcher
-        self._original, self._orders = original, orders
+        self._launcher, self._key, self._theirs = service.launcher, key, theirs
         self._entered: Counter[int] = Counter()
         self._budgets: dict[tuple[Access, str], _Budget] = defaultdict(_Budget)
 
@@ -63,6 +62,8 @@ class ForWorkers(Workers):
         """Report all that was done before a barrier; return whether other disks take part."""
         if self._ranks.issuperset(members):
             return False
+        if rank not in self._ranks:
+            return True  # Its host only shares another folder with this one.
         service, endpoint = self._service, self._endpoint
         # The run goes on, so no worker has failed while it wrote these files.
         endpoint.watch.incomplete.clear()
@@ -89,6 +90,12 @@ class ForWorkers(Workers):
             seconds = self._launcher.barrier()
         self._endpoint.finished_barriers = self._endpoint.barriers
         return seconds
+
+    def leave_too(self) -> None:
+        """The worker has left a barrier through another folder's service, which waits for all."""
+        if self._endpoint.watch.why_unwatched:
+            self._launcher.try_barrier(self._endpoint.watch.why_unwatched)
+        self._endpoint.finished_barriers = self._endpoint.barriers
 
     def backlog_seconds(self) -> float:
         self._service.publish()
@@ -254,7 +261,10 @@ class ForWorkers(Workers):
                 if path in self._endpoint.lazy:
                     return [path]
                 start = path and f"{path}/"
-                return sorted(p for p in self._endpoint.lazy if f"{p}/".startswith(start))
+                below = (p for p in self._endpoint.lazy if f"{p}/".startswith(start))
+                return sorted(
+                    p for p in below if path or not self._endpoint.version_at(p).is_deferred
+                )
 
         for lazy in awaited() if self._endpoint.lazy else ():
             self._service.publish()
@@ -265,13 +275,12 @@ class ForWorkers(Workers):
         return any(is_cache(self._endpoint.root / folder) for folder in ancestors(path))
 
     def order(self, original: str, folder: str, names: list[str]) -> list[str]:
-        is_unchanged = True
-        if original == self._original:
+        if original == self._key:
             with self._endpoint.lock:
                 self._endpoint.refresh()
                 is_unchanged = folder not in self._endpoint.changed_folders
-            if is_unchanged and original not in self._orders:
+            if is_unchanged and self._theirs is None:
                 return names
-        if is_unchanged and (packed := self._orders.get(original, {}).get(folder)):
-            return in_order(names, names_in(packed))
+            if is_unchanged and self._theirs and (packed := self._theirs.get(folder)):
+                return in_order(names, names_in(packed))
         return self._launcher.order(original, folder, names)

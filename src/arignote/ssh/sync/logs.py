@@ -62,6 +62,9 @@ class Logs:
     def _append(self, lines: Lines) -> bool:
         """Return False if the user's folder cannot take the lines."""
         home, version, path = self._home, lines.version, lines.version.path
+        if not home.accepts(version):
+            self._broker.refused.add(version.content_id)
+            return False
         head = home.version_at(path)
         if head.entry and (not head.is_file or (head.is_private and head.disk == HOME)):
             return False

@@ -2,27 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing
-from pathlib import Path
 
-from arignote.base.errors import shorten
+from arignote.base.errors import UserError, shorten
 from arignote.ssh.connection import AgentConnection
 from arignote.ssh.console import Console
 from arignote.ssh.disk.changes import Change, Report
 from arignote.ssh.disk.journal import ABSENT
 from arignote.ssh.disk.listing import is_same
+from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.tree import Scan
+from arignote.ssh.disk.watch import Writes
+from arignote.ssh.files.external_roots import ExternalScan
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.protocol.agent import Leftover, WriteState
 from arignote.ssh.sync.final_merge import FinalMerge
 from arignote.ssh.sync.scanner import Scanner
 from arignote.ssh.sync.session import Session
 from arignote.ssh.sync.traffic import clock_ahead
-from arignote.ssh.sync.watch import Writes
 
 
-def recover(hosts: Hosts, console: Console, root: Path, names: Sequence[str]) -> set[str]:
+def recover(hosts: Hosts, console: Console, original: Original, names: Sequence[str]) -> set[str]:
     """Fetch the only copies that these mirrors have; return those that have none anymore.
 
     A mirror's deletions are not made up for, since a power cut or a cleaner may have caused them.
@@ -30,12 +31,16 @@ def recover(hosts: Hosts, console: Console, root: Path, names: Sequence[str]) ->
 
     def ask(connection: AgentConnection) -> list[tuple[Change, Leftover]]:
         ahead, _ = clock_ahead(connection.agent.host.clock)
-        return connection.agent.mirrors.recover(str(root), 1 + names.index(connection.name), ahead)
+        return connection.agent.mirrors.recover(
+            original.key, 1 + names.index(connection.name), ahead
+        )
 
-    tree, found = hosts.beside(lambda: dict(Scan(root, is_filtered=False).folders()), ask, names)
-    scanner = Scanner(Writes(root, why_unwatched="no worker runs"), tree)
+    root, scope = original.root, original.scope
+    scan = Scan(root, is_filtered=False) if scope.is_whole else ExternalScan(root, scope)
+    tree, found = hosts.beside(lambda: dict(scan.folders()), ask, names)
+    scanner = Scanner(Writes(root, why_unwatched="no worker runs"), tree, scope, scan.followed)
     ranks = {"localhost": [], **{name: [rank] for rank, name in enumerate(names, 1)}}
-    with closing(Session(hosts, scanner, ranks)) as session:
+    with closing(Session(hosts, original, scanner, ranks)) as session:
         merge = FinalMerge(session, hosts, console)
         for disk, name in enumerate(names, 1):
             with session.broker.changed:
@@ -43,6 +48,19 @@ def recover(hosts: Hosts, console: Console, root: Path, names: Sequence[str]) ->
             if paths:
                 console.say(f"an interrupted run has left {shorten(paths)} on {name}")
         return merge.run(has_succeeded=False)
+
+
+def recover_all(
+    hosts: Hosts, console: Console, original: Original, paths: Mapping[str, str]
+) -> None:
+    """Before a start, `recover` the mirrors at these paths; raise a UserError if files stay."""
+    console.summarize("copied")
+    if left := sorted(paths.keys() - recover(hosts, console, original, list(paths))):
+        raise UserError(
+            f"an interrupted run has left files in {left[0]}:{paths[left[0]]} that cannot come "
+            "back: copy or delete them yourself, and start again"
+        )
+    console.summarize("brought back")
 
 
 def _submit(
@@ -53,7 +71,7 @@ def _submit(
     for change, (_, state, bases, folder) in leftovers:
         version = broker.checked(disk, change)
         now = broker.home.version_at(version.path)
-        paths.append(version.path)
+        paths.append(session.original.prefix + version.path)
         # The user may have edited the file since, or have deleted its folder to begin anew.
         is_unchanged = any(is_same(now.entry or ABSENT, base) for base in bases)
         has_folder = not folder or broker.home.version_at(folder).entry

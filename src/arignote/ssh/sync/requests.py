@@ -30,10 +30,11 @@ _LOCKED_SECONDS = 60.0
 
 @dataclass
 class Cycle:
-    """What the requests of all disks have in common.
+    """What the requests of all disks of one folder have in common.
 
     Attributes:
         contents: those of the user's folder.
+        of_run: the cycles of all folders, for which a barrier waits at once.
         flows: by their source and target.
         order: see `Launcher.order`.
         backlog_seconds: how long a worker may have to wait for files.
@@ -45,12 +46,23 @@ class Cycle:
     logs: Logs
     notices: Notices
     waits: Waits
-    order: Callable[[str, str, list[str]], list[str]]
+    order: Callable[[str, str, list[str]], list[str]] = lambda _, __, names: names
+    of_run: list[Cycle] = field(default_factory=list)
     disks: list[Disk] = field(default_factory=list)
     flows: dict[tuple[int, int], Flow] = field(default_factory=dict)
     backlog_seconds: Callable[[], float] = float
     owners: dict[str, tuple[int, float]] = field(default_factory=dict)
     locking: threading.Lock = field(default_factory=threading.Lock)
+
+    def is_idle(self) -> bool:
+        """Return whether a barrier has nothing to wait for."""
+        with self.broker.changed:
+            # The user may have changed a file, also if no worker runs here.
+            self.broker.home.refresh()
+            # Logs may stay open on several hosts for the whole run.
+            tasks = (item for tasks in self.broker.tasks for item in tasks.items())
+            is_idle = all(task.problem == Why.OPEN and is_log(path) for path, task in tasks)
+            return is_idle and not self.logs.waiting
 
 
 class Requests(Launcher):
@@ -76,27 +88,27 @@ class Requests(Launcher):
     def try_barrier(self, why_unwatched: str) -> float | None:
         if why_unwatched:
             self._notices.unwatched(self._disk, why_unwatched)
-        with self._broker.changed:
-            # The user may have changed a file, also if no worker runs here.
-            self._broker.home.refresh()
-            # Logs may stay open on several hosts for the whole run.
-            tasks = (item for tasks in self._broker.tasks for item in tasks.items())
-            is_idle = all(task.problem == Why.OPEN and is_log(path) for path, task in tasks)
-            return self.backlog_seconds() if is_idle and not self._cycle.logs.waiting else None
+        return self.backlog_seconds() if all(map(Cycle.is_idle, self._cycle.of_run)) else None
 
     def barrier(self) -> float:
         # Each worker asks after torch's own barrier, and all wait for the same files. So none of
         # them waits for another in a collective meanwhile.
-        self._wait(range(len(self._cycle.disks)), lambda _: True)
+        for cycle in self._cycle.of_run:
+            if not cycle.is_idle():
+                cycle.waits.wait(range(len(cycle.disks)), lambda _: True)
         return self.backlog_seconds()
 
     def backlog_seconds(self) -> float:
-        return self._cycle.backlog_seconds()
+        return max(cycle.backlog_seconds() for cycle in self._cycle.of_run)
 
     def catch_up(self, path: str, access: Access) -> bool:
-        if path.startswith("/") or ".." in path.split("/"):
-            return False
         broker, disk, folder = self._broker, self._disk, path and f"{path}/"
+        if (
+            path.startswith("/")
+            or ".." in path.split("/")
+            or not broker.home.scanner.scope.reaches(path)
+        ):
+            return False
         before = broker.heads.get(path)
 
         def look(other: Disk) -> bool:
@@ -124,7 +136,7 @@ class Requests(Launcher):
                 )
                 is_cached = not (head.entry or broker.head(parent_of(path)[:-1]).entry)
                 if is_secret or (is_cached and "/" in path):
-                    self._notices.missed[path] = None
+                    self._notices.missed[self._notices.prefix + path] = None
         return has_waited or broker.heads.get(path) is not before
 
     def flush(self, path: str | None) -> None:
@@ -150,7 +162,7 @@ class Requests(Launcher):
             if problem == Why.STALE and not waits:
                 break
             if waited > LONG_SECONDS:
-                self._notices.once(disk, f"waits until {path} is closed")
+                self._notices.once(disk, f"waits until {self._notices.prefix}{path} is closed")
             time.sleep(0.05)
         return ""
 

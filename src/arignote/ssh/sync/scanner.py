@@ -1,4 +1,4 @@
-"""What one copy of the working folder had when we last looked, and what has changed since."""
+"""What one copy of a folder had when we last looked, and what has changed since."""
 
 from __future__ import annotations
 
@@ -20,17 +20,30 @@ from arignote.ssh.disk.listing import (
     parent_of,
 )
 from arignote.ssh.disk.tree import Scan, Tree, names_in, unpacked
-from arignote.ssh.sync.watch import Writes
+from arignote.ssh.disk.watch import Writes
+from arignote.ssh.worker.scope import Scope, upward
 
 _MOST_TICK_NS = 10_000_000
 _MOST_LOOKS = 5
 
 
 class Scanner:
-    """The entries of the folder that `watch` follows, beginning with those of `tree`."""
+    """The entries of the folder that `watch` follows, beginning with those of `tree`.
 
-    def __init__(self, watch: Writes, tree: Tree) -> None:
+    Args:
+        scope: no other path ever gets an entry, and so none can reach another host.
+        followed: the inodes of the links for which the tree has their targets.
+    """
+
+    def __init__(
+        self,
+        watch: Writes,
+        tree: Tree,
+        scope: Scope | None = None,
+        followed: Mapping[str, int] | None = None,
+    ) -> None:
         self.watch, self.root, self._tree = watch, watch.root, tree
+        self.scope, self._followed = scope or Scope(), dict(followed or {})
         self._listings: dict[str, Listing] = {}
 
     def get(self, path: str) -> Entry | None:
@@ -45,6 +58,15 @@ class Scanner:
         self._listing(parent_of(path))[path] = entry
         if entry.type == Type.FOLDER:
             self.watch.follow(f"{path}/")
+
+    def is_behind_symlink(self, path: str) -> bool:
+        """Return whether we only know a path through a link, and so do not follow its changes."""
+        for part in filter(self._followed.__contains__, upward(path) if self._followed else ()):
+            entry = entry_at(self.root, part)
+            if entry and (entry.type, entry.inode) == (Type.SYMLINK, self._followed[part]):
+                return True
+            del self._followed[part]
+        return False
 
     def differences(self, also: Iterable[str], written: Iterable[str]) -> dict[str, Entry | None]:
         """Return the present entries that differ from ours.
@@ -109,12 +131,16 @@ class Scanner:
             if not path:
                 waiting += self._children("", exists=True)
                 continue
+            if not self.scope.reaches(path) or self.is_behind_symlink(path):
+                continue
             name, above = path.rpartition("/")[2], state_of(parent_of(path))
             if above is None or name in CACHES or name.startswith(f"{OURS}-"):
                 continue
             old, new = self.get(path), entry_at(self.root, path) if above else None
             is_folder = new is not None and new.type == Type.FOLDER
             if is_folder and state_of(f"{path}/") is None:
+                continue
+            if new and not (is_folder or self.scope.covers(path)):
                 continue
             if new is None and above and not is_gone(self.root / path):
                 continue
@@ -135,6 +161,9 @@ class Scanner:
         if not exists:
             return list(self._listing(folder))
         self.watch.follow(folder)
+        if not self.scope.covers(folder[:-1]):
+            names = self.scope.names_in(self.root, folder)
+            return [*self._listing(folder), *(folder + name for name in names)]
         subfolders: list[str] = []
         packed = Scan(self.root, is_filtered=False).pack(folder, subfolders)
         if folder not in self._listings and packed == self._tree.get(folder):

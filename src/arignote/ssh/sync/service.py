@@ -1,4 +1,4 @@
-"""What runs beside each copy of the working folder: it reports changes, and takes the others'."""
+"""What runs beside each copy of a folder: it reports changes, and takes the others'."""
 
 from __future__ import annotations
 

@@ -9,10 +9,12 @@ from contextlib import ExitStack, contextmanager
 
 from arignote.base.errors import shorten
 from arignote.ssh.disk.changes import HOME, Why
+from arignote.ssh.disk.lazy import LARGE_BYTES
 from arignote.ssh.disk.listing import is_log, is_of_each_host
 from arignote.ssh.sync.broker import Broker, Task
 from arignote.ssh.sync.logs import Logs
 from arignote.ssh.sync.notices import Notices
+from arignote.ssh.sync.unknown import REWRITTEN, is_unknown
 
 LONG_SECONDS = 5.0
 """A longer wait gets a line."""
@@ -43,7 +45,9 @@ class Waits:
         with broker.changed, ExitStack() as stack:
             self._logs.flush()
             limit, stuck_at = next(broker.numbers), begun + STUCK_SECONDS
+            awaited: dict[str, str] = {}
             while pending := self._pending(disks, matters, limit):
+                self._defer_rewritten(pending, awaited)
                 if not has_waited:
                     stack.enter_context(self.waiting())
                 has_waited, now = True, time.monotonic()
@@ -75,6 +79,16 @@ class Waits:
         finally:
             with broker.changed:
                 broker.waiters -= 1
+
+    def _defer_rewritten(
+        self, pending: Sequence[tuple[int, str, Task]], awaited: dict[str, str]
+    ) -> None:
+        """`awaited` has the content id that each path had when this wait first met it."""
+        for disk, path, _ in pending:
+            head = self._broker.heads[path]
+            is_rewritten = awaited.setdefault(path, head.content_id) != head.content_id
+            if is_rewritten and is_unknown(head) and head.size >= LARGE_BYTES:
+                self._broker.defer(disk, path, REWRITTEN)
 
     def _pending(
         self, disks: Collection[int], matters: Callable[[str], bool], limit: int

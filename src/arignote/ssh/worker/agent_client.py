@@ -27,12 +27,14 @@ class Agent:
 
     Attributes:
         root: this host's working folder.
-        has_copies: whether any host works in a mirror. Otherwise there is nobody to ask.
-        disk: the service of this host's folder, if `has_copies`.
+        has_copies: whether any host has a mirror. Otherwise there is nobody to ask.
+        has_cycle: whether the working folder has mirrors, and not only outside folders.
+        disk: the service of this host's folders, if `has_copies`.
+        outside: the arguments of `outside.Outside`.
         redirects: where this host has each usual name of a path of `--copy`.
         aliases: the paths that it has on the other hosts.
         originals: for each folder on this host whose listings must have the launcher's order, the
-            launcher's path of it.
+            `original` of `Workers.order`.
         begun_ns: the time at which the workers were started, by the user's clock.
         ctimes: in a mirror, those of the user's checkpoints, by their sizes and times.
         sentinels: in a mirror, the folder for `sentinels.py`.
@@ -48,7 +50,11 @@ class Agent:
         ctimes: dict[str, int] | None = None,
         sentinels: str = "",
         redirects: dict[str, str] | None = None,
+        outside: list[dict[str, Any]] | None = None,
+        *,
+        has_cycle: bool = False,
     ) -> None:
+        self.has_cycle, self.outside = has_cycle, outside or []
         self.has_copies, self.redirects = bool(address), redirects or {}
         self._address, self.root, self.aliases = address, root, tuple(aliases)
         self.originals, self.begun_ns = originals, begun_ns

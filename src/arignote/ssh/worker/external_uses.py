@@ -46,10 +46,13 @@ class ExternalUses:
     Args:
         folder: this host's working folder.
         real: returns a path without links.
+        is_copied: returns whether we keep a path alike on the hosts.
     """
 
-    def __init__(self, folder: str, real: Callable[[str], str]) -> None:
-        self._folder, self._real = f"{folder}/", real
+    def __init__(
+        self, folder: str, real: Callable[[str], str], is_copied: Callable[[str], bool]
+    ) -> None:
+        self._folder, self._real, self._is_copied = f"{folder}/", real, is_copied
         self._counts: dict[tuple[str, str], tuple[int, float]] = {}
         """For each use of a folder, how often we have looked at it, and when last."""
 
@@ -69,7 +72,9 @@ class ExternalUses:
             # Links outside the folder differ between hosts, so we keep the program's spelling.
             if f"{(whole := os.path.abspath(text))}/".startswith(self._folder):
                 whole = self._real(text)
-            if not whole or self._is_left_out(whole) or _is_probing(sys._getframe()):
+            if not whole or self._is_left_out(whole) or self._is_copied(text):
+                return
+            if _is_probing(sys._getframe()):
                 return
             # The hub's client probes many files in an entry, and downloads those that it needs.
             whole, is_in_hub = _HUB_ENTRY.subn(r"\1", whole)

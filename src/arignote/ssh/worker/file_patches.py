@@ -184,6 +184,9 @@ def _mkdir(paths: Paths, original: Function) -> Function:
         try:
             original(ours, mode, dir_fd=dir_fd)
         except (FileNotFoundError, FileExistsError):
+            if ours is not path and os.path.isdir(os.path.dirname(os.path.abspath(path))):
+                # This host has the folder above under the user's name, but its mirror has not.
+                os.makedirs(os.path.dirname(paths.real(ours)), exist_ok=True)
             # Another host may have made the folder above, or have renamed this one.
             if not paths.catch_up(ours, dir_fd, Access.LOOK):
                 raise

@@ -62,7 +62,7 @@ class Listings:
         return scandir
 
     def _location_of(self, path: Any) -> tuple[str, str] | None:
-        """Catch up on a folder; return the launcher's folder that has it, and its path in that."""
+        """Catch up on a folder; return the `original` that has it, and its path in that."""
         if not (whole := self._paths.real(path)):
             return None
         if not self._paths.catch_up(whole, None, Access.LIST):
@@ -70,7 +70,8 @@ class Listings:
         for root, original in self._paths.agent.originals.items():
             if f"{whole}/".startswith(f"{root}/"):
                 return original, f"{whole}/"[len(root) + 1 :]
-        return None
+        found = self._paths.outside.find(whole)
+        return found and (found[0], found[1] and f"{found[1]}/")
 
     def _in_order(self, location: tuple[str, str], names: list[str]) -> list[str]:
         original, folder = location

@@ -8,10 +8,11 @@ import re
 
 
 class Mappings:
-    """The mappings of files below `root`."""
+    """The mappings of files below these `folders`, which end with a slash."""
 
-    def __init__(self, root: str) -> None:
-        self._line = re.compile(rb" rw.s [^/\n]*" + re.escape(os.fsencode(root)) + rb"/(.*)")
+    def __init__(self, folders: list[str]) -> None:
+        starts = b"|".join(re.escape(os.fsencode(folder)) for folder in folders)
+        self._line = re.compile(rb" rw.s [^/\n]*((?:" + starts + rb").*)")
         self._pages = self._pid = self._handle = 0
         self._paths: list[str] = []
 
@@ -20,7 +21,7 @@ class Mappings:
         self._pages = 0
 
     def paths(self) -> list[str]:
-        """Return their paths relative to `root`."""
+        """Return their absolute paths."""
         # Reading all mappings takes longer than a barrier. The pages that are no private data are
         # quick to count, and their number changes with each shared mapping.
         numbers = self._statm().split()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import posix
 import stat
@@ -16,6 +17,7 @@ from arignote.ssh.worker import agent_client
 from arignote.ssh.worker.agent_client import Agent
 from arignote.ssh.worker.external_uses import MISSES, READS, WRITES, ExternalUses
 from arignote.ssh.worker.mappings import Mappings
+from arignote.ssh.worker.outside import Outside
 from arignote.ssh.worker.placeholders import is_placeholder
 from arignote.ssh.worker.protocol import Access
 
@@ -31,26 +33,32 @@ class Paths:
 
     def __init__(self, agent: Agent) -> None:
         self.agent = agent
-        self.external, self._mappings = ExternalUses(agent.root, self.real), Mappings(agent.root)
+        self.outside = Outside(agent.outside)
+        self.external = ExternalUses(agent.root, self.real, self._is_copied)
+        self._mappings = Mappings([f"{agent.root}/", *(one.top for one in self.outside.folders)])
         self._muted: dict[tuple[Access, str], float] = {}
         self._read: dict[tuple[str, str], set[str]] = defaultdict(set)
         self._noted: set[tuple[str, str]] = set()
         self.is_worker = os.getenv("ARIGNOTE_STARTED") == str(os.getpid())
         os.register_at_fork(after_in_child=lambda: setattr(self, "is_worker", False))
+        if agent.has_copies:
+            os.register_at_fork(before=self._note_fork)
 
     def enter_barrier(self, members: list[int], rank: int) -> bool:
         """Report this host's changes; return whether the worker must ask to leave the barrier."""
         self.is_worker = True
-        mapped = self._mappings.paths()
+        mapped = list(filter(None, map(self.within, self._mappings.paths())))
         return self.agent.has_copies and self.agent.disk.enter_barrier(members, rank, mapped)
 
     def located(self, path: Any) -> Any:
         """Return this host's path for one that it has under another name; otherwise `path`."""
         aliases, root = self.agent.aliases, self.agent.root
-        if not (aliases or self.agent.redirects) or not isinstance(path, str | bytes | os.PathLike):
+        has_names = aliases or self.agent.redirects or self.outside.folders
+        if not has_names or not isinstance(path, str | bytes | os.PathLike):
             return path
         text = path if type(path) is str else os.fsdecode(path)
-        if self.agent.redirects and (copy := self._in_copy(text)):
+        copy = self.outside.located(text) if self.outside.folders else ""
+        if copy := copy or (self._in_copy(text) if self.agent.redirects else ""):
             return os.fsencode(copy) if isinstance(path, bytes) else copy
         if not text.startswith(aliases) or text.startswith(f"{root}/"):
             return path
@@ -82,11 +90,11 @@ class Paths:
         return ""
 
     def within(self, whole: str) -> str | None:
-        """Return a real path relative to the working folder; None unless the cycle has it."""
-        if not self.agent.has_copies:
-            return None
-        root = f"{self.agent.root}/"
-        return whole[len(root) :] if f"{whole}/".startswith(root) else None
+        """Return a real path as our requests name it; None unless a cycle has it."""
+        if f"{whole}/".startswith(root := f"{self.agent.root}/"):
+            return whole[len(root) :] if self.agent.has_cycle else None
+        found = self.outside.find(whole) if self.outside.folders else None
+        return f"/{found[0]}/{found[1]}" if found and found[1] else None
 
     def placeholder_at(self, path: Any, dir_fd: int | None = None) -> str:
         """Return the target of the placeholder that `path` is or leads to, or an empty text."""
@@ -101,12 +109,12 @@ class Paths:
         return False
 
     def catch_up(self, path: Any, dir_fd: int | None, access: Access) -> bool:
-        """Wait for other hosts' changes to a path; return whether it is in the working folder."""
+        """Wait for other hosts' changes to a path; return whether a cycle has it."""
         if (own := self.within(self.real(path, dir_fd))) is None:
             if access in (Access.LOOK, Access.READ) and dir_fd is None and not _exists(path):
                 self.external.note(MISSES, path)
             return False
-        kind = access, own.rpartition("/")[0].partition("/")[0]
+        kind = access, _top_of(own)
         is_muted = self._muted.get(kind, 0) > time.monotonic()
         if not (is_muted or self.agent.disk.catch_up(own, access)):
             self._muted[kind] = time.monotonic() + _MUTED_SECONDS
@@ -120,9 +128,12 @@ class Paths:
         if text.endswith(_UNCHECKED):
             return
         self.external.note(READS, path)
-        if text.startswith("/") or not self.agent.has_copies:
+        if text.startswith("/"):
+            found = self.outside.find(text) if self.outside.folders else None
+            text = f"/{found[0]}/{found[1]}" if found else ""
+        if not (text and self.agent.has_copies):
             return
-        known = self._read[text.rpartition("/")[0].partition("/")[0], os.path.splitext(text)[1]]
+        known = self._read[_top_of(text), os.path.splitext(text)[1]]
         if len(known) <= _MOST_CHECKED and threading.current_thread() is threading.main_thread():
             known.add(text)
             self.catch_up(path, None, Access.CHECK)
@@ -157,6 +168,22 @@ class Paths:
         own = self.within(self.real(path, dir_fd, follows=False))
         return bool(own and self.agent.disk.has_raced(own, or_below))
 
+    def _is_copied(self, text: str) -> bool:
+        return bool(self.outside.folders) and self.within(self.real(text)) is not None
+
+    def _note_fork(self) -> None:
+        """A loader inherits the files that are open for writing, and never closes them."""
+        found = []
+        with suppress(OSError):
+            for descriptor in map(int, posix.listdir("/proc/self/fd")):
+                with suppress(OSError):
+                    is_written = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE
+                    found += (
+                        [descriptor] if is_written and self.within(self.real(descriptor)) else []
+                    )
+            if found:
+                self.agent.disk.note_fork(os.getpid(), found)
+
     def _in_copy(self, text: str) -> str:
         """Return where this host has a path of `--copy`, or an empty text."""
         if text.startswith("/") or ".." in text:
@@ -182,6 +209,11 @@ def paths() -> Paths:
     found = agent_client.find()
     assert found is not None
     return Paths(found)
+
+
+def _top_of(own: str) -> str:
+    """Return the highest folder in a path of `Paths.within`."""
+    return "/".join(own.split("/")[:-1][: 3 if own.startswith("/") else 1])
 
 
 def _target(path: Any, dir_fd: int | None = None) -> str:

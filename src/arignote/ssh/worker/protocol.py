@@ -1,12 +1,16 @@
 """What a worker asks the service of its disk. `sync/for_workers.py` answers and explains it.
 
-A path is relative to the working folder. Any request may raise an OSError.
+A path is relative to the working folder. One in another folder with mirrors begins with that
+folder's key, as in `/2/results/model.pt`. Any request may raise an OSError.
 """
 
 from __future__ import annotations
 
 from enum import Enum, auto
 from typing import Protocol
+
+WORKING = "0"
+"""The key of the working folder."""
 
 
 class Access(Enum):
@@ -24,8 +28,8 @@ class Access(Enum):
     """It needs all that lies below the path too."""
 
 
-class Workers(Protocol):
-    """The requests of workers."""
+class FolderRequests(Protocol):
+    """The requests that the service of one folder can answer."""
 
     def enter_barrier(self, members: list[int], rank: int, mapped: list[str]) -> bool:
         """Report all that was done before a barrier; return whether other disks take part."""
@@ -58,7 +62,18 @@ class Workers(Protocol):
         """Replace the placeholders at or below a path; all of them for an empty one."""
 
     def order(self, original: str, folder: str, names: list[str]) -> list[str]:
-        """Return a folder's names in the order in which the launcher's host lists them."""
+        """Return a folder's names in the order in which the launcher's host lists them.
+
+        Args:
+            original: a key, or the launcher's path of a folder that this host has itself.
+        """
 
     def note_absolute(self, alias: str, folder: str) -> None:
         """The worker uses this folder under another host's name for the working folder."""
+
+
+class Workers(FolderRequests, Protocol):
+    """The requests of workers. `sync/router.py` answers."""
+
+    def note_fork(self, pid: int, descriptors: list[int]) -> None:
+        """A child of this process is about to inherit files that are open for writing."""

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from arignote.ssh.disk.changes import Move
 from arignote.ssh.disk.listing import OURS, ancestors
+from arignote.ssh.disk.writers import type_of_device
 from arignote.ssh.worker.placeholders import is_placeholder
 
 _MODIFY, _ATTRIB, _CLOSE_WRITE = 0x2, 0x4, 0x8
@@ -30,6 +31,10 @@ _PAUSE_SECONDS = 0.02
 """Meanwhile, the kernel merges the events of a large file that is being written."""
 _DYING_SECONDS = 2.0
 _FULL_BLOCKS = 16
+_OF_WINDOWS = ("9p", "drvfs")
+_NOT_OF_LINUX = "use a folder on one of Linux's own file systems"
+MOUNTED = "other hosts mount it"
+"""The user can do nothing about this reason why inotify misses changes, so it gets no line."""
 
 
 class _Inotify:
@@ -90,6 +95,9 @@ class _Inotify:
 class Writes(_Inotify):
     """The paths that may have changed.
 
+    Args:
+        may_probe: whether we may create a folder in `root` for a moment.
+
     Attributes:
         why_unwatched: why inotify misses changes, so that we must scan; empty if it misses none.
         has_events: is set by each event.
@@ -98,7 +106,7 @@ class Writes(_Inotify):
             or has closed on a full disk. We only look for them if `finds_incomplete` is set.
     """
 
-    def __init__(self, root: Path, why_unwatched: str = "") -> None:
+    def __init__(self, root: Path, why_unwatched: str = "", *, may_probe: bool = True) -> None:
         self._paths: dict[str, bool] = {}
         self._moves: dict[object, Move] = {}
         self._dying: dict[str, float] = {}
@@ -108,8 +116,10 @@ class Writes(_Inotify):
         self.finds_incomplete = False
         super().__init__(root)
         self.why_unwatched = why_unwatched
-        if not why_unwatched:
+        if may_probe and not why_unwatched:
             self._probe()
+        elif not why_unwatched and type_of_device(root.stat().st_dev).startswith(_OF_WINDOWS):
+            self.why_unwatched = _NOT_OF_LINUX
 
     def follow(self, folder: str) -> None:
         """Watch a folder. An absolute one has sentinels, or the targets of placeholders."""
@@ -172,7 +182,7 @@ class Writes(_Inotify):
             self.follow(f"{Path(folder).name}/")
             Path(folder, "probe").touch()
             if not (self.why_unwatched or self.take()):
-                self.why_unwatched = "use a folder on one of Linux's own file systems"
+                self.why_unwatched = _NOT_OF_LINUX
 
     def _note(self, mask: int, cookie: int, path: str) -> None:
         if path.startswith("/"):

@@ -1,0 +1,43 @@
+"""Decide whether a named path that no host has yet is one that the run may write its results to."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+
+from arignote.ssh.disk import privacy
+from arignote.ssh.disk.listing import OURS, is_plain
+from arignote.ssh.files.external_roots import nearest_folder
+from arignote.ssh.hosts import Hosts
+
+
+def counts(path: Path, *, is_output: bool, has_worker_here: bool) -> bool:
+    """Return whether other hosts should get a mirror for a missing path.
+
+    Args:
+        is_output: whether its option speaks of output or saving.
+    """
+    folder, home = nearest_folder(path), Path.home().resolve()
+    missing = path.relative_to(folder)
+    can_create = os.access(folder, os.W_OK | os.X_OK) and not os.path.lexists(
+        folder / missing.parts[0]
+    )
+    if not (can_create and is_plain(str(missing))) or privacy.why_never(path):
+        return False
+    if path.is_relative_to(home) and home.name:
+        return True
+    # Each host has its own scratch files, and any text may begin with a slash.
+    temporary = ("/tmp", "/var/tmp", "/dev/shm", os.path.realpath(tempfile.gettempdir()))
+    is_doubtful = not folder.name or any(map(path.is_relative_to, temporary))
+    return has_worker_here and (is_output or not is_doubtful)
+
+
+def hosts_without(hosts: Hosts, names: Collection[str], folder: Path) -> list[str]:
+    """Return those hosts that do not share a folder with this one."""
+    with suppress(OSError), tempfile.NamedTemporaryFile(dir=folder, prefix=f"{OURS}-") as file:
+        sees = hosts.each(lambda connection: connection.agent.host.exists(file.name), names)
+        return [name for name in sees if not sees[name]]
+    return []

@@ -1,0 +1,115 @@
+"""Follow the notes of interrupted runs to their mirrors, and fetch what has stayed there."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from arignote.base.errors import UserError
+from arignote.ssh.connection import AgentConnection
+from arignote.ssh.console import Console
+from arignote.ssh.disk.original import Original
+from arignote.ssh.disk.tree import Scan
+from arignote.ssh.files import shards
+from arignote.ssh.files.external_roots import ExternalScan
+from arignote.ssh.files.run_notes import Noted, RunNote, interrupted_runs
+from arignote.ssh.hosts import Hosts
+from arignote.ssh.protocol.agent import Reopened
+from arignote.ssh.sync.recovery import recover_all
+from arignote.ssh.worker.scope import Scope
+
+_KEY = "interrupted"
+
+
+class InterruptedRuns:
+    """The earlier runs in the working folder `root`.
+
+    Attributes:
+        saves: the checkpoints that the Trainer had begun in those runs that have left files.
+    """
+
+    def __init__(self, hosts: Hosts, console: Console, root: Path) -> None:
+        self._hosts, self._console, self._root = hosts, console, root
+        self.saves: set[Path] = set()
+
+    def fetch(self) -> None:
+        """Bring back their files.
+
+        Raises:
+            UserError: a mirror is out of reach, and may have a newer shard than this host.
+        """
+        for note in interrupted_runs(self._root):
+            begun: list[str] = []
+            # The files of a copied folder's run belong into the original.
+            found = {
+                index: Reopened.ABSENT if note.twin() else self._fetch(note, mirror, begun)
+                for index, mirror in enumerate(note.mirrors)
+            }
+            if Reopened.HAS_LEFTOVERS in found.values():
+                self._note_saves(note.mirrors, begun)
+            lacking = [note.mirrors[index] for index in found if found[index] is Reopened.ABSENT]
+            note.save(lacking)
+            for mirror in lacking:
+                self._check_shards(note, mirror)
+            # If its host is here and has lost the mirror, there is nothing to wait for.
+            note.save([mirror for mirror in lacking if mirror.host not in self._hosts.by_name])
+
+    def _original(self, mirror: Noted) -> Original:
+        return Original(_KEY, self._root / mirror.root, Scope(*mirror.scope), self._root)
+
+    def _fetch(self, note: RunNote, mirror: Noted, begun: list[str]) -> Reopened:
+        """Look on all hosts, since one may have another address by now."""
+        remote = (connection for connection in self._hosts.connections if connection.is_remote)
+        for connection in sorted(remote, key=lambda connection: connection.name != mirror.host):
+            if (found := self._fetch_from(connection, note, mirror, begun)) is Reopened.TAKEN:
+                # That run has brought the files to the folder that had the old name.
+                return found if mirror.root or note.working == self._root else Reopened.ABSENT
+            if found is not Reopened.ABSENT:
+                return found
+        return Reopened.ABSENT
+
+    def _fetch_from(
+        self, connection: AgentConnection, note: RunNote, mirror: Noted, begun: list[str]
+    ) -> Reopened:
+        mirrors, beside = connection.agent.mirrors, self._hosts.beside
+        found, _ = beside(lambda: mirrors.reopen(_KEY, mirror.path, note.run))
+        if found is Reopened.HAS_LEFTOVERS:
+            recover_all(
+                self._hosts, self._console, self._original(mirror), {connection.name: mirror.path}
+            )
+        if found in (Reopened.HAS_LEFTOVERS, Reopened.CLEAN):
+            begun += beside(lambda: mirrors.begun_saves(_KEY))[0]
+            beside(lambda: mirrors.release(_KEY))
+        return found
+
+    def _note_saves(self, mirrors: Sequence[Noted], begun: list[str]) -> None:
+        for path in map(Path, begun):
+            for mirror in (mirror for mirror in mirrors if path.is_relative_to(mirror.path)):
+                original, within = self._original(mirror), path.relative_to(mirror.path)
+                if original.scope.covers(str(within)):
+                    self.saves.add(original.root / within)
+
+    def _check_shards(self, note: RunNote, mirror: Noted) -> None:
+        original = self._original(mirror)
+        root, scope = original.root, original.scope
+        scan = Scan(root, is_filtered=False) if scope.is_whole else ExternalScan(root, scope)
+        found = shards.in_tree(self._hosts.beside(lambda: dict(scan.folders()))[0])
+        others = set(range(note.workers)).difference(mirror.ranks)
+        for path in sorted(found):
+            for other in filter(
+                found.__contains__, shards.of_other_ranks(path, mirror.ranks, others)
+            ):
+                if max(found[path].mtime_ns, found[other].mtime_ns) >= note.begun_ns:
+                    how = (
+                        f"start once in {note.working}"
+                        if note.twin()
+                        else f"add {mirror.host} to --hosts"
+                    )
+                    is_here = mirror.host in self._hosts.by_name and not note.twin()
+                    raise UserError(
+                        f"{original.prefix}{path} may be of another save than {original.prefix}"
+                        f"{other}, because an interrupted run's files on {mirror.host} are out of "
+                        f"reach: {'' if is_here else f'{how}, or '}check that checkpoint, and "
+                        f"delete {os.path.relpath(note.path)}"
+                    )

@@ -1,0 +1,153 @@
+"""The cycles of all folders during one start of the workers, and what those need to use them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from arignote.ssh.connection import AgentConnection, LostHostError
+from arignote.ssh.console import Console
+from arignote.ssh.disk.changes import HOME
+from arignote.ssh.disk.listing import file_time_ns, is_plain
+from arignote.ssh.disk.watch import MOUNTED
+from arignote.ssh.files.mirror_set import MirrorSet
+from arignote.ssh.hosts import Hosts
+from arignote.ssh.rpc.interfaces import Server
+from arignote.ssh.sync.final_merge import FinalMerge
+from arignote.ssh.sync.for_workers import ForWorkers
+from arignote.ssh.sync.listener import WorkerSocket
+from arignote.ssh.sync.listing_order import Orders
+from arignote.ssh.sync.router import Router
+from arignote.ssh.sync.scanner import Scanner
+from arignote.ssh.sync.session import Session
+from arignote.ssh.sync.traffic import clock_ahead
+from arignote.ssh.worker.protocol import WORKING, Workers
+from arignote.ssh.worker.scope import Scope
+
+
+class Sessions:
+    """One session for each of these `copies`, until `close`.
+
+    Args:
+        ranks: the workers of each host.
+        own: the user's paths of the folders that some host has itself.
+    """
+
+    def __init__(
+        self,
+        hosts: Hosts,
+        copies: Sequence[MirrorSet],
+        ranks: Mapping[str, Sequence[int]],
+        own: Collection[str],
+        most_gb: float,
+    ) -> None:
+        self._hosts, self._copies, self._ranks = hosts, copies, ranks
+        self._begun_ns, self._orders = file_time_ns(), Orders()
+        self._sessions = {some.original.key: self._session_for(some) for some in copies}
+        self._listed = {path: (Path(path), Scope()) for path in own}
+        """The folders whose order a host may ask for."""
+        self._listed |= {key: (s.root, s.original.scope) for key, s in self._sessions.items()}
+        cycles, workers = [session.cycle for session in self._sessions.values()], {}
+        for key, session in self._sessions.items():
+            session.cycle.of_run, session.cycle.order = cycles, self._order
+            session.broker.unknown.most_bytes = 1e9 * most_gb
+            workers[key] = ForWorkers(session.service, session.ranks[session.names[HOME]], key)
+        router = Router(next(iter(workers.values())), workers)
+        self._listener = WorkerSocket(Server[Workers](Workers, router))
+
+    @property
+    def missed(self) -> list[str]:
+        """See `Notices.missed`."""
+        return [path for session in self._sessions.values() for path in session.notices.missed]
+
+    def serve_workers(self, paths: Mapping[str, str]) -> dict[str, dict[str, Any]]:
+        """Let changes flow. If a host is lost, the attempt will find that.
+
+        Args:
+            paths: the working folder of each host.
+
+        Returns:
+            For each host, some arguments of its workers' `agent_client.Agent`.
+        """
+        inodes: dict[str, int] = {}
+        if working := self._sessions.get(WORKING):
+            inodes[str(working.root)] = working.root.stat().st_ino
+            with suppress(LostHostError):
+                found = self._hosts.each(lambda one: one.agent.host.inode(), working.names[1:])
+                inodes |= {paths[name]: inode for name, inode in found.items()}
+            working.service.absolute.add(inodes)
+        lazy = (entry for some in self._copies for entry in some.lazy.values())
+        ctimes = {f"{entry.size} {entry.mtime_ns}": entry.ctime_ns for entry in lazy}
+
+        def begin(connection: AgentConnection) -> dict[str, Any]:
+            name = connection.name
+            setup: dict[str, Any] = {
+                "address": self._listener.address,
+                "has_cycle": working is not None,
+                "begun_ns": self._begun_ns,
+                "aliases": [alias for alias in inodes if alias != paths[name]],
+            }
+            mirrored = (some.original.key for some in self._copies if name in some.names)
+            disks = {key: self._sessions[key].names.index(name, 1) for key in mirrored}
+            with suppress(LostHostError):
+                if connection.is_remote:
+                    if WORKING not in disks:
+                        connection.calls.servers[""] = self._listener.server
+                    ahead = clock_ahead(connection.agent.host.clock)[0] if disks else 0.0
+                    setup["address"], setup["sentinels"] = connection.agent.mirrors.follow(
+                        disks, ahead, self._ranks[name], inodes
+                    )
+                    setup["ctimes"] = ctimes if disks else {}
+            return setup
+
+        setups = self._hosts.each(begin)
+        self._hosts.beside(self._follow)
+        return setups
+
+    def merge(self, console: Console, *, has_succeeded: bool) -> set[tuple[str, str]]:
+        """Let the last files arrive; return the key and the host of each mirror that is done."""
+        merges = {key: FinalMerge(one, self._hosts, console) for key, one in self._sessions.items()}
+        for merge in merges.values():
+            merge.hear_mirrors(has_succeeded=has_succeeded)
+        done = {key: merge.run(has_succeeded=has_succeeded) for key, merge in merges.items()}
+        return {(key, name) for key, names in done.items() for name in names}
+
+    def close(self) -> None:
+        """End all sessions."""
+        for session in self._sessions.values():
+            session.close()
+        self._listener.close()
+
+    def _session_for(self, copies: MirrorSet) -> Session:
+        # A host that has an outside path itself takes no part.
+        is_working = copies.original.key == WORKING
+        here = [
+            name
+            for name in self._ranks
+            if name not in copies.names and (is_working or not self._hosts.by_name[name].is_remote)
+        ]
+        ranks = {
+            here[0] if here else "this host": [rank for name in here for rank in self._ranks[name]],
+            **{name: self._ranks[name] for name in copies.names},
+        }
+        assert copies.watch is not None
+        if len(here) + len(copies.names) < len(self._ranks):
+            copies.watch.why_unwatched = MOUNTED  # What that host has may be this very folder.
+        scanner = Scanner(copies.watch, copies.tree, copies.original.scope, copies.listed.followed)
+        session = Session(self._hosts, copies.original, scanner, ranks)
+        session.broker.home.hard_linked.update(copies.listed.hard_linked)
+        return session
+
+    def _follow(self) -> None:
+        for copies in self._copies:
+            self._sessions[copies.original.key].follow(copies.lazy)
+
+    def _order(self, original: str, folder: str, names: list[str]) -> list[str]:
+        if original not in self._listed or (folder and not is_plain(folder[:-1])):
+            return names
+        root, scope = self._listed[original]
+        # The answer must not show which other names exist here.
+        ours = [name for name in names if scope.reaches(folder + name)]
+        return [*self._orders.of(root / folder, ours), *sorted(set(names).difference(ours))]

@@ -1,0 +1,63 @@
+"""Keep the user's other work in a folder from stalling or ending the run.
+
+A file of unknown origin travels, since pyarrow or `tar` may have written it for the workers. If it
+is rewritten faster than it travels, does not fit, or exceeds the limit, it is *deferred*. The
+mirror then gets a placeholder in place of its old version, and nobody waits for the bytes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable
+
+from arignote.ssh.disk.changes import HOME, START, Change
+
+REWRITTEN = "it changes faster than it travels"
+TOO_MUCH = "the new files of other programs exceed launch.copy_gb"
+
+
+def is_unknown(head: Change) -> bool:
+    """Return whether some program here has written a file during the run, and it must travel."""
+    is_new = head.disk == HOME and head.is_file and not head.content_id.startswith(START)
+    return is_new and not (head.by_worker or head.is_lazy or head.is_private or head.is_snapshot)
+
+
+class UnknownFiles:
+    """Callers hold the broker's lock.
+
+    Attributes:
+        most_bytes: the limit for all of them.
+        on_deferred: is called with a disk, a path and the reason.
+    """
+
+    def __init__(self) -> None:
+        self.most_bytes = math.inf
+        self.on_deferred: Callable[[int, str, str], None] = lambda *_: None
+        self._sizes: dict[str, int] = {}
+        self._bytes = 0
+        self._deferred: dict[str, set[int]] = defaultdict(set)
+
+    def admit(self, head: Change, *, is_renamed: bool) -> bool:
+        """Take note of a new head; return False if it exceeds the limit."""
+        self._bytes -= self._sizes.pop(head.path, 0)
+        if not is_unknown(head):
+            self._deferred.pop(head.path, None)
+            return True
+        if is_renamed:
+            return True
+        if self._bytes + head.size > self.most_bytes:
+            return False
+        self._sizes[head.path] = head.size
+        self._bytes += head.size
+        return True
+
+    def defer(self, disk: int, path: str, why: str) -> None:
+        """Defer a path until a worker writes it, or it is removed."""
+        if disk not in self._deferred[path]:
+            self._deferred[path].add(disk)
+            self.on_deferred(disk, path, why)
+
+    def is_deferred(self, disk: int, path: str) -> bool:
+        """Return whether a disk only gets a placeholder."""
+        return disk in self._deferred.get(path, ())

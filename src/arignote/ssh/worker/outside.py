@@ -1,0 +1,76 @@
+"""The folders outside the working folder whose files this host keeps alike with other hosts."""
+
+from __future__ import annotations
+
+import os
+import posix
+from collections.abc import Iterable
+from typing import Any
+
+from arignote.ssh.worker.scope import Scope, upward
+
+
+class Folder:
+    """One of them, which is the user's own or a mirror.
+
+    Args:
+        key: names it in requests.
+        root: its path on this host.
+        scope: the arguments of a `Scope`.
+        names: for the other absolute names of the paths in that scope, their relative ones.
+    """
+
+    def __init__(self, key: str, root: str, scope: list[list[str]], names: dict[str, str]) -> None:
+        self.key, self.top, self.scope = key, f"{root.rstrip('/')}/", Scope(*scope)
+        self._names, self._is_new = names, bool(scope[1])
+        self._above: dict[str, str] = {}
+        """The same for the folders on the way to a path that the run has yet to create."""
+        for name, path in names.items() if self._is_new else ():
+            self._above |= zip(list(upward(name))[1:], list(upward(path))[1:], strict=False)
+
+    def path_of(self, whole: str) -> str | None:
+        """Return a real path relative to this folder; None unless it is ours or on the way."""
+        path = whole[len(self.top) :]
+        return path if f"{whole}/".startswith(self.top) and self.scope.reaches(path) else None
+
+    def located(self, whole: str) -> str:
+        """Return this host's path for another name of one of ours, or an empty text."""
+        if self._is_new:
+            names: Iterable[str] = filter(whole.startswith, self._names)
+        else:
+            names = filter(self._names.__contains__, upward(whole))
+        for name in names:
+            if self.scope.covers(path := self._names[name] + whole[len(name) :]):
+                return self.top + path
+        # `makedirs` would try to create the home folder of another user.
+        return self.top + self._above[whole] if whole in self._above and _is_denied(whole) else ""
+
+
+class Outside:
+    """All of them; `setups` has the arguments of each `Folder`."""
+
+    def __init__(self, setups: list[dict[str, Any]]) -> None:
+        self.folders = [Folder(**setup) for setup in setups]
+        # Only in a mirror are all paths under their final names.
+        self._mirrors = tuple(f.top for f in self.folders if "/mirrors/" in f.top)
+
+    def find(self, whole: str) -> tuple[str, str] | None:
+        """Return the key of the folder that has a real path, and the path in it."""
+        paths = ((folder, folder.path_of(whole)) for folder in self.folders)
+        found = [(folder, path) for folder, path in paths if path is not None]
+        # One folder may have a path that for another is only on the way.
+        found.sort(key=lambda pair: not pair[0].scope.covers(pair[1]))
+        return (found[0][0].key, found[0][1]) if found else None
+
+    def located(self, text: str) -> str:
+        """Return this host's path for another host's name of a path, or an empty text."""
+        if ".." not in text and (text[:1] != "/" or text.startswith(self._mirrors)):
+            return ""
+        whole = os.path.abspath(text)
+        return next(filter(None, (folder.located(whole) for folder in self.folders)), "")
+
+
+def _is_denied(path: str) -> bool:
+    """Return whether a folder is missing, and this user cannot create it."""
+    nearest = next(part for part in upward(path) if posix.access(part or "/", os.F_OK))
+    return nearest != path and not posix.access(nearest or "/", os.W_OK)

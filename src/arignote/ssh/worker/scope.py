@@ -1,0 +1,80 @@
+"""The part of a folder that we copy. Of a folder outside the working folder, that is only some."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+
+
+class Scope:
+    """Paths that are relative to a folder, with all that lies below them.
+
+    Args:
+        named: these paths. An empty one stands for the whole folder.
+        stems: those of them whose names may be extended, as `model` is by `model.pt`.
+        excluded: the exceptions.
+
+    >>> scope = Scope(["runs/a"], ["runs/a"], ["runs/a-old"])
+    >>> [scope.covers(path) for path in ("runs/a/x", "runs/a.pt", "runs/a-old/x", "runs/b", "runs")]
+    [True, True, False, False, False]
+    >>> scope.reaches("runs")
+    True
+    """
+
+    def __init__(
+        self, named: Iterable[str] = ("",), stems: Iterable[str] = (), excluded: Iterable[str] = ()
+    ) -> None:
+        self._named, self._stems, self._excluded = dict.fromkeys(named), tuple(stems), set(excluded)
+        self.is_whole = "" in self._named and not self._excluded
+        self._above: dict[str, dict[str, None]] = {}
+        """For each folder on the way to the named paths, the names that lead on."""
+        for path in self._named:
+            for part in filter(None, upward(path)):
+                folder, _, name = part.rpartition("/")
+                self._above.setdefault(folder, {})[name] = None
+
+    def fields(self) -> list[list[str]]:
+        """Return the arguments for an equal scope."""
+        return [list(self._named), list(self._stems), sorted(self._excluded)]
+
+    def covers(self, path: str) -> bool:
+        """Return whether a path is ours to copy."""
+        if self.is_whole:
+            return True
+        for part in upward(path):
+            if part in self._excluded:
+                return False
+            if part in self._named or self._extends(part):
+                return True
+        return False
+
+    def reaches(self, path: str) -> bool:
+        """Return whether a path is ours, or is a folder on the way to ours."""
+        return path in self._above or self.covers(path)
+
+    def names_in(self, root: os.PathLike[str], folder: str) -> list[str]:
+        """Return the names that may be ours in a folder which is only on the way."""
+        names = self._above.get(folder.removesuffix("/"), {})
+        with suppress(OSError):
+            if self._stems:
+                listed = os.listdir(os.path.join(root, folder))
+                return [name for name in listed if self.reaches(folder + name)]
+        return list(names)
+
+    def excluded_in(self, folder: str) -> list[str]:
+        """Return the names of the exceptions in a folder."""
+        pairs = (path.rpartition("/") for path in self._excluded)
+        return [name for parent, slash, name in pairs if parent + slash == folder]
+
+    def _extends(self, path: str) -> bool:
+        return path.startswith(self._stems) and any(
+            path.startswith(stem) and "/" not in path[len(stem) :] for stem in self._stems
+        )
+
+
+def upward(path: str) -> Iterator[str]:
+    """Yield a path and the folders above it, down to an empty text for the top."""
+    yield path
+    while path:
+        yield (path := path.rpartition("/")[0])
