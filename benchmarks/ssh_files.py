@@ -157,8 +157,14 @@ def measure(script: str, files: str, rate: str, lines: list[str]) -> Figures:
     return figures
 
 
+def beside_folder(files: int) -> list[str]:
+    """Return the lines that give the working folder a link to an outside one with these files."""
+    fill = f"{shlex.quote(sys.executable)} $TOP/fill.py {files} empty"
+    return [f"mkdir ../data; (cd ../data; {fill}); ln -s ../data"] if files else []
+
+
 def training(
-    pythons: dict[str, str], runs: int, parts: list[str], save_mb: int, shard_mb: int
+    pythons: dict[str, str], runs: int, parts: list[str], save_mb: int, shard_mb: int, outside: int
 ) -> Figures:
     """Measure the parts that need a process group, all in the same runs."""
     # With fixed bits, every step sends the same.
@@ -175,23 +181,25 @@ def training(
             f"timed '{SHARD}|floor' dd of=/dev/null bs=1M; }}",
         ]
     images = 2000 if "barrier" in parts else 0
-    figures = measure(TRAINING, f"{images} images", f"{MBIT}mbit", turn * runs)
+    figures = measure(
+        TRAINING, f"{images} images", f"{MBIT}mbit", [*beside_folder(outside), *turn * runs]
+    )
     for column, times in figures.get(SHARD, {}).items():
         shares = [8 * shard_mb / seconds / MBIT for seconds in times]
         figures[f"its {shard_mb} MB, as a share of the link's rate"][column] = shares
     return figures
 
 
-def start(pythons: dict[str, str], runs: int, files: int) -> Figures:
+def start(pythons: dict[str, str], runs: int, files: int, outside: int) -> Figures:
     """Let each version make its own mirror, and measure the later starts."""
     first, turn = [], []
     for name, python in pythons.items():
         run = f"{python} {RUN} train.py"
         first += [f"own_cache {name}; timed 'the first copy of {files:,} files, s|{name}' {run}"]
         turn += [f"own_cache {name}; timed '{WHOLE}|{name}' {run} {name} $(date +%s.%N)"]
-    first += ['mirror=$($ON h1 "find $HOME/now -name images -print -quit")']
+    first += ["mirror=$($ON h1 \"find $HOME/now -path '*/project/images' -print -quit\")"]
     turn += [f"timed '{WHOLE}|floor' rsync -a --dry-run images/ b:$mirror"]
-    return measure(START, f"{files} empty", "1gbit", first + turn * runs)
+    return measure(START, f"{files} empty", "1gbit", beside_folder(outside) + first + turn * runs)
 
 
 def echo(figures: Figures, columns: list[str]) -> None:
@@ -212,17 +220,24 @@ def echo(figures: Figures, columns: list[str]) -> None:
 @click.option("--save-mb", default=500)
 @click.option("--shard-mb", default=60)
 @click.option("--files", default=250_000, help="The size of the folder for `start`.")
+@click.option("--outside", default=0, help="The files of an outside folder that is copied too.")
 def main(
-    parts: tuple[str, ...], beside: str | None, runs: int, save_mb: int, shard_mb: int, files: int
+    parts: tuple[str, ...],
+    beside: str | None,
+    runs: int,
+    save_mb: int,
+    shard_mb: int,
+    files: int,
+    outside: int,
 ) -> None:
     given = {"now": sys.executable} | ({"beside": beside} if beside else {})
     pythons = {name: shlex.quote(str(Path(path).absolute())) for name, path in given.items()}
     parts, columns = parts or PARTS, [*pythons, "floor"]
     echo_headings("", *columns)
     if of_training := [part for part in parts if part != "start"]:
-        echo(training(pythons, runs, of_training, save_mb, shard_mb), columns)
+        echo(training(pythons, runs, of_training, save_mb, shard_mb, outside), columns)
     if "start" in parts:
-        echo(start(pythons, runs, files), columns)
+        echo(start(pythons, runs, files, outside), columns)
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 import pytest
@@ -42,6 +43,12 @@ if os.path.exists(os.path.expanduser("~/own-disk")):
     os.path.lexists = lambda path: "/.arignote-" not in str(path) and real(path)
 """
 """Such a host does not see the file by which the launcher finds a shared folder."""
+ONLY_HERE = """
+if os.path.exists(os.path.expanduser("~/own-disk")):
+    seen = os.path.lexists
+    lacking = lambda path: "/only here" in os.path.abspath(path) and "/mirrors/" not in str(path)
+    os.path.lexists = lambda path: not lacking(path) and seen(path)
+"""
 TORCH = """
 import os
 IMPORTED_IN = os.getcwd()
@@ -160,14 +167,30 @@ class Site:
             for name in set(names) - {"train.py", ".gitignore"}:
                 path = folder.joinpath(top, name)
                 parts = path.relative_to(folder).parts
+                if parts[:2] == (".arignote", "runs"):
+                    continue
                 parts = ("aside", *parts[3:]) if parts[0] == ".arignote" else parts
                 found["/".join(parts)] = path.read_text(errors="replace")
         return found
 
     def mirror(self, host="b"):
-        return min(self.homes.glob(f"{host}/.cache/arignote/mirrors/*/work/*"))
+        return min(self.homes.glob(f"{host}/.cache/arignote/mirrors/*/work/{self.project.name}"))
+
+    def traces_on(self, host="b"):
+        """Return the names and the bytes of all that a host has, our records included."""
+        paths = list((self.homes / host).rglob("*"))
+        files = (path for path in paths if path.is_file() and not path.is_symlink())
+        return b"\n".join([*map(bytes, paths), *map(Path.read_bytes, files)])
 
 
 @pytest.fixture
 def site(tmp_path):
     return Site(tmp_path.resolve())
+
+
+@pytest.fixture
+def disk(site):
+    """A folder beside the project that our agents on the other hosts do not see."""
+    site.customize(ONLY_HERE)
+    (folder := site.project.parent / "only here").mkdir()
+    return folder

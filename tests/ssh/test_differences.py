@@ -53,10 +53,42 @@ write(f"seen{rank}", str([file.name + file.read_text() for file in folder.iterdi
 """
     _, err = site.run(script, code=1)
     assert err.count("lacks") == 1 and not list((site.homes / "b").rglob("x"))
-    assert "me@b lacks ~/sets/a/x, which this host has: add --copy ~/sets/a\n" in err
+    assert "me@b lacks ~/sets/a/x, which this host has: add --copy ~/sets\n" in err
+    assert err.endswith("me@b has missed files of yours: add --copy ~/sets\n")
     assert warnings_in(site.run(script, "--copy=~/sets/a")[1]) == []
     assert site.files()["seen0"] == site.files()["seen1"]
     assert not (site.homes / "b/sets").exists() and not list(site.homes.rglob("links-*"))
+
+
+@pytest.mark.parametrize(
+    ("missed", "advised"),
+    [
+        ("datasets/boxes/images/train", "datasets/boxes"),
+        (".cache/chat/tokenizer/words", ".cache/chat"),
+        (".cache/torch/hub/checkpoints/net.pth", ".cache/torch/hub/checkpoints/net.pth"),
+        ("Documents/thesis/models/a", "Documents/thesis"),
+        ("Documents/words", "Documents/words"),
+        ("on both/new/deep/x", "'on both/new'"),
+        ("large/small/x", "large/small"),
+    ],
+)
+def test_the_last_line_names_the_highest_folder_that_may_be_copied(site, homes, missed, advised):
+    homes("shared", missed, "large/other"), homes("b", "on both/old")
+    (site.homes / "shared/large/other").write_bytes(bytes(200_000))
+    script = (
+        f"os.makedirs((path := Path.home() / {missed!r}).parent, exist_ok=True), path.read_text()"
+    )
+    _, err = site.run(script, "--set=launch.copy_gb=0.0001", code=1)
+    assert err.endswith(f"add --copy ~/{advised}\n"), err
+
+
+def test_a_table_in_the_cache_of_datasets_gets_advice(site):
+    script = """
+table = Path.home() / ".cache/huggingface/datasets/pairs/cache-1.arrow"
+if rank:
+    raise FileNotFoundError(2, f"Failed to open local file '{table}'. Detail: No such file")
+"""
+    assert "HF_DATASETS_CACHE=$PWD/" in site.run(script, code=1)[1].splitlines()[-1]
 
 
 def test_only_what_a_worker_needs_of_another_host_is_named(site, homes):

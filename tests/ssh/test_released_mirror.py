@@ -118,9 +118,10 @@ def run_again(site, interruption):
     assert seen == {path: (site.project / path).read_text().strip() for path in seen}
     assert not [path for path in site.project.rglob("*") if path.is_symlink()]
     assert not [*site.project.glob(".arignote/awaited-*"), *site.project.glob(".arignote/arriv*")]
-    assert set(places["mirror"].parent.glob("*-[0-9]")) == {
-        places["mirror"],
-        places["outside mirror"],
+    # The copy of the outside folder has moved into its new mirror, and was not made again.
+    copies = {path.parents[1] for path in places["mirror"].parent.glob("*/work/*")}
+    assert len(copies) == 2 and copies & {places["mirror"], places["outside mirror"]} == {
+        places["mirror"]
     }
 
     # What stays on b only counts if a line says where it is.
@@ -207,7 +208,9 @@ def test_the_files_that_a_release_had_in_flight_arrive(site, version, interrupti
     }
     assert {len(text) for text in kept if text.endswith(" ")} == {1_100_000}
     aside = {"both of 1", "open of step 2", "model of the user", "deleted of the user"}
-    assert {*aside, "result of step 2"} <= set(map(str.strip, kept))
+    assert aside <= set(map(str.strip, kept))
+    outside = stored_mirror.places(site)["outside"]
+    assert "result of step 2" in map(str.strip, texts(outside).values())
 
 
 @SINCE_0_8

@@ -21,7 +21,6 @@ from arignote.ssh.disk.listing import OURS, file_time_ns
 from arignote.ssh.disk.old_placeholders import repair
 from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.tree import Scan, Tree
-from arignote.ssh.disk.watch import MOUNTED
 from arignote.ssh.files import checkpoints, missing, refusals, shards
 from arignote.ssh.files.external_paths import ExternalPaths
 from arignote.ssh.files.hub_copies import HubCopies
@@ -147,9 +146,11 @@ class Folders:
 
     def send(self, *, is_first: bool) -> None:
         """Make all mirrors equal to the user's folder, and to what it needs from outside."""
-        plain = [name for name in self._remote if name not in self._external.names]
-        if is_first and plain:
-            for line in missing.about_arguments(self._hosts, plain, self.root, self._job.words[1:]):
+        uncopied = [name for name in self._remote if name not in self._external.names]
+        if is_first and uncopied:
+            for line in missing.about_arguments(
+                self._hosts, uncopied, self.root, self._job.words[1:]
+            ):
                 self._console.remark(line)
         repair(self.root)
         if not self.mirrored:
@@ -212,11 +213,6 @@ class Folders:
                 "redirects": redirects,
             }
         originals = {self.paths[name]: WORKING} | originals if self.mirrored else originals
-        for copies in self._external.copies:
-            # A mirror of a folder above the working folder lacks that one.
-            if name in copies.names and copies.original.covers(self.root.parent):
-                there = copies.paths[name] / self.root.relative_to(copies.root)
-                redirects[str(there)] = self.paths[name]
         outside = self._external.setup_for(name, self.path_names().get(name))
         return (
             setup
@@ -308,7 +304,7 @@ class Folders:
                 self._note.save(self._noted())
         self._note_saves_on([name for name in names if name in self.mirrored])
         if is_last:
-            self._external.name_written()
+            self._external.name_unshared_writes()
 
     def close(self) -> None:
         """Stop following the user's folders."""
@@ -360,9 +356,9 @@ class Folders:
 
     def _scan(self, *, is_first: bool) -> list[str]:
         """List the user's folder and the mirrors; return the hosts that have leftovers."""
-        is_mounted = any(self._hosts.by_name[name].is_remote for name in self._sharing)
+        self._copies.is_mounted = any(name in self._remote for name in self._sharing)
         scan = Scan(self.root, is_filtered=True, keeps_symlinks=True)
-        scan.before_reading = self._copies.watch_anew(MOUNTED if is_mounted else "").follow
+        scan.before_reading = self._copies.watch_anew().follow
 
         def listed(scan: Scan) -> Tree:
             most_gb = self._most_gb if is_first else math.inf
@@ -385,6 +381,7 @@ class Folders:
             self._hosts,
             self._console,
             self.root,
+            self.paths,
             words,
             names,
             self._run,

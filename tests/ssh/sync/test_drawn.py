@@ -4,7 +4,9 @@ import json
 import os
 import random
 import shutil
+import subprocess
 import time
+from collections import Counter
 from contextlib import contextmanager, suppress
 
 import drawn_files
@@ -49,9 +51,13 @@ def names_for(hosts, count):
     return [f"p{SEED}-{list(WORKERS).index(hosts)}-{number}" for number in range(max(count, 1))]
 
 
-def prepare(site, names, ranks):
+def prepare(site, names, ranks, outside=None):
+    """Every second program's folder is a link into `outside`, where it has a sibling."""
     drawn = {name: draw_program(name, ranks) for name in names}
-    for name in names:
+    for number, name in enumerate(names):
+        if outside and number % 2:
+            (site.project / name).symlink_to(outside / name)
+            (outside / name).mkdir(), (outside / f"{name}-SIBLING").write_text("SIBLING")
         fill(site.project / name, name)
     (site.project / "programs.json").write_text(json.dumps(drawn))
     return drawn
@@ -112,13 +118,19 @@ def victims(site, run, fault):
         for hosts in WORKERS
     ],
 )
-def test_the_workers_and_the_user_see_what_they_see_on_one_disk(site, hosts):
-    drawn = prepare(site, names_for(hosts, 2 * EXAMPLES // 3), [*range(WORKERS[hosts]), USER])
+def test_the_workers_and_the_user_see_what_they_see_on_one_disk(site, disk, hosts):
+    # A host that shares the working folder would need `--copy` for the outside ones.
+    outside = None if "shared" in hosts else disk
+    drawn = prepare(
+        site, names_for(hosts, 2 * EXAMPLES // 3), [*range(WORKERS[hosts]), USER], outside
+    )
     with running(site, PROGRAMS, hosts=hosts) as (run, rounds):
         for name, (program, _) in drawn.items():
             run_user(site.project / name, program, rounds(name))
+            fill(disk / f"SIBLING-of-{name}", name)
     log = (site.homes / "run.log").read_text()
     assert run.returncode == 0, log
+    assert b"SIBLING" not in site.traces_on()
     # Nothing conflicts, so only the user's own files may be kept aside.
     assert not list(site.project.glob(".arignote/aside/*/*[bc]")), log
     assert not site.processes() and not list(site.temporary.iterdir())
@@ -152,6 +164,33 @@ def test_a_user_finds_whole_files_and_all_that_a_barrier_has_saved(site, hosts, 
     assert (run.returncode != 0) == loses_host, (site.homes / "run.log").read_text()
     for user in users:
         user.look(has_ended_well=not loses_host)
+
+
+@pytest.mark.parametrize("seed", range(SEED, SEED + max(EXAMPLES // 6, 1)))
+def test_somebody_who_deletes_parts_of_the_cache_destroys_no_file(site, disk, seed):
+    draw = random.Random(seed)
+    drawn = prepare(site, [f"p{seed}-cache-{number}" for number in range(4)], [0, 1], disk)
+    tops, goes_on = [site.project / name for name in drawn], site.homes / "goes on"
+    waits = f"while not os.path.exists({str(goes_on)!r}): time.sleep(0.01)\nbarrier()"
+    with running(site, PROGRAMS + waits) as (run, rounds):
+        for name, (program, _) in drawn.items():
+            run_user(site.project / name, program, rounds(name))
+        rounds(name).wait_for(len(program))
+        before = contents_in(*tops)
+        cached = sorted((site.homes / "b/.cache/arignote/mirrors").glob("*/work/*/p*/**/*"))
+        # With every other seed, the records go too.
+        records = sorted(site.homes.glob("b/**/record.json")) if seed % 2 else []
+        for path in [
+            *draw.sample(records, len(records) // 2),
+            *draw.sample(cached, len(cached) // 2),
+        ]:
+            subprocess.run(["rm", "-rf", path], check=True)
+        goes_on.touch()
+    found = contents_in(*tops, site.project / ".arignote/aside")
+    assert not Counter(before.values()) - Counter(found.values()), (
+        site.homes / "run.log"
+    ).read_text()
+    assert seed % 2 or (run.returncode == 0 and found.keys() != before.keys())
 
 
 def contents_in(*folders):

@@ -72,7 +72,7 @@ assert sizes == { {path: len(text) for path, text in expected.items() if "aside"
 """
     with running(site, script) as reach:
         reach("transfer"), time.sleep(0.5)
-        while not (site.project / ".arignote/.gitignore").exists():
+        while not any(site.project.glob(".arignote/arriving-*")):
             time.sleep(0.01)
         assert site.files() == {"out/a.pt": "old"}
         subprocess.run(command, shell=True, cwd=site.project, check=True)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,6 +31,16 @@ class Original(NamedTuple):
         return path.is_relative_to(self.root) and self.scope.covers(
             str(path.relative_to(self.root))
         )
+
+    def other_file_system(self) -> Path | None:
+        """Return a writable folder on our paths' file system, unless `working` is on it too."""
+        with suppress(OSError):
+            named = self.root / self.scope.fields()[0][0]
+            device = (named if named.is_dir() else self.root).stat().st_dev
+            for folder in (self.root, named) if device != self.working.stat().st_dev else ():
+                if folder.stat().st_dev == device and os.access(folder, os.W_OK):
+                    return folder
+        return None
 
     @property
     def prefix(self) -> str:

@@ -53,7 +53,7 @@ def is_secret(name: str) -> bool:
 
 def secrets_in(folder: str, names: list[str]) -> set[str]:
     """Return those names in an absolute folder that are secret, whatever their contents are."""
-    folder = folder.rstrip("/")
+    folder = f"/{folder.strip('/')}"
     tokens = _tokens(*map(os.environ.get, ("HOME", "HF_HOME", "HF_TOKEN_PATH")))
     by_location = {name for parent, name in tokens if parent == folder}
     if folder.endswith("/wandb"):

@@ -57,9 +57,14 @@ class Staging:
     """A folder in `parent` for files on their way. A file has no name there until it is whole.
 
     The user may delete the folder at any time. Its files then travel again.
+
+    Args:
+        near: a folder on the files' own file system, if `parent` is on another one. It may get no
+            folder of ours, so they get hidden names in it.
     """
 
-    def __init__(self, parent: Path) -> None:
+    def __init__(self, parent: Path, near: Path | None = None) -> None:
+        self._near, self._hidden = near, f"{OURS}-{_ARRIVING}{os.getpid()}-{uuid.uuid4().hex}-"
         self._folder = parent / f"{_ARRIVING}{uuid.uuid4().hex}"
         self._partial: dict[str, _Partial] = {}
         self._whole: dict[str, Path] = {}
@@ -68,12 +73,18 @@ class Staging:
         self._is_closed = False
         for folder in filter(is_abandoned, parent.glob(f"{_ARRIVING}*")):
             shutil.rmtree(folder, ignore_errors=True)
+        for file in near.glob(f"{OURS}-{_ARRIVING}*") if near else ():
+            with suppress(OSError):
+                if not Path("/proc", file.name.split("-")[2]).exists():
+                    file.unlink()
 
     def new_path(self) -> Path:
         """Return a free name in our folder."""
         with self._lock:
             if self._is_closed:
                 raise OSError(errno.EIO, "the workers of this run have ended")
+            if self._near and self._near.is_dir():
+                return self._near / f"{self._hidden}{uuid.uuid4().hex}"
             if not self._folder.exists():
                 make_folder(self._folder)
                 self._claims.append(os.open(self._folder, os.O_RDONLY))
@@ -122,6 +133,9 @@ class Staging:
         with self._lock:
             self._is_closed = True
             self.discard(list(self._partial))
+            for file in self._near.glob(f"{self._hidden}*") if self._near else ():
+                with suppress(OSError):
+                    file.unlink()
             shutil.rmtree(self._folder, ignore_errors=True)
             remove_empty_folders(self._folder)
             while self._claims:

@@ -36,6 +36,7 @@ MOST_HARD_LINKED = 100
 _DATA_SET_FILES = 500
 _FIELDS = attrgetter("st_mode", "st_size", "st_mtime_ns", "st_ctime_ns", "st_ino")
 _ROW = struct.Struct("<qqqqQ")
+ROW_OF_SYMLINK = _ROW.pack(stat.S_IFLNK, 0, 0, 0, 0)
 _NO_FILE = re.compile(rb"[^\x80-\x8f]")
 """The second byte of the mode of anything but a regular file."""
 

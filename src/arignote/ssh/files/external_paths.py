@@ -20,10 +20,10 @@ from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.amount import Amount
-from arignote.ssh.disk.listing import entry_at, is_log, is_plain, is_same, parent_of
+from arignote.ssh.disk.listing import changed, entry_at, is_log, is_plain, is_same, parent_of
 from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.presence import examine
-from arignote.ssh.disk.tree import Tree
+from arignote.ssh.disk.tree import Tree, unpacked
 from arignote.ssh.files import missing, new_paths, refusals, shards
 from arignote.ssh.files.argument_paths import (
     Named,
@@ -42,7 +42,7 @@ from arignote.ssh.files.external_roots import (
     roots_for,
     roots_for_new,
 )
-from arignote.ssh.files.mirror_set import MirrorSet
+from arignote.ssh.files.mirror_set import NEW, MirrorSet
 from arignote.ssh.files.path_names import PathNames, with_tilde
 from arignote.ssh.hosts import Hosts
 
@@ -67,6 +67,9 @@ class ExternalPaths:
 
     The first start chooses them. Only the main thread calls these methods, except for `open`.
 
+    Args:
+        folders: the working folder of each host, once it has one.
+
     Attributes:
         allows_lazy: whether the program asks for its checkpoints, which a shell does not.
         recover: fetches what an earlier run has left in some mirrors on these hosts.
@@ -77,6 +80,7 @@ class ExternalPaths:
         hosts: Hosts,
         console: Console,
         root: Path,
+        folders: Mapping[str, str],
         words: Sequence[str],
         names: Sequence[str],
         run: str,
@@ -90,7 +94,7 @@ class ExternalPaths:
         self.remarked: list[Path] = []
         """The paths of which a line has said that they are missing or differ."""
         self._hosts, self._console, self._root, self._words = hosts, console, root, words
-        self._run, self._most_gb = run, most_gb
+        self._folders, self._run, self._most_gb = folders, run, most_gb
         self._of = {name: _Host() for name in names}
         self._named = [list(paths_in(word, root)) if names else [] for word in words]
         # A script needs the modules beside it, so one that lies outside is not copied alone.
@@ -133,7 +137,7 @@ class ExternalPaths:
         else:
             for external, copies in self._copied:
                 self._list_again(external, copies)
-                copies.compare(lazy=copies.lazy)
+                self._compare(copies)
             # The run may have created its folder for checkpoints, which all hosts now need.
             appeared = [path for path in self._absent if os.access(path, os.F_OK)]
             self._absent -= set(appeared)
@@ -194,6 +198,8 @@ class ExternalPaths:
             names = {str(Path(root, path)): path for root in roots for path in paths}
             names |= self._typed_names(name, external, usual) if usual else {}
             scope = external.scope.fields()
+            if usual and external.is_new:
+                scope[2] = []  # These are the names of siblings.
             found.append({"key": copies.original.key, "root": own, "scope": scope, "names": names})
         return found
 
@@ -223,8 +229,11 @@ class ExternalPaths:
         own = (path for path in host.own if not self._paths[path] and is_folder(path))
         return {host.own[path]: str(path) for path in own}
 
-    def name_written(self) -> None:
-        """Name the files that the hosts have written at named paths of their own."""
+    def name_unshared_writes(self) -> None:
+        """Name what has changed behind a link, or at a named path that a host has itself."""
+        for external, copies in self._copied:
+            if copies.listed.followed:
+                self._name_changed(external, copies)
         for name in self._of.keys() & set(self._hosts.answering):
             with suppress(LostHostError):
                 self._name_written(name)
@@ -305,10 +314,9 @@ class ExternalPaths:
             and new_paths.counts(path, is_output=path in outputs, has_worker_here=has_worker_here)
         ]
         for external in roots_for_new(paths):
-            names = new_paths.hosts_without(
-                self._hosts, self._without_copy(external), external.root
-            )
-            if names:
+            names = self._without_copy(external)
+            sharing = new_paths.hosts_sharing(self._hosts, names, external.root)
+            if names := [name for name in names if name not in sharing]:
                 copies, scan = self._watched(external)
                 measured, _ = self._hosts.beside(partial(self._measure, scan))
                 self._copy_or_say(external, copies, names, scan, measured)
@@ -324,12 +332,12 @@ class ExternalPaths:
             if external.whole in external.paths and is_folder(external.whole)
             else None
         )
-        title = f"{folder.name}/" if folder else "new" if external.is_new else ""
+        title = f"{folder.name}/" if folder else NEW if external.is_new else ""
         copies = MirrorSet(self._hosts, self._console, original, [], self._run, title, folder)
         return copies, self._watched_scan(external, copies)
 
     def _watched_scan(self, external: ExternalRoot, copies: MirrorSet) -> ExternalScan:
-        scan, watch = external.scan(), copies.watch_anew("")
+        scan, watch = external.scan(), copies.watch_anew()
 
         def follow(folder: str) -> None:
             # inotify would give a folder that has two names only one of them.
@@ -338,6 +346,12 @@ class ExternalPaths:
 
         scan.before_reading = follow
         return scan
+
+    def _compare(self, copies: MirrorSet) -> None:
+        def retarget(symlinks: Mapping[str, str]) -> dict[str, dict[str, str]]:
+            return {name: dict.fromkeys(symlinks, self._folders[name]) for name in copies.names}
+
+        copies.compare(retarget=retarget, lazy=copies.lazy)
 
     def _measure(self, scan: ExternalScan, *, refuses: bool = True) -> Measured:
         return measure(scan, self._most_gb, allows_lazy=self.allows_lazy, refuses=refuses)
@@ -477,6 +491,10 @@ class ExternalPaths:
     ) -> str:
         """Prepare the mirrors of a root; return the problem, such as a full disk, if any."""
         copies.names = names
+        remote = (connection.name for connection in self._hosts.connections if connection.is_remote)
+        if others := [name for name in remote if name not in names]:
+            folder = external.whole if is_folder(external.whole) else external.root
+            copies.is_mounted = bool(new_paths.hosts_sharing(self._hosts, others, folder))
         try:
             self._hosts.each(copies.open, names)
             left = copies.scan(lambda _: found, scan)
@@ -485,9 +503,10 @@ class ExternalPaths:
             return str(error)
         if left:
             self.recover(copies, left)
+        if left or copies.is_mounted:
             self._list_again(external, copies)
         try:
-            copies.compare(lazy=copies.lazy)
+            self._compare(copies)
         except UserError as error:
             copies.close()
             return str(error)
@@ -513,6 +532,22 @@ class ExternalPaths:
     def _there(self, name: str, path: Path) -> str | None:
         copy = None if self._paths.get(path) else self._in_copy(name, path)
         return copy or self._of[name].own.get(path)
+
+    def _name_changed(self, external: ExternalRoot, copies: MirrorSet) -> None:
+        """A worker that has read one of these files in a copy has got an old version."""
+        scan = external.scan()
+        now, _ = self._hosts.beside(lambda: dict(scan.folders()))
+        folders = [folder for folder, packed in copies.tree.items() if now.get(folder) != packed]
+        old = unpacked(copies.tree, folders)
+        if paths := [
+            copies.original.prefix + path
+            for path in changed(unpacked(now, folders), old)
+            if path in old and scan.is_behind_symlink(path) and not is_log(path)
+        ]:
+            self._console.say(
+                f"{shorten(sorted(paths))} changed behind a link, and so not in the copy on "
+                f"{shorten(copies.names)}: if the workers read it, name the link's target instead"
+            )
 
     def _name_written(self, name: str) -> None:
         """Name the files that a host has written at the named paths on its own disk."""

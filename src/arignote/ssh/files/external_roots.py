@@ -72,9 +72,7 @@ def _unrelated(stems: Iterable[Path]) -> list[Path]:
     for stem in stems:
         with suppress(OSError):
             for path in (p for p in stem.parent.iterdir() if p.name.startswith(stem.name)):
-                seam = path.name[len(stem.name) - 1 :][:2]
-                is_other_word = seam.isalpha() or seam.isdigit()
-                if is_other_word or path.is_symlink() or path.is_dir() or privacy.why_never(path):
+                if path.is_symlink() or path.is_dir() or privacy.why_never(path):
                     found.append(path)
     return found
 
@@ -132,7 +130,10 @@ class ExternalScan(Scan):
         if scope.covers(folder[:-1]):
             rows = dict(zip(*super()._read(folder), strict=True))
             for name in scope.excluded_in(folder):
-                rows.pop(name, None)
+                if rows.pop(name, None) and self.root / folder / name == Path.cwd():
+                    # Each host gets a link to its own working folder.
+                    self.symlinks[folder + name] = str(Path.cwd())
+                    rows[name] = tree.ROW_OF_SYMLINK
         else:
             rows = {}
             for name in scope.names_in(self.root, folder):
@@ -140,7 +141,8 @@ class ExternalScan(Scan):
                     status = (self.root / folder / name).lstat()
                     if stat.S_ISDIR(status.st_mode) or scope.covers(folder + name):
                         rows[name] = tree.row_of(status)
-        for name in [name for name, row in rows.items() if stat.S_ISLNK(row[1] << 8)]:
+        symlinks = [name for name, row in rows.items() if stat.S_ISLNK(row[1] << 8)]
+        for name in (name for name in symlinks if folder + name not in self.symlinks):
             with suppress(OSError):
                 symlink = self.root / folder / name
                 real = Path(os.path.realpath(symlink, strict=True))
@@ -153,6 +155,8 @@ class ExternalScan(Scan):
         return list(rows), list(rows.values())
 
     def _target(self, path: str) -> str:
+        if path in self.symlinks:
+            return self.symlinks[path]
         if (target := super()._target(path)) and not stays_in_scope(path, target, self._scope):
             self.left_out[path] = privacy.LEADS_OUTSIDE
             return ""

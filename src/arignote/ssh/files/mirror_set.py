@@ -17,12 +17,13 @@ from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.privacy import LEADS_OUTSIDE, why_it_stays
 from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.disk.tree import Scan, Tree
-from arignote.ssh.disk.watch import Writes
+from arignote.ssh.disk.watch import MOUNTED, Writes
 from arignote.ssh.files import caches, refusals
 from arignote.ssh.files.transfer import upload
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.protocol.agent import MirrorName
 
+NEW = "new"
 Retarget = Callable[[Mapping[str, str]], Mapping[str, Mapping[str, str]]]
 """Given the targets of the links that lead outside, returns those that each host gets."""
 
@@ -31,7 +32,8 @@ class MirrorSet:
     """The mirrors of a folder on the hosts with these `names`.
 
     Args:
-        title: tells these mirrors from those of other paths in that folder, across runs.
+        title: tells these mirrors from those of other paths in that folder, across runs. All paths
+            that do not exist yet share `NEW`.
         former: the path in it whose mirrors of release 0.8.0 or earlier we take over.
 
     Attributes:
@@ -39,6 +41,7 @@ class MirrorSet:
         tree: the listing of the folder at the last `compare`.
         left_out: the paths that must not travel, each with the reason.
         lazy: the checkpoints in that listing that only travel if a worker asks for them.
+        is_mounted: whether another host writes into the folder itself, which inotify misses.
         watch: has the changes since that listing has begun.
     """
 
@@ -66,6 +69,7 @@ class MirrorSet:
         self.tree: Tree = {}
         self.left_out: dict[str, str] = {}
         self.lazy: Listing = {}
+        self.is_mounted = False
         self.watch: Writes | None = None
         self._numbers: dict[str, int] = {}
         self._files: dict[str, dict[str, int]] = {}
@@ -84,10 +88,12 @@ class MirrorSet:
             former,
         )
 
-    def watch_anew(self, why_unwatched: str) -> Writes:
+    def watch_anew(self) -> Writes:
         """Begin to note the changes. Each folder must be watched before it is listed."""
         self.close()
-        self.watch = Writes(self.root, why_unwatched, may_probe=self.original.scope.is_whole)
+        self.watch = Writes(
+            self.root, MOUNTED if self.is_mounted else "", may_probe=self.original.scope.is_whole
+        )
         return self.watch
 
     def close(self) -> None:
@@ -175,7 +181,8 @@ class MirrorSet:
 def _name_for(folder: Path, host: str, title: str = "") -> MirrorName:
     # Hosts that share a home folder, and launchers on several machines, get their own.
     words = [platform.node(), str(folder), host, *filter(None, [title])]
-    return MirrorName(hashlib.sha256(ascii(words).encode()).hexdigest()[:10], folder.name or "top")
+    digest = hashlib.sha256(ascii(words).encode()).hexdigest()[:10]
+    return MirrorName(digest, folder.name or "top", is_pooled=title == NEW)
 
 
 def send_files(

@@ -25,12 +25,15 @@ def mirrors_folder() -> Path:
     return (cache / "arignote" / "mirrors").resolve()
 
 
-def open_mirror(name: str, folder: str, run: str, number: int | None) -> tuple[int, Mirror]:
+def open_mirror(
+    name: str, folder: str, run: str, number: int | None, *, is_pooled: bool = False
+) -> tuple[int, Mirror]:
     """Lock a mirror until this process ends, and return it with its number.
 
     Args:
         name: tells the mirrored folder from others.
         number: that of this run's mirror, if it has one; otherwise we take the first free one.
+        is_pooled: see `MirrorName`.
     """
     mirrors = mirrors_folder()
     mirrors.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -39,7 +42,8 @@ def open_mirror(name: str, folder: str, run: str, number: int | None) -> tuple[i
         # A mirror in which a run was interrupted comes first, so that its files come back.
         marks = mirrors.glob(f"{name}-*[0-9]/{UNFINISHED}")
         first = sorted(int(mark.parent.name.rpartition("-")[2]) for mark in marks)
-        numbers = itertools.chain(first, itertools.count(1))
+        others = (n for n in itertools.count(1) if n not in first)
+        numbers = itertools.chain([] if is_pooled else first, others)
         locks = ((n, _lock(mirrors / f"{name}-{n}", 0)) for n in numbers)
         number, lock = next((n, lock) for n, lock in locks if lock is not None)
     # This run's last agent may not have noticed yet that its connection is gone.
@@ -58,7 +62,10 @@ def reopen_mirror(path: Path, run: str) -> tuple[Reopened, Mirror | None]:
     if (lock := _lock(root, _LOCK_SECONDS)) is None:
         raise UserError(f"an interrupted run still uses {root}: start again in a minute")
     mirror = Mirror(root, path.name, run, lock)
-    return Reopened.HAS_LEFTOVERS if mirror.scan().has_leftovers else Reopened.CLEAN, mirror
+    if mirror.scan().has_leftovers:
+        return Reopened.HAS_LEFTOVERS, mirror
+    mirror.unfinished.unlink(missing_ok=True)
+    return Reopened.CLEAN, mirror
 
 
 def adopt(mirror: Mirror, name: str, folder: str) -> None:

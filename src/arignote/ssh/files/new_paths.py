@@ -35,9 +35,9 @@ def counts(path: Path, *, is_output: bool, has_worker_here: bool) -> bool:
     return has_worker_here and (is_output or not is_doubtful)
 
 
-def hosts_without(hosts: Hosts, names: Collection[str], folder: Path) -> list[str]:
-    """Return those hosts that do not share a folder with this one."""
+def hosts_sharing(hosts: Hosts, names: Collection[str], folder: Path) -> set[str]:
+    """Return those hosts that share a folder with this one, if we may write to it."""
     with suppress(OSError), tempfile.NamedTemporaryFile(dir=folder, prefix=f"{OURS}-") as file:
         sees = hosts.each(lambda connection: connection.agent.host.exists(file.name), names)
-        return [name for name in sees if not sees[name]]
-    return []
+        return {name for name in sees if sees[name]}
+    return set()

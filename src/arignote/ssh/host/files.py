@@ -66,9 +66,11 @@ class Files(Mirrors):
     def open(
         self, key: str, name: MirrorName, run: str, number: int | None, former: MirrorName | None
     ) -> tuple[int, str]:
-        number, self._mirrors[key] = open_mirror(*name, run, number)
+        number, self._mirrors[key] = open_mirror(
+            name.digest, name.folder, run, number, is_pooled=name.is_pooled
+        )
         if former is not None:
-            adopt(self._mirrors[key], *former)
+            adopt(self._mirrors[key], former.digest, former.folder)
         return number, str(self._mirrors[key].work)
 
     def reopen(self, key: str, path: str, run: str) -> Reopened:

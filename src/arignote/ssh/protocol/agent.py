@@ -52,6 +52,8 @@ class MirrorName(NamedTuple):
 
     digest: str
     folder: str
+    is_pooled: bool = False
+    """Whether runs with other paths use it too, and so must leave an unfinished one alone."""
 
 
 class Reopened(Enum):

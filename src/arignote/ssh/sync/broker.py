@@ -113,7 +113,7 @@ class Broker:
 
     def set_head(self, head: Change, holders: Iterable[int], since: int | None = None) -> None:
         """Let all disks but the `holders` get a new head."""
-        if not self.unknown.admit(head, is_renamed=head.content_id in self.paths):
+        if not self.unknown.admit(head, self.paths.get(head.content_id)):
             for mirror in range(HOME + 1, len(self.tasks)):
                 self.unknown.defer(mirror, head.path, TOO_MUCH)
         self.lazy_bytes[parent_of(head.path)] += head.size if head.is_lazy else 0

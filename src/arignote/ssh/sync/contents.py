@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import math
 import os
 import shutil
 from collections.abc import Iterator, Sequence
@@ -88,7 +89,9 @@ class Contents:
         with endpoint.lock:
             endpoint.refresh()
             rivals = {version.path: key for key, (_, version) in self.displaced.items()}
-            room = _SHARE_OF_ROOM * shutil.disk_usage(endpoint.root).free
+            room = _SHARE_OF_ROOM * (
+                shutil.disk_usage(endpoint.root).free if endpoint.disk != HOME else math.inf
+            )
             for version in versions:
                 path, key = version.path, version.content_id
                 old = self.find(endpoint.version_at(path).content_id) or self.find(

@@ -75,7 +75,9 @@ class FinalMerge:
             return answer.external
 
         names = self._session.names
-        found = self._hosts.each(lambda symlink: finish(names.index(symlink.name, 1)), names[1:])
+        found = self._hosts.each(
+            lambda connection: finish(names.index(connection.name, 1)), names[1:]
+        )
         for name, files in found.items():
             if files := [(alias, path) for alias, path in files if is_plain(path)]:
                 alias, path = files[0]

@@ -50,10 +50,12 @@ class InterruptedRuns:
                 self._note_saves(note.mirrors, begun)
             lacking = [note.mirrors[index] for index in found if found[index] is Reopened.ABSENT]
             note.save(lacking)
-            for mirror in lacking:
+            for mirror in (mirror for mirror in lacking if mirror.ranks):
                 self._check_shards(note, mirror)
             # If its host is here and has lost the mirror, there is nothing to wait for.
-            note.save([mirror for mirror in lacking if mirror.host not in self._hosts.by_name])
+            awaited = (mirror for mirror in lacking if mirror.host not in self._hosts.by_name)
+            # Later shards are not that run's.
+            note.save([mirror._replace(ranks=[]) for mirror in awaited])
 
     def _original(self, mirror: Noted) -> Original:
         return Original(_KEY, self._root / mirror.root, Scope(*mirror.scope), self._root)

@@ -35,6 +35,7 @@ class Cycle:
     Attributes:
         contents: those of the user's folder.
         of_run: the cycles of all folders, for which a barrier waits at once.
+        scans: whether a barrier must look at all of the user's files.
         flows: by their source and target.
         order: see `Launcher.order`.
         backlog_seconds: how long a worker may have to wait for files.
@@ -48,6 +49,7 @@ class Cycle:
     waits: Waits
     order: Callable[[str, str, list[str]], list[str]] = lambda _, __, names: names
     of_run: list[Cycle] = field(default_factory=list)
+    scans: bool = False
     disks: list[Disk] = field(default_factory=list)
     flows: dict[tuple[int, int], Flow] = field(default_factory=dict)
     backlog_seconds: Callable[[], float] = float
@@ -58,7 +60,7 @@ class Cycle:
         """Return whether a barrier has nothing to wait for."""
         with self.broker.changed:
             # The user may have changed a file, also if no worker runs here.
-            self.broker.home.refresh()
+            self.broker.home.refresh([""] if self.scans else [])
             # Logs may stay open on several hosts for the whole run.
             tasks = (item for tasks in self.broker.tasks for item in tasks.items())
             is_idle = all(task.problem == Why.OPEN and is_log(path) for path, task in tasks)
@@ -88,7 +90,8 @@ class Requests(Launcher):
     def try_barrier(self, why_unwatched: str) -> float | None:
         if why_unwatched:
             self._notices.unwatched(self._disk, why_unwatched)
-        return self.backlog_seconds() if all(map(Cycle.is_idle, self._cycle.of_run)) else None
+        is_idle = all(not cycle.scans and cycle.is_idle() for cycle in self._cycle.of_run)
+        return self.backlog_seconds() if is_idle else None
 
     def barrier(self) -> float:
         # Each worker asks after torch's own barrier, and all wait for the same files. So none of

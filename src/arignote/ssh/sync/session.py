@@ -45,7 +45,8 @@ class Session:
     ) -> None:
         self._hosts, self.original, self.ranks, self.names = hosts, original, ranks, list(ranks)
         self.root, home, ours = original.root, Endpoint(scanner), original.working / OURS
-        self.service = Service(home, Staging(ours), Aside(ours / "aside"), self.label_of(HOME))
+        staging = Staging(ours, original.other_file_system())
+        self.service = Service(home, staging, Aside(ours / "aside"), self.label_of(HOME))
         calls = {disk: hosts.by_name[name].calls for disk, name in enumerate(ranks) if disk != HOME}
         lowest = [min(some, default=-1) for some in ranks.values()]
         self.broker = Broker(home, lowest)

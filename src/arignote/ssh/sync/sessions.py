@@ -11,7 +11,6 @@ from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.disk.changes import HOME
 from arignote.ssh.disk.listing import file_time_ns, is_plain
-from arignote.ssh.disk.watch import MOUNTED
 from arignote.ssh.files.mirror_set import MirrorSet
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.rpc.interfaces import Server
@@ -133,11 +132,11 @@ class Sessions:
             **{name: self._ranks[name] for name in copies.names},
         }
         assert copies.watch is not None
-        if len(here) + len(copies.names) < len(self._ranks):
-            copies.watch.why_unwatched = MOUNTED  # What that host has may be this very folder.
         scanner = Scanner(copies.watch, copies.tree, copies.original.scope, copies.listed.followed)
         session = Session(self._hosts, copies.original, scanner, ranks)
         session.broker.home.hard_linked.update(copies.listed.hard_linked)
+        # The workers of a host that mounts an outside folder tell us of no barrier.
+        session.cycle.scans = copies.is_mounted and not is_working
         return session
 
     def _follow(self) -> None:

@@ -38,18 +38,23 @@ class UnknownFiles:
         self._bytes = 0
         self._deferred: dict[str, set[int]] = defaultdict(set)
 
-    def admit(self, head: Change, *, is_renamed: bool) -> bool:
-        """Take note of a new head; return False if it exceeds the limit."""
+    def admit(self, head: Change, before: str | None) -> bool:
+        """Take note of a new head; return False if it exceeds the limit.
+
+        Args:
+            before: the path that has had these contents, if any.
+        """
+        size = head.size if before is None else self._sizes.get(before, 0)
         self._bytes -= self._sizes.pop(head.path, 0)
         if not is_unknown(head):
             self._deferred.pop(head.path, None)
             return True
-        if is_renamed:
-            return True
-        if self._bytes + head.size > self.most_bytes:
+        if before in self._deferred:
+            self._deferred[head.path] |= self._deferred[before]
+        if before is None and self._bytes + size > self.most_bytes:
             return False
-        self._sizes[head.path] = head.size
-        self._bytes += head.size
+        self._sizes[head.path] = size
+        self._bytes += size
         return True
 
     def defer(self, disk: int, path: str, why: str) -> None:

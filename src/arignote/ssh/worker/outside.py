@@ -40,7 +40,9 @@ class Folder:
         else:
             names = filter(self._names.__contains__, upward(whole))
         for name in names:
-            if self.scope.covers(path := self._names[name] + whole[len(name) :]):
+            longer = name + whole[len(name) :].partition("/")[0]
+            is_own = longer != name and posix.access(longer, os.F_OK)
+            if self.scope.covers(path := self._names[name] + whole[len(name) :]) and not is_own:
                 return self.top + path
         # `makedirs` would try to create the home folder of another user.
         return self.top + self._above[whole] if whole in self._above and _is_denied(whole) else ""

@@ -68,9 +68,12 @@ class Scope:
         return [name for parent, slash, name in pairs if parent + slash == folder]
 
     def _extends(self, path: str) -> bool:
-        return path.startswith(self._stems) and any(
-            path.startswith(stem) and "/" not in path[len(stem) :] for stem in self._stems
-        )
+        for stem in self._stems if path.startswith(self._stems) else ():
+            # `seed10` and `seeds` do not extend `seed1` and `seed`, but are other words.
+            rest, seam = path[len(stem) :], path[len(stem) - 1 : len(stem) + 1]
+            if path.startswith(stem) and not ("/" in rest or seam.isalpha() or seam.isdigit()):
+                return True
+        return False
 
 
 def upward(path: str) -> Iterator[str]:
