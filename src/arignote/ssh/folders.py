@@ -357,15 +357,15 @@ class Folders:
     def _scan(self, *, is_first: bool) -> list[str]:
         """List the user's folder and the mirrors; return the hosts that have leftovers."""
         self._copies.is_mounted = any(name in self._remote for name in self._sharing)
-        scan = Scan(self.root, is_filtered=True, keeps_symlinks=True)
+        scan = self._copies.listed = Scan(self.root, is_filtered=True, keeps_symlinks=True)
         scan.before_reading = self._copies.watch_anew().follow
 
-        def listed(scan: Scan) -> Tree:
+        def listed() -> Tree:
             most_gb = self._most_gb if is_first else math.inf
             found, self._copies.lazy = refusals.list_within(scan, most_gb, self.mirrored[0])
             return found
 
-        return self._copies.scan(listed, scan)
+        return self._copies.scan(listed)
 
     def _note_saves_on(self, names: Sequence[str]) -> None:
         saves = self._hosts.each(

@@ -10,8 +10,6 @@ import itertools
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +18,8 @@ from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.amount import Amount
-from arignote.ssh.disk.listing import changed, entry_at, is_log, is_plain, is_same, parent_of
-from arignote.ssh.disk.original import Original
-from arignote.ssh.disk.presence import examine
-from arignote.ssh.disk.tree import Tree, unpacked
-from arignote.ssh.files import missing, new_paths, refusals, shards
+from arignote.ssh.disk.listing import is_log, parent_of
+from arignote.ssh.files import missing, new_paths, refusals
 from arignote.ssh.files.argument_paths import (
     Named,
     is_folder,
@@ -33,33 +28,17 @@ from arignote.ssh.files.argument_paths import (
     rewritten,
     speaks_of_output,
 )
+from arignote.ssh.files.external_mirrors import ExternalMirrors
 from arignote.ssh.files.external_roots import (
     ExternalRoot,
-    ExternalScan,
     Measured,
-    fingerprint,
-    measure,
     roots_for,
     roots_for_new,
 )
-from arignote.ssh.files.mirror_set import NEW, MirrorSet
+from arignote.ssh.files.mirror_set import MirrorSet
+from arignote.ssh.files.own_paths import OwnPaths
 from arignote.ssh.files.path_names import PathNames, with_tilde
 from arignote.ssh.hosts import Hosts
-
-_MOST_COMPARED = 64
-"""Of a host's own shards, we compare the newest."""
-
-
-@dataclass
-class _Host:
-    """What a host has outside its working folder."""
-
-    begun_ns: int = 0
-    own: dict[Path, str] = field(default_factory=dict)
-    """The named paths that it has itself, each with its form without links there."""
-    spellings: set[str] = field(default_factory=set)
-    """The paths that it has as the user has written them."""
-    copied: list[tuple[ExternalRoot, MirrorSet]] = field(default_factory=list)
 
 
 class ExternalPaths:
@@ -95,7 +74,7 @@ class ExternalPaths:
         """The paths of which a line has said that they are missing or differ."""
         self._hosts, self._console, self._root, self._words = hosts, console, root, words
         self._folders, self._run, self._most_gb = folders, run, most_gb
-        self._of = {name: _Host() for name in names}
+        self._of = {name: OwnPaths(hosts, name) for name in names}
         self._named = [list(paths_in(word, root)) if names else [] for word in words]
         # A script needs the modules beside it, so one that lies outside is not copied alone.
         self._named[0] = [
@@ -107,18 +86,14 @@ class ExternalPaths:
         """The named paths, each with the reason why it is never copied, or an empty text."""
         self._absent: set[Path] = set()
         """The named paths that this host has lacked so far."""
-        self._copied: list[tuple[ExternalRoot, MirrorSet]] = []
+        self.copies: list[ExternalMirrors] = []
         self._keys = itertools.count(1)
-
-    @property
-    def copies(self) -> list[MirrorSet]:
-        """The mirrors of each external root."""
-        return [copies for _, copies in self._copied]
 
     def open(self, connection: AgentConnection) -> None:
         """Let a new agent lock its mirrors."""
-        for _, copies in self._of[connection.name].copied:
-            copies.open(connection)
+        for copies in self.copies:
+            if connection.name in copies.names:
+                copies.open(connection)
 
     def compare(self, symlinks: Mapping[str, str]) -> dict[str, dict[str, str]]:
         """Find out what the hosts lack; return each one's targets for the folder's `symlinks`."""
@@ -135,9 +110,8 @@ class ExternalPaths:
             }
             self._choose()
         else:
-            for external, copies in self._copied:
-                self._list_again(external, copies)
-                self._compare(copies)
+            for copies in self.copies:
+                copies.prepare(self._folders)
             # The run may have created its folder for checkpoints, which all hosts now need.
             appeared = [path for path in self._absent if os.access(path, os.F_OK)]
             self._absent -= set(appeared)
@@ -155,14 +129,14 @@ class ExternalPaths:
 
     def send(self) -> None:
         """Send the files that `compare` has found."""
-        for external, copies in self._copied:
-            copies.send(with_tilde(Path(str(external))))
+        for copies in self.copies:
+            copies.send(with_tilde(Path(str(copies.external))))
 
     def left_out(self) -> dict[str, str]:
         """Return the paths that the copies lack, each with the reason."""
         return {
             str(copies.root / path): why
-            for _, copies in self._copied
+            for copies in self.copies
             for path, why in copies.left_out.items()
         }
 
@@ -187,21 +161,11 @@ class ExternalPaths:
         Args:
             usual: the names of paths on that host, unless it is this one.
         """
-        found = []
-        for external, copies in self._copied:
-            if name not in copies.names and usual:
-                continue
-            own = copies.paths.get(name, str(external.root))
-            # A script may broadcast the path that its own host has for a file.
-            roots = {str(external.root), *copies.paths.values()} - {own}
-            paths = list(map(external.relative, external.paths))
-            names = {str(Path(root, path)): path for root in roots for path in paths}
-            names |= self._typed_names(name, external, usual) if usual else {}
-            scope = external.scope.fields()
-            if usual and external.is_new:
-                scope[2] = []  # These are the names of siblings.
-            found.append({"key": copies.original.key, "root": own, "scope": scope, "names": names})
-        return found
+        return [
+            copies.setup_for(name, self._typed_names(name, copies.external, usual) if usual else {})
+            for copies in self.copies
+            if name in copies.names or not usual
+        ]
 
     def words_for(self, name: str, mirror: str) -> list[str]:
         """Return the script and its arguments for a host that works in `mirror`."""
@@ -215,7 +179,7 @@ class ExternalPaths:
 
         def for_word(word: str, named: list[Named]) -> str:
             host = self._of[name]
-            own = [n for n in named if n.path in host.own and not self._in_copy(name, n.path)]
+            own = [n for n in named if n.path in host.real and not self._in_copy(name, n.path)]
             kept = [n for n in own if word[n.start : n.end] in host.spellings]
             return rewritten(
                 word, [argument for argument in named if argument not in kept], external
@@ -226,21 +190,20 @@ class ExternalPaths:
     def originals(self, name: str) -> dict[str, str]:
         """Return a host's own folders, whose listings must have this host's order, with ours."""
         host = self._of[name]
-        own = (path for path in host.own if not self._paths[path] and is_folder(path))
-        return {host.own[path]: str(path) for path in own}
+        own = (path for path in host.real if not self._paths[path] and is_folder(path))
+        return {host.real[path]: str(path) for path in own}
 
     def name_unshared_writes(self) -> None:
         """Name what has changed behind a link, or at a named path that a host has itself."""
-        for external, copies in self._copied:
-            if copies.listed.followed:
-                self._name_changed(external, copies)
+        for copies in self.copies:
+            copies.name_changes_behind_symlinks()
         for name in self._of.keys() & set(self._hosts.answering):
             with suppress(LostHostError):
                 self._name_written(name)
 
     def _typed_names(self, name: str, external: ExternalRoot, usual: PathNames) -> dict[str, str]:
         """Return what the user's names of a root's paths mean on a host."""
-        home, found = self._hosts.by_name[name].facts.home, {}
+        home, found = self._hosts.by_name[name].facts.home, dict[str, str]()
         for text, path, _ in self._spellings():
             if path in external.paths:
                 names = [home + text[1:]] if text.startswith("~/") else [text]
@@ -283,7 +246,7 @@ class ExternalPaths:
         answers = self._hosts.each(ask, self._of)
         for name, (begun_ns, reals) in answers.items():
             self._of[name].begun_ns = begun_ns
-            self._of[name].own = {p: r for (_, p), r in zip(asked, reals, strict=True) if r}
+            self._of[name].real = {p: r for (_, p), r in zip(asked, reals, strict=True) if r}
             self._of[name].spellings = {text for text, r in zip(texts, reals, strict=True) if r}
         existing = {path: why for path, why in self._paths.items() if os.access(path, os.F_OK)}
         self._absent = {p for p, why in self._paths.items() if not (why or p in existing)}
@@ -291,7 +254,7 @@ class ExternalPaths:
             self._choose_for(external)
         self._choose_new()
         for path, why in existing.items():
-            lacking = [name for name, host in self._of.items() if path not in host.own]
+            lacking = [name for name, host in self._of.items() if path not in host.real]
             if why and lacking and (why != privacy.SYSTEM or is_folder(path)):
                 self.remarked.append(path)
                 advice = f"copy it with {self._how_to_copy(path, lacking[0])}"
@@ -309,7 +272,7 @@ class ExternalPaths:
         paths = [
             path
             for path in sorted(self._absent - patterns)
-            if not any(path in host.own for host in self._of.values())
+            if not any(path in host.real for host in self._of.values())
             and not all(self._in_copy(name, path) for name in self._of)
             and new_paths.counts(path, is_output=path in outputs, has_worker_here=has_worker_here)
         ]
@@ -317,65 +280,35 @@ class ExternalPaths:
             names = self._without_copy(external)
             sharing = new_paths.hosts_sharing(self._hosts, names, external.root)
             if names := [name for name in names if name not in sharing]:
-                copies, scan = self._watched(external)
-                measured, _ = self._hosts.beside(partial(self._measure, scan))
-                self._copy_or_say(external, copies, names, scan, measured)
+                copies = self._mirrors_for(external)
+                self._copy(copies, names, self._hosts.beside(copies.measure)[0])
 
     def _without_copy(self, external: ExternalRoot) -> list[str]:
         return [n for n in self._of if not all(self._in_copy(n, path) for path in external.paths)]
 
-    def _watched(self, external: ExternalRoot) -> tuple[MirrorSet, ExternalScan]:
-        """Return mirrors on no host yet, and a listing that lets their watch begin."""
-        original = Original(str(next(self._keys)), external.root, external.scope, self._root)
-        folder = (
-            external.whole
-            if external.whole in external.paths and is_folder(external.whole)
-            else None
+    def _mirrors_for(self, external: ExternalRoot) -> ExternalMirrors:
+        key = str(next(self._keys))
+        return ExternalMirrors(
+            self._hosts,
+            self._console,
+            external,
+            key,
+            self._run,
+            self._most_gb,
+            allows_lazy=self.allows_lazy,
         )
-        title = f"{folder.name}/" if folder else NEW if external.is_new else ""
-        copies = MirrorSet(self._hosts, self._console, original, [], self._run, title, folder)
-        return copies, self._watched_scan(external, copies)
-
-    def _watched_scan(self, external: ExternalRoot, copies: MirrorSet) -> ExternalScan:
-        scan, watch = external.scan(), copies.watch_anew()
-
-        def follow(folder: str) -> None:
-            # inotify would give a folder that has two names only one of them.
-            if not scan.is_behind_symlink(folder[:-1]):
-                watch.follow(folder)
-
-        scan.before_reading = follow
-        return scan
-
-    def _compare(self, copies: MirrorSet) -> None:
-        def retarget(symlinks: Mapping[str, str]) -> dict[str, dict[str, str]]:
-            return {name: dict.fromkeys(symlinks, self._folders[name]) for name in copies.names}
-
-        copies.compare(retarget=retarget, lazy=copies.lazy)
-
-    def _measure(self, scan: ExternalScan, *, refuses: bool = True) -> Measured:
-        return measure(scan, self._most_gb, allows_lazy=self.allows_lazy, refuses=refuses)
-
-    def _list_again(self, external: ExternalRoot, copies: MirrorSet) -> None:
-        scan = self._watched_scan(external, copies)
-
-        def listed(_: object) -> Tree:
-            _, found, copies.lazy = self._measure(scan, refuses=False)
-            return found or {}
-
-        copies.scan(listed, scan)
 
     def _choose_for(self, external: ExternalRoot) -> None:
         """Decide for each host whether it uses its own files, gets a copy, or must do without."""
         if not (names := self._without_copy(external)):
             return
-        copies, scan = self._watched(external)
+        copies = self._mirrors_for(external)
 
         def ask(connection: AgentConnection) -> Amount | None:
-            paths = [self._of[connection.name].own.get(path, "") for path in external.paths]
+            paths = [self._of[connection.name].real.get(path, "") for path in external.paths]
             return connection.agent.external.measure(paths) if all(paths) else None
 
-        measured, answers = self._hosts.beside(partial(self._measure, scan), ask, names)
+        measured, answers = self._hosts.beside(copies.measure, ask, names)
         ours, found, _ = measured
         lacking, is_asked = [], any(map(external.covers, self._asked.values()))
         for name, theirs in answers.items():
@@ -386,7 +319,7 @@ class ExternalPaths:
                 self._console.remark(
                     f"{name} uses its own {external}, which is too large to compare"
                 )
-            elif is_asked and (theirs != ours or (found and not self._has_same(name, external))):
+            elif is_asked and (theirs != ours or (found and not self._of[name].has_same(external))):
                 lacking.append(name)
                 self._console.remark(
                     f"{name} has other files in {external}: Python gets yours, but compiled code "
@@ -394,55 +327,25 @@ class ExternalPaths:
                 )
             elif theirs != ours:
                 self.remarked += external.paths
-                own, path = self._of[name].own, external.whole
+                own, path = self._of[name].real, external.whole
                 self._console.remark(
                     f"{name} uses its own {external}, whose files differ: {theirs} there, and "
                     f"{ours} here; if the script reads them there, make them equal with "
                     f"{refusals.rsync_command(path, name, own.get(path, ''))}, and delete the rest"
                 )
-            elif found and not is_asked:
-                self._compare_shards(name, external, found)
-        self._copy_or_say(external, copies, lacking, scan, measured)
+            elif found and (differing := self._of[name].differing_shards(external, found)):
+                self.remarked += external.paths
+                self._console.remark(
+                    f"{name} uses its own {external}, whose shards differ from yours "
+                    f"({shorten(differing)}): move it away on {name}, so that it gets a copy"
+                )
+        self._copy(copies, lacking, measured)
 
-    def _compare_shards(self, name: str, external: ExternalRoot, found: Tree) -> None:
-        """Each host may have kept its own worker's shards, whose sizes are the same."""
-        own, entries = self._of[name].own, shards.in_tree(found)
-        newest = sorted(entries, key=lambda path: -entries[path].mtime_ns)[:_MOST_COMPARED]
-        pairs = {}
-        for path in (external.root / path for path in newest):
-            top = next(filter(external.paths.__contains__, (path, *path.parents)))
-            pairs[path] = str(own[top] / path.relative_to(top))
-        if not pairs:
-            return
-        ours, answers = self._hosts.beside(
-            lambda: [examine([str(path)], 0, lists=False) for path in pairs],
-            lambda connection: connection.agent.external.examine(
-                [([p], False) for p in pairs.values()]
-            ),
-            [name],
-        )
-        compared = zip(pairs, ours, answers[name], strict=True)
-        if differing := [
-            p.name for p, one, other in compared if one and one.version != (other and other.version)
-        ]:
-            self.remarked += external.paths
-            self._console.remark(
-                f"{name} uses its own {external}, whose shards differ from yours "
-                f"({shorten(differing)}): move it away on {name}, so that it gets a copy"
-            )
-
-    def _copy_or_say(
-        self,
-        external: ExternalRoot,
-        copies: MirrorSet,
-        lacking: list[str],
-        scan: ExternalScan,
-        measured: Measured,
-    ) -> None:
-        ours, found, copies.lazy = measured
-        if not lacking or found is None:
-            copies.close()
+    def _copy(self, copies: ExternalMirrors, lacking: list[str], measured: Measured) -> None:
+        """Give these hosts mirrors, or say why they get none."""
+        external, (ours, found, _) = copies.external, measured
         if not lacking:
+            copies.close()
             return
         if found is None:
             size = f"{ours.size / 1e9:.3g} GB in {ours.files:,} files"
@@ -451,10 +354,15 @@ class ExternalPaths:
                 f"{'' if ours.is_whole else 'more than '}{size}",
                 f"{refusals.allow(gb)}, or ",
             )
-        elif why := self._copy(external, copies, lacking, scan, found):
+        elif why := copies.create(lacking, found, self._folders, self.recover):
             advice = ""
         else:
+            self.copies.append(copies)
+            self._absent -= external.paths.keys()
+            for name, path in itertools.product(lacking, external.paths):
+                self._of[name].real.pop(path, None)
             return
+        copies.close()
         if any(map(external.covers, self._asked.values())):
             raise UserError(f"{external} cannot be copied ({why}): {advice}name less with --copy")
         self.remarked += external.paths
@@ -464,65 +372,14 @@ class ExternalPaths:
             f"script reads it there, {advice}copy it with {self._how_to_copy(path, lacking[0])}"
         )
 
-    def _has_same(self, name: str, external: ExternalRoot) -> bool:
-        """Two versions of a model's weights have the same size."""
-        here, there = [*map(str, external.paths)], [self._of[name].own[p] for p in external.paths]
-
-        def is_equal(*, reads: bool) -> bool:
-            ours, theirs = self._hosts.beside(
-                partial(fingerprint, here, reads=reads),
-                lambda connection: connection.agent.external.fingerprint(there, reads=reads),
-                [name],
-            )
-            return ours == theirs[name]
-
-        return is_equal(reads=False) or is_equal(reads=True)
-
     def _how_to_copy(self, path: Path, name: str) -> str:
         return missing.how_to_copy(path, self._hosts.by_name[name])
 
-    def _copy(
-        self,
-        external: ExternalRoot,
-        copies: MirrorSet,
-        names: list[str],
-        scan: ExternalScan,
-        found: Tree,
-    ) -> str:
-        """Prepare the mirrors of a root; return the problem, such as a full disk, if any."""
-        copies.names = names
-        remote = (connection.name for connection in self._hosts.connections if connection.is_remote)
-        if others := [name for name in remote if name not in names]:
-            folder = external.whole if is_folder(external.whole) else external.root
-            copies.is_mounted = bool(new_paths.hosts_sharing(self._hosts, others, folder))
-        try:
-            self._hosts.each(copies.open, names)
-            left = copies.scan(lambda _: found, scan)
-        except UserError as error:
-            copies.close()
-            return str(error)
-        if left:
-            self.recover(copies, left)
-        if left or copies.is_mounted:
-            self._list_again(external, copies)
-        try:
-            self._compare(copies)
-        except UserError as error:
-            copies.close()
-            return str(error)
-        self._copied.append((external, copies))
-        self._absent -= external.paths.keys()
-        for name in names:
-            self._of[name].copied.append((external, copies))
-            for path in external.paths:
-                self._of[name].own.pop(path, None)
-        return ""
-
     def _in_copy(self, name: str, path: Path) -> str | None:
         """Return where a path is in a host's mirrors, or would be if the script created it."""
-        for external, copies in self._of[name].copied:
-            if external.covers(path):
-                within = external.relative(path)
+        for copies in self.copies:
+            if name in copies.names and copies.external.covers(path):
+                within = copies.external.relative(path)
                 folder = f"{within}/" if is_folder(path) else parent_of(within)
                 # The filter may have left out a folder on the way.
                 if folder in copies.tree or not os.path.lexists(path):
@@ -531,29 +388,13 @@ class ExternalPaths:
 
     def _there(self, name: str, path: Path) -> str | None:
         copy = None if self._paths.get(path) else self._in_copy(name, path)
-        return copy or self._of[name].own.get(path)
-
-    def _name_changed(self, external: ExternalRoot, copies: MirrorSet) -> None:
-        """A worker that has read one of these files in a copy has got an old version."""
-        scan = external.scan()
-        now, _ = self._hosts.beside(lambda: dict(scan.folders()))
-        folders = [folder for folder, packed in copies.tree.items() if now.get(folder) != packed]
-        old = unpacked(copies.tree, folders)
-        if paths := [
-            copies.original.prefix + path
-            for path in changed(unpacked(now, folders), old)
-            if path in old and scan.is_behind_symlink(path) and not is_log(path)
-        ]:
-            self._console.say(
-                f"{shorten(sorted(paths))} changed behind a link, and so not in the copy on "
-                f"{shorten(copies.names)}: if the workers read it, name the link's target instead"
-            )
+        return copy or self._of[name].real.get(path)
 
     def _name_written(self, name: str) -> None:
         """Name the files that a host has written at the named paths on its own disk."""
         host = self._of[name]
         paths = {
-            host.own.get(path, str(path)): path
+            host.real.get(path, str(path)): path
             for path, why in self._paths.items()
             if not (why or self._in_copy(name, path))
         }
@@ -561,21 +402,5 @@ class ExternalPaths:
             for argument in named:
                 if str(argument.path) in paths and not self._there(name, argument.path):
                     paths.setdefault(word[argument.start : argument.end], argument.path)
-        if not paths:
-            return
-        external = self._hosts.by_name[name].agent.external
-        found, _ = self._hosts.beside(partial(external.written_at, list(paths), host.begun_ns))
-        for here, (there, entries) in {paths[p]: (p, some) for p, some in found.items()}.items():
-            # On a shared disk, this host has the same files.
-            if files := [
-                path or here.name
-                for path, entry in entries.items()
-                if (is_plain(path) or not path)
-                and not is_same(entry, entry_at((here / path).parent, (here / path).name))
-            ]:
-                (real,), _ = self._hosts.beside(partial(external.real_paths, [there]))
-                command = refusals.rsync_command(here, name, real, is_back=True)
-                self._console.say(
-                    f"{name} has written {shorten(files)} in its own {there}, so that has not come "
-                    f"back: get it with {command}"
-                )
+        for line in host.about_writes(paths) if paths else ():
+            self._console.say(line)

@@ -42,6 +42,7 @@ class MirrorSet:
         left_out: the paths that must not travel, each with the reason.
         lazy: the checkpoints in that listing that only travel if a worker asks for them.
         is_mounted: whether another host writes into the folder itself, which inotify misses.
+        listed: the scan that has made that listing.
         watch: has the changes since that listing has begun.
     """
 
@@ -101,15 +102,14 @@ class MirrorSet:
         if self.watch is not None:
             self.watch.close()
 
-    def scan(self, listed: Callable[[Scan], Tree], scan: Scan) -> list[str]:
+    def scan(self, listed: Callable[[], Tree]) -> list[str]:
         """List the folder and its mirrors; return the hosts on which a run has left files.
 
         Args:
-            listed: returns the tree of `scan`, or raises a UserError if it is too large.
+            listed: returns the tree of `self.listed`, or raises a UserError if it is too large.
         """
-        self.listed = scan
         self.tree, self._found = self._hosts.beside(
-            lambda: listed(scan),
+            listed,
             lambda connection: connection.agent.mirrors.scan(self._key),
             self.names,
         )

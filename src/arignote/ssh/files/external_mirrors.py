@@ -1,0 +1,133 @@
+"""The mirrors of one external root: list it under a watch, and tell the workers its names."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from arignote.base.errors import UserError, shorten
+from arignote.ssh.console import Console
+from arignote.ssh.disk.listing import changed, is_log
+from arignote.ssh.disk.original import Original
+from arignote.ssh.disk.tree import Tree, unpacked
+from arignote.ssh.files import new_paths
+from arignote.ssh.files.argument_paths import is_folder
+from arignote.ssh.files.external_roots import ExternalRoot, Measured, measure
+from arignote.ssh.files.mirror_set import NEW, MirrorSet
+from arignote.ssh.hosts import Hosts
+
+
+class ExternalMirrors(MirrorSet):
+    """They are on no host until `create`.
+
+    Args:
+        allows_lazy: whether the program asks for its checkpoints, which a shell does not.
+    """
+
+    def __init__(
+        self,
+        hosts: Hosts,
+        console: Console,
+        external: ExternalRoot,
+        key: str,
+        run: str,
+        most_gb: float,
+        *,
+        allows_lazy: bool,
+    ) -> None:
+        folder = (
+            external.whole
+            if external.whole in external.paths and is_folder(external.whole)
+            else None
+        )
+        title = f"{folder.name}/" if folder else NEW if external.is_new else ""
+        original = Original(key, external.root, external.scope, Path.cwd())
+        super().__init__(hosts, console, original, [], run, title, folder)
+        self.external, self._most_gb, self._allows_lazy = external, most_gb, allows_lazy
+
+    def measure(self, *, refuses: bool = True) -> Measured:
+        """List the root, and begin to watch it; see `external_roots.measure`."""
+        scan, watch = self.external.scan(), self.watch_anew()
+
+        def follow(folder: str) -> None:
+            # inotify would give a folder that has two names only one of them.
+            if not scan.is_behind_symlink(folder[:-1]):
+                watch.follow(folder)
+
+        scan.before_reading, self.listed = follow, scan
+        measured = measure(scan, self._most_gb, allows_lazy=self._allows_lazy, refuses=refuses)
+        self.lazy = measured.lazy
+        return measured
+
+    def create(
+        self,
+        names: list[str],
+        found: Tree,
+        folders: Mapping[str, str],
+        recover: Callable[[MirrorSet, list[str]], None],
+    ) -> str:
+        """Prepare mirrors on these hosts; return the problem, such as a full disk, if any.
+
+        Args:
+            found: the tree of `measure`.
+            folders: the working folder of each host.
+            recover: fetches what an earlier run has left in the mirrors on some hosts.
+        """
+        self.names = names
+        remote = (connection.name for connection in self._hosts.connections if connection.is_remote)
+        if others := [name for name in remote if name not in names]:
+            folder = self.external.whole if is_folder(self.external.whole) else self.root
+            self.is_mounted = bool(new_paths.hosts_sharing(self._hosts, others, folder))
+        try:
+            self._hosts.each(self.open, names)
+            left = self.scan(lambda: found)
+        except UserError as error:
+            return str(error)
+        if left:
+            recover(self, left)
+        try:
+            self.prepare(folders, lists=bool(left) or self.is_mounted)
+        except UserError as error:
+            return str(error)
+        return ""
+
+    def prepare(self, folders: Mapping[str, str], *, lists: bool = True) -> None:
+        """Find out what the mirrors lack, now or else as of the last listing."""
+
+        def retarget(symlinks: Mapping[str, str]) -> dict[str, dict[str, str]]:
+            return {name: dict.fromkeys(symlinks, folders[name]) for name in self.names}
+
+        if lists:
+            self.scan(lambda: self.measure(refuses=False).tree or {})
+        self.compare(retarget=retarget, lazy=self.lazy)
+
+    def setup_for(self, name: str, typed: Mapping[str, str]) -> dict[str, Any]:
+        """Return the arguments of `worker/outside.Folder`; `typed` adds to its `names`."""
+        external, own = self.external, self.paths.get(name, str(self.root))
+        # A script may broadcast the path that its own host has for a file.
+        roots = {str(self.root), *self.paths.values()} - {own}
+        paths = list(map(external.relative, external.paths))
+        names = {str(Path(root, path)): path for root in roots for path in paths}
+        scope = external.scope.fields()
+        if name in self.names and external.is_new:
+            scope[2] = []  # These are the names of siblings.
+        return {"key": self._key, "root": own, "scope": scope, "names": {**names, **typed}}
+
+    def name_changes_behind_symlinks(self) -> None:
+        """A worker that has read one of these files in a mirror has got an old version."""
+        if not self.listed.followed:
+            return
+        scan = self.external.scan()
+        now, _ = self._hosts.beside(lambda: dict(scan.folders()))
+        folders = [folder for folder, packed in self.tree.items() if now.get(folder) != packed]
+        old = unpacked(self.tree, folders)
+        if paths := [
+            self.original.prefix + path
+            for path in changed(unpacked(now, folders), old)
+            if path in old and scan.is_behind_symlink(path) and not is_log(path)
+        ]:
+            self._console.say(
+                f"{shorten(sorted(paths))} changed behind a link, and so not in the copy on "
+                f"{shorten(self.names)}: if the workers read it, name the link's target instead"
+            )
