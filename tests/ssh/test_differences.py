@@ -82,6 +82,11 @@ def test_the_last_line_names_the_highest_folder_that_may_be_copied(site, homes, 
     assert err.endswith(f"add --copy ~/{advised}\n"), err
 
 
+def test_a_shard_that_stays_in_another_hosts_home_is_named(site, homes):
+    (line,) = warnings_in(site.run("write(Path.home() / f'out/shard{rank}.pt')")[1])
+    assert "b/out/shard1.pt on its own disk" in line and line.endswith("add --copy ~/out")
+
+
 def test_a_table_in_the_cache_of_datasets_gets_advice(site):
     script = """
 table = Path.home() / ".cache/huggingface/datasets/pairs/cache-1.arrow"

@@ -113,7 +113,8 @@ def test_a_mirror_never_deletes_or_writes_through_a_link(tmp_path, mirror, then,
     shutil.rmtree(mirror.work / "link"), shutil.rmtree(source / "link")
     (mirror.work / "link").symlink_to(outside)
     if has_come_back:
-        mirror.keep({"link": entry_at(mirror.work, "link")}, [])
+        journal, entry = Journal(mirror.journal), entry_at(mirror.work, "link")
+        journal.add("synced", "link", entry, entry), journal.save()
     send(mirror, make(source, then))
     assert texts(outside) == {"file": "sacred"} and texts(mirror.work) == then
 
@@ -144,7 +145,7 @@ def test_the_newest_file_by_ctime_is_the_same_one(tmp_path, mirror):
 def test_a_cache_loses_what_the_user_has_deleted_or_rebuilt(tmp_path, mirror):
     cached = dict.fromkeys([".cache/kept", ".cache/a/deleted", ".cache/rebuilt", "b/.cache/x"], "")
     send(mirror, source := make(tmp_path / "source", cached))
-    make(mirror.work, cached), time.sleep(0.02), mirror.keep({}, []), time.sleep(0.02)
+    make(mirror.work, cached), time.sleep(0.02), mirror.note_use(), time.sleep(0.02)
     shutil.rmtree(source / ".cache/a"), shutil.rmtree(source / "b/.cache")
     send(mirror, make(source, {".cache/rebuilt": "new"}))
     assert list(texts(mirror.work)) == [".cache/kept"]

@@ -13,7 +13,7 @@ from pathlib import Path
 from arignote.base.errors import shorten
 from arignote.ssh.connection import Event
 from arignote.ssh.disk import hub_cache, privacy
-from arignote.ssh.files import missing
+from arignote.ssh.files import missing, shards
 from arignote.ssh.files.argument_paths import is_folder
 from arignote.ssh.files.external_roots import ExternalRoot, measure
 from arignote.ssh.files.path_names import PathNames, with_tilde
@@ -97,6 +97,15 @@ class Differences:
                     f"{shown} has stayed in {host}:{paths[0].parent}: write results into the "
                     "working folder"
                 )
+        for use in writes:
+            here = self._names[use.host].here(use.path)
+            is_result = shards.may_be_shard(here.name) and ".cache" not in Path(use.path).parts
+            if is_result and not os.path.lexists(here) and self._may_advise(here.parent):
+                self._say(
+                    f"{use.host} has saved {use.path} on its own disk, where it stays: to get such "
+                    f"files here, add {_option(here.parent)}"
+                )
+                break
         self._hosts.poll()
 
     def advice_for(self, host: str) -> str:

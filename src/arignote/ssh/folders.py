@@ -425,7 +425,7 @@ class Folders:
                 "the copy leaves out "
                 + ", ".join(f"{path} ({why})" for path, why in left_out[:_MOST_NAMED])
                 + (f" and {more:,} more" if more > 0 else "")
-                + "; if the script needs one, put it outside this folder on each host"
+                + "; if the script needs one, put it outside the copied folders on each host"
             )
 
     def _enter(self, connection: AgentConnection) -> None:

@@ -97,7 +97,10 @@ class Job:
                 "got --copy, but launch.copy_gb=0 allows no copy: leave one of them out"
             )
         if not os.access(path, os.R_OK):
-            raise UserError(f"--copy {path} is missing or cannot be read here: check the path")
+            raise UserError(
+                f"--copy {path} is missing or cannot be read here: check the path, or create the "
+                "folder if it is for results"
+            )
         if why := privacy.why_never(path):
             raise UserError(
                 f"--copy {path} is refused ({why}): move what other hosts may see of it "

@@ -52,12 +52,20 @@ assert not [name for name in os.listdir(f"/proc/self/root{out}") if name.startsw
     assert not os.path.lexists(disk / "out/planted")
     kept = {path.name for path in site.project.glob(".arignote/aside/**/*") if not path.is_dir()}
     assert kept == {"gone", "y", "one.index", "PRIVATE", "planted"}
-    assert f"has deleted {disk}/out/gone" in err and "where we may not write" in err
+    assert f"has deleted {disk}/out/gone" in err and "which is no named path" in err
 
 
 @pytest.mark.parametrize("hosts", ["localhost,me@b", "me@b,localhost"])
 def test_a_path_that_the_run_creates_counts_with_the_names_that_extend_it(site, disk, hosts):
-    make(disk, {"run.old.pt": "resumed", "running-PRIVATE": "", "run-PRIVATE/x": ""})
+    make(
+        disk,
+        {
+            "run.old.pt": "resumed",
+            "run_notes": "PRIVATE",
+            "running-PRIVATE": "",
+            "run-PRIVATE/x": "",
+        },
+    )
     script = """
 new, deep = sys.argv[2], Path(sys.argv[4])
 assert not (os.path.lexists(new) or deep.parent.exists())
@@ -71,7 +79,7 @@ assert Path(f"{new}_{1 - rank}.pt").read_text() == "resumed"
 theirs = Path(Path(f"name{1 - rank}").read_text(), str(1 - rank))
 assert len(theirs.read_text()) == 200_000
 write(theirs.with_name(f"by name {rank}"))
-setup = Path(os.environ["ARIGNOTE_CONTROL"], "files.json").read_text()
+setup = Path(os.environ["ARIGNOTE_CONTROL"], "outside.json").read_text()
 assert "private".upper() not in setup or "/mirrors/" not in new
 """
     site.run(script, hosts=hosts, arguments=["--save", f"{disk}/run", "-o", f"{disk}/a/b"])
@@ -101,6 +109,18 @@ def test_only_some_missing_paths_count(site, disk, words, hosts, counts):
     out, _ = site.run("print(sys.argv[1:])", hosts=hosts, arguments=words)
     assert ("/mirrors/" in out) == counts
     assert not [*disk.iterdir(), *site.homes.glob("shared/new")]
+
+
+def test_a_path_that_a_worker_has_stored_still_leads_to_its_file_in_the_next_run(site, disk):
+    script = """
+state, best = Path(sys.argv[2], "state"), Path(sys.argv[2], "best")
+if state.exists():
+    sys.exit(Path(state.read_text()).read_text() != "changed since")
+barrier(), rank and (write(best), write(state, str(best)))
+"""
+    site.run(script, arguments=["--out", f"{disk}/runs/a"])
+    (disk / "runs/a/best").write_text("changed since")
+    site.run(script, arguments=["--out", f"{disk}/runs/a"])
 
 
 def test_the_named_folder_may_be_replaced_or_moved_away(site, disk):
@@ -164,7 +184,7 @@ while len(list(Path(os.environ["HOMES"]).glob("both-*"))) < 4:
     for run in runs:
         with run:
             _, err = run.communicate(timeout=100)
-        assert run.returncode == 0 and "data/index, where we may not write" in err, err
+        assert run.returncode == 0 and "data/index, which is no named path" in err, err
     assert [path.name for path in (disk / "data").iterdir()] == ["x"]
 
 

@@ -8,13 +8,13 @@ from typing import Any
 
 from arignote.base.errors import UserError, shorten
 from arignote.ssh.console import Console
-from arignote.ssh.disk.listing import changed, is_log
+from arignote.ssh.disk.listing import changed, is_log, parent_of
 from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.tree import Tree, unpacked
 from arignote.ssh.files import new_paths
 from arignote.ssh.files.argument_paths import is_folder
 from arignote.ssh.files.external_roots import ExternalRoot, Measured, measure
-from arignote.ssh.files.mirror_set import NEW, MirrorSet
+from arignote.ssh.files.mirror_set import NEW, MirrorSet, name_for
 from arignote.ssh.hosts import Hosts
 
 
@@ -57,7 +57,10 @@ class ExternalMirrors(MirrorSet):
 
         scan.before_reading, self.listed = follow, scan
         measured = measure(scan, self._most_gb, allows_lazy=self._allows_lazy, refuses=refuses)
-        self.lazy = measured.lazy
+        # The bytes of a file that only has a similar name must not leave unless a worker opens it.
+        older = self.external.older if self._allows_lazy else []
+        entries = unpacked(measured.tree or {}, set(map(parent_of, older)))
+        self.lazy = measured.lazy | {path: entries[path] for path in older if path in entries}
         return measured
 
     def create(
@@ -109,10 +112,21 @@ class ExternalMirrors(MirrorSet):
         roots = {str(self.root), *self.paths.values()} - {own}
         paths = list(map(external.relative, external.paths))
         names = {str(Path(root, path)): path for root in roots for path in paths}
+        names |= self._earlier_names() if len(paths) == 1 and not external.is_new else {}
         scope = external.scope.fields()
         if name in self.names and external.is_new:
             scope[2] = []  # These are the names of siblings.
         return {"key": self._key, "root": own, "scope": scope, "names": {**names, **typed}}
+
+    def _earlier_names(self) -> dict[str, str]:
+        """A script may have stored the path that a host had while ours was new, or in 0.8.0."""
+        path, found = self.external.whole, []
+        for host, mirror in self.paths.items():
+            for folder, title in [(path, ""), *((above, NEW) for above in path.parents)]:
+                name = name_for(folder, host, title)
+                work = Path(mirror).parents[2] / f"{name.digest}-1/work/{name.folder}"
+                found.append(str(work / path.relative_to(folder)))
+        return dict.fromkeys(found, self.external.relative(path))
 
     def name_changes_behind_symlinks(self) -> None:
         """A worker that has read one of these files in a mirror has got an old version."""

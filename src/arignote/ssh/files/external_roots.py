@@ -38,7 +38,10 @@ class ExternalRoot:
     def __init__(self, paths: Iterable[Path], root: Path, *, is_new: bool = False) -> None:
         self.paths, self.root, self.is_new = dict.fromkeys(paths), root, is_new
         named, working = list(map(self.relative, self.paths)), Path.cwd()
-        excluded = _unrelated(self.paths) if is_new else []
+        extending = _extending(self.paths) if is_new else []
+        excluded = [p for p in extending if p.is_symlink() or p.is_dir() or privacy.why_never(p)]
+        self.older = [self.relative(path) for path in extending if path not in excluded]
+        """These files extend a name, and may be an earlier run's, or the user's private ones."""
         # The working folder has a cycle of its own.
         excluded += [working] if any(map(self.paths.__contains__, working.parents)) else []
         self.scope = Scope(named, named if is_new else (), map(self.relative, excluded))
@@ -66,14 +69,12 @@ class ExternalRoot:
         return ExternalScan(self.root, self.scope)
 
 
-def _unrelated(stems: Iterable[Path]) -> list[Path]:
-    """Return what is there already, and extends a name without being one of its files."""
-    found = []
+def _extending(stems: Iterable[Path]) -> list[Path]:
+    """Return what is there already, and begins with one of these names."""
+    found: list[Path] = []
     for stem in stems:
         with suppress(OSError):
-            for path in (p for p in stem.parent.iterdir() if p.name.startswith(stem.name)):
-                if path.is_symlink() or path.is_dir() or privacy.why_never(path):
-                    found.append(path)
+            found += (path for path in stem.parent.iterdir() if path.name.startswith(stem.name))
     return found
 
 

@@ -80,10 +80,10 @@ class MirrorSet:
     def open(self, connection: AgentConnection) -> None:
         """Let a new agent lock its mirror."""
         name = connection.name
-        former = _name_for(self._former, name) if self._former else None
+        former = name_for(self._former, name) if self._former else None
         self._numbers[name], self.paths[name] = connection.agent.mirrors.open(
             self._key,
-            _name_for(self.root, name, self._title),
+            name_for(self.root, name, self._title),
             self._run,
             self._numbers.get(name),
             former,
@@ -178,7 +178,8 @@ class MirrorSet:
                 self._files[name][path] = entries[path].size
 
 
-def _name_for(folder: Path, host: str, title: str = "") -> MirrorName:
+def name_for(folder: Path, host: str, title: str = "") -> MirrorName:
+    """Return the name of a folder's mirrors on a host; see `MirrorSet` for the `title`."""
     # Hosts that share a home folder, and launchers on several machines, get their own.
     words = [platform.node(), str(folder), host, *filter(None, [title])]
     digest = hashlib.sha256(ascii(words).encode()).hexdigest()[:10]

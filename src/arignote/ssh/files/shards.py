@@ -49,9 +49,14 @@ def in_tree(tree: Tree) -> dict[str, Entry]:
     return {
         path: entry
         for path, entry in entries.items()
-        if entry.type == Type.FILE and _SHARD.search(path) and not path.endswith(_TEXTS)
-        if any(number["rank"] for number in _NUMBER.finditer(path))
+        if entry.type == Type.FILE and may_be_shard(path)
     }
+
+
+def may_be_shard(path: str) -> bool:
+    """Return whether a file is named like one worker's part of a checkpoint."""
+    has_rank = any(number["rank"] for number in _NUMBER.finditer(path))
+    return has_rank and _SHARD.search(path) is not None and not path.endswith(_TEXTS)
 
 
 def of_other_ranks(path: str, own: Collection[int], others: Collection[int]) -> Iterator[str]:
@@ -86,15 +91,21 @@ def note(original: Original, lagging: Mapping[str, tuple[str, int]]) -> None:
         (original.working / _RECORD).write_text(json.dumps(_read(original.working) | found))
 
 
-def check(root: Path) -> None:
-    """Raise a UserError if a recorded file is still in its place."""
+def lagging_in(root: Path) -> Iterator[tuple[str, str, str]]:
+    """Yield each recorded file that is still in its place, its host, and the newer shard."""
     for path, (time_ns, host, other) in _read(root).items():
         entry = entry_at((root / path).parent, Path(path).name)
         if entry and entry.mtime_ns == time_ns and os.path.lexists(root / other):
-            raise UserError(
-                f"{path} is of an earlier save than {other}, because {host} was interrupted: move "
-                f"that checkpoint away, or delete {_RECORD} to use it as it is"
-            )
+            yield path, host, other
+
+
+def check(root: Path) -> None:
+    """Raise a UserError if a recorded file is still in its place."""
+    for path, host, other in lagging_in(root):
+        raise UserError(
+            f"{path} is of an earlier save than {other}, because {host} was interrupted: move "
+            f"that checkpoint away, or delete {_RECORD} to use it as it is"
+        )
     with suppress(OSError):
         (root / _RECORD).unlink()
         remove_empty_folders(root / OURS)

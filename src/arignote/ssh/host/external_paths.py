@@ -52,7 +52,7 @@ class ExternalPaths(External):
         return _written_at(paths, since_ns)
 
     def has_old_files(self, paths: list[str]) -> bool:
-        for path in paths:
+        for path in filter(_real, paths):
             for folder, _, names in os.walk(path):
                 entries = (entry_at(Path(folder), name) for name in names)
                 if any(entry and entry.ctime_ns < self.started_ns for entry in entries):

@@ -27,7 +27,7 @@ from arignote.ssh.host.standby import Standby
 from arignote.ssh.host.streams import Streams
 from arignote.ssh.protocol import agent as protocol
 from arignote.ssh.worker import wrapper
-from arignote.ssh.worker.agent_client import ABOVE, SETUP
+from arignote.ssh.worker.agent_client import ABOVE, OUTSIDE, SETUP
 from arignote.ssh.worker.program import PROGRAM, UNSET
 from arignote.ssh.worker.reports import REPORTS
 
@@ -92,6 +92,8 @@ class Torchrun(protocol.Torchrun):
         self._files.external.started_ns = time.time_ns()
         (folder / REPORTS).touch()
         if files is not None:
+            files = dict(files)
+            (folder / OUTSIDE).write_text(json.dumps(files.pop("outside", [])))
             (folder / SETUP).write_text(json.dumps(files))
             # Inner names come first, so that we create nothing through the link of an outer one.
             for name, copy in sorted(files["redirects"].items(), reverse=True):

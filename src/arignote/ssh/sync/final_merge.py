@@ -23,6 +23,7 @@ from arignote.ssh.disk.changes import HOME, START, Change, Problem, Why
 from arignote.ssh.disk.listing import Type, is_log, is_of_each_host, is_plain, stays_inside
 from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.files import shards
+from arignote.ssh.files.path_names import with_tilde
 from arignote.ssh.files.refusals import rsync_command
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.sync.session import Session
@@ -37,7 +38,9 @@ class _Reason(Enum):
     DELETED = "another host has deleted {}; your version is in {}"
     REPLACED = "an interrupted run has overwritten {}; the version before is in {}"
     SYMLINK = "a link from another host leads out of this folder: {}; it is now in {}"
-    REFUSED = "another host has written {}, where we may not write here; it is in {}"
+    REFUSED = (
+        "another host has written {}, which is no named path, or is read-only here; it is in {}"
+    )
     ORPHAN = "{} had not arrived when it or its folder was deleted or moved away; it is in {}"
     INCOMPLETE = "another host may not have finished writing {}; what it has written is in {}"
 
@@ -242,7 +245,8 @@ class FinalMerge:
         if files := [head for head in heads if head.path not in self._broker.tasks[HOME]]:
             writers = shorten(sorted({self._session.names[head.disk] for head in files}))
             size = sum(head.size for head in files)
-            self._console.note_transfer(quantity(len(files), "file"), f"from {writers}", size)
+            what = quantity(len(files), "file") + (prefix and f" below {with_tilde(Path(prefix))}")
+            self._console.note_transfer(what, f"from {writers}", size)
         for kind, paths in self._kept.items():
             location = os.path.relpath(self._service.transition.aside.folder, working)
             named = [path for path in sorted(paths) if not is_of_each_host(path)]

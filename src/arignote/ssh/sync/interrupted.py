@@ -50,7 +50,9 @@ class InterruptedRuns:
                 self._note_saves(note.mirrors, begun)
             lacking = [note.mirrors[index] for index in found if found[index] is Reopened.ABSENT]
             note.save(lacking)
-            for mirror in (mirror for mirror in lacking if mirror.ranks):
+            # `shards.check` will refuse for these hosts, and it knows more.
+            known = {host for _, host, _ in shards.lagging_in(self._root)}
+            for mirror in (m for m in lacking if m.ranks and m.host not in known):
                 self._check_shards(note, mirror)
             # If its host is here and has lost the mirror, there is nothing to wait for.
             awaited = (mirror for mirror in lacking if mirror.host not in self._hosts.by_name)

@@ -84,7 +84,6 @@ class Sessions:
             name = connection.name
             setup: dict[str, Any] = {
                 "address": self._listener.address,
-                "has_cycle": working is not None,
                 "begun_ns": self._begun_ns,
                 "aliases": [alias for alias in inodes if alias != paths[name]],
             }

@@ -14,10 +14,12 @@ from typing import Any
 from arignote.base.own_builtins import own_builtins
 from arignote.ssh.rpc.interfaces import Request, stub
 from arignote.ssh.rpc.values import encode, parse
-from arignote.ssh.worker.protocol import Workers
+from arignote.ssh.worker.protocol import WORKING, Workers
 
 SETUP = "files.json"
 """This file in the control folder has the arguments of `Agent`, if it has other hosts."""
+OUTSIDE = "outside.json"
+"""This one has `Agent.outside`, since a worker of 0.8.0 would crash on a further argument."""
 ABOVE = "above"
 """This folder in the control folder stands for the missing folders above a path of `--copy`."""
 
@@ -50,11 +52,9 @@ class Agent:
         ctimes: dict[str, int] | None = None,
         sentinels: str = "",
         redirects: dict[str, str] | None = None,
-        outside: list[dict[str, Any]] | None = None,
-        *,
-        has_cycle: bool = False,
     ) -> None:
-        self.has_cycle, self.outside = has_cycle, outside or []
+        self.has_cycle = originals.get(root) == WORKING
+        self.outside: list[dict[str, Any]] = []
         self.has_copies, self.redirects = bool(address), redirects or {}
         self._address, self.root, self.aliases = address, root, tuple(aliases)
         self.originals, self.begun_ns = originals, begun_ns
@@ -98,5 +98,8 @@ def find() -> Agent | None:
     with suppress(OSError), open(f"{folder}/{SETUP}", "rb") as file:
         # Under MPI, other hosts get the variable too, and there anybody could create the folder.
         if folder and os.fstat(file.fileno()).st_uid == os.geteuid():
-            return Agent(**json.load(file))
+            agent = Agent(**json.load(file))
+            with suppress(FileNotFoundError), open(f"{folder}/{OUTSIDE}", "rb") as more:
+                agent.outside = json.load(more)
+            return agent
     return None
