@@ -141,7 +141,8 @@ class Writes(_Inotify):
     def is_quiet(self) -> bool:
         """Return whether nothing has happened since the last `take` and `take_moves`."""
         with self._lock:
-            self._drain()
+            if self._ready.poll(0):
+                self._drain()
             return not (self._paths or self._moves)
 
     def may_concern(self, path: str) -> bool:

@@ -10,7 +10,7 @@ from operator import attrgetter
 from types import FunctionType, SimpleNamespace
 from typing import Any, Generic, NamedTuple, TypeVar, cast, get_type_hints
 
-from arignote.ssh.rpc.values import Decoder, decoder_for
+from arignote.ssh.rpc.values import Decoder, decoder_for, unchanged
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., object])
@@ -47,6 +47,10 @@ class Request(NamedTuple):
     scheduling: Scheduling
     parameters: dict[str, Decoder]
     result: Decoder
+    method: Callable[[Any], Any]
+    """Finds it in an object with the interface."""
+    is_plain: bool
+    """Whether JSON keeps all its arguments as they are."""
 
 
 Send = Callable[[Request, tuple[Any, ...], dict[str, Any]], Any]
@@ -64,7 +68,10 @@ def _requests(interface: Any, prefix: str) -> Iterator[Request]:
             decoders = {key: decoder_for(hint) for key, hint in get_type_hints(member).items()}
             result = decoders.pop("return")
             scheduling = vars(member).get("scheduling", Scheduling.THREAD)
-            yield Request(f"{prefix}.{name}", scheduling, decoders, result)
+            path = f"{prefix}.{name}"
+            is_plain = all(decode is unchanged for decode in decoders.values())
+            method = attrgetter(path.partition(".")[2])
+            yield Request(path, scheduling, decoders, result, method, is_plain)
 
 
 @cache
@@ -101,9 +108,11 @@ class Server(Generic[T]):
         """Return the result of a request as `values.parse` has read it."""
         if (request := self.requests.get(name)) is None:
             raise OSError(errno.EINVAL, f"this process serves no request {name}")
+        if request.is_plain:
+            return request.method(self._target)(*arguments, **options)
         decoders = request.parameters
         given = zip(decoders.values(), arguments, strict=False)
-        return attrgetter(name.partition(".")[2])(self._target)(
+        return request.method(self._target)(
             *(decode(value, data) for decode, value in given),
             **{key: decoders[key](value, data) for key, value in options.items()},
         )

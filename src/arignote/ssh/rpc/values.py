@@ -15,10 +15,19 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 Decoder = Callable[[Any, memoryview], Any]
 """Builds a value from its JSON and the bytes of its message."""
 _PLAIN = (Any, None, type(None), bool, int, float, str)
+_AS_JSON, _FROM_JSON = json.JSONEncoder(check_circular=False).encode, json.JSONDecoder().raw_decode
 
 
 def encode(value: object) -> bytes:
     """Return the message for a value."""
+    try:
+        # Most messages, such as those of each barrier, need no encoder of their own.
+        return f"{_AS_JSON(value)}\n".encode()
+    except TypeError:
+        return _encode_with_bytes(value)
+
+
+def _encode_with_bytes(value: object) -> bytes:
     parts, size = [b"\n"], 0
 
     def as_json(part: Any) -> object:
@@ -39,7 +48,7 @@ def encode(value: object) -> bytes:
 def parse(message: bytes) -> tuple[Any, memoryview]:
     """Return the JSON and the bytes of a message."""
     end = message.index(b"\n")
-    return json.loads(message[:end]), memoryview(message)[end + 1 :]
+    return _FROM_JSON(message[:end].decode())[0], memoryview(message)[end + 1 :]
 
 
 def unchanged(value: Any, _: memoryview) -> Any:

@@ -72,6 +72,8 @@ class AbsoluteWrites:
 
     def adopt(self) -> None:
         """Give our folder the files that compiled code has created in an alias's real folders."""
+        if not self._existing:
+            return
         with self._lock:
             for there, (folder, looked_at) in self._existing.items():
                 with suppress(OSError):

@@ -139,7 +139,6 @@ class Endpoint:
             snapshots: the files to take as they are, even if they are open.
         """
         paths = [*also, *snapshots, *self.unsettled]
-        # Each barrier comes here several times.
         if not (paths or self.unfinished or self.blocked or self.lazy) and self.watch.is_quiet():
             return
         found = self.scanner.differences(paths, self.unfinished)
@@ -171,6 +170,14 @@ class Endpoint:
         self.save_journal()
         if self._changes or self._moves or self._closed:
             self.on_report()
+
+    def is_idle(self) -> bool:
+        """Return whether there is nothing to record or to report, as at most barriers."""
+        has_news = (
+            self._changes or self._moves or self._closed or (self.tails and self.tails.unsent)
+        )
+        is_due = self.unfinished or self.blocked or self.lazy or self.hard_linked or self.unsettled
+        return not (has_news or is_due or self.watch.why_unwatched) and self.watch.is_quiet()
 
     def take_report(self) -> Report | None:
         """Return what has been recorded since the last call, if anything."""

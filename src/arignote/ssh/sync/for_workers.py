@@ -67,21 +67,15 @@ class ForWorkers(FolderRequests):
         service, endpoint = self._service, self._endpoint
         # The run goes on, so no worker has failed while it wrote these files.
         endpoint.watch.incomplete.clear()
-        for path in mapped:
-            # Only after this does the next write through the mapping renew the file's time.
-            with suppress(OSError), (endpoint.root / path).open("rb") as file:
-                os.fdatasync(file)
-        service.publish(
-            [""] if endpoint.watch.why_unwatched else list(endpoint.hard_linked), mapped
-        )
-        service.settle_deletions()
-        if endpoint.unfinished and (texts := service.open_texts()):
-            service.publish((), texts)
+        if mapped or not service.is_idle():
+            self._publish_all(mapped)
         with endpoint.lock:
             service.open_at_barrier = set(endpoint.unfinished)
             service.transition.in_use.clear()
             self._entered[rank] += 1
-            endpoint.barriers = min(self._entered[r] for r in self._ranks.intersection(members))
+            endpoint.barriers = min(
+                map(self._entered.__getitem__, self._ranks.intersection(members))
+            )
         return True
 
     def leave_barrier(self) -> float:
@@ -215,6 +209,19 @@ class ForWorkers(FolderRequests):
 
     def note_absolute(self, alias: str, folder: str) -> None:
         self._service.absolute.note(alias, folder)
+
+    def _publish_all(self, mapped: list[str]) -> None:
+        service, endpoint = self._service, self._endpoint
+        for path in mapped:
+            # Only after this does the next write through the mapping renew the file's time.
+            with suppress(OSError), (endpoint.root / path).open("rb") as file:
+                os.fdatasync(file)
+        service.publish(
+            [""] if endpoint.watch.why_unwatched else list(endpoint.hard_linked), mapped
+        )
+        service.settle_deletions()
+        if endpoint.unfinished and (texts := service.open_texts()):
+            service.publish((), texts)
 
     def _before_replacing(self, old: Change, *, in_place: bool) -> None:
         """Let a transfer finish although its file is saved again.

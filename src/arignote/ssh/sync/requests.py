@@ -58,9 +58,11 @@ class Cycle:
 
     def is_idle(self) -> bool:
         """Return whether a barrier has nothing to wait for."""
-        with self.broker.changed:
+        with self.broker.home.lock:
             # The user may have changed a file, also if no worker runs here.
             self.broker.home.refresh([""] if self.scans else [])
+            if not any(self.broker.tasks):
+                return not self.logs.waiting
             # Logs may stay open on several hosts for the whole run.
             tasks = (item for tasks in self.broker.tasks for item in tasks.items())
             is_idle = all(task.problem == Why.OPEN and is_log(path) for path, task in tasks)
@@ -90,8 +92,12 @@ class Requests(Launcher):
     def try_barrier(self, why_unwatched: str) -> float | None:
         if why_unwatched:
             self._notices.unwatched(self._disk, why_unwatched)
-        is_idle = all(not cycle.scans and cycle.is_idle() for cycle in self._cycle.of_run)
-        return self.backlog_seconds() if is_idle else None
+        seconds = 0.0
+        for cycle in self._cycle.of_run:
+            if cycle.scans or not cycle.is_idle():
+                return None
+            seconds = max(seconds, cycle.backlog_seconds())
+        return seconds
 
     def barrier(self) -> float:
         # Each worker asks after torch's own barrier, and all wait for the same files. So none of

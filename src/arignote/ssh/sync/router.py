@@ -25,7 +25,7 @@ class Router(Workers):
     def enter_barrier(self, members: list[int], rank: int, mapped: list[str]) -> bool:
         routed, is_shared = list(map(self._route, mapped)), False
         for workers in (self._first, *self._others):
-            its = [path for target, path in routed if target is workers]
+            its = [path for target, path in routed if target is workers] if routed else []
             is_shared |= workers.enter_barrier(members, rank, its)
         return is_shared
 

@@ -116,6 +116,13 @@ class Service(Disk):
                             endpoint.note_synced(self._unwritten.pop(path))
                     endpoint.save_journal()
 
+    def is_idle(self) -> bool:
+        """Return whether the broker has all changes so far, so that `publish` would do nothing."""
+        with self._publishing:
+            self.absolute.adopt()
+            with self.endpoint.lock:
+                return self.endpoint.is_idle()
+
     def settle_deletions(self) -> None:
         """Publish the deletions that no worker has announced, once they have paused."""
         awaited = set(self.endpoint.unsettled)

@@ -76,6 +76,8 @@ class Traffic:
             time.sleep(_TICK_SECONDS)
 
     def _backlog(self) -> int:
+        if not self._broker.lazy_bytes:
+            return self._most_at_start
         with self._broker.changed:
             return max(self._most_at_start, max(self._broker.lazy_bytes.values(), default=0))
 

@@ -47,7 +47,8 @@ class Paths:
     def enter_barrier(self, members: list[int], rank: int) -> bool:
         """Report this host's changes; return whether the worker must ask to leave the barrier."""
         self.is_worker = True
-        mapped = list(filter(None, map(self.within, self._mappings.paths())))
+        if mapped := self._mappings.paths():
+            mapped = list(filter(None, map(self.within, mapped)))
         return self.agent.has_copies and self.agent.disk.enter_barrier(members, rank, mapped)
 
     def located(self, path: Any) -> Any:

@@ -4,6 +4,7 @@ FOLDER keeps pytest's reports and the stamps. A stage that fails does not hide t
 """
 
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -108,6 +109,10 @@ def run(chosen, folder, *, has_stamps, root=stages.ROOT):
         if has_stamps and (row.seconds or 0) > stages.MOST_SECONDS:
             say(f"warning: {name} is too long for a shard: run `make durations`, or divide it")
     say(_table(rows))
+    for stage in (stage for stage in chosen if rows[stage.name].result == "FAILED"):
+        say(f"{shlex.join(['make', *stage.words])} repeats {stage.name}; its report is in {folder}")
+    if code and has_stamps:
+        say("Repeat the command to go on with the shards that have not passed.")
     return code
 
 
