@@ -108,11 +108,11 @@ def run(chosen, folder, *, has_stamps, root=stages.ROOT):
     for name, row in rows.items():
         if has_stamps and (row.seconds or 0) > stages.MOST_SECONDS:
             say(f"warning: {name} is too long for a shard: run `make durations`, or divide it")
-    say(_table(rows))
     for stage in (stage for stage in chosen if rows[stage.name].result == "FAILED"):
         say(f"{shlex.join(['make', *stage.words])} repeats {stage.name}; its report is in {folder}")
     if code and has_stamps:
         say("Repeat the command to go on with the shards that have not passed.")
+    say(_table(rows))
     return code
 
 
