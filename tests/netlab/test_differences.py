@@ -65,7 +65,7 @@ seen = dict(
     log = lab.log("first")
     assert str(["relative", "absolute", "cached", "listed", "compiled", "best", "parts"]) in log
     remedies = re.findall(r"^arignote: b lacks .*: add (--copy .*)", log, re.MULTILINE)
-    expected = ["'sets/my digits'", cached, "fixed", "shards"]
+    expected = [cached, "fixed", "sets", "shards"]
     assert sorted(remedies) == [f"--copy ~/{path}" for path in expected], log
     written = re.findall(r"does not see \S+/(best|part).* into the working folder", log)
     assert sorted(written) == ["best", "part"], log

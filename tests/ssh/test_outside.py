@@ -206,8 +206,8 @@ def test_a_missing_neighbor_of_a_copied_file_is_explained(site, disk):
     make(disk, {"a.yaml": "", "base.yaml": "base"})
     script = "rank and print(Path(sys.argv[1]).with_name('base.yaml').read_text())"
     _, err = site.run(script, arguments=[f"{disk}/a.yaml"], code=1)
-    assert f"which this host has: add --copy '{disk}/base.yaml'" in err
-    assert "base" in site.run(script, f"--copy={disk}/base.yaml", arguments=[f"{disk}/a.yaml"])[0]
+    assert f"which this host has: add --copy '{disk}'\n" in err
+    assert "base" in site.run(script, f"--copy={disk}", arguments=[f"{disk}/a.yaml"])[0]
 
 
 def test_no_link_in_the_working_folder_is_followed_for_a_folder_above_it(tmp_path, monkeypatch):
