@@ -10,13 +10,11 @@ from arignote.base.errors import UserError
 from arignote.ssh.connection import AgentConnection
 from arignote.ssh.console import Console
 from arignote.ssh.disk.original import Original
-from arignote.ssh.disk.tree import Scan
 from arignote.ssh.files import shards
-from arignote.ssh.files.external_roots import ExternalScan
 from arignote.ssh.files.run_notes import Noted, RunNote, interrupted_runs
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.protocol.agent import Reopened
-from arignote.ssh.sync.recovery import recover_all
+from arignote.ssh.sync.recovery import recover_all, scan_of
 from arignote.ssh.worker.scope import Scope
 
 _KEY = "interrupted"
@@ -96,8 +94,7 @@ class InterruptedRuns:
 
     def _check_shards(self, note: RunNote, mirror: Noted) -> None:
         original = self._original(mirror)
-        root, scope = original.root, original.scope
-        scan = Scan(root, is_filtered=False) if scope.is_whole else ExternalScan(root, scope)
+        scan = scan_of(original)
         found = shards.in_tree(self._hosts.beside(lambda: dict(scan.folders()))[0])
         others = set(range(note.workers)).difference(mirror.ranks)
         for path in sorted(found):

@@ -23,6 +23,12 @@ from arignote.ssh.sync.session import Session
 from arignote.ssh.sync.traffic import clock_ahead
 
 
+def scan_of(original: Original) -> Scan:
+    """Return a listing of all that another host may have changed in a folder."""
+    root, scope = original.root, original.scope
+    return Scan(root, is_filtered=False) if scope.is_whole else ExternalScan(root, scope)
+
+
 def recover(hosts: Hosts, console: Console, original: Original, names: Sequence[str]) -> set[str]:
     """Fetch the only copies that these mirrors have; return those that have none anymore.
 
@@ -36,7 +42,7 @@ def recover(hosts: Hosts, console: Console, original: Original, names: Sequence[
         )
 
     root, scope = original.root, original.scope
-    scan = Scan(root, is_filtered=False) if scope.is_whole else ExternalScan(root, scope)
+    scan = scan_of(original)
     tree, found = hosts.beside(lambda: dict(scan.folders()), ask, names)
     scanner = Scanner(Writes(root, why_unwatched="no worker runs"), tree, scope, scan.followed)
     ranks = {"localhost": [], **{name: [rank] for rank, name in enumerate(names, 1)}}
