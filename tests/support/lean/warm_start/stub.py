@@ -241,12 +241,22 @@ def _stand_in(channel, fork, files):
     os._exit(code)
 
 
+def start_of(pid):
+    """Return the tick at which a process has started; empty if there is no such process."""
+    with suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
+        return file.read().rpartition(b")")[2].split()[19].decode()
+    return ""
+
+
 def stubs_by_fork(pool):
-    """Return the process ids of the stubs, which the forks note in the pool's folder."""
+    """Return the process ids of the stubs, which the forks note in the pool's folder.
+
+    A note may outlive its emulated hosts, and later ones get the same namespace and the same ids.
+    """
     ours = namespace("pid")
     names = os.listdir(pool) if os.path.exists(pool) else []
     entries = [name.split() for name in names if name.startswith(ours)]
-    return {int(fork): int(stub) for _, stub, fork in entries}
+    return {int(fork): int(stub) for _, stub, fork, start in entries if start == start_of(fork)}
 
 
 def show_forks(psutil, pool):

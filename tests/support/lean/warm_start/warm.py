@@ -95,7 +95,7 @@ def serve(uses_frameworks):
             channel.send(str(code).encode())
         finally:
             os._exit(0)
-    Path(request["pool"], f"{entry}{os.getpid()}").touch()
+    Path(request["pool"], f"{entry}{os.getpid()} {stub.start_of('self')}").touch()
     program.take_place(request)
     socket.send_fds(channel, [b"."], [stub.open_process(os.getpid())])
     channel.close()
