@@ -42,13 +42,15 @@ def test_two_and_four_hosts_give_the_bits_of_one(netlab: Any, train: Any) -> Non
 
 
 KILLED = """
-import glob, os, signal, torch
+import glob, os, signal, multiprocessing, torch
 torch.distributed.init_process_group("gloo")
 batches = iter(torch.utils.data.DataLoader(torch.zeros(8, 2), num_workers=1))
 next(batches)
 torch.distributed.barrier()
 if torch.distributed.get_rank() == 1:
     print(len(glob.glob(os.environ["TMPDIR"] + "/pymp-*")), "folders", flush=True)
+    # Otherwise the loader may notice this worker's death, and remove its folder itself.
+    multiprocessing.active_children()[0].kill()
     os.kill(os.getpid(), signal.SIGKILL)
 torch.distributed.barrier()
 """

@@ -16,14 +16,17 @@ def register() -> None:
 
     from arignote.session.alone import watch_if_launched
 
-    if "ARIGNOTE_CONTROL" in os.environ:
+    # Over MPI, the workers on other hosts only get the second variable.
+    if os.environ.keys() & {"ARIGNOTE_CONTROL", "ARIGNOTE_RELAY"}:
         from arignote.base.claims import claim_folders_of_multiprocessing
+
+        claim_folders_of_multiprocessing()
+    if "ARIGNOTE_CONTROL" in os.environ:
         from arignote.base.trackers import detach_trackers
         from arignote.ssh import worker
         from arignote.ssh.host.saves import note_saves
 
         detach_trackers()
-        claim_folders_of_multiprocessing()
         note_saves()
         worker.install()
     # Within a command, `install` has only now made this process the worker.
