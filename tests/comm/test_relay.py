@@ -71,6 +71,19 @@ def read_all(connection):
     return b"".join(parts)
 
 
+def test_only_the_admitted_addresses_pass_and_few_strangers_get_a_line(capfd):
+    def refused(admitted, sources):
+        relay = server.Relay(streams.Streams(serves_others=True), 0, admitted)
+        return [source for source in sources if relay._refuses(server._parse_address(source))]
+
+    hosts = ["::ffff:10.0.0.2", "10.9.9.9", "fd00:0::2", "fe80::2%eth0", "127.0.0.1", "::1"]
+    strangers = ["::ffff:10.0.0.3", "10.0.0.3", "fd00::3", "::10.0.0.2", "10.0.0.4"]
+    assert refused([], strangers) == []
+    admitted = ["10.0.0.2", "::ffff:10.9.9.9", "fd00::2", "fe80::2"]
+    assert refused(admitted, hosts + strangers) == strangers
+    assert capfd.readouterr().err.count("the master port has refused") == 3
+
+
 def test_strays_are_dropped_while_the_store_works(relay, stack):
     messages = [b"", b"\0", b"arig", b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 5000]
     for text in (b"{", b"[" * 500, b"[1, 2, 3, 4]", b'["unknown", "pair", "", 1.0]', b"\xff"):

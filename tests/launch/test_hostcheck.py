@@ -143,7 +143,7 @@ def answers(facts, monkeypatch):
     """The answers by host, and in `answers["asked"]` the timeouts."""
     found = {"h0": facts(), "h1": facts(), "asked": []}
 
-    def ask(hosts, environment, *, timeout_seconds):
+    def ask(hosts, environment, *, timeout_seconds, needed=()):
         found["asked"].append(timeout_seconds)
         return {host: found[host] for host in hosts}
 

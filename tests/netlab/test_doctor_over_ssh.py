@@ -65,8 +65,7 @@ def test_an_mpi_behind_the_firewall_is_only_tried_here(doctor):
 
 def test_through_one_open_port(doctor):
     found = doctor("--hosts localhost,b --master-port 4000 --json")
-    assert found["way"].startswith("directly, so port 4000")
-    assert found["way"].endswith("all their messages go through that port")
+    assert found["way"] == "directly; all their messages go through the master port"
     assert len(found["links"]) == 1
 
 

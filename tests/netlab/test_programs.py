@@ -25,7 +25,14 @@ OFFLINE = (
     "YOLO_OFFLINE=true"
 )
 STAND_IN = "PYTORCH_STAND_IN_INTERFACE=eth0 PYTORCH_STAND_IN_TRITON=1"
-NEWS = ("copied ", "starting ", "auto keeps ", "2 hosts train ", "brought back ")
+NEWS = (
+    "copied ",
+    "starting ",
+    "they connect ",
+    "the gradients travel ",
+    "2 hosts train ",
+    "brought back ",
+)
 """How the lines begin that only say what the run does."""
 
 

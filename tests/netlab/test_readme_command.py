@@ -51,10 +51,11 @@ dist.destroy_process_group()
 """
 NEWS = (
     r"(\[worker 1 on b\] )?(\[Gloo\] Rank|arignote: (copied|brought back|(send|fetch)ing \d"
-    r"|starting 2|this step waits for Numba|waiting for worker . to join|auto keeps))"
+    r"|starting 2|they connect|this step waits for Numba|waiting for worker . to join"
+    r"|the gradients travel))"
 )
 """All that a good run may say: what travels, how the workers connect, and what `auto` finds."""
-CHOICE = "auto keeps DDP(Linear) with qsgd:bits=32; its gradients travel unchanged"
+CHOICE = "the gradients travel unchanged, because the link is fast enough"
 NO_FIREWALL = "for n in 0 1; do $ON h$n nft flush ruleset; done"
 
 
@@ -83,8 +84,8 @@ def test_it_trains(lab, way):
     assert f"they connect {way}" in lab.log("run") and "Traceback" not in lab.log("run")
     assert [line for line in lab.log("run").splitlines() if not re.match(NEWS, line)] == []
     assert lab.log("run").count(CHOICE) == 1
-    if way == "directly":
-        assert re.search(r"connect directly, so port \d+ lets anyone run code", lab.log("run"))
+    assert "starting 2 workers: 1 on localhost (CPU), 1 on b (CPU)" in lab.log("run")
+    assert "anyone" not in lab.log("run")
     here, there = results(lab)
     assert there["user"] == "guest" != here["user"]
     known = {"builtins.open", "os.stat", "subprocess.Popen.__init__", "torch.distributed.barrier"}

@@ -61,7 +61,7 @@ def test_the_tutorial(netlab):
         out = "".join(run(netlab, line) for line in lines)
         assert re.search(pattern_of(shown), out, re.DOTALL), f"{commands}\n{out}"
         # Only the launcher over ssh says this, so the tutorial needs no MPI.
-        assert "arignote: starting 2 workers: 1 on h0, 1 on h1" in out
+        assert "arignote: starting 2 workers: 1 on h0 (CPU), 1 on h1 (CPU)" in out
         # No epoch is repeated or lost, even if a worker is killed.
         epochs = re.findall(r"epoch (\d+): accuracy (\S+)%", out)
         assert [epoch for epoch, _ in epochs] == list("123456")

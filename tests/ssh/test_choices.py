@@ -99,15 +99,11 @@ def test_what_it_refuses(settings, said):
         job.Job(Launch(**settings), [], {}).check()
 
 
-@pytest.mark.parametrize(
-    ("facts", "said"),
-    [({"code": "0"}, "another build .*pip install"), ({"torch": "2.1.0"}, "ssh b .*torch==")],
-)
-def test_other_software_is_refused_unless_the_user_allows_it(facts, said):
-    facts = collect(counts_gpus=False, is_remote=True)._replace(**facts)
+def test_another_build_is_refused_unless_the_user_allows_it():
+    facts = collect(counts_gpus=False, is_remote=True)._replace(code="0")
     link = SimpleNamespace(name="b", version=arignote.__version__, python="python", is_remote=True)
     link.agent = SimpleNamespace(host=SimpleNamespace(facts=lambda **_: facts))
-    with pytest.raises(UserError, match=said):
+    with pytest.raises(UserError, match=r"another build .*pip install"):
         ask_and_check(link, Launch(), counts_gpus=False)
     ask_and_check(link, Launch(check_hosts=False), counts_gpus=False)
 
@@ -118,9 +114,9 @@ def test_public_addresses():
     assert tunnels.is_public([*private, "1.2.3.4"]) and tunnels.is_public([*private, "2a01::1"])
 
 
-def reported(host, rank, *, may_pass):
+def reported(host, rank, *, may_pass, message=""):
     report = Report(
-        rank=rank, host=host, exit_code=1, message="", expected=False, may_pass=may_pass
+        rank=rank, host=host, exit_code=1, message=message, expected=False, may_pass=may_pass
     )
     return [
         Failure(host, FailureKind.REPORTED, 1, rank, report),
@@ -134,6 +130,7 @@ ABORTED, CALLED = (
     Failure("a", FailureKind.ENDED, -signal.SIGABRT, 1),
     Failure("b", FailureKind.CALLED_EXIT, 3),
 )
+LOADER = reported("b", 2, may_pass=True, message="DataLoader worker (pid 7) is killed by signal")
 
 
 @pytest.mark.parametrize(
@@ -145,6 +142,10 @@ ABORTED, CALLED = (
         ([*ERROR, ABORTED], ERROR[0], False),
         ([CALLED, *reported("a", 0, may_pass=False)], CALLED, False),
         (EFFECT, EFFECT[0], True),
+        ([ABORTED, *LOADER], LOADER[0], True),
+        ([*EFFECT, *LOADER], LOADER[0], True),
+        ([ABORTED, CALLED], CALLED, False),
+        ([*reported("b", 2, may_pass=True), ABORTED], ABORTED, True),
     ],
 )
 def test_the_first_cause(failures, cause, may_pass):

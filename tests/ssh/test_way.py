@@ -6,14 +6,20 @@ from unittest.mock import Mock
 import pytest
 
 from arignote.ssh import tunnels
+from arignote.ssh.protocol.agent import Reached
 
 
-def described(monkeypatch, asked="auto", *, own=(), seen=(), is_blocked=False):
+def described(monkeypatch, *arguments, **options):
+    return opened(monkeypatch, *arguments, **options)[0]
+
+
+def opened(monkeypatch, asked="auto", *, own=(), seen=(), is_blocked=False):
     """Host b has the addresses `own`, and its sshd has `seen` these."""
     monkeypatch.setattr(tunnels, "Tunnel", lambda host, *_: SimpleNamespace(host=host, close=list))
 
     def dial(addresses, *_):
-        return addresses[0] if addresses == ["127.0.0.1"] or not is_blocked else None
+        is_open = addresses == ["127.0.0.1"] or not is_blocked
+        return Reached(addresses[0], "::ffff:10.9.9.9") if is_open else None
 
     agent = Mock(port=Mock(dial=dial, reserve=lambda _: 4000, is_exposed=lambda _: False))
 
@@ -29,7 +35,7 @@ def described(monkeypatch, asked="auto", *, own=(), seen=(), is_blocked=False):
     chosen.open()
     words = chosen.describe()
     chosen.close()
-    return words
+    return words, chosen.admitted
 
 
 @pytest.mark.parametrize(
@@ -49,6 +55,26 @@ def test_a_tunnel_has_a_reason_and_a_way_out(monkeypatch, given, cause, remedy):
 def test_the_advice_for_a_public_address_works(monkeypatch):
     words = described(monkeypatch, "direct", own=["2a01::1"])
     assert words.startswith("directly, so port 4000 lets anyone run code")
+
+
+@pytest.mark.parametrize("asked", ["auto", "one-port"])
+def test_the_relay_admits_the_hosts_and_their_routers_so_the_line_has_no_alarm(monkeypatch, asked):
+    words, admitted = opened(monkeypatch, asked, own=["fd00::2"])
+    assert words == "directly"
+    assert admitted == ["10.0.0.1", "10.0.0.2", "::ffff:10.9.9.9", "fd00::2"]
+
+
+def test_the_alarm_stays_if_a_proxy_may_forward_the_port(monkeypatch):
+    """b reaches the first host at an address that is not its own, and comes from a third one."""
+    words = described(monkeypatch, seen=["192.168.0.7", "10.0.0.2"])
+    assert words.startswith("directly, so behind a proxy, port 4000 lets anyone run code")
+
+
+def test_a_cable_with_link_local_addresses_is_tried_first():
+    here = SimpleNamespace(addresses=["192.168.1.5", "fe80::1", "169.254.7.1"], ssh_addresses=[])
+    there = SimpleNamespace(ssh_addresses=["169.254.7.1", "169.254.7.2"])
+    hosts = [SimpleNamespace(facts=facts, is_remote=facts is there) for facts in (here, there)]
+    assert tunnels.addresses_to_try(hosts) == ["169.254.7.1", "192.168.1.5"]
 
 
 def test_the_users_own_choice_needs_no_reason(monkeypatch):

@@ -7,6 +7,7 @@ see the folder. There, our trainer has the run's events, and a script names the 
 from __future__ import annotations
 
 import ctypes
+import json
 import os
 import signal
 import stat
@@ -60,6 +61,12 @@ SHARES_VARIABLE = "ARIGNOTE_SHARES"
 """It has the ratio in which the workers divide the samples of each step."""
 CONNECT_VARIABLE = "ARIGNOTE_CONNECT"
 """It says whether workers without MPI connect directly, or through the master port."""
+ADMITTED_VARIABLE = "ARIGNOTE_ADMITTED"
+"""It has the addresses that may use the master port besides loopback, with spaces between them."""
+HOSTS_VARIABLE = "ARIGNOTE_HOST_NAMES"
+"""In a run over ssh, it has the user's name for each host, with its number of workers."""
+MASTER_VARIABLE = "ARIGNOTE_MASTER"
+"""It has the rank, the world size, the master address and the port that our launcher has given."""
 PLACE_VARIABLE = "ARIGNOTE_PLACE"
 """It passes a worker's place down the processes of its command; see `ssh/worker/rank_env.py`."""
 GROUPED_VARIABLE = "ARIGNOTE_GROUPED"
@@ -161,7 +168,8 @@ def joining(rank: int | str) -> str:
 def without_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """`environment` without what a launcher has added."""
     ours = {CONTROL_VARIABLE, RELAY_VARIABLE, RESTARTED_VARIABLE, RUN_VARIABLE, PLACE_VARIABLE}
-    ours |= {RESTARTABLE_VARIABLE, GROUPED_VARIABLE, NO_COMPILER_VARIABLE}
+    ours |= {RESTARTABLE_VARIABLE, GROUPED_VARIABLE, NO_COMPILER_VARIABLE, ADMITTED_VARIABLE}
+    ours |= {HOSTS_VARIABLE, MASTER_VARIABLE}
     if CONTROL_VARIABLE in environment:
         ours |= {n for n in _OPEN_MPI if environment.get(n) == environment[CONTROL_VARIABLE]}
     return {name: value for name, value in environment.items() if name not in ours}
@@ -170,6 +178,13 @@ def without_variables(environment: Mapping[str, str]) -> dict[str, str]:
 def own_rank() -> str:
     """The rank that MPI's launcher has given this process; known before it joins."""
     return next((os.environ[name] for name in _RANKS if name in os.environ), "0")
+
+
+def host_of(rank: int, own_name: str) -> str:
+    """Return a worker's host as the user has named it, or else by its `own_name`."""
+    hosts = json.loads(os.environ.get(HOSTS_VARIABLE) or "[]")
+    names = [name for name, workers in hosts for _ in range(workers)]
+    return str(names[rank]) if rank < len(names) else own_name
 
 
 def mark(name: str) -> None:

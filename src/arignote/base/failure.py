@@ -33,15 +33,15 @@ from arignote.base.log import on_own_line
 FAILURE_FILE = "failure.json"
 ERROR_PREFIX = "arignote: error: "
 """The beginning of every error message for users."""
-_LOST_PROCESS = re.compile(
-    r"DataLoader worker \(pid.*(killed by signal|exited unexpectedly)"
-    r"|gloo.*Connection (closed|reset)"
-)
-"""What torch says if another process is gone. After a death, mpirun ends all loaders' processes."""
+LOST_LOADER = re.compile(r"DataLoader worker \(pid.*(killed by signal|exited unexpectedly)")
+"""What torch says if a loader's process is gone. After a death, mpirun ends all of those."""
+_LOST_PEER = re.compile(r"Connection (closed|reset)|remote process exited|DistNetworkError")
+_TRANSPORT = re.compile(r"gloo|NCCL|torch\.distributed\.Dist")
+_HANGS_UNDER_QSGD = re.compile("same number of batches|call the same collectives")
 _NO_MEMORY = re.compile("MemoryError|out of memory|allocate memory|ALLOC_FAILED")
 
 likely_cause = ""
-"""Set once shares have changed the script's batches; every later failure ends with it."""
+"""Set once shares have changed the batches, or a worker has left; later failures end with it."""
 memory_cause = ""
 """Set once a rule has enlarged the shards of FSDP; a lack of memory ends with it."""
 advice = ""
@@ -79,8 +79,14 @@ class Report(BaseModel):
 
 
 def with_advice(line: str) -> str:
-    """Return a warning or an error, with `advice` unless it names qsgd itself."""
-    return f"{line}; {advice}" if advice and control.QSGD not in line else line
+    """Return a warning or an error, with `advice` unless it names qsgd, or qsgd may not help."""
+    is_due = advice and control.QSGD not in line and not _HANGS_UNDER_QSGD.search(line)
+    return f"{line}; {advice}" if is_due else line
+
+
+def has_lost_peer(error: str) -> bool:
+    """Return whether gloo or NCCL says in this error that another worker is gone."""
+    return bool(_LOST_PEER.search(error) and _TRANSPORT.search(error))
 
 
 def describe(error: BaseException, rank: int) -> Report:
@@ -94,7 +100,11 @@ def describe(error: BaseException, rank: int) -> Report:
         message = with_advice(message)
     if expected and likely_cause and "leave out the shares" not in message:
         message += f"; {likely_cause}"
-    cause = memory_cause if _NO_MEMORY.search(message) and memory_cause else likely_cause
+    cause = likely_cause
+    if _NO_MEMORY.search(message) and (memory_cause or advice):
+        of_hand_over = advice and f"{advice}: qsgd needs less memory"
+        cause = "; ".join(filter(None, [memory_cause, of_hand_over]))
+    is_lost = LOST_LOADER.search(str(error)) or has_lost_peer(str(error))
     return Report(
         rank=rank,
         host=platform.node(),
@@ -103,7 +113,7 @@ def describe(error: BaseException, rank: int) -> Report:
         expected=expected,
         likely_cause=cause if isinstance(error, Exception) else "",
         may_pass=isinstance(error, (LostWorkerError, LoaderError))
-        or (isinstance(error, RuntimeError) and bool(_LOST_PROCESS.search(str(error)))),
+        or (isinstance(error, RuntimeError) and bool(is_lost)),
     )
 
 

@@ -20,6 +20,7 @@ from arignote.base.limits import within_cpu_quota
 
 _SYSTEM = Path("/sys/devices/system")
 _PCI = Path("/sys/bus/pci/devices")
+_DRIVER = Path("/proc/driver/nvidia/version")
 _GPU_MAKERS = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel"}
 _GET_TORCH = "https://pytorch.org/get-started/locally"
 
@@ -89,7 +90,7 @@ def _gpus_on_bus() -> dict[Path, str]:
 
 
 def _read(path: Path) -> str:
-    """Return the text of a file in /sys, or an empty string if a container hides it."""
+    """Return the text of a file of the kernel, or an empty string if a container hides it."""
     with suppress(OSError):
         return path.read_text().strip()
     return ""
@@ -231,8 +232,9 @@ def has_gpu() -> bool:
         return False
     # Many processors include graphics of AMD, so those only count if torch is built for them.
     makers = ("NVIDIA", "AMD") if is_for_amd else ("NVIDIA",)
-    # Under WSL, only the driver knows the GPU.
-    return any(maker in makers for maker in _gpus_on_bus().values()) or bool(nvidia_gpus())
+    is_on_bus = any(maker in makers for maker in _gpus_on_bus().values())
+    # Under WSL, only NVML knows the GPU. The kernel's module needs no library to answer.
+    return is_on_bus or bool(_read(_DRIVER) or nvidia_gpus())
 
 
 def why_no_gpu(reason: str = "") -> str:

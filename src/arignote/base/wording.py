@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from arignote.base.errors import quantity
+from arignote.base.errors import quantity, shorten
 
 TWO_ROWS = 160 - len("arignote: ")
 """The most characters that a line of a good run has."""
@@ -30,13 +30,31 @@ def _fit(line: str, *details: str, model: str = "") -> str:
 # The start
 
 
-def starting(workers: dict[str, int], how: str) -> str:
-    """Return the line with the number of workers on each host, and `how` they connect."""
-    counts = ", ".join(f"{count} on {host}" for host, count in workers.items())
-    start = f"starting {quantity(sum(workers.values()), 'worker')}"
-    if len(line := f"{start}: {counts}; they connect {how}") <= TWO_ROWS:
-        return line
-    return f"{start} on {quantity(len(workers), 'host')}; they connect {how}"
+def starting(workers: Sequence[tuple[str, int, str]], how: str) -> list[str]:
+    """Return one or two lines with the workers, and `how` they connect.
+
+    Args:
+        workers: each host, with the number of its workers and their devices.
+    """
+    start = f"starting {quantity(sum(count for _, count, _ in workers), 'worker')}: "
+    line = start + ", ".join(f"{count} on {host} ({device})" for host, count, device in workers)
+    if len(line) > TWO_ROWS:
+        alike: dict[tuple[int, str], list[str]] = {}
+        for host, count, device in workers:
+            alike.setdefault((count, device), []).append(host)
+        line = start + "; ".join(
+            f"{count}{' each' * (len(hosts) > 1)} on {shorten(hosts)} ({device})"
+            for (count, device), hosts in alike.items()
+        )
+    if not how:
+        return [line]
+    whole = f"{line}; they connect {how}"
+    return [whole] if len(whole) <= TWO_ROWS else [line, f"they connect {how}"]
+
+
+def open_to_all(port: int) -> str:
+    """Return the alarm for a master port at which no relay refuses strangers."""
+    return f"port {port} lets anyone run code as you unless ARIGNOTE_CONNECT=tunnel"
 
 
 # The rule
@@ -62,13 +80,17 @@ def gradients_travel(
     """Return the line with the bits, which is also that of auto unless `obstacle` is None."""
     how, why = f"in {bits} bits", ", because the link would hold up the steps"
     if bits == 32:
-        how, why = "unchanged", ", because rounding would save no time"
+        how, why = "unchanged", ", because the link is fast enough"
     amount = f"{sent_bytes / 1e6:,.1f} MB" if sent_bytes >= 999e3 else f"{sent_bytes / 1e3:.3g} kB"
     size = f": {amount} in a step" if math.isfinite(sent_bytes) else ""
     rule = f"qsgd:bits={bits}"
     if obstacle is not None:
-        travel = f"; its gradients travel {how}{size}"
-        return _fit(auto_stays(model, rule, obstacle), travel, "" if obstacle else why)
+        travel = f"the gradients travel {how}"
+        if obstacle:
+            line = f"{travel}; auto keeps {model} with {rule}, because {obstacle}"
+            return line if len(line) <= TWO_ROWS else auto_stays(model, rule, obstacle)
+        line = f"{travel}{'' if is_fixed else why}{size} (auto keeps {model} with {rule})"
+        return _fit(line, model=model)
     line = f"the gradients of {model} travel {how}{size}{'' if is_fixed else why} ({rule})"
     return _fit(line, model=model)
 
@@ -167,6 +189,24 @@ def exchange_costs(share: float, advice: str, *, is_link: bool) -> str:
 def script_waits(share: float) -> str:
     """Return the cause for a script that communicates itself, or whose framework does."""
     return f"the program's own collectives take {share:.0%} of a step: log or gather less often"
+
+
+def same_batches(first: str, second: str, passes: int) -> str:
+    """Return the warning for two workers whose first inputs were equal."""
+    return (
+        f"{first} and {second} seem to train on the same batches, since their first {passes} "
+        "inputs were equal: give each its own data, as with a DistributedSampler; a sampler or a "
+        "seed needs the global rank, because LOCAL_RANK begins at 0 on each host"
+    )
+
+
+# Waits
+
+SAME_NUMBER_OF_BATCHES = (
+    "give every worker the same number of batches, and decide an early stop by a value that all "
+    "workers share, such as an all_reduce of the loss"
+)
+SAME_COLLECTIVES = "all workers must call the same collectives"
 
 
 # Weights that should be equal
@@ -273,6 +313,14 @@ def lightning_trains_alone(name: str, shape: tuple[int, int] | None) -> str:
     return alone(f"only the script's first {name} gets all workers from us: {advice}")
 
 
+def exchanges_itself(option: str) -> str:
+    """Return the line for a script that has its own exchange; `option` names the rule."""
+    return (
+        f"{option} changes nothing so far, because the script exchanges its tensors itself, "
+        "without DistributedDataParallel"
+    )
+
+
 def rule_had_no_effect(rule: str) -> str:
     """Return the error at the end of a run in which the rule has trained nothing."""
     return (
@@ -284,11 +332,20 @@ def rule_had_no_effect(rule: str) -> str:
 # Failures and restarts
 
 
-def restarting(cause: str, number: int, most: int, *, has_trainer: bool) -> str:
-    """Return the line before a restart; `has_trainer` if a Hugging Face Trainer was training."""
+def restarting(
+    cause: str, number: int, most: int, *, has_trainer: bool, lost: Sequence[str] = ()
+) -> str:
+    """Return the line before a restart.
+
+    Args:
+        has_trainer: whether a Hugging Face Trainer was training.
+        lost: the hosts that must come back first.
+    """
     duty = "" if has_trainer else ", and must load its own checkpoint"
+    condition = f"if {shorten(lost)} {'come' if lost[1:] else 'comes'} back, " if lost else ""
     return (
-        f"{cause}; the script starts again from its first line{duty} (restart {number} of {most})"
+        f"{cause}; {condition}the script starts again from its first line{duty} "
+        f"(restart {number} of {most})"
     )
 
 

@@ -141,6 +141,8 @@ def _echo_hosts(found: Diagnosis, *, is_over_ssh: bool) -> None:
                 "GPUs": ", ".join(gpus) or f"none ({facts.gpu_problem})",
                 "C compiler": facts.c_compiler,
             }
+            if is_over_ssh and str(rows.get("MPI")).startswith("unusable"):
+                rows["MPI"] = "none that works, and a run over ssh needs none"
             for rank, worker in enumerate(found.workers):
                 if worker.host == host:
                     rows[f"worker {rank}"] = f"{worker.device}, {worker.gflops:,.0f} GFLOP/s"

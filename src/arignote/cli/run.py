@@ -86,11 +86,11 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     SCRIPT is a Python file that was written for torchrun, or any command that trains, such as
     `trl sft`, `accelerate launch train.py` or a shell script. Everything after it goes to it.
 
-    Other rules start over MPI if that is installed, and so does a script that calls
-    arignote.attach or hvd.init.
+    Other rules start over MPI if all hosts have that and the script, and so does a script that
+    calls arignote.attach or hvd.init.
     """
     from arignote.base.control import RULE_VARIABLE, RUN_VARIABLE, SHARES_VARIABLE
-    from arignote.launch.hosts import find_allocation
+    from arignote.launch.hosts import find_allocation, named_hosts
     from arignote.launch.run_folder import claim_folder
     from arignote.launch.script import prepare_script, run_recorded, run_script
     from arignote.launch.script_rule import check_shares, rule_variables
@@ -119,7 +119,13 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         click.echo(
             f"arignote: --hosts goes to the script; our options go before {script}", err=True
         )
-    if uses_ssh(settings, variables.get(RULE_VARIABLE), is_command=is_command):
+    is_over_ssh = uses_ssh(settings, variables.get(RULE_VARIABLE), is_command=is_command)
+    if not is_over_ssh and _may_take_ssh(settings, given):
+        needs_ssh = given["copies"] or not all(host.suits_mpi for host in named_hosts(settings))
+        is_over_ssh = bool(needs_ssh) or (not dry_run and _lacks_mpi(settings, words, variables))
+        if not is_over_ssh:
+            settings = settings.model_copy(update={"check_hosts": False})  # They have passed.
+    if is_over_ssh:
         job = ssh_job(settings, words, variables, given)
         # If the hosts' GPUs decide the number of workers, those check the shares themselves.
         check_shares(given["shares"], settings, knows_workers=job.has_total or not job.counted)
@@ -162,6 +168,37 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         sys.stdout.flush()
         os.execve(launched.argv[0], launched.argv, launched.environment)
     return run_script(settings, launched, words=words)
+
+
+def _may_take_ssh(settings: Launch, given: dict[str, Any]) -> bool:
+    """Return whether a run that would go over MPI could go over ssh too."""
+    from arignote.launch.hosts import find_allocation
+
+    needs_mpi = settings.servers or settings.min_workers or settings.mpirun_arguments
+    is_free = settings.launcher == "auto" and not (needs_mpi or given["spares"])
+    return is_free and bool(settings.hosts or settings.hostfile) and find_allocation() is None
+
+
+def _lacks_mpi(settings: Launch, words: list[str], variables: dict[str, str]) -> bool:
+    """Check the hosts, and say so if one lacks the script or the software that MPI needs."""
+    from arignote.launch.flavors.openmpi import OpenMPI
+    from arignote.launch.hostcheck import LackError, check_hosts
+    from arignote.launch.script import prepare_script
+
+    launched = prepare_script(settings, words, variables)
+    needed = words[:1]
+    if words[0] == "-m":
+        top = words[1].partition(".")[0]
+        needed = [path for path in (f"{top}.py", top) if Path(path).exists()][:1]
+    # Only Open MPI starts in the home folder if a host lacks the current one.
+    if not isinstance(launched.flavor, OpenMPI):
+        needed.insert(0, str(Path.cwd()))
+    try:
+        check_hosts(settings, launched.forwarded, needed)
+    except LackError as error:
+        click.echo(f"arignote: the run goes over ssh, and not over MPI ({error.what})", err=True)
+        return True
+    return False
 
 
 def ssh_job(

@@ -22,7 +22,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from arignote.base.control import CONNECT_VARIABLE
+from arignote.base import wording
+from arignote.base.control import ADMITTED_VARIABLE, CONNECT_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.internals import rendezvous as internals
 from arignote.base.internals.patches import Patch
@@ -257,11 +258,13 @@ def _serve(
 ) -> None:
     port = given.get("port", 0)
     relay = next((one for one in _own_relays.values() if one.port == port), None)
+    # The workers must not inherit it.
+    admitted = os.environ.pop(ADMITTED_VARIABLE, "")
     if relay is not None:
         # Stores of one process may share a server, as those of torch's RPC do.
         original(store, **given | {"host_name": _LOOPBACK, "port": relay.store_port})
         _own_relays[store] = relay
-    elif wants_relay and mode() != DIRECT and (started := _start_relay(port)):
+    elif wants_relay and mode() != DIRECT and (started := _start_relay(port, admitted)):
         relay, listener = started
         original(store, **given | _served_by(listener))
         _own_relays[store] = relay
@@ -273,9 +276,11 @@ def _serve(
         original(store, **given | {"host_name": _LOOPBACK})
     else:
         original(store, **given)
+        if admitted:
+            waiting.say(f"{server.ABOUT_PORT}has no relay, so {wording.open_to_all(port)}")
 
 
-def _start_relay(port: int) -> tuple[_OwnRelay, socket.socket] | None:
+def _start_relay(port: int, admitted: str) -> tuple[_OwnRelay, socket.socket] | None:
     """Return a relay and the listener for its store; None if `auto` must do without."""
     if not internals.store_takes_listener():
         return None
@@ -285,7 +290,7 @@ def _start_relay(port: int) -> tuple[_OwnRelay, socket.socket] | None:
             child = Child(server.__name__)
             inner = _listen(_LOOPBACK, 0)
             relay = _OwnRelay(port, inner.getsockname()[1])
-            child.give(str(relay.store_port), listeners)
+            child.give(f"{relay.store_port} {admitted}", listeners)
     except (OSError, dist.DistNetworkError):
         if mode() == AUTO:
             return None

@@ -32,6 +32,8 @@ class Topic(IntEnum):
     SPEED = 110
     GAIN = 112
     WEIGHTS = 114
+    INPUTS = 116
+    STALLS = 118
     STOP = 120
     SIGNAL = 122
 

@@ -48,6 +48,9 @@ _REMOTE_SHELLS = (
 """Variables that name the remote shell of Open MPI 5 and 4, MPICH and Intel MPI."""
 _ANSWER_SECONDS = 60.0
 _HOSTS_AT_ONCE = 32
+_NO_LOGIN = 255
+"""The exit code of ssh itself."""
+_SAME_EVERYWHERE = "install the same on all hosts"
 
 _MPI = """
 import mpi4py
@@ -61,8 +64,16 @@ import os, sys
 os.environ.update({environment!r})
 if os.path.isdir({folder!r}):
     os.chdir({folder!r})
+for path in {needed!r}:
+    os.path.exists(path) or sys.exit("it has no " + path)
 os.execv(sys.executable, [sys.executable, "-m", "arignote.launch.hostcheck", *{options!r}])
 """
+
+
+class Lack(str):
+    """The problem of a host that has answered, but lacks what MPI needs."""
+
+    __slots__ = ()
 
 
 class HostFacts(BaseModel):
@@ -207,12 +218,14 @@ def ask_hosts(
     *,
     timeout_seconds: float = _ANSWER_SECONDS,
     with_torch: bool = False,
+    needed: Sequence[str] = (),
 ) -> dict[str, HostFacts | str]:
     """The facts of each host, or one line on why there are none.
 
     Args:
         environment: the variables that workers there will have.
         with_torch: also ask torch, and look up the routes to the other hosts.
+        needed: the paths that a worker must find.
     """
 
     def ask(host: str) -> HostFacts | str:
@@ -221,6 +234,7 @@ def ask_hosts(
             # In the program, since other users can read a command line.
             environment=dict(environment),
             folder=str(Path.cwd()),
+            needed=list(needed),
             options=["--with-torch", *others] if with_torch else [],
         )
         command = remote_python(host)
@@ -245,9 +259,10 @@ def ask_hosts(
                 try:
                     return HostFacts.model_validate_json(line)
                 except ValidationError:
-                    return f"{host} has another version of arignote: install the same on all hosts"
+                    return Lack(f"{host} has another version of arignote: {_SAME_EVERYWHERE}")
         said = done.stderr.strip().splitlines() or [f"exit code {done.returncode}"]
-        return f"{host} cannot be used: {said[-1].strip()}: {try_it}"
+        line = f"{host} cannot be used: {said[-1].strip()}: {try_it}"
+        return line if done.returncode == _NO_LOGIN else Lack(line)
 
     with ThreadPoolExecutor(min(_HOSTS_AT_ONCE, len(hosts))) as pool:
         return dict(zip(hosts, pool.map(ask, hosts), strict=True))
@@ -294,26 +309,42 @@ def unusable_gpus(hosts: Mapping[str, HostFacts]) -> Iterator[str]:
             yield f"{host}: torch cannot use its GPUs: {facts.gpu_problem}"
 
 
-def check_hosts(settings: Launch, environment: Mapping[str, str]) -> None:
+class LackError(UserError):
+    """All hosts answer, but one lacks the files or the software that a run over MPI needs."""
+
+    what = ""
+    """The first such problem, without its advice."""
+
+
+def check_hosts(
+    settings: Launch, environment: Mapping[str, str], needed: Sequence[str] = ()
+) -> None:
     """Before a run starts: refuse hosts that do not answer or have other software.
 
     Args:
         environment: the variables that workers on other hosts will have.
+        needed: the paths that each worker must find.
 
     Raises:
-        UserError: the first problem, and how many more there are.
+        UserError: the first problem, and how many more there are. It may be a LackError.
     """
     hosts = _hosts_to_ask(settings) if settings.check_hosts else []
     if not hosts:
         return
     seconds = min(_ANSWER_SECONDS, settings.start_timeout_seconds)
-    answers = ask_hosts(hosts, environment, timeout_seconds=seconds)
+    answers = ask_hosts(hosts, environment, timeout_seconds=seconds, needed=needed)
     problems = [answer for answer in answers.values() if isinstance(answer, str)]
+    all_answer = all(isinstance(problem, Lack) for problem in problems)
     facts = {name: answer for name, answer in answers.items() if isinstance(answer, HostFacts)}
     problems += differences(facts) if facts else ()
     if problems:
         more = f" ({len(problems) - 1} more: arignote doctor --hosts {','.join(hosts)})"
-        raise UserError(problems[0] + (more if len(problems) > 1 else ""))
+        line = problems[0] + (more if len(problems) > 1 else "")
+        if not all_answer:
+            raise UserError(line)
+        error = LackError(line)
+        error.what = problems[0].rpartition(": ")[0].replace(" cannot be used: it", "")
+        raise error
 
 
 def silent_hosts(settings: Launch) -> dict[str, str]:

@@ -56,6 +56,8 @@ if __name__ == "__main__":
     command = sys.argv[4:]
     address, port, workers = sys.argv[1:4]
     os.environ.update(variables(address, port, workers, dict(os.environ)))
+    place = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
+    os.environ["ARIGNOTE_MASTER"] = " ".join(os.environ[name] for name in place)
     # By this the script's child processes know that they are not the worker (session/children.py).
     os.environ["ARIGNOTE_STARTED"] = str(os.getpid())
     if "ARIGNOTE_RELAY" in os.environ and os.environ["RANK"] == "0":

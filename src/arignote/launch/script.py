@@ -3,30 +3,33 @@
 from __future__ import annotations
 
 import json
+import platform
 import signal
 import socket
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 from arignote.base.control import (
     RELAY_VARIABLE,
     RESTARTED_VARIABLE,
+    RULE_VARIABLE,
     RUN_VARIABLE,
     SHARES_VARIABLE,
 )
 from arignote.base.errors import UserError, failed
+from arignote.base.network import is_loopback_name, route_to
 from arignote.config.load import CONFIG_FILE
 from arignote.config.settings import Launch, Settings
 from arignote.config.shares import as_likely_cause
-from arignote.launch import ranks
+from arignote.launch import gpu_advice, ranks
 from arignote.launch.command import Launched, prepare
 from arignote.launch.ending import raise_report, who
 from arignote.launch.forkserver.stub import REPLACEABLE, SCRIPT
 from arignote.launch.hostcheck import check_hosts
-from arignote.launch.hosts import is_here
+from arignote.launch.hosts import Host, is_here
 from arignote.launch.placement import STUB, Placement, place
 from arignote.launch.recovery import Recovery
 from arignote.launch.rule_effect import check_rule_had_effect
@@ -52,6 +55,9 @@ class _Plain:
 def with_ranks(command: list[str], placement: Placement) -> list[str]:
     """Return `command`, started with the variables that `env://` of torch.distributed reads."""
     address = placement.hosts[0].name if len(placement.hosts) > 1 else "127.0.0.1"
+    if is_loopback_name(address) and len(placement.hosts) > 1:
+        route = route_to(placement.hosts[1].name)
+        address = route[0] if route else platform.node()
     with closing(socket.create_server(("", 0))) as free:
         port = free.getsockname()[1]
     master = [address, str(port), str(placement.workers)]
@@ -205,7 +211,13 @@ def run_script(
             sys.stderr.write(report.text() + "\n")
         # 0: the script noticed the request and stopped by itself.
         return 128 + outcome.asked_to_stop if outcome.exit_code else 0
-    if outcome.report is not None:
+    if (report := outcome.report) is not None:
+        # Placing the workers also checks this host's free memory.
+        with suppress(UserError):
+            hosts = place(settings).hosts or [Host("localhost", settings.workers)]
+            has_rule = RULE_VARIABLE in launched.environment
+            advice = gpu_advice.for_error(report.message, report.rank, hosts, has_rule=has_rule)
+            report.likely_cause = report.likely_cause or advice
         raise_report(outcome)
     if outcome.overdue:
         raise failed(
@@ -226,7 +238,7 @@ def run_script(
     if outcome.divided and outcome.exit_code:
         sys.stderr.write(f"arignote: {shares}\n")
     if not outcome.exit_code:
-        has_trained = outcome.taken_over or script.was_taken_over
+        has_trained = outcome.taken_over or script.was_taken_over or outcome.weights_agree
         check_rule_had_effect(
             launched.environment, has_trained=has_trained, has_divided=outcome.divided
         )

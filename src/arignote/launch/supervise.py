@@ -18,7 +18,7 @@ from typing import IO
 
 import psutil
 
-from arignote.base import control, failure
+from arignote.base import control, failure, weight_marks
 from arignote.base.errors import UserError
 from arignote.base.fork_server import DYING_SECONDS, FORK_SERVER
 from arignote.base.trackers import TRACKER_SECONDS, is_tracker
@@ -67,6 +67,8 @@ class Outcome:
     """Whether a worker has left a copy with `arignote.snapshot`."""
     taken_over: bool = False
     """Whether a DDP module has trained with the rule of `arignote run --rule`."""
+    weights_agree: bool = False
+    """Whether a script has exchanged its tensors itself, and has ended with equal weights."""
     divided: bool = False
     """Whether shares have changed the script's batches."""
     joined: bool = False
@@ -177,6 +179,9 @@ class Supervisor:
             loaded=(folder / control.LOADED).exists(),
             copied=(folder / control.COPIED).exists(),
             taken_over=(folder / control.TAKEN_OVER).exists(),
+            weights_agree=weight_marks.agree(
+                (mark.name for mark in folder.iterdir()), self._settings.workers
+            ),
             divided=(folder / control.DIVIDED).exists(),
             joined=(folder / control.JOINED).exists() if self._script else self._screen.joined,
             ended_at=ended_at,

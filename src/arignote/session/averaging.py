@@ -25,6 +25,7 @@ from arignote.rules.base import StepInput, StepResult
 from arignote.session.batches import BatchInfo, Loop
 from arignote.session.drift import DriftCheck
 from arignote.session.entry_point import Choices
+from arignote.session.record import of_process
 
 # No measurement set these thresholds. `test_averaging.py` pins the first one.
 _SAME_GRADIENTS = 3
@@ -195,6 +196,7 @@ class Averaging:
         else:
             self._same_gradients = 0
         if self._same_gradients == _SAME_GRADIENTS:
+            of_process.has_named_same_batches = True
             advice = self._choices.advice
             self._warn(
                 f"all {self.comm.size} workers have computed the same gradient {_SAME_GRADIENTS} "

@@ -37,6 +37,7 @@ class Record:
     is_taken_over: bool = False
     """Whether a pass has gone through a wrapper whose rule has all that it needs."""
     has_warned: bool = False
+    has_named_same_batches: bool = False
 
 
 of_process = Record()

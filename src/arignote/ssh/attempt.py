@@ -18,6 +18,7 @@ from functools import partial
 from arignote.base import control
 from arignote.base.failure import FAILURE_FILE, Report
 from arignote.comm.relay.forwarder import LOST_RELAY_ADVICE
+from arignote.comm.relay.server import ABOUT_PORT
 from arignote.launch.hosts import Host
 from arignote.launch.signals import is_in_background
 from arignote.recorder.events import OUT_VARIABLE
@@ -57,6 +58,7 @@ class Attempt:
 
     Attributes:
         cause: why the workers have ended early; None if they have not.
+        failures: all that the hosts have reported, of which most only follow from the cause.
         marks: the names of the files that workers have left in their control folders.
     """
 
@@ -68,7 +70,7 @@ class Attempt:
         self._workers = sum(host.slots for host in placed)
         self._terminal = Terminal.find()
         self._reads_keyboard = 0 in self._terminal.descriptors
-        self._failures: list[Failure] = []
+        self.failures: list[Failure] = []
         self._codes: dict[int, int] = {}
         self._has_lone_launcher = False
         self._is_stopping = False
@@ -81,7 +83,7 @@ class Attempt:
     def has_succeeded(self) -> bool:
         """Whether all workers have ended with the code 0, and none has reported an error."""
         # A shell script may go on after a failed training, whose traceback only we have.
-        if any(failure.how is FailureKind.REPORTED for failure in self._failures):
+        if any(failure.how is FailureKind.REPORTED for failure in self.failures):
             return False
         return len(self._codes) == self._workers and not any(self._codes.values())
 
@@ -96,8 +98,8 @@ class Attempt:
                     what = "interface" if variable in INTERFACE_VARIABLES else "path"
                     self._console.say(f"{name} lacks the {what} in {variable}, which is left out")
         self._watch(plan, asked)
-        if self._failures and not self.has_succeeded:
-            self.cause = first_cause(self._failures, [host.name for host in self._placed])
+        if self.failures and not self.has_succeeded:
+            self.cause = first_cause(self.failures, [host.name for host in self._placed])
         self._hosts.obeyed = len(asked)
         # A script's helpers, such as an upload of its curves, may finish.
         patience = self._job.settings.grace_seconds if self.has_succeeded else 0
@@ -119,11 +121,13 @@ class Attempt:
             for line in fields["text"].splitlines():
                 if line.startswith("arignote: waiting"):
                     self._console.say(f"{host} is still waiting for the other hosts' torchrun")
+                elif line.startswith(f"arignote: {ABOUT_PORT}"):
+                    self._console.say(line.removeprefix("arignote: "))
         elif name == "mark":
             self.marks.add(fields["mark"])
-            self._failures += self._failure_in(host, fields["mark"], fields.get("text", ""))
+            self.failures += self._failure_in(host, fields["mark"], fields.get("text", ""))
             # The parent of a spawned process answers that line with a traceback.
-            self._console.holds_errors |= any(failure.is_alone for failure in self._failures)
+            self._console.holds_errors |= any(failure.is_alone for failure in self.failures)
             self._mention_lone_launcher()
 
     def _mention_lone_launcher(self) -> None:
@@ -163,6 +167,11 @@ class Attempt:
         variables = moved(required, root, paths[connection.name]) | {
             control.CONNECT_VARIABLE: plan.mode
         }
+        variables[control.HOSTS_VARIABLE] = json.dumps(
+            [[host.name, host.slots] for host in self._placed]
+        )
+        if plan.admitted and index == 0:
+            variables[control.ADMITTED_VARIABLE] = " ".join(plan.admitted)
         if self._job.settings.restarts:
             variables[control.RESTARTABLE_VARIABLE] = run
         if connection.facts.compiler_problem:
@@ -217,29 +226,29 @@ class Attempt:
                     return
                 continue
             self._follow_terminal()
-            self._failures += [
-                failure for failure in self._breaks(plan) if failure not in self._failures
+            self.failures += [
+                failure for failure in self._breaks(plan) if failure not in self.failures
             ]
-            if any(failure.how is FailureKind.REPORTED for failure in self._failures):
+            if any(failure.how is FailureKind.REPORTED for failure in self.failures):
                 # A thread or NCCL may keep that worker from ever ending.
                 reported_at = reported_at or now
                 if now - reported_at > _REPORTED_GRACES * self._job.settings.grace_seconds:
                     return
             if any(
                 failure.how not in (FailureKind.CALLED_EXIT, FailureKind.REPORTED)
-                for failure in self._failures
+                for failure in self.failures
             ):
                 failed_at, self._console.holds_errors = failed_at or now, True
                 if now - failed_at > self._seconds_to_settle():
                     return
 
     def _seconds_to_settle(self) -> float:
-        if is_only_effect(self._failures):
+        if is_only_effect(self.failures):
             return _EFFECT_SECONDS
         hosts = [host.name for host in self._placed]
-        cause = first_cause(self._failures, hosts)
+        cause = first_cause(self.failures, hosts)
         is_open = cause.error and not (cause.may_pass or cause.is_common)
-        has_silent_host = set(hosts) - {failure.host for failure in self._failures}
+        has_silent_host = set(hosts) - {failure.host for failure in self.failures}
         return _SAME_ERROR_SECONDS if is_open and has_silent_host else _SETTLE_SECONDS
 
     def _breaks(self, plan: ConnectionPlan) -> Iterator[Failure]:
@@ -294,9 +303,7 @@ class Attempt:
             return False
         is_culprit = host == self.cause.host and self.cause.rank in (rank, None)
         # If we know no error, only some worker's text can tell why all have ended.
-        first = next(
-            (failure for failure in self._failures if failure.rank is not None), self.cause
-        )
+        first = next((failure for failure in self.failures if failure.rank is not None), self.cause)
         is_culprit |= not self.cause.error and (first.host, first.rank) == (host, rank)
         return is_culprit and self.cause.how is not FailureKind.BROKE and not was_asked
 

@@ -5,19 +5,15 @@ One failure makes all other workers fail, so most of what we hear is only its ef
 
 from __future__ import annotations
 
-import re
 import signal
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from arignote.base import wording
-from arignote.base.failure import Report
+from arignote.base.failure import LOST_LOADER, Report, has_lost_peer
 from arignote.launch.signals import killed_by
 from arignote.ssh.tracebacks import error_in
-
-_LOST_PEER = re.compile(r"Connection (closed|reset)|remote process exited|DistNetworkError")
-_TRANSPORT = re.compile(r"gloo|NCCL|torch\.distributed\.Dist")
 
 
 class FailureKind(Enum):
@@ -67,8 +63,7 @@ class Failure:
         """Whether the worker has only noticed that another one is gone."""
         if self.report is not None:
             return self.report.may_pass
-        is_lost = _LOST_PEER.search(self.why) and _TRANSPORT.search(self.why)
-        return self.how is FailureKind.ENDED and bool(is_lost)
+        return self.how is FailureKind.ENDED and has_lost_peer(self.why)
 
     @property
     def may_pass(self) -> bool:
@@ -141,20 +136,24 @@ def _is_alike(failure: Failure, cause: Failure, failures: Sequence[Failure]) -> 
 
 
 def is_only_effect(failures: Sequence[Failure]) -> bool:
-    """Return whether the workers have only noticed that another one is gone."""
-    return first_cause(failures).is_effect
+    """Return whether the workers may only have noticed that another one is gone."""
+    cause = first_cause(failures)
+    return cause.is_effect or cause.code == -signal.SIGABRT
 
 
 def _weight(failure: Failure, earlier: Sequence[Failure]) -> int:
     """Return 0 for a failure that no other one can cause, and more for a likelier effect."""
     if failure.how is FailureKind.BROKE:
         return 0
-    # gloo and NCCL abort when a peer is gone.
-    if failure.code < 0 and failure.code != -signal.SIGABRT:
-        return 0
+    if failure.code < 0:
+        # gloo and NCCL abort when a peer is gone. But a worker may also abort by itself, so this
+        # still comes before the errors that are surely effects.
+        return 3 if failure.code == -signal.SIGABRT else 0
     if failure.how is FailureKind.ENDED and _is_told(failure, earlier):
-        return 3
-    return 2 if failure.is_effect else 1
+        return 5
+    if failure.report is not None and LOST_LOADER.search(failure.report.message):
+        return 2
+    return 4 if failure.is_effect else 1
 
 
 def _is_told(end: Failure, failures: Sequence[Failure]) -> bool:

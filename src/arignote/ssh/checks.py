@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 
 import arignote
+from arignote.base.devices import CPU, parse_device
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
 from arignote.launch import c_compiler
@@ -14,6 +16,7 @@ from arignote.launch.software import NOT_INSTALLED, code_hash, version_of
 from arignote.launch.variables import for_other_hosts
 from arignote.ssh.connection import AgentConnection, CrashError
 from arignote.ssh.login import TAKE_COPY, destination
+from arignote.ssh.protocol.agent import Facts
 from arignote.ssh.python import compatibility, triton_module
 
 
@@ -21,7 +24,7 @@ def ask_and_check(connection: AgentConnection, settings: Launch, *, counts_gpus:
     """Set `connection.facts`, and bring Triton's module if the host needs it.
 
     Raises:
-        UserError: the host's software differs from ours.
+        UserError: the host has another Arignote than we do.
     """
     name, version = connection.name, arignote.__version__
     if not connection.version:
@@ -50,8 +53,11 @@ def ask_and_check(connection: AgentConnection, settings: Launch, *, counts_gpus:
             raise
         advice = install if connection.is_remote else f"run `{pip} .` in a clone"
         raise UserError(f"Arignote does not start on {name} ({error}): {advice}") from None
-    if connection.is_remote and settings.check_hosts:
-        _compare_builds(connection, pip, install)
+    if connection.is_remote and settings.check_hosts and connection.facts.code != code_hash():
+        raise UserError(
+            f"{name} has another build of Arignote {version} than this host: run "
+            f"`{_pip_of(connection)} .` there in a copy of this host's clone; or {TAKE_COPY}"
+        )
     # A CC that the user sends along would replace ours.
     is_wanted = (
         connection.facts.compiler_problem and settings.devices != ["cpu"] and "CC" not in offered
@@ -60,17 +66,45 @@ def ask_and_check(connection: AgentConnection, settings: Launch, *, counts_gpus:
         connection.facts = connection.facts._replace(compiler_problem="")
 
 
-def _compare_builds(connection: AgentConnection, pip: str, install: str) -> None:
-    name, version = connection.name, connection.version
-    if connection.facts.code != code_hash():
-        raise UserError(f"{name} has another build of Arignote {version} than this host: {install}")
-    ours, theirs = version_of("torch"), connection.facts.torch
-    if ours != NOT_INSTALLED and _release(ours) != _release(theirs):
-        command = ["ssh", destination(name), f"{pip} torch=={ours.partition('+')[0]}"]
-        raise UserError(
-            f"torch is {theirs} on {name}, and {ours} on this host: run `{shlex.join(command)}`, "
-            f"or allow that with --set launch.check_hosts=false; or {TAKE_COPY}"
+def _pip_of(connection: AgentConnection) -> str:
+    """The environments of uv have no pip."""
+    python = shlex.quote(connection.python)
+    has_pip = "pip" in connection.facts.packages
+    return f"{python} -m pip install" if has_pip else f"uv pip install --python {python}"
+
+
+def unlike_torch(connections: Sequence[AgentConnection], copied: Collection[str]) -> dict[str, str]:
+    """Return an error for each host whose torch does not match that of the other workers.
+
+    Args:
+        connections: all hosts of the run.
+        copied: those that run a copy of this Python, or will get one.
+    """
+    ours = version_of("torch")
+    own = [host for host in connections if host.is_remote and host.name not in copied]
+    only_launches = all(host.is_remote for host in connections)
+    if not own or (ours == NOT_INSTALLED and not only_launches):
+        return {}
+    first = next((host for host in own if host.facts.torch != NOT_INSTALLED), None)
+    wanted, where = (
+        (first.facts.torch, first.name) if first and only_launches else (ours, "this host")
+    )
+    pinned = f"torch=={wanted.partition('+')[0]}"
+    allow = "or allow that with --set launch.check_hosts=false"
+    errors = {}
+    for host in own:
+        if _release(host.facts.torch) != _release(wanted):
+            command = shlex.join(["ssh", destination(host.name), f"{_pip_of(host)} {pinned}"])
+            errors[host.name] = (
+                f"torch is {host.facts.torch} on {host.name}, and {wanted} on {where}: run "
+                f"`{command}`, {allow}{'' if only_launches else f'; or {TAKE_COPY}'}"
+            )
+    for name in copied if _release(ours) != _release(wanted) else ():
+        errors[name] = (
+            f"torch is {wanted} on {where}, but {name} has no Arignote, and a copy of this Python "
+            f"has torch {ours}: install {pinned} here, or Arignote and {pinned} on {name}, {allow}"
         )
+    return errors
 
 
 def about_gpus(connection: AgentConnection, *, runs_copy: bool) -> Iterator[str]:
@@ -78,8 +112,28 @@ def about_gpus(connection: AgentConnection, *, runs_copy: bool) -> Iterator[str]
     name, facts = connection.name, connection.facts
     if old := compatibility.old_driver(facts.driver, facts.cuda):
         yield f"torch will probably find no GPU on {name}, because {old.why}: {old.advice}"
+    elif facts.gpu_problem:
+        problem = facts.gpu_problem
+        if runs_copy and not facts.cuda:
+            problem = (
+                f"it runs a copy of this Python, whose torch ({facts.torch}) is built without "
+                "CUDA: install a torch for CUDA here, or Arignote and such a torch there"
+            )
+        yield f"the GPU of {name} will stay idle, because {problem}"
     if facts.compiler_problem:
         yield c_compiler.warning(name, facts.compiler_problem, runs_copy=runs_copy)
+
+
+def devices_of(facts: Facts, ranks: range, devices: Sequence[str]) -> str:
+    """Name what these workers of a host will find to compute on, given the setting `devices`."""
+    has_gpus = facts.visible_gpus and not compatibility.old_driver(facts.driver, facts.cuda)
+    named = [parse_device(devices[rank % len(devices)]) if devices else "" for rank in ranks]
+    on_gpus = [device for device in named if has_gpus and device != CPU]
+    models = dict.fromkeys(re.sub("^NVIDIA (GeForce )?", "", name) for name in facts.gpu_names)
+    # CUDA numbers unlike cards in another order than NVML does.
+    uses_all = min(len(on_gpus), facts.visible_gpus) >= len(facts.gpu_names)
+    gpus = [(" and " if uses_all else " or ").join(models) or "GPU"] if on_gpus else []
+    return " and ".join(gpus + ["CPU"] * (len(on_gpus) < len(ranks)))
 
 
 def _release(version: str) -> list[str]:

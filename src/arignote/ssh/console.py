@@ -24,10 +24,12 @@ _HOLD_SECONDS = 3.0
 _ABOUT_THE_RUN = f"arignote: {ALONE}".encode()
 _LINE_SECONDS = 0.3
 """If a line of worker 0 stays unfinished for longer, it is a progress bar or a question."""
-_PROGRESS_SECONDS = {True: 0.2, False: 30.0}
+_PROGRESS_SECONDS = {True: 0.2, False: 10.0}
 """The time between two reports of a transfer's progress, on a terminal (True) and in a file."""
 _ESTIMATE_SECONDS = 3.0
 _AFTER_BAR = re.compile(rb"([\r\b\x1b][^\r\n]*?)(arignote: )")
+_OF_WATCHDOG = re.compile(rb"(\[rank0\]: ?)?\[E\d+ [^\n]*(?i:nccl)|terminate called after throwing")
+"""So torch begins a C++ stack. It prints one on each worker if any other worker has failed."""
 _MOST_BYTES = 1 << 16
 _ERASE = b"\r\x1b[K"
 
@@ -84,6 +86,9 @@ class Console:
         """The unfinished line on each of our streams."""
         self._open_since = 0.0
         self._sources: dict[tuple[str, int, int], _Source] = defaultdict(_Source)
+        self._stack: list[tuple[str, int, bytes]] = []
+        """What worker 0 has printed since the start of a C++ stack, with its host and stream."""
+        self._stack_since = 0.0
         self._repeats = Repeats()
         self._remarks: list[str] = []
         self._transfers: dict[str, list[str]] = defaultdict(list)
@@ -115,7 +120,7 @@ class Console:
     def printed(self, host: str, rank: int, descriptor: int, data: bytes) -> None:
         """Show what a worker has printed."""
         if rank == 0:
-            self._pass_through(descriptor, data)
+            self._printed_by_first(host, descriptor, data)
             return
         source = self._sources[host, rank, descriptor]
         *lines, rest = (source.rest + data).split(b"\n")
@@ -124,10 +129,30 @@ class Console:
         source.lines += map(_last_state, lines)
         source.times += [self._clock()] * len(lines)
 
+    def _printed_by_first(self, host: str, descriptor: int, data: bytes) -> None:
+        """Hold a C++ stack back like another worker's lines, since it may only follow a failure."""
+        if descriptor == 1 and not self._terminal.merged:
+            self._pass_through(descriptor, data)
+            return
+        if not self._stack:
+            found = _OF_WATCHDOG.search(data)
+            start = found.start() if found else len(data)
+            self._pass_through(descriptor, data[:start])
+            data, self._stack_since = data[start:], self._clock()
+        if data:
+            self._stack.append((host, descriptor, data))
+
+    def _release_stack(self) -> None:
+        for _, descriptor, data in self._stack:
+            self._pass_through(descriptor, data)
+        self._stack.clear()
+
     def refresh(self) -> None:
         """Show the held lines that have waited long enough, and a transfer's progress."""
         now = self._clock()
         self._show_progress()
+        if not self.holds_errors and now - self._stack_since > _HOLD_SECONDS:
+            self._release_stack()
         if any(self._open.values()) and now - self._open_since < _LINE_SECONDS:
             return
         for key, source in self._sources.items():
@@ -140,6 +165,9 @@ class Console:
         Args:
             shows_errors_of: whether to show the stderr of the worker with this host and rank.
         """
+        if self._stack and shows_errors_of(self._stack[0][0], 0):
+            self._release_stack()
+        self._stack.clear()
         self._end_lines()
         for key, source in self._sources.items():
             if key[2] == 1 or shows_errors_of(*key[:2]):

@@ -8,8 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from arignote.base import topology
 from arignote.base.network import interface_addresses
-from arignote.base.topology import count_gpus, driver_version, torch_build
 from arignote.launch import c_compiler
 from arignote.launch.software import code_hash, version_of
 from arignote.ssh.protocol.agent import Facts
@@ -27,7 +27,10 @@ def collect(*, counts_gpus: bool, is_remote: bool, offered: dict[str, str] | Non
     search_path = [*filter(None, offered.get("PYTHONPATH", "").split(os.pathsep)), *sys.path]
     packages = installed.distributions(search_path) if is_remote else {}
     connection = os.environ.get("SSH_CONNECTION", "").split() if is_remote else []
-    cuda = torch_build().cuda if is_remote else ""
+    cuda = topology.torch_build().cuda
+    gpus = _count_gpus() if counts_gpus else 0
+    visible = gpus if counts_gpus else topology.count_gpus()
+    visible = int(topology.has_gpu()) if visible is None else visible
     problem = _compiler_problem(offered) if is_remote else ""
     torch = packages["torch"][0] if "torch" in packages else ""
     return Facts(
@@ -36,14 +39,17 @@ def collect(*, counts_gpus: bool, is_remote: bool, offered: dict[str, str] | Non
         packages={
             name: installed.exact_version(name, *package) for name, package in packages.items()
         },
-        gpus=_count_gpus() if counts_gpus else 0,
+        gpus=gpus,
         addresses=[address for its in interface_addresses().values() for address in its],
         ssh_addresses=[address.partition("%")[0] for address in connection[::2]],
         programs=[name for name in ("rsync", "tar") if shutil.which(name)],
         home=os.path.expanduser("~"),  # noqa: PTH111
         cuda=cuda,
-        driver=driver_version() if cuda else "",
-        compiler_problem=problem if problem and count_gpus() != 0 else "",
+        driver=topology.driver_version() if cuda else "",
+        compiler_problem=problem if visible else "",
+        visible_gpus=visible,
+        gpu_names=[gpu["name"] for gpu in topology.nvidia_gpus()] if cuda and visible else [],
+        gpu_problem=topology.why_no_gpu() if not visible and topology.has_gpu() else "",
         triton_key=triton_module.key_of(search_path) if problem and cuda else "",
     )
 
@@ -55,7 +61,7 @@ def _compiler_problem(offered: dict[str, str]) -> str:
 
 
 def _count_gpus() -> int:
-    if (count := count_gpus()) is not None:
+    if (count := topology.count_gpus()) is not None:
         return count
     # Only torch can count AMD's.
     command = [sys.executable, "-c", _ASK_TORCH]

@@ -252,11 +252,11 @@ class Folders:
             )
         return advice or missing.about_kernels(host, error)
 
-    def name_missing_files(self, host: str, message: str) -> None:
-        """After a worker has failed, name the files that its host did not have."""
+    def missing_files(self, host: str, message: str) -> list[str]:
+        """After a worker has failed, return lines about the files that its host did not have."""
         if self._sessions is None:
-            return
-        error = self._errors.get(host, b"").decode(errors="replace") + message
+            return []
+        error, lines = self._errors.get(host, b"").decode(errors="replace") + message, []
         with suppress(ArignoteError):
             lazy = (
                 self._hosts.by_name[host].agent.mirrors.placeholders()
@@ -264,15 +264,16 @@ class Folders:
                 else []
             )
             if paths := [path for path in lazy if Path(path).name in error]:
-                self._console.say(
+                lines.append(
                     f"{host} had not fetched {shorten(paths)} yet; if compiled code has missed "
                     "one of these files, call os.path.exists on it first"
                 )
         if missed := self._sessions.missed:
-            self._console.say(
+            lines.append(
                 f"a worker has missed {shorten(missed)}, which another host has in a cache or as a "
                 "secret: let each host write its own, or use another name"
             )
+        return lines
 
     def bring_back(self, *, has_succeeded: bool, is_last: bool) -> None:
         """Bring what the run has written on the hosts that still answer into the user's folder.

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from arignote.base.errors import ArignoteError, UserError
 from arignote.config.settings import Launch
 from arignote.launch.software import code_hash, version_of
-from arignote.ssh.checks import about_gpus, ask_and_check
+from arignote.ssh.checks import about_gpus, ask_and_check, unlike_torch
 from arignote.ssh.connection import AgentConnection, Event, Events, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.protocol.agent import Agent
@@ -25,6 +25,8 @@ T = TypeVar("T")
 U = TypeVar("U")
 _LOOK_SECONDS = 0.05
 _RETRY_SECONDS = 2.0
+_REMIND_SECONDS = 30.0
+"""While a host is lost, a line comes this often."""
 
 
 class StoppedError(Exception):
@@ -80,19 +82,21 @@ class Hosts:
             for line in problems[:-1]:
                 self._console.say(f"error: {line}")
             raise UserError(problems[-1])
+        only_launches = all(connection.is_remote for connection in self.connections)
         for connection in self.connections:
             runs_copy = connection.name in self._pythons.copied
             for line in about_gpus(connection, runs_copy=runs_copy):
                 self._pythons.warn_of_gpus(line)
             if connection.is_remote and not runs_copy:
-                self.differences.compare(connection.name, connection.facts.packages)
+                packages = connection.facts.packages
+                self.differences.compare(connection.name, packages, with_torch=not only_launches)
         for line in self.differences.lines():
             self._console.remark(line)
 
     def reconnect(self) -> None:
         """Give each lost host a new agent; raise an ArignoteError if one does not come back."""
         seconds = self._settings.start_timeout_seconds
-        deadline = time.monotonic() + seconds
+        deadline, said_at = time.monotonic() + seconds, time.monotonic()
         lost = [name for name in self.by_name if name not in self.answering]
         if lost:
             self._console.say(f"waiting up to {seconds:g} s for {', '.join(lost)}")
@@ -104,6 +108,12 @@ class Hosts:
                 raise ArignoteError(
                     f"{lost[0]} has not come back within {seconds:g} s "
                     f"(launch.start_timeout_seconds): {problems[lost[0]]}"
+                )
+            if lost and time.monotonic() > said_at + _REMIND_SECONDS:
+                said_at = time.monotonic()
+                self._console.say(
+                    f"{lost[0]} is still away, and the run ends in {deadline - said_at:.0f} s "
+                    f"without it, or after Ctrl-C: {problems[lost[0]]}"
                 )
             self.each(lambda _: time.sleep(_RETRY_SECONDS), lost)
 
@@ -202,6 +212,12 @@ class Hosts:
             return ""
 
         found = self.each(open_one, names)
+        if self._settings.check_hosts and not any(found.values()):
+            unlike = unlike_torch(self.connections, self._pythons.copied)
+            # After a loss, only the hosts that have come back can have changed.
+            found |= {name: unlike.get(name) or line for name, line in found.items()}
+            if unlike and not any(found.values()):
+                found |= dict.fromkeys(found, next(iter(unlike.values())))
         bare = [name for name in found if found[name] is None]
         # A copy takes minutes, which the user must not wait for another host's error.
         if bare and not any(found.values()):

@@ -20,13 +20,16 @@ import os
 import signal
 import time
 import uuid
+from collections.abc import Iterator
 from contextlib import closing, suppress
+from itertools import takewhile
 from pathlib import Path
 
-from arignote.base import control, wording
+from arignote.base import control, weight_marks, wording
 from arignote.base.errors import ArignoteError, UserError, WorkerError, failed, shorten
 from arignote.base.failure import ERROR_PREFIX
 from arignote.comm import connect_mode
+from arignote.launch import gpu_advice
 from arignote.launch.hosts import Host
 from arignote.launch.rule_effect import check_rule_had_effect
 from arignote.launch.signals import stop_signals
@@ -35,6 +38,7 @@ from arignote.recorder.events import OUT_VARIABLE, append_event
 from arignote.ssh.attempt import Attempt
 from arignote.ssh.cause import Failure
 from arignote.ssh.channel import SILENT_SECONDS
+from arignote.ssh.checks import devices_of
 from arignote.ssh.connection import AgentConnection, CrashError, Event, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.differences import Differences
@@ -98,12 +102,13 @@ class Run:
                 break
             restarts += 1
             has_trainer = control.HAS_TRAINER in attempt.marks
+            lost = [name for name in self._hosts.by_name if name not in self._hosts.answering]
             self._console.say(
-                wording.restarting(cause.line(), restarts, most, has_trainer=has_trainer)
+                wording.restarting(cause.line(), restarts, most, has_trainer=has_trainer, lost=lost)
             )
             plan = self._recover(cause)
-        if cause is not None and not self._asked:
-            self._folders.name_missing_files(cause.host, cause.error)
+        # The hosts forget their missing files when the last ones have come back.
+        advice = self._advice_for(cause, attempt) if cause and not self._asked else []
         is_whole = self._collect_at_end(has_succeeded=attempt.has_succeeded)
         if self._asked:
             if cause and cause.report and self._asked[0] != signal.SIGINT and not cause.may_pass:
@@ -112,10 +117,11 @@ class Run:
             # 0: the script has noticed the request, and has stopped by itself.
             return 0 if attempt.has_succeeded and is_whole else 128 + self._asked[0]
         if cause is not None:
-            raise self._error_for(cause)
+            raise self._error_for(cause, advice)
         check_rule_had_effect(
             self._job.variables,
-            has_trained=control.TAKEN_OVER in self._marks,
+            has_trained=control.TAKEN_OVER in self._marks
+            or weight_marks.agree(attempt.marks, sum(host.slots for host in self._placed)),
             has_divided=control.DIVIDED in self._marks,
         )
         if control.ALONE in self._marks:
@@ -143,6 +149,7 @@ class Run:
         )
         for name in hosts.by_name.keys() - {host.name for host in self._placed}:
             hosts.by_name.pop(name).close()
+        self._mention_idle_gpus()
         left = secrets_left(os.environ, job.settings.environment)
         if left and any(connection.is_remote for connection in hosts.connections):
             self._console.remark(about_secrets(left, job.settings.environment))
@@ -150,6 +157,17 @@ class Run:
         self._folders.enter()
         self._folders.send(is_first=True)
         self._check_command()
+
+    def _mention_idle_gpus(self) -> None:
+        """Some rules start only one worker on a host for which the user has given no number."""
+        job = self._job
+        for host in self._placed if not (job.has_total or job.settings.devices) else ():
+            gpus = self._hosts.by_name[host.name].facts.visible_gpus
+            if host.name in job.uncounted and host.slots < gpus:
+                self._console.remark(
+                    f"{host.name} has {gpus} GPUs, but gets one worker, so the others will stay "
+                    f"idle: write {host.name}:{gpus} in --hosts"
+                )
 
     def _check_command(self) -> None:
         """Raise a UserError if a host lacks the script or the program."""
@@ -183,11 +201,11 @@ class Run:
     def _run_workers(self, plan: ConnectionPlan, restarts: int) -> Attempt:
         self._console.summarize("copied")
         self._console.flush_remarks()
-        # A restart opens another port, which the user must know, but a tunnel is no news.
-        if (how := plan.describe()) and not (restarts and plan.tunnels):
-            self._console.say(
-                wording.starting({host.name: host.slots for host in self._placed}, how)
-            )
+        is_elsewhere = any(connection.is_remote for connection in self._hosts.connections)
+        # A restart opens another port, which the user must know if that is open to all.
+        if (plan.describe() or is_elsewhere) and (not restarts or plan.may_be_open):
+            for line in wording.starting(list(self._workers()), plan.describe()):
+                self._console.say(line)
         self._folders.begin(self._placed)
         self._differences.begin(self._folders.path_names(), self._folders.remarked)
         attempt = Attempt(self._job, self._placed, self._hosts, self._folders, self._console)
@@ -199,6 +217,14 @@ class Run:
         self._differences.end()
         self._marks |= attempt.marks
         return attempt
+
+    def _workers(self) -> Iterator[tuple[str, int, str]]:
+        """Yield each host, with the number of its workers and their devices."""
+        ranks = range(0)
+        for host in self._placed:
+            ranks = range(ranks.stop, ranks.stop + host.slots)
+            facts = self._hosts.by_name[host.name].facts
+            yield host.name, host.slots, devices_of(facts, ranks, self._job.settings.devices)
 
     def _recover(self, cause: Failure) -> ConnectionPlan:
         """Bring all hosts and their folders to one state, and return the plan for a new start."""
@@ -248,12 +274,30 @@ class Run:
         elif self._attempt is not None:
             self._attempt.on_event(event)
 
-    def _error_for(self, cause: Failure) -> ArignoteError:
+    def _advice_for(self, cause: Failure, attempt: Attempt) -> list[str]:
+        lines = self._folders.missing_files(cause.host, cause.error)
+        if cause.report and (cause.report.likely_cause or cause.report.expected):
+            return lines
+        first = sum(host.slots for host in takewhile(lambda h: h.name != cause.host, self._placed))
+        is_open = cause.host in self._hosts.answering
+        about_gpu = gpu_advice.for_error(
+            cause.error,
+            first if cause.rank is None else cause.rank,
+            self._placed,
+            has_rule=control.RULE_VARIABLE in self._job.variables,
+            gpus=self._hosts.by_name[cause.host].facts.visible_gpus if is_open else 0,
+            full=[other.host for other in attempt.failures if gpu_advice.lacks_memory(other.error)],
+        )
+        return [*lines, about_gpu] if about_gpu else lines
+
+    def _error_for(self, cause: Failure, advice: list[str]) -> ArignoteError:
+        """Return the error of the run, which ends with the cause and its remedies."""
         error: ArignoteError
         message = f"{cause.report.message if cause.report else ''}\n{cause.error}"
         missed = "" if cause.may_pass else self._folders.advice_for(cause.host, message)
         missed = missed or ("" if cause.may_pass else self._differences.advice_for(cause.host))
         missed = missed or self._hosts.differences.explain(cause.host)
+        advice = [*advice, missed] if missed else advice
         if cause.report is not None and not cause.report.expected:
             text = cause.report.text()
             if cause.is_common:
@@ -262,13 +306,13 @@ class Run:
             if not (is_last or cause.report.likely_cause):
                 # Many messages end with general advice.
                 text += f"\n{ERROR_PREFIX}{cause.line()}"
-            error = WorkerError(text + (missed and f"\narignote: {missed}"))
+            error = WorkerError("\narignote: ".join([text, *advice]))
         else:
             line = cause.line()
             if len(self._hosts.answering) < len(self._placed):
                 line += f"; its processes end by themselves within {SILENT_SECONDS + 5:g} s"
             if cause.may_pass and not self._job.settings.restarts:
                 line += "; --restarts N starts the script again"
-            error = ArignoteError(line + (missed and f"; {missed}"))
+            error = ArignoteError("; ".join([line, *advice]))
         error.exit_code = cause.exit_code
         return error

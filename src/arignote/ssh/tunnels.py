@@ -13,6 +13,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import IO, NamedTuple, cast
 
+from arignote.base import wording
 from arignote.base.control import CONNECT_VARIABLE, die_with_parent
 from arignote.base.errors import UserError
 from arignote.base.files import memory_file
@@ -79,8 +80,12 @@ def addresses_to_try(connections: Sequence[AgentConnection]) -> list[str]:
             address for connection in connections for address in connection.facts.ssh_addresses[:1]
         ]
     found = map(ip_address, dict.fromkeys([*seen, *first.facts.addresses]))
-    usable = [address for address in found if not (address.is_loopback or address.is_link_local)]
-    return [str(address) for address in usable]
+    # A link-local address of IPv6 needs a scope. Those of IPv4 serve a cable between two hosts.
+    return [
+        str(address)
+        for address in found
+        if not (address.is_loopback or (address.is_link_local and address.version == 6))
+    ]
 
 
 def options_for_speed(host: str) -> list[str]:
@@ -173,6 +178,9 @@ class ConnectionPlan:
         self.tunnels: list[Tunnel] = []
         self.reason = ""
         """Why we chose the tunnel, and how to avoid it; empty if the choice was not ours."""
+        self.admitted: list[str] = []
+        """The addresses that the relay admits; empty with a tunnel, or without a relay."""
+        self._may_have_proxy = False
         self._word = uuid.uuid4().hex
         self._between = Port()
         """The port on the launcher's host where the tunnels meet if the first host is remote."""
@@ -201,15 +209,19 @@ class ConnectionPlan:
             self._hosts.each(self._try_tunnel, [connection.name for connection in others])
         first.agent.port.stop_listening()
 
+    @property
+    def may_be_open(self) -> bool:
+        """Whether strangers may get to use the master port."""
+        return self.mode == DIRECT or self._may_have_proxy
+
     def describe(self) -> str:
         """Return the words that follow "they connect"; empty if no traffic leaves the host."""
         connections = self._hosts.connections
+        if self.may_be_open:
+            alarm = wording.open_to_all(self.masters[connections[0].name].port)
+            return f"directly, so {'behind a proxy, ' if self.admitted else ''}{alarm}"
         if self.mode != TUNNEL:
-            first = connections[0].name
-            return (
-                f"directly, so port {self.masters[first].port} lets anyone run code as you unless "
-                f"{CONNECT_VARIABLE}={TUNNEL}"
-            )
+            return "directly"
         if not self.tunnels:
             return ""
         detour = " that passes this host" if len(self.tunnels) == len(connections) else ""
@@ -230,7 +242,7 @@ class ConnectionPlan:
             lambda connection: connection.agent.port.dial(addresses, port, self._word, seconds),
             [other.name for other in others],
         )
-        if missing := [name for name, address in found.items() if address is None]:
+        if missing := [name for name, trial in found.items() if trial is None]:
             if self.mode == AUTO:
                 self.reason = (
                     f"a firewall or NAT stops {missing[0]}; on a safe LAN, open a --master-port"
@@ -241,7 +253,17 @@ class ConnectionPlan:
                 f"{CONNECT_VARIABLE}={self.mode} needs: unset it, or admit a port and name it "
                 "with --master-port"
             )
-        reached = {name: address for name, address in found.items() if address}
+        reached = {name: trial.address for name, trial in found.items() if trial}
+        if self.mode != DIRECT:
+            known = [address for host in (first, *others) for address in host.facts.addresses]
+            trials = [trial for trial in found.values() if trial]
+            self.admitted = sorted({*known, *(trial.source for trial in trials)})
+            # Rootless Docker forwards a port so that all connections come from one address.
+            self._may_have_proxy = any(
+                trial.address not in first.facts.addresses
+                and trial.source.removeprefix("::ffff:") not in known
+                for trial in trials
+            )
         # Behind NAT, the first host does not have the address under which the others reach it.
         own = [one for one in [*reached.values(), *addresses] if one in first.facts.addresses]
         reached[first.name] = own[0] if own else LOOPBACK

@@ -9,7 +9,7 @@ pytestmark = [pytest.mark.cold, pytest.mark.timeout(1200)]
 
 NEWS = [
     "copied |brought back |sending |fetching ",
-    "starting 4 workers|waiting for the |waiting for worker . to join|2 hosts train",
+    "starting 4 workers|they connect|waiting for the |waiting for worker . to join|2 hosts train",
     "auto hands ",
     "worker 3 on b was killed|the Trainer goes on",
 ]

@@ -18,6 +18,10 @@ class NVMLError(Exception): ...
 nvmlInit = nvmlShutdown = lambda: None
 nvmlDeviceGetCount = lambda: {count} if os.environ["HOME"].endswith("/b") else 0
 nvmlSystemGetDriverVersion = lambda: "{driver}"
+nvmlSystemGetCudaDriverVersion = lambda: 13000
+nvmlDeviceGetHandleByIndex = lambda index: index
+nvmlDeviceGetName = lambda _: "NVIDIA GeForce RTX 3060"
+def nvmlDeviceGetMemoryInfo(_): raise NVMLError
 """
 SCRIPT = "rank and write('native', os.environ.get('TORCH_DISABLE_NATIVE_JIT', 'unset'))"
 COMPILES = """

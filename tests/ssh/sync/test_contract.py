@@ -328,6 +328,19 @@ barrier()
     assert "a link from another host leads out of this folder: etc, up" in err
 
 
+def test_the_workers_settings_and_another_runs_link_get_no_line(site):
+    script = """
+write("opt.yaml", str(rank)), write("labels/train.cache", str(rank)), write("scores", str(rank))
+rank and os.symlink("/home/me/.cache/arignote/mirrors/abc-2/work/project/second", "second")
+barrier()
+"""
+    _, err = run(site, script)
+    assert "have written scores; the other" in err and "a link" not in err
+    assert site.files()["aside/me@b/opt.yaml"] == "1" and not os.path.lexists(
+        site.project / "second"
+    )
+
+
 def test_listings_have_the_order_of_the_first_host(site):
     site.customize("""
 if os.path.exists(os.path.expanduser("~/own-disk")):

@@ -91,9 +91,9 @@ def started_workers(cli, size, *arguments, prefixes=None, **variables):
 
 
 def run_workers(cli, size, *arguments, code=0, **options):
-    """Run the workers to their end, which must come with exit code `code` on all."""
+    """Run the workers to their end, which must come with exit code `code`, or with a list's."""
     with started_workers(cli, size, *arguments, **options) as waits:
         ended = [wait() for wait in waits]
     said = "\n".join(one.stdout + one.stderr for one in ended)
-    assert [one.returncode for one in ended] == [code] * size, said
+    assert [one.returncode for one in ended] == ([code] * size if type(code) is int else code), said
     return ended

@@ -16,7 +16,7 @@ from torch_launch import run_launcher
 TESTS = Path(__file__).parents[2]
 HABITS = TESTS / "support/worker_checks/auto_habits.py"
 HANDS_OVER = r"arignote: auto hands (?:DDP|FSDP)\(\S+\) over to {} after {} steps, .* will differ\n"
-KEEPS = r"(?m)^arignote: auto keeps DDP\(\S+\) with qsgd.*{}"
+KEEPS = r"(?m)^arignote: (?=.*auto keeps DDP\(\S+\) with qsgd).*{}"
 
 STEPS_BEFORE = {
     "Plain": 4,
@@ -34,8 +34,8 @@ STEPS_BEFORE = {
 }
 """The habits that are handed over, with the steps that their wrapper has made by then."""
 REASONS = {
-    "FastLink": "=32; its gradients travel unchanged",
-    "BusyCores": "=32; its gradients travel unchanged",
+    "FastLink": "travel unchanged, because the link is fast enough.*=32",
+    "BusyCores": "travel unchanged, because the link is fast enough.*=32",
     "Join": r"uses join\(\)",
     "Subclass": "does not know the optimizer SGD",
     "Lookahead": "does not know the optimizer Slow",

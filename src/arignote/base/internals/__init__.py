@@ -12,6 +12,7 @@ from __future__ import annotations
 from arignote.base.internals.assumptions import assumption, holds, require, works
 from arignote.base.internals.autograd import (
     at_end_of_pass,
+    frame_of_main_thread,
     function_of,
     has_later_hooks,
     has_tensor_hooks,
@@ -78,6 +79,7 @@ __all__ = [
     "concatenated",
     "copy_parts",
     "for_each",
+    "frame_of_main_thread",
     "function_of",
     "gpus_in_use",
     "has_later_hooks",

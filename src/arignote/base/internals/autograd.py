@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import sys
+import threading
 from collections.abc import Callable
+from types import FrameType
 from typing import Any
 
 from arignote.base.internals.assumptions import assumption, small_parameter, works
@@ -17,6 +20,11 @@ def is_in_backward() -> bool:
     """Return whether autograd's engine has called this code."""
     core: Any = torch._C
     return bool(core._current_graph_task_id() >= 0)
+
+
+def frame_of_main_thread() -> FrameType | None:
+    """Return where the script is, to any thread. On a GPU, backward runs in another one."""
+    return sys._current_frames().get(threading.main_thread().ident or 0)
 
 
 def is_for_chosen_inputs() -> bool:

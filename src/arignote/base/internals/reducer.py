@@ -141,6 +141,25 @@ def patch_of_forward(before: Callable[[Any, Any], None]) -> Patch:
     return Patch(_ddp, "_pre_forward", wrap)
 
 
+def patch_of_inputs(look: Callable[[Any, Any], None]) -> Patch:
+    """Like `patch_of_forward`, but for wrappers with any reducer, unless the compiler traces it."""
+    is_compiling = torch.compiler.is_compiling
+    look = not_compiled(look)
+
+    def wrap(original: Any) -> Any:
+        def before_forward(ddp: Any, /, *inputs: Any, **named: Any) -> Any:
+            if not is_compiling():
+                look(ddp, (inputs, named))
+            return original(ddp, *inputs, **named)
+
+        skipped: Any = not_compiled(functools.wraps(original)(before_forward))
+        # With the Python reducer, the compiler traces DDP's forward pass, and must not break here.
+        skipped._torchdynamo_disable = False
+        return skipped
+
+    return Patch(_ddp, "_pre_forward", wrap)
+
+
 def live_wrappers() -> list[Any]:
     """Return the wrappers that were built or copied with torch's reducer, and still have it."""
     return [ddp for ddp in list(_wrappers) if not has_our_reducer(ddp)]

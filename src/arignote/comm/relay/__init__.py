@@ -10,5 +10,5 @@ of gloo's connections to remote workers. All connections lead to the relay, so N
 
 Both are processes of their own (`child.py`). So they need no share of a worker's GIL, and can
 deliver its last bytes after its end. They know nothing of torch, and import only Python's own
-modules. Nothing here encrypts or authenticates.
+modules. The relay can refuse connections by their address, but nothing here encrypts.
 """

@@ -17,7 +17,8 @@ from pathlib import Path
 _ROOT = str(Path(__file__).parents[3])
 _START_SECONDS = 60.0
 _LOOK_SECONDS = 0.1
-_MESSAGE_BYTES = 4096
+_MESSAGE_BYTES = 1 << 17
+"""A message may have the value of a variable, which Linux limits to this size."""
 _MOST_SOCKETS = 2
 
 

@@ -6,7 +6,9 @@ import selectors
 import socket
 import threading
 import time
+from collections.abc import Collection
 from contextlib import suppress
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from weakref import WeakSet
 
 from arignote.comm.relay import greeting
@@ -18,14 +20,24 @@ ADMIT_SECONDS = 60.0
 client, torch looks up host names, which takes several timeouts where DNS does not answer."""
 MOST_UNKNOWN = 256
 """If more connections have not shown that yet, the oldest is dropped."""
+ABOUT_PORT = "the master port "
+"""The launcher shows those lines of torchrun and its relay that begin so."""
+_MOST_NAMED = 3
+"""So many strangers get a line."""
 _RETRY_SECONDS = 0.1
 
 
 class Relay:
-    """Serves the connections to the master port, each in a thread."""
+    """Serves the connections to the master port, each in a thread.
 
-    def __init__(self, streams: Streams, store_port: int) -> None:
+    Args:
+        admitted: the addresses that may connect besides loopback. If there are none, all may.
+    """
+
+    def __init__(self, streams: Streams, store_port: int, admitted: Collection[str] = ()) -> None:
         self._streams = streams
+        self._admitted = set(map(_parse_address, admitted))
+        self._named: set[IPv4Address | IPv6Address] = set()
         self._store = "127.0.0.1", store_port
         self._lock = threading.Lock()
         self._unknown: list[socket.socket] = []
@@ -37,10 +49,26 @@ class Relay:
         """Accept connections until `listener` is shut down."""
         while listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
             try:
-                in_thread(self._admit, listener.accept()[0])
+                client, source = listener.accept()
+                if self._refuses(_parse_address(source[0])):
+                    client.close()
+                else:
+                    in_thread(self._admit, client)
             except (OSError, RuntimeError):
                 # Files or threads have run out.
                 time.sleep(_RETRY_SECONDS)
+
+    def _refuses(self, source: IPv4Address | IPv6Address) -> bool:
+        if not self._admitted or source.is_loopback or source in self._admitted:
+            return False
+        if source not in self._named and len(self._named) < _MOST_NAMED:
+            self._named.add(source)
+            # A host's address may change during a run, and its workers would then wait in vain.
+            say(
+                f"{ABOUT_PORT}has refused {source}, which no host of this run had at the start; "
+                "if a host's address changes, use ARIGNOTE_CONNECT=tunnel"
+            )
+        return True
 
     def _admit(self, client: socket.socket) -> None:
         try:
@@ -123,6 +151,12 @@ class Relay:
                 self._waiting.pop(name).close()
 
 
+def _parse_address(text: str) -> IPv4Address | IPv6Address:
+    """A socket for both families shows an address of IPv4 as one of IPv6."""
+    address = ip_address(text.partition("%")[0])
+    return getattr(address, "ipv4_mapped", None) or address
+
+
 def _receive(client: socket.socket, so_far: bytes, deadline: float) -> bytes:
     """Return the next of a client's first bytes; raise an OSError if none come, or too many."""
     seconds = deadline - time.monotonic()
@@ -134,12 +168,13 @@ def _receive(client: socket.socket, so_far: bytes, deadline: float) -> bytes:
 
 
 def main() -> None:
-    """Serve the listening sockets that the parent passes, together with the port of its store."""
+    """Serve the parent's listening sockets. It names its store's port, and whom to admit."""
     parent = Parent()
     streams = Streams(serves_others=True)
     listeners = []
-    for port, sockets in parent.messages():
-        relay = Relay(streams, int(port))
+    for text, sockets in parent.messages():
+        port, *admitted = text.split()
+        relay = Relay(streams, int(port), admitted)
         listeners += sockets
         for listener in sockets:
             in_thread(relay.serve, listener)

@@ -16,6 +16,7 @@ from arignote.ssh.protocol import agent as protocol
 
 LOOPBACK = "127.0.0.1"
 _RETRY_SECONDS = 0.05
+_ADDRESS_BYTES = 64
 
 
 class Port(protocol.Port):
@@ -40,7 +41,7 @@ class Port(protocol.Port):
         return int(self._holder.getsockname()[1])
 
     def listen(self, word: str, *, everywhere: bool) -> None:
-        """Send `word` to whoever connects to the reserved port."""
+        """Send `word` to whoever connects to the reserved port, and then that peer's address."""
         self.stop_listening()
         port = self._holder.getsockname()[1]
         if everywhere and socket.has_dualstack_ipv6():
@@ -60,10 +61,12 @@ class Port(protocol.Port):
         self.stop_listening()
         self._holder.close()
 
-    def dial(self, addresses: list[str], port: int, word: str, seconds: float) -> str | None:
-        """Return the first of these addresses to answer with `word`; None if none does in time."""
+    def dial(
+        self, addresses: list[str], port: int, word: str, seconds: float
+    ) -> protocol.Reached | None:
+        """Return the first connection to be answered with `word`; None if none is in time."""
         deadline = time.monotonic() + seconds
-        found: queue.SimpleQueue[str] = queue.SimpleQueue()
+        found: queue.SimpleQueue[protocol.Reached] = queue.SimpleQueue()
         is_over = threading.Event()
 
         def attempt(address: str) -> None:
@@ -71,10 +74,12 @@ class Port(protocol.Port):
                 with (
                     suppress(OSError),
                     socket.create_connection((address, port), left) as peer,
+                    peer.makefile("rb") as answer,
                 ):
                     # Another machine may have the same private address, or a tunnel be half open.
-                    if peer.recv(len(word)) == word.encode():
-                        found.put(address)
+                    if answer.read(len(word)) == word.encode():
+                        source = answer.readline(_ADDRESS_BYTES).decode(errors="replace").strip()
+                        found.put(protocol.Reached(address, source))
                         return
                 time.sleep(_RETRY_SECONDS)
 
@@ -101,7 +106,9 @@ class Port(protocol.Port):
 
 
 def _answer(listener: socket.socket, word: str) -> None:
+    """A stranger may connect too, so each host learns its own address, and tells the launcher."""
     with suppress(OSError):
         while True:
-            with listener.accept()[0] as client, suppress(OSError):
-                client.sendall(word.encode())
+            client, source = listener.accept()
+            with client, suppress(OSError):
+                client.sendall(f"{word}{source[0]}\n".encode())

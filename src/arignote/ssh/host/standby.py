@@ -13,12 +13,12 @@ import runpy
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from importlib.metadata import entry_points
 from pathlib import Path
 from typing import IO, cast
 
-from arignote.base.control import die_with_parent
+from arignote.base.control import ADMITTED_VARIABLE, die_with_parent
 from arignote.base.files import memory_file
 
 _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
@@ -87,4 +87,10 @@ def main() -> None:
     if os.environ.get(_AUTOLOAD, "1") == "1":
         for backend in entry_points(group="torch.backends"):
             backend.load()()
-    runpy.run_module("torch.distributed.run", run_name="__main__", alter_sys=True)
+    with ExitStack() as stack:
+        if ADMITTED_VARIABLE in os.environ:
+            from arignote.comm import master_port
+
+            # Only the relay can refuse strangers, so a run without a rule gets one too.
+            stack.enter_context(master_port.for_run(may_span_hosts=True))
+        runpy.run_module("torch.distributed.run", run_name="__main__", alter_sys=True)

@@ -38,13 +38,28 @@ class Facts(NamedTuple):
     home: str
     """The home folder of the account."""
     cuda: str
-    """The version of CUDA that torch is built for. It is empty on the launcher's own host."""
+    """The version of CUDA that torch is built for, if any."""
     driver: str
     """The version of NVIDIA's driver, if `cuda` is not empty and the host has one."""
     compiler_problem: str
     """What Triton misses, if this is another host than the launcher's and it has GPUs."""
+    visible_gpus: int
+    """The number of GPUs that torch will see. For AMD's, it may be 1 although there are more."""
+    gpu_names: list[str]
+    """The models of all GPUs, including those that the user has hidden."""
+    gpu_problem: str
+    """Why torch will see no GPU although the host has one, and what to do."""
     triton_key: str = ""
     """With such a problem, what a module from another host must fit (`triton_module.py`)."""
+
+
+class Reached(NamedTuple):
+    """A trial connection to the master port."""
+
+    address: str
+    """The first host's address that has answered."""
+    source: str
+    """The address from which the first host has seen it come. Behind NAT, it is the router's."""
 
 
 class MirrorName(NamedTuple):
@@ -148,15 +163,15 @@ class Port(Protocol):
 
     @in_turn
     def listen(self, word: str, *, everywhere: bool) -> None:
-        """Send `word` to whoever connects to the reserved port."""
+        """Send `word` to whoever connects to the reserved port, and then that peer's address."""
 
     @in_turn
     def stop_listening(self) -> None:
         """Free the port for torchrun."""
 
     @in_turn
-    def dial(self, addresses: list[str], port: int, word: str, seconds: float) -> str | None:
-        """Return the first of these addresses to answer with `word`; None if none does in time."""
+    def dial(self, addresses: list[str], port: int, word: str, seconds: float) -> Reached | None:
+        """Return the first connection to be answered with `word`; None if none is in time."""
 
     @in_turn
     def is_exposed(self, port: int) -> bool:

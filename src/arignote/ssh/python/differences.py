@@ -14,6 +14,8 @@ from arignote.ssh.python import installed
 
 _IGNORED = frozenset({"pip", "setuptools", "wheel", "uv", "arignote"})
 """These only install others, and Arignote has a check of its own."""
+_OF_TORCH = re.compile(r"torch(vision|audio|codec)?|(pytorch-)?triton.*|(nvidia|cuda)-(?!ml-py).*")
+"""These packages follow the build of torch."""
 _FAILED_IMPORT = re.compile("ModuleNotFoundError|ImportError")
 
 
@@ -24,12 +26,13 @@ class Differences:
         self._found: dict[str, str] = {}
         self._failed: set[str] = set()
 
-    def compare(self, host: str, theirs: Mapping[str, str]) -> None:
-        """Take note of a host's packages and their versions."""
+    def compare(self, host: str, theirs: Mapping[str, str], *, with_torch: bool = True) -> None:
+        """Take note of a host's packages and their versions; `with_torch` if a worker uses ours."""
         ours = {
             name: (installed.exact_version(name, version, metadata), metadata)
             for name, (version, metadata) in installed.distributions().items()
             if name not in _IGNORED and not _travels(metadata)
+            if with_torch or not _OF_TORCH.fullmatch(name)
         }
         differing = [name for name, (version, _) in ours.items() if theirs.get(name) != version]
         # The user knows the packages that were asked for better than what those depend on.

@@ -11,6 +11,7 @@ lacking here.** Otherwise the next run looks there again (`recovery.py`).
 from __future__ import annotations
 
 import os
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -29,6 +30,10 @@ from arignote.ssh.hosts import Hosts
 from arignote.ssh.sync.session import Session
 
 _ONE_SAVE_NS = 30 * 10**9
+_OF_EACH_WORKER = re.compile(
+    r"(.*/)?((opt|hyp|args|cfg|config|hparams|params|settings)\.(ya?ml|json|txt)|[^/]*\.cache)"
+)
+"""Programs let each worker or host write its settings and its caches under one name."""
 
 
 class _Reason(Enum):
@@ -60,6 +65,8 @@ class FinalMerge:
         self.incomplete: list[Change] = []
         self.late: list[Change] = []
         self._kept: dict[_Reason, set[str]] = defaultdict(set)
+        self._of_user: set[str] = set()
+        """The paths of which a version has gone aside that no worker has written."""
         self._lacking: dict[Change, Problem] = {}
         self._unheard: set[int] = set()
 
@@ -136,6 +143,10 @@ class FinalMerge:
             shown = self._broker.home.version_at(version.path)
         if not version.entry or version.entry.type == Type.FOLDER:
             return False
+        target = version.entry.target
+        if "/arignote/mirrors/" in target and target.endswith(f"/{version.path}"):
+            # `absolute_writes.py` of another run has made this link, through that of our run.
+            return False
         if not (version.is_file and shown.is_file):
             return version.is_file or not shown.entry or shown.entry.target != version.entry.target
         flow = self._session.flows[version.disk, HOME]
@@ -183,6 +194,8 @@ class FinalMerge:
                 os.utime(file, ns=(version.entry.mtime_ns,) * 2)
         elif not stays_inside(version.path, version.entry.target):
             kind = _Reason.SYMLINK
+        if not version.by_worker:
+            self._of_user.add(version.path)
         label = self._session.label_of(version.disk)
         self._service.transition.aside.keep(file, f"{label}/{version.path}")
         # Each host's wandb links to its own logs.
@@ -203,6 +216,7 @@ class FinalMerge:
                 # older file may be the last good one.
                 transition.delete_displaced(key)
             else:
+                self._of_user.update(() if old.by_worker else [old.path])
                 self._kept[_Reason.REPLACED if key.startswith(START) else _Reason.CONFLICT].add(
                     old.path
                 )
@@ -251,7 +265,7 @@ class FinalMerge:
             location = os.path.relpath(self._service.transition.aside.folder, working)
             named = [path for path in sorted(paths) if not is_of_each_host(path)]
             if kind == _Reason.CONFLICT:
-                named = [path for path in named if not describes_model(self._session.root / path)]
+                named = [path for path in named if not self._is_harmless(path)]
             if named:
                 self._console.say(kind.value.format(shorten([prefix + p for p in named]), location))
         if self._lacking:
@@ -259,6 +273,13 @@ class FinalMerge:
             self._console.say(
                 f"{names} could not be fetched ({next(iter(self._lacking.values()))})"
             )
+
+    def _is_harmless(self, path: str) -> bool:
+        """Return whether a conflict needs no line, because either version would do."""
+        head = self._broker.heads.get(path)
+        is_of_workers = head is not None and head.by_worker and path not in self._of_user
+        is_usual = is_of_workers and _OF_EACH_WORKER.fullmatch(path) is not None
+        return is_usual or describes_model(self._session.root / path)
 
 
 def describes_model(path: Path) -> bool:

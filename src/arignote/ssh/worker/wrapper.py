@@ -93,6 +93,8 @@ def _become_worker(folder: str, rank: int) -> None:
     environment = {**os.environ, **variables, "ARIGNOTE_STARTED": str(os.getpid())}
     place = {name: environment.get(name) for name in (*PLACE, *VISIBLE, "ACCELERATE_USE_CPU")}
     environment["ARIGNOTE_PLACE"] = json.dumps([own, place, is_command])
+    master = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
+    environment["ARIGNOTE_MASTER"] = " ".join(place[name] or "" for name in master)
     try:
         os.execve(arguments[0], arguments, environment)
     except OSError as error:

@@ -21,17 +21,33 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from arignote.base import control
-from arignote.base.errors import UserError
+from arignote.base.errors import UserError, shorten
 from arignote.config.settings import Launch
-from arignote.launch.hosts import find_allocation
+from arignote.launch.hosts import find_allocation, is_here
 from arignote.ssh.job import Job
 
 MARK = "arignote-doctor: "
 """The probe begins each line of its results with this."""
 _ERROR = "arignote: error: "
-_ABOUT_PYTHON = re.compile(r"arignote: (?!error)(.*(th(is|e) Python|copy (will|to))|.* left$)")
+_PROGRESS = re.compile(r"arignote: (?!error)(.*(th(is|e) Python|copy (will|to))|.* left$|doctor )")
+"""The lines of the run that the user sees at once."""
 _PLACEMENT = {"hosts", "hostfile", "workers"}
 _OF_THE_USERS_RUN = (control.EXCHANGE_VARIABLE, control.SHARES_VARIABLE)
+
+
+def say_progress(doing: str) -> None:
+    """Tell the user what doctor begins to do, from its own process or from worker 0."""
+    sys.stderr.write(f"arignote: doctor {doing}\n")
+    sys.stderr.flush()
+
+
+def announce(job: Job) -> None:
+    """Say what the other hosts will get, before the first of them is reached."""
+    if others := [host.name for host in job.hosts if "@" in host.name or not is_here(host.name)]:
+        say_progress(
+            f"starts a small run on {shorten(others)}; a host without Arignote first gets a copy "
+            "of this Python and all its packages, in ~/.cache/arignote, but not your folder"
+        )
 
 
 def asks_for_mpi(settings: Launch) -> bool:
@@ -66,8 +82,8 @@ class Outcome:
 
     def way(self) -> str:
         """Return the launcher's words on how the workers connect; empty for a single host."""
-        said = (line.partition("; they connect ")[2] for line in self.err.splitlines())
-        return next(filter(None, said), "")
+        found = re.search(r"^arignote: (?:starting .*; )?they connect (.*)", self.err, re.MULTILINE)
+        return found[1] if found else ""
 
     def text(self) -> str:
         """Return all output except for the results."""
@@ -104,7 +120,7 @@ def run_probe(job: Job, rule: str, **task: Any) -> Outcome:
 
 @contextmanager
 def _passing_on() -> Iterator[tuple[int, list[str]]]:
-    """Collect a run's stderr, but show at once what it says of Python, whose copy takes minutes."""
+    """Collect a run's stderr, but show its progress at once, since a copy takes minutes."""
     source, target = os.pipe()
     lines: list[str] = []
 
@@ -112,7 +128,7 @@ def _passing_on() -> Iterator[tuple[int, list[str]]]:
         with os.fdopen(source, errors="replace") as pipe:
             for line in pipe:
                 lines.append(line)
-                if _ABOUT_PYTHON.match(line):
+                if _PROGRESS.match(line):
                     sys.stderr.write(line)
 
     reader = threading.Thread(target=read, daemon=True)

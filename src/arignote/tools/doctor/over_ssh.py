@@ -19,7 +19,7 @@ from arignote.launch.mpirun import find_mpirun
 from arignote.ssh.job import Job
 from arignote.tools.doctor import checks, self_test
 from arignote.tools.doctor.checks import Diagnosis
-from arignote.tools.doctor.launching import Outcome, run_probe
+from arignote.tools.doctor.launching import Outcome, announce, run_probe, say_progress
 from arignote.tools.doctor.self_test import Trial
 
 _RULE = "qsgd:bits=32"
@@ -30,6 +30,7 @@ _NOT_NEEDED = "`arignote run --rule auto` needs no MPI"
 
 def examine(job: Job, *, timeout_seconds: float, link_seconds: float) -> Diagnosis:
     """Look at the job's hosts through a run, and then at MPI if it is installed."""
+    announce(job)
     outcome = run_probe(job, _RULE, timeout_seconds=timeout_seconds, link_seconds=link_seconds)
     results, advice = outcome.results(), outcome.errors()
     names = list(results.get("hosts", [host.name for host in job.hosts]))
@@ -72,7 +73,7 @@ def _one_by_one(job: Job, timeout_seconds: float) -> dict[str, Any]:
 def _way(outcome: Outcome) -> str:
     way = outcome.way()
     if way.startswith("directly") and outcome.results().get("is_forwarded"):
-        return f"{way}; all their messages go through that port"
+        return f"{way}; all their messages go through the master port"
     return way
 
 
@@ -118,6 +119,7 @@ def _examine_mpi(
             "MPI was not tried between the hosts, because it needs open ports; "
             f"{_NOT_NEEDED}, and --set launch.launcher=mpirun tries it"
         )
+    say_progress("tries MPI")
     facts, problems = checks.run_job(settings, names, timeout_seconds, 0)
     facts.pop("links", None)
     if len(names) > 1 and "processes" not in facts:
@@ -136,13 +138,14 @@ def try_training(job: Job, *, timeout_seconds: float) -> tuple[Trial, dict[str, 
     Returns:
         The results, and further texts for a bug report by their headings.
     """
+    announce(job)
     outcome = run_probe(job, "auto", timeout_seconds=timeout_seconds, trains=True)
     results = outcome.results()
     trial = Trial(machines=results.get("machines", {}), runs=results.get("runs", {}))
     if way := _way(outcome):
         trial.notes.append(f"the workers connect {way}")
     # If auto has not handed over, its own line says why.
-    trial.notes += re.findall(r"^arignote: (auto keeps .*)", outcome.err, re.MULTILINE)
+    trial.notes += re.findall(r"^arignote: (.*auto keeps .*)", outcome.err, re.MULTILINE)
     trial.problems += results.get("problems", [])
     for name, row in trial.runs.items():
         if "difference" in row and not self_test.is_run_right(row):

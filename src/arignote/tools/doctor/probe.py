@@ -28,7 +28,7 @@ from arignote.comm.rendezvous import rendezvous_for
 from arignote.launch.hostcheck import collect_facts, find_c_compiler
 from arignote.session.process import process
 from arignote.tools.doctor import speeds
-from arignote.tools.doctor.launching import MARK
+from arignote.tools.doctor.launching import MARK, say_progress
 
 _WHAT = "arignote doctor"
 _WORK_SECONDS = 240.0
@@ -65,6 +65,7 @@ def main(task: Task) -> None:
     if task.trains:
         from arignote.tools.doctor import auto_trial
 
+        _progress(comm, "compiles the kernels, and trains a small model")
         for found in auto_trial.results(comm, host, device, gpu_problem):
             _say(comm, **found)
     else:
@@ -113,8 +114,10 @@ def _examine(
         facts.gpu_problem, facts.c_compiler = gpu_problem, find_c_compiler()
         hosts = dict(firsts.allgather_object([host, facts.model_dump()], _WHAT))
         yield {"hosts": hosts}
+        _progress(comm, "measures the links")
         links = speeds.measure_links(firsts, task.link_seconds, list(hosts))
         yield {"links": [link.model_dump() for link in links]}
+        _progress(comm, "measures the workers' speeds")
         own = speeds.measure_workers(int(os.environ["LOCAL_WORLD_SIZE"]))
         measured = firsts.allgather_object(own, _WHAT)
         by_host = [[speeds.Speed(*one) for one in its["speeds"]] for its in measured]
@@ -126,6 +129,11 @@ def _examine(
         yield {"workers": workers, "shares": speeds.unequal_shares(by_host)}
     comm.synchronize(_WHAT)
     firsts.close()
+
+
+def _progress(comm: Communicator, doing: str) -> None:
+    if comm.rank == 0:
+        say_progress(doing)
 
 
 def _say(comm: Communicator, **results: Any) -> None:

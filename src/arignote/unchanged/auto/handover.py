@@ -9,6 +9,7 @@ from weakref import WeakSet
 import torch.distributed as dist
 from torch import Tensor
 
+from arignote.base import accelerator
 from arignote.base.internals import reducer
 from arignote.base.internals.reducer import Wrapper
 from arignote.unchanged import unsupported
@@ -50,6 +51,9 @@ class LiveWrapper:
         # patches come first, because they are what makes DDP build our reducer.
         self._patch()
         replace_reducers()
+        if accelerator.is_gpu(self._wrapper.device):
+            # Torch only frees its cache if an allocation fails, which under WSL2 spills instead.
+            accelerator.free_cached_memory()
         # From now on the weights differ by design, which these checks would report.
         for check in list(weight_check.mail().checks):
             check.close()

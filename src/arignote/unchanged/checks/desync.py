@@ -22,7 +22,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from arignote.base import failure, internals
+from arignote.base import failure, internals, wording
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.internals.ddp import SAVE
 from arignote.base.log import logger
@@ -49,10 +49,6 @@ _STUCK_SECONDS = 3.0
 """A collective that does not wait for all workers, such as a broadcast, has ended by then. This is
 an estimate; `late_skip` in that script is later, and must not count as stuck."""
 _IDLE_NAP_SECONDS = 0.02
-_UNEVEN_ADVICE = (
-    "give every worker the same number of batches, and decide an early stop by a value that all "
-    "workers share, such as an all_reduce of the loss"
-)
 _SAME_FOR_SAVES = "decide in the same way whether to save a checkpoint"
 _SAVE_ADVICE = (
     "all workers must save a checkpoint together, but their own validation losses can differ, so "
@@ -317,7 +313,7 @@ class Progress:
         if self._is_apart_at_save(peer) or peer.doing.startswith(SAVE) != what.startswith(SAVE):
             return UserError(f"{places}: {_SAVE_ADVICE}, and give all the same number of batches")
         if theirs != own:
-            line = f"{places}, so one of them has left its loop: {_UNEVEN_ADVICE}"
+            line = f"{places}, so one of them has left its loop: {wording.SAME_NUMBER_OF_BATCHES}"
             # A collective may also be the barrier that follows a save by worker 0.
             return UserError(line if peer.has_left else f"{line}; {_SAME_FOR_SAVES}")
         if self._has_skipped(peer):
@@ -325,7 +321,7 @@ class Progress:
                 f"{places}, because the first has skipped an optimizer.step(): decide that by a "
                 "value that all workers share, such as an all_reduce of the gradient's norm"
             )
-        return UserError(f"{places}: all workers must call the same collectives")
+        return UserError(f"{places}: {wording.SAME_COLLECTIVES}")
 
     def _warn(self, kind: str, line: str) -> None:
         if kind not in self._warnings:

@@ -16,6 +16,7 @@ from arignote.base import control, wording
 from arignote.comm.waiting import say
 from arignote.session import alone
 from arignote.session.record import Verdict, of_process, verdict
+from arignote.unchanged.checks.own_exchange import own_exchange
 from arignote.unchanged.unsupported import (
     equal_weights_rule,
     has_our_launcher,
@@ -56,6 +57,8 @@ def note_step() -> None:
 
 def at_exit() -> None:
     """The script has ended without an error."""
+    if not of_process.is_taken_over:
+        own_exchange.at_exit()
     if of_process.has_wrapper and verdict(of_process) == "idle":
         control.mark(control.TAKEN_OVER)  # There was nothing to train.
     elif not has_our_launcher():  # Our launcher says so itself.

@@ -32,10 +32,10 @@ from arignote.comm.master_port import store_patch
 from arignote.session.alone import at_normal_exit
 from arignote.session.record import of_process
 from arignote.unchanged import precompile
-from arignote.unchanged.checks import unused
+from arignote.unchanged.checks import same_batches, unused
 from arignote.unchanged.ddp import lightning_sigterm, patches, with_qsgd
 from arignote.unchanged.frameworks import accelerate, lightning, resuming, ultralytics
-from arignote.unchanged.groups import isolated_hosts, process_group
+from arignote.unchanged.groups import isolated_hosts, own_address, process_group
 from arignote.unchanged.unsupported import FSDP1, has_our_launcher, refuse, rule_option, stop
 
 
@@ -56,6 +56,7 @@ def install() -> None:
             patch.hold()
     if has_our_launcher():
         isolated_hosts.prepare()  # Its patch must run before we join the run.
+        own_address.prepare()
         lightning.prepare()
         resuming.prepare()
         ultralytics.prepare()
@@ -66,6 +67,7 @@ def install() -> None:
     lightning_sigterm.prepare()
     of_process.needs_wrapper = True
     at_normal_exit(unused.at_exit)
+    same_batches.watch_wrappers()
     if is_qsgd(os.environ.get(RULE_VARIABLE)):
         with_qsgd.install()
     else:

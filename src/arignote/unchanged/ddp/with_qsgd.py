@@ -5,12 +5,13 @@ Torch's reducer stays, and there is no session. This file knows the run, and so 
 
 from __future__ import annotations
 
+import math
 import os
 import time
 import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -19,11 +20,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from arignote.base import control, internals, wording
 from arignote.base.errors import UserError
 from arignote.base.internals import reducer
-from arignote.base.internals.ddp import patch_of_optimizers
+from arignote.base.internals.ddp import patch_of_optimizers, patches_of_process_group
 from arignote.base.internals.reducer import CommHook, Wrapper
 from arignote.comm.waiting import say
 from arignote.session.record import of_process
-from arignote.unchanged.checks import unused
+from arignote.unchanged.checks import stalls, unused
+from arignote.unchanged.checks.own_exchange import own_exchange
 from arignote.unchanged.ddp import patches
 from arignote.unchanged.frameworks import deepspeed
 from arignote.unchanged.qsgd.choice import Choice
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
     from arignote.unchanged.qsgd.route import Route
     from arignote.unchanged.speedup.step_timer import Meter
 
+T = TypeVar("T")
 _SECONDS_WITHOUT_WRAPPER = 60.0
 """A script that has a process group may first train something else, such as a baseline."""
 
@@ -45,6 +48,28 @@ def install() -> None:
     patch_of_optimizers(lambda new: optimizers.created.setdefault(new, None)).hold()
     patches.watch_collectives()
     deepspeed.watch()
+    for patch in patches_of_process_group(_init_process_group):
+        patch.hold()
+
+
+def _init_process_group(original: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+    """Create the group, and begin to watch for long waits."""
+    from arignote.session import children
+    from arignote.session.process import process
+
+    original(*arguments, **options)
+    if collectives.stalls is not None or of_process.rank is None or children.is_helper():
+        return
+    workers = process().groups.workers
+    if workers.host_count > 1 and workers.thread_multiple:
+        collectives.stalls = stalls.StallWatch(workers.split(0), collectives.line_in)
+        collectives.stalls.start()
+        process().last_words.append(collectives.stalls.leave)
+
+
+def watched(name: str, call: Callable[[], T]) -> T:
+    """Return `call()`, which may wait for other workers; see `checks/stalls.py`."""
+    return call() if collectives.stalls is None else collectives.stalls.run(name, call)
 
 
 class _Qsgd:
@@ -71,6 +96,8 @@ class _Qsgd:
         if dist.is_initialized() and not has_size and _spans_hosts(group):
             hosts = len(set(_hosts_of(group)))
             arguments["bucket_cap_mb"] = bucket_megabytes(arguments["module"], hosts)
+        if collectives.stalls is not None and group in (None, dist.group.WORLD):
+            collectives.stalls.begin(stalls.CONSTRUCTOR)
 
     def after_constructor(self, wrapper: Wrapper) -> None:
         if control.is_auto(control.running_rule()) and _spans_hosts(wrapper.group):
@@ -91,6 +118,7 @@ class _Qsgd:
             return differing(tensors, group) if _spans_hosts(group) else tensors
 
     def send_buffers(self, send: Callable[[], None]) -> None:
+        send = partial(watched, stalls.BUFFERS, send)
         if self._meter is None:
             send()
         else:
@@ -116,10 +144,11 @@ class _Qsgd:
             say(wording.stays_plain(wrapper.name, reason, rule))
 
     @internals.not_compiled
-    def _note_step(self, *_: object) -> None:
+    def _note_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         # Under FSDP, no wrapper removes this hook.
         if torch.compiler.is_compiling() or of_process.is_taken_over:
             return
+        own_exchange.before_step(optimizer)
         self._first_step = self._first_step or time.monotonic()
         may_wrap_later = of_process.rank is not None and not of_process.has_wrapper
         if not may_wrap_later or time.monotonic() > self._first_step + _SECONDS_WITHOUT_WRAPPER:
@@ -143,6 +172,7 @@ class _Passes:
         self._meter = meter
         self._has_all = wrapper.group.size() == dist.get_world_size()
         self._is_measured = False
+        self._last_index = math.inf
         self._mail = weight_check.mail()
         self._check: weight_check.WeightCheck | None = None
         # Only all workers together can measure the link.
@@ -165,8 +195,13 @@ class _Passes:
 
     def average(self, bucket: Any) -> Any:
         """See `Hook.average`."""
+        # The hook may wait for a vote before it calls `on_pass`.
+        if bucket.index() <= self._last_index and self._has_all and collectives.stalls is not None:
+            collectives.stalls.begin(stalls.PASS)
+        self._last_index = bucket.index()
+        average = partial(watched, stalls.PASS, partial(self._hook.average, bucket))
         with collectives.of_rule():
-            return self._meter.timed("exchange", partial(self._hook.average, bucket))
+            return self._meter.timed("exchange", average)
 
     def on_pass(self) -> None:
         """See `Hook.on_pass`."""

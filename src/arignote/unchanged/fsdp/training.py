@@ -19,7 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from arignote.base import internals, wording
 from arignote.base.internals import fsdp as internals_fsdp
 from arignote.session.record import of_process
-from arignote.unchanged.checks import unused
+from arignote.unchanged.checks import same_batches, unused
 from arignote.unchanged.fsdp import first_use, hosts, with_qsgd
 from arignote.unchanged.fsdp.loads import loads
 from arignote.unchanged.fsdp.model import Model, models, unit_of
@@ -54,6 +54,7 @@ def _before_forward(module: nn.Module, inputs: Any) -> None:
     _complete_loads(model)
     if not torch.is_grad_enabled():
         return
+    same_batches.before_forward(module, inputs)
     for steps in _steps_of([model]):
         unit.state.before_backward(functools.partial(_before_backward, model))
         steps.session.module.training = module.training

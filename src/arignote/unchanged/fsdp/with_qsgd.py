@@ -21,9 +21,9 @@ from arignote.base import control, internals
 from arignote.base.internals.fsdp import Reduction, has_gradient_hooks
 from arignote.comm.rendezvous import dist
 from arignote.unchanged.auto import handover, trial
-from arignote.unchanged.checks import unused
+from arignote.unchanged.checks import stalls, unused
 from arignote.unchanged.ddp import patches
-from arignote.unchanged.ddp.with_qsgd import given_bits, measure_gain
+from arignote.unchanged.ddp.with_qsgd import given_bits, measure_gain, watched
 from arignote.unchanged.frameworks import trainer
 from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.fsdp.drift import Comparison
@@ -85,12 +85,15 @@ class Qsgd:
         """See `ShardExchange.average`; `names` tells these gradients from others of one size."""
         self._comparison.note_unit(names)
         average = functools.partial(self.link.average, gradients, later if self.sees_end else None)
-        self._meter.timed("exchange", average)
+        if not self.link.has_sent and collectives.stalls is not None:
+            collectives.stalls.begin(stalls.PASS)
+        self._meter.timed("exchange", functools.partial(watched, stalls.PASS, average))
 
     def end_pass(self, name: str, shards: Sequence[Shard]) -> None:
         """A backward pass has reached the models with these shards; collective."""
         if self.link.has_sent:
-            self._meter.timed("exchange", functools.partial(self._end_pass, name, shards))
+            end = functools.partial(self._end_pass, name, shards)
+            self._meter.timed("exchange", functools.partial(watched, stalls.PASS, end))
 
     def _end_pass(self, name: str, shards: Sequence[Shard]) -> None:
         if collectives.progress is not None:

@@ -24,7 +24,7 @@ from typing import Any, Literal, TypeVar
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from arignote.base import accelerator, internals
+from arignote.base import accelerator, control, internals
 from arignote.base.file_traffic import FileTraffic
 from arignote.base.internals.ddp import ISEND, Collective, patch_of_waits
 from arignote.base.internals.loaders import patches_of_batches
@@ -213,7 +213,9 @@ class Meter:
         totals = self._totals
         if totals and not self._has_spoken and self._covered * totals[0].step >= _LEAST_SECONDS:
             self._has_spoken = True
-            hosts = [peer.host for peer in self._workers.peers]
+            peers = self._workers.peers
+            names = {peer.host: control.host_of(peer.rank, peer.host) for peer in reversed(peers)}
+            hosts = [names[peer.host] for peer in peers]
             say(estimate.verdict(totals, hosts, self._source.remedies, self._callers))
 
     def _ends_for_graph(self) -> bool:

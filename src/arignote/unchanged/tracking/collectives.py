@@ -9,13 +9,15 @@ reported. What they carry (`checks/payloads.py`) is judged in `checks/volume.py`
 from __future__ import annotations
 
 import inspect
+import sys
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from traceback import walk_stack
+from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -24,7 +26,10 @@ from arignote.base import control, internals
 from arignote.base.errors import UserError
 from arignote.base.internals.ddp import BROADCAST_OF_WEIGHTS, ISEND, SAVE, SAVER_MODULE, Collective
 from arignote.base.log import logger
+from arignote.session.record import of_process
+from arignote.unchanged.checks.own_exchange import own_exchange
 from arignote.unchanged.checks.payloads import payload_of
+from arignote.unchanged.checks.stalls import BUFFERS, StallWatch
 from arignote.unchanged.checks.volume import Volume
 from arignote.unchanged.frameworks import accelerate, lightning
 
@@ -51,6 +56,8 @@ progress: Progress | None = None
 """None until several workers train a module."""
 divided_updates: DividedUpdates | None = None
 """None until several workers train a module under a rule that exchanges weights."""
+stalls: StallWatch | None = None
+"""None unless the run has several hosts, and has begun with qsgd."""
 groups_of_fsdp: set[Any] = set()
 """They lie within this host, and the other hosts are told nothing of their collectives."""
 around_all: Callable[[Collective, Callable[[], Any]], Any] | None = None
@@ -193,9 +200,30 @@ def call(collective: Collective, run: Callable[[], Any]) -> Any:
         return run()
     if observer is not None:
         observer(collective)
+    if not of_process.is_taken_over:
+        own_exchange.note_collective(collective)
+    # Under `join()`, only the active workers make DDP's own collectives within that broadcast.
+    if stalls is not None and stalls.inside in ("", BUFFERS):
+        run = partial(_watched, stalls, collective, run)
     if timed is None or collective.group in groups_of_fsdp:
         return _follow(collective, run)
     return timed(collective, partial(_follow, collective, run))
+
+
+def _watched(watch: StallWatch, collective: Collective, run: Callable[[], Any]) -> Any:
+    is_main = threading.current_thread() is threading.main_thread()
+    if not ((is_main or internals.is_in_backward()) and torch.distributed.is_initialized()):
+        return run()
+    group, name = collective.group, collective.name
+    if name == "destroy_process_group":
+        if group in (None, torch.distributed.group.WORLD):
+            watch.leave(name)
+        return run()
+    size = group.size() if isinstance(group, torch.distributed.ProcessGroup) else 0
+    is_of_all = group is None or size == torch.distributed.get_world_size()
+    if is_of_all and not collective.is_among_some:
+        watch.begin(name)
+    return watch.run(name, run)
 
 
 def _follow(collective: Collective, run: Callable[[], Any]) -> Any:
@@ -308,13 +336,23 @@ def _place_text(name: str) -> str:
     return str(place_of(name))
 
 
+def line_in(frame: FrameType | None) -> str:
+    """Return the line of the script or its framework in any thread's stack, or an empty text."""
+    place = _place_in(frame, "", sys.stdlib_module_names)
+    return f"{place.file}:{place.line}" if frame and place.line else ""
+
+
 def place_of(name: str) -> CallSite:
     """Return where the script or its framework calls the function `name`."""
-    for frame, line in walk_stack(inspect.currentframe()):
+    return _place_in(inspect.currentframe(), name)
+
+
+def _place_in(innermost: FrameType | None, name: str, skipped: Collection[str] = ()) -> CallSite:
+    for frame, line in walk_stack(innermost):
         module = frame.f_globals.get("__name__", "")
         if module == SAVER_MODULE:
             name = SAVE
-        if not module.startswith(_WRAPPERS):
+        if not (module.startswith(_WRAPPERS) or module.partition(".")[0] in skipped):
             file = frame.f_code.co_filename.rpartition("/")[2]
             if "." in module:  # A library's file has its path within the package.
                 file = module.replace(".", "/") + ".py"

@@ -13,7 +13,9 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from arignote.base import internals
 from arignote.base.internals.ddp import patch_of_optimizers
 from arignote.base.internals.fsdp import is_creating_state
+from arignote.session.record import of_process
 from arignote.unchanged.checks import unused
+from arignote.unchanged.checks.own_exchange import own_exchange
 from arignote.unchanged.frameworks import deepspeed, trainer
 from arignote.unchanged.unsupported import (
     OTHER_SHARDING,
@@ -89,6 +91,8 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
             for parameter in group["params"]
         ):
             unused.note_training()  # On one host, FSDP has no session that would say so.
+    if not of_process.is_taken_over:
+        own_exchange.before_step(optimizer)
     unused.note_step()
     for steps in open_steps():
         steps.optimizers.note_step_of(optimizer)

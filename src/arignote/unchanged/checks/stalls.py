@@ -1,0 +1,297 @@
+"""Under qsgd, say who waits for whom, and why if the workers' scripts have gone different ways.
+
+All workers begin the same backward passes and collectives in the same order, so each counts these
+*calls*. If a worker begins none for long, its thread asks the other workers' threads where they
+are. We do not look for the wait itself, because on a GPU it lies wherever the script next reads a
+value. A step sends no message for this. Rules with a session have `desync.py` instead.
+"""
+
+from __future__ import annotations
+
+import atexit
+import sys
+import threading
+import time
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
+from types import FrameType
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
+
+import torch.distributed as dist
+
+from arignote.base import control, internals, wording
+from arignote.base.errors import LostWorkerError, shorten
+from arignote.comm.waiting import say
+
+if TYPE_CHECKING:
+    from arignote.comm.base import Communicator
+
+T = TypeVar("T")
+PASS, BUFFERS, CONSTRUCTOR = "a backward pass", "DDP's forward pass", "DDP's constructor"
+LEFT_GROUP, ENDED = "destroy_process_group", "the end of its script"
+"""The names of calls, beside those of the collectives. A broadcast of buffers is not counted."""
+SPEAK_SECONDS = 30.0
+"""A wait gets a line after this time. We begin to ask after a third of it."""
+_LATER = 4
+"""The same wait, as for each evaluation, gets another line if it is this many times as long."""
+_LOOKS, _QUESTIONS = 60, 6
+"""How often the thread looks and asks within `SPEAK_SECONDS`."""
+_UNANSWERED = 4
+"""After so many questions, a worker counts as silent."""
+_NOTE_SECONDS = 1.0
+"""A worker's last note may arrive this much later than the end of its connections."""
+_KEPT_CALLS = 4096
+
+
+class Position(NamedTuple):
+    """Where a worker is."""
+
+    calls: int
+    name: str
+    """That of the last call which it has begun."""
+    passes: int
+    inside: str = ""
+    """The call that has not returned, whether it is counted or not."""
+    line: str = ""
+    """Its line of the script, as in `train.py:12`."""
+
+    @property
+    def has_left(self) -> bool:
+        """Whether it will make no further call."""
+        return self.name in (LEFT_GROUP, ENDED)
+
+    def place(self, *, may_compute: bool = False) -> str:
+        """Name its last call and its line. Unless it is within that call, it `may_compute`."""
+        name = self.inside or ("" if may_compute and not self.has_left else self.name)
+        return f"{name} ({self.line})" if name and self.line else name or self.line or "its start"
+
+
+def parted(
+    rank: int, positions: Mapping[int, Position], calls: Mapping[int, str], names: Sequence[str]
+) -> str:
+    """Return the line if another worker has made a call that does not match this worker's.
+
+    Args:
+        positions: those that are known, by rank; this worker's is among them.
+        calls: the names of this worker's last calls, by their numbers.
+        names: how to call each worker.
+    """
+    own = positions[rank]
+    for other, theirs in sorted(positions.items()):
+        differs = calls.get(theirs.calls, theirs.name) != theirs.name
+        # It has begun a further batch, while this worker has gone on to something else.
+        goes_on = theirs.inside == BUFFERS and calls.get(theirs.calls + 1, PASS) != PASS
+        if differs or goes_on:
+            advice = wording.SAME_COLLECTIVES
+            if own.passes or theirs.passes:
+                advice = f"one has probably left its loop, so {wording.SAME_NUMBER_OF_BATCHES}"
+            here = f"waits at {own.place()} after {own.passes:,} backward passes, but"
+            there = f"is at {theirs.place()} after {theirs.passes:,}"
+            if differs and own.calls > theirs.calls:
+                # The call has returned, as on a GPU, or the backend has paired it with the other.
+                here, there = f"has begun {calls[theirs.calls]}, where", f"{there} backward passes"
+            return f"{names[rank]} {here} {names[other]} {there}: {advice}"
+    return ""
+
+
+def awaited(rank: int, positions: Mapping[int, Position], names: Sequence[str]) -> str:
+    """Return what this worker waits for; it is empty if we know of no wait. See `parted`."""
+    own = positions[rank]
+    late = [other for other, theirs in sorted(positions.items()) if theirs.calls < own.calls]
+    if own.inside and not late:
+        # The call may be one that we do not count, or another worker may be stuck within a pass.
+        late = [
+            other
+            for other, theirs in sorted(positions.items())
+            if theirs.calls == own.calls and not theirs.inside
+        ]
+    if late:
+        place = positions[late[0]].place(may_compute=True)
+        more = f", and for {len(late) - 1} more" if late[1:] else ""
+        return f"{names[late[0]]}, which is at {place}{more}"
+    if not own.inside or len(positions) < len(names):
+        return ""
+    if any(theirs.inside not in ("", own.inside) for theirs in positions.values()):
+        return "other workers, which wait in other calls"
+    return "the link, since all workers have come that far"
+
+
+def _another_speaks(rank: int, positions: Mapping[int, Position]) -> bool:
+    """Of the workers that have come equally far, and wait, the lowest one speaks."""
+    own = positions[rank]
+    return any(
+        other < rank
+        and not theirs.has_left
+        and theirs.calls >= own.calls
+        and (theirs.inside or not own.inside or theirs.name != own.name)
+        for other, theirs in positions.items()
+    )
+
+
+class StallWatch:
+    """Counts this worker's calls, and has the thread that asks and answers.
+
+    Args:
+        workers: a communicator that serves nothing else.
+        line_in: returns the line of the script in a stack.
+    """
+
+    def __init__(self, workers: Communicator, line_in: Callable[[FrameType | None], str]) -> None:
+        from arignote.base import accelerator
+        from arignote.comm.notes import Notes, Topic
+
+        self._workers, self._line_in = workers, line_in
+        self._names = [
+            f"worker {peer.rank} on {control.host_of(peer.rank, peer.host)}"
+            for peer in workers.peers
+        ]
+        self._asks_in_calls = not (workers.uses_gloo or accelerator.available())
+        """MPI may warn of a question to a worker that has ended. On CPUs, waits lie in calls."""
+        self._calls = deque([(0, "")], _KEPT_CALLS)
+        self._passes = 0
+        self.inside = ""
+        self._since = time.monotonic()
+        """When a call has last begun or returned."""
+        self._lock = threading.Lock()
+        """It guards all that follows."""
+        self._notes = Notes(workers, Topic.STALLS)
+        self._answers: dict[int, tuple[float, Position]] = {}
+        """When each other worker has last said where it is."""
+        self._asked_at = 0.0
+        self._unanswered: Counter[int] = Counter()
+        self._patience: dict[str, float] = defaultdict(lambda: SPEAK_SECONDS)
+        self._has_parted = False
+        self._is_over = threading.Event()
+        self._thread = threading.Thread(target=self._watch, name="stalls", daemon=True)
+
+    def start(self) -> None:
+        """Start the thread, which ends before this worker leaves the run."""
+        self._thread.start()
+        atexit.register(self.stop)
+
+    def stop(self) -> None:
+        """End the thread."""
+        self._is_over.set()
+        self._thread.join()
+
+    def begin(self, name: str) -> None:
+        """Count a call that all workers make."""
+        self._passes += name == PASS
+        self._calls.append((self._calls[-1][0] + 1, name))
+        self._since = time.monotonic()
+
+    def leave(self, name: str = ENDED) -> None:
+        """Tell the others that this worker makes no further call."""
+        if self._calls[-1][1] not in (LEFT_GROUP, ENDED):
+            self.begin(name)
+        # An error is the real cause. MPI's waits notice an end, and it warns of unread notes.
+        if sys.exc_info()[1] is None and self._workers.uses_gloo:
+            with self._lock:
+                self._notes.send(self._workers.others, [None, self._position()])
+
+    def run(self, name: str, call: Callable[[], T]) -> T:
+        """Return `call()`, in which this worker may wait for others."""
+        if self.inside:
+            return call()
+        self.inside, self._since = name, time.monotonic()
+        try:
+            return call()
+        except (RuntimeError, LostWorkerError) as error:
+            self._explain_failure(error)
+            raise
+        finally:
+            self.inside, self._since = "", time.monotonic()
+
+    def _explain_failure(self, error: Exception) -> None:
+        """gloo only says that a connection was closed."""
+        from arignote.base import failure
+
+        is_lost = isinstance(error, LostWorkerError) or failure.has_lost_peer(str(error))
+        if not (is_lost and control.is_qsgd(control.running_rule())):
+            return
+        deadline, line = time.monotonic() + _NOTE_SECONDS, ""
+        while not line and time.monotonic() < deadline:
+            time.sleep(_NOTE_SECONDS / _LOOKS)
+            with self._lock:
+                self._read()
+                line = parted(self._workers.rank, self._positions(), self._own_calls(), self._names)
+                self._has_parted |= bool(line)
+        failure.likely_cause = failure.likely_cause or line
+
+    def _watch(self) -> None:
+        while not self._is_over.wait(SPEAK_SECONDS / _LOOKS):
+            with self._lock:
+                self._read()
+                if control.is_qsgd(control.running_rule()) and not self._has_parted:
+                    self._look(time.monotonic())
+
+    def _read(self) -> None:
+        """Answer the questions, and keep the answers. Both have the asker's number of calls."""
+        for other in self._notes.poll():
+            while note := self._notes.take(other):
+                calls, position = note.value
+                self._unanswered[other] = 0
+                if calls is None and position is None:
+                    self._has_parted = True  # That worker has said why.
+                elif position is None:
+                    self._notes.send([other], [calls, self._position()])
+                elif calls in (None, self._calls[-1][0]):
+                    self._answers[other] = time.monotonic(), Position(*position)
+
+    def _look(self, now: float) -> None:
+        waited, rank = now - self._since, self._workers.rank
+        is_long = waited > SPEAK_SECONDS / 3 and (self.inside or not self._asks_in_calls)
+        if is_long and now > self._asked_at + SPEAK_SECONDS / _QUESTIONS:
+            self._asked_at = now
+            self._unanswered.update(self._workers.others)
+            self._notes.send(self._workers.others, [self._calls[-1][0], None])
+        if not (is_long or self._answers):
+            return
+        positions = self._positions()
+        own = positions[rank]
+        if own.has_left or _another_speaks(rank, positions):
+            return
+        if line := parted(rank, positions, self._own_calls(), self._names):
+            self._has_parted = True
+            self._notes.send(self._workers.others, [None, None])
+            say(line)
+        # Our own backend names those for which its calls wait.
+        elif not (own.inside and dist.is_initialized() and dist.get_backend() == "arignote"):
+            self._mention_wait(positions, waited)
+
+    def _mention_wait(self, positions: Mapping[int, Position], waited: float) -> None:
+        rank = self._workers.rank
+        name, place = self._names[rank], positions[rank].place()
+        # Under MPI, a worker that has ended is silent too.
+        silent = [
+            self._names[other]
+            for other, questions in sorted(self._unanswered.items())
+            if questions > _UNANSWERED and other not in positions and self._workers.uses_gloo
+        ]
+        whom = awaited(rank, positions, self._names)
+        line = whom and f"{name} has waited {waited:.0f} s at {place} for {whom}"
+        if silent:
+            whom = shorten(silent)
+            line = f"no answer comes from {whom}, for which {name} may be waiting at {place}"
+        kind = f"{place} {whom.partition(',')[0]}"
+        if line and waited >= self._patience[kind]:
+            self._patience[kind] *= _LATER
+            say(line)
+
+    def _own_calls(self) -> dict[int, str]:
+        return dict(self._calls.copy())
+
+    def _position(self) -> Position:
+        frame = internals.frame_of_main_thread()
+        return Position(*self._calls[-1], self._passes, self.inside, self._line_in(frame))
+
+    def _positions(self) -> dict[int, Position]:
+        """Return this worker's position, and the others' as far as they still hold."""
+        fresh = max(self._since, time.monotonic() - SPEAK_SECONDS / 2)
+        for other, (heard_at, theirs) in list(self._answers.items()):
+            # A script may destroy its group and create another.
+            has_returned = self._own_calls().get(theirs.calls) == theirs.name == LEFT_GROUP
+            if heard_at < fresh and (has_returned or not theirs.has_left):
+                del self._answers[other]
+        others = {other: theirs for other, (_, theirs) in self._answers.items()}
+        return others | {self._workers.rank: self._position()}

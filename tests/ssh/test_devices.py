@@ -1,0 +1,136 @@
+"""What a run says about the hosts' GPUs and their torch, at its start and after a failure."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from arignote.base import failure, topology, wording
+from arignote.launch.gpu_advice import for_error
+from arignote.launch.hosts import Host
+from arignote.ssh import checks
+from arignote.ssh.console import Console
+from arignote.ssh.facts import collect
+from arignote.ssh.python.differences import Differences
+
+BIG, SMALL = "NVIDIA GeForce RTX 4090", "NVIDIA GeForce RTX 3060"
+FULL = "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB"
+TWO = [Host("localhost", 1), Host("b", 1)]
+
+
+@pytest.fixture(scope="module")
+def host():
+    facts = collect(counts_gpus=False, is_remote=True)
+    facts = facts._replace(cuda="", driver="", compiler_problem="", gpu_problem="")
+
+    def make(name="b", **changes):
+        own = facts._replace(**changes)
+        return SimpleNamespace(name=name, is_remote=name != "localhost", python="py", facts=own)
+
+    return make
+
+
+@pytest.mark.parametrize(
+    ("names", "visible", "workers", "devices", "said"),
+    [
+        ([], 0, 2, [], "CPU"),
+        ([BIG, BIG], 2, 2, [], "RTX 4090"),
+        ([BIG, SMALL], 2, 2, [], "RTX 4090 and RTX 3060"),
+        ([BIG, SMALL], 1, 2, [], "RTX 4090 or RTX 3060"),
+        ([BIG], 1, 1, ["cpu"], "CPU"),
+        ([BIG], 1, 2, ["cuda:0", "cpu"], "RTX 4090 and CPU"),
+        ([BIG], 1, 2, ["cuda:0"], "RTX 4090"),
+        ([], 1, 1, [], "GPU"),
+    ],
+)
+def test_the_devices_of_a_host(host, names, visible, workers, devices, said):
+    facts = host(gpu_names=names, visible_gpus=visible).facts
+    assert checks.devices_of(facts, range(workers), devices) == said
+
+
+def test_the_devices_stay_in_the_starting_line_however_long_it_gets():
+    workers = [(f"node{number}", 2, "RTX 3060") for number in range(12)]
+    first, second = wording.starting(workers, "through an ssh tunnel, because " + "x" * 80)
+    assert first == "starting 24 workers: 2 each on node0, node1, node2 and 9 more (RTX 3060)"
+    assert second.startswith("they connect through")
+
+
+def test_a_gpu_beside_a_torch_for_cpus_stays_idle(host, monkeypatch, tmp_path):
+    (driver := tmp_path / "version").write_text("NVRM version: 580.65.06")
+    monkeypatch.setattr(topology, "_DRIVER", driver)
+    monkeypatch.setattr(topology, "torch_build", lambda: topology.TorchBuild("2+cpu", "", ""))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    idle = host(gpu_problem=collect(counts_gpus=True, is_remote=True).gpu_problem)
+    for runs_copy, advice in ((False, "pytorch.org"), (True, "a torch for CUDA here")):
+        (line,) = checks.about_gpus(idle, runs_copy=runs_copy)
+        assert line.startswith("the GPU of b will stay idle") and advice in line
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    assert collect(counts_gpus=True, is_remote=True).gpu_problem == ""
+
+
+def test_the_torch_of_a_machine_that_only_launches_does_not_count(host):
+    a, b, older = host("a", torch="9.1.0"), host("b", torch="9.1.2+cu130"), host("c", torch="9.0")
+    assert checks.unlike_torch([a, b], ()) == {}
+    (line,) = checks.unlike_torch([a, older], ()).values()
+    assert "9.0 on c, and 9.1.0 on a" in line and "torch==9.1.0" in line and "copy" not in line
+    assert "install torch==9.1.0 here" in checks.unlike_torch([host("bare"), a], ["bare"])["bare"]
+    assert "on this host" in checks.unlike_torch([host("localhost"), a], ())["a"]
+    for with_torch in (True, False):
+        differences = Differences()
+        differences.compare("a", a.facts.packages | {"torch": "9.1.0"}, with_torch=with_torch)
+        assert bool(differences.lines()) == with_torch
+
+
+@pytest.mark.parametrize(
+    ("packages", "command"), [({"pip": "26"}, "py -m pip"), ({}, "uv pip install --python py")]
+)
+def test_the_advice_names_an_installer_that_the_host_has(host, packages, command):
+    hosts = [host("localhost"), host(torch="9.1.0", packages=packages)]
+    assert command in checks.unlike_torch(hosts, ())["b"]
+
+
+def test_a_lack_of_memory_gets_shares_only_if_another_card_may_have_room():
+    assert for_error(FULL, 1, TWO, has_rule=True).endswith("as with --shares 2,1")
+    assert for_error(FULL, 1, [Host("localhost", 2)], has_rule=True).endswith("--shares 2,1")
+    assert for_error(FULL, 0, TWO, has_rule=False).endswith("--rule auto --shares 1,2")
+    everywhere = for_error(FULL, 1, TWO, has_rule=True, full=["localhost"])
+    assert "lower the batch size" in everywhere and "shares" not in everywhere
+    assert for_error("MemoryError", 1, TWO, has_rule=True) == ""
+
+
+def test_after_a_hand_over_a_lack_of_memory_names_qsgd(monkeypatch):
+    monkeypatch.setattr(failure, "advice", "auto has handed over, which --rule qsgd avoids")
+    assert "--rule qsgd" in failure.describe(RuntimeError(FULL), 1).text().splitlines()[-1]
+    assert failure.describe(RuntimeError("other"), 1).likely_cause == ""
+
+
+def test_the_global_rank_as_a_device_gets_advice():
+    error = "torch.AcceleratorError: CUDA error: invalid device ordinal"
+    assert "LOCAL_RANK" in for_error(error, 1, TWO, has_rule=True)
+    assert "write b:1" in for_error(error, 2, [TWO[0], Host("b", 2)], has_rule=True, gpus=1)
+    assert for_error(error, 0, TWO, has_rule=True) == ""
+
+
+def test_a_lost_peer_may_pass_under_nccl_too():
+    error = RuntimeError("NCCL error: remote process exited or there was a network error")
+    assert failure.describe(error, 0).may_pass
+
+
+@pytest.mark.parametrize("culprit", [0, 1, None])
+def test_the_stack_of_the_watchdog_is_hidden_if_another_worker_has_caused_it(capsys, culprit):
+    now = [0.0]
+    console = Console(lambda: now[0])
+    console.printed("a", 0, 2, b"loss\n[rank0]:[E102 1.0 ProcessGroupNCCL.cpp:9] remote exited\n")
+    console.printed("a", 0, 2, b"frame #0: c10::Error\n")
+    console.refresh()
+    assert "".join(capsys.readouterr()) == "loss\n"
+    console.holds_errors, now[0] = culprit is not None, 60.0
+    console.refresh()
+    console.finish(lambda _, rank: rank == culprit)
+    assert ("frame #0" in "".join(capsys.readouterr())) == (culprit != 1)
+
+
+def test_the_advice_follows_the_traceback(site):
+    script = f"if rank:\n    raise RuntimeError({FULL!r})\ntime.sleep(100)"
+    _, err = site.run(script, code=1)
+    assert "starting 2 workers: 1 on localhost (CPU), 1 on me@b (CPU)" in err
+    assert "Traceback" in err and err.endswith("--rule auto --shares 2,1\n")

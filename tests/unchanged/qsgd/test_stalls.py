@@ -1,0 +1,119 @@
+"""No wait under qsgd is silent, and only one that cannot end is blamed on the batches."""
+
+import re
+from pathlib import Path
+
+import pytest
+from pretended_hosts import run_on_hosts
+
+from arignote.base import failure, wording
+from arignote.unchanged.checks.stalls import BUFFERS, ENDED, PASS, Position, awaited, parted
+
+NAMES = ["worker 0", "worker 1", "worker 2"]
+CALLS = {48: PASS, 49: PASS, 50: PASS}
+IN_PASS = Position(50, PASS, 50, PASS, "train.py:5")
+SCRIPT = """
+import os, sys, time, torch, torch.distributed as dist
+from arignote.unchanged.checks import stalls
+from arignote.unchanged.tracking import collectives
+dist.init_process_group("gloo")
+rank, how = dist.get_rank(), sys.argv[1]
+def say(line, plain=stalls.say):
+    plain(line)
+    open("said", "w").close()
+def wait_for_line():
+    while not os.path.exists("said"):
+        time.sleep(0.01)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+stalls.say = say
+for step in range(10 if how == "evaluates" or rank == 0 else 9):
+    if step == 8:
+        stalls.SPEAK_SECONDS = 6.0
+    model(torch.randn(8, 4)).sum().backward()
+if how == "evaluates":
+    rank or wait_for_line()
+    dist.barrier()
+elif how == "freezes" and rank:
+    collectives.stalls.stop()
+    wait_for_line()
+    model(torch.randn(8, 4)).sum().backward()
+elif how == "reduces":
+    dist.all_reduce(torch.ones(()), async_op=True)
+    wait_for_line()
+    os._exit(1)
+"""
+
+
+@pytest.mark.parametrize(
+    ("theirs", "is_blamed"),
+    [
+        (Position(50, "all_reduce", 49, "all_reduce", "train.py:9"), True),
+        (Position(50, ENDED, 49), True),
+        (Position(49, PASS, 49, "", "evaluate.py:3"), False),
+        (Position(49, PASS, 49, BUFFERS), False),
+        (IN_PASS, False),
+        (Position(51, "barrier", 50, "barrier"), False),
+    ],
+)
+def test_the_batches_are_blamed_only_if_the_calls_differ(theirs, is_blamed):
+    line = parted(0, {0: IN_PASS, 1: theirs}, CALLS, NAMES)
+    assert ("same number of batches" in line) == bool(line) == is_blamed
+
+
+def test_a_worker_with_a_further_batch_may_wait_in_the_broadcast_of_buffers():
+    positions = {0: Position(49, PASS, 49, BUFFERS), 1: Position(50, "barrier", 49, "barrier")}
+    assert "number of batches" in parted(1, positions, CALLS | {50: "barrier"}, NAMES)
+
+
+def test_a_call_that_has_returned_is_named_if_it_was_the_wrong_one():
+    positions = {0: IN_PASS, 1: Position(51, PASS, 50, PASS)}
+    line = parted(1, positions, CALLS | {50: "all_reduce", 51: PASS}, NAMES)
+    assert line.startswith("worker 1 has begun all_reduce, where worker 0 is at a backward pass")
+
+
+def test_who_is_awaited():
+    def of(*others, own=IN_PASS):
+        return awaited(0, dict(enumerate([own, *others])), NAMES)
+
+    assert of(IN_PASS, Position(49, PASS, 49, "", "a.py:3")) == "worker 2, which is at a.py:3"
+    assert of(IN_PASS, IN_PASS).startswith("the link")
+    assert of(IN_PASS) == ""
+    computing, in_forward = IN_PASS._replace(inside=""), IN_PASS._replace(inside=BUFFERS)
+    assert of(in_forward, computing, own=in_forward) == "worker 2, which is at train.py:5"
+    assert of(computing, computing, own=computing) == ""
+
+
+def test_no_error_recommends_qsgd_for_what_would_hang_under_it(monkeypatch):
+    monkeypatch.setattr(failure, "advice", "--rule qsgd avoids it")
+    for advice in (wording.SAME_NUMBER_OF_BATCHES, wording.SAME_COLLECTIVES):
+        assert failure.with_advice(advice) == advice
+    assert "qsgd" in failure.with_advice("the learning rates differ")
+
+
+def said_by(cli, how, **options):
+    (cli.folder / "train.py").write_text(SCRIPT)
+    path = f"{Path(__file__).parents[2] / 'support/helpers'}:{cli.environment['PYTHONPATH']}"
+    variables = {"ARIGNOTE_RULE": "qsgd:bits=8", "PYTHONPATH": path}
+    return [one.stderr for one in run_on_hosts(cli, "ab", "train.py", how, **variables, **options)]
+
+
+def test_a_long_evaluation_is_named_without_blame(cli):
+    _, second = said_by(cli, "evaluates")
+    line = r"worker 1 on b has waited \d+ s at barrier \(train.py:\d+\) for worker 0 on a, which is"
+    assert re.search(line, second) and "batches" not in second
+
+
+@pytest.mark.slow
+def test_a_worker_that_does_not_answer_is_named(cli):
+    first, _ = said_by(cli, "freezes")
+    assert re.search(r"no answer comes from worker 1 on b, .* pass \(train.py:\d+\)", first)
+
+
+def test_a_batch_too_few_is_named_although_the_workers_would_wait_on(cli):
+    first, _ = said_by(cli, "reduces", code=1)
+    assert re.search(r"after 10 backward .* worker 1 on b is at all_reduce .* of batches", first)
+
+
+def test_a_worker_that_has_ended_early_is_named_after_the_traceback(cli):
+    first, _ = said_by(cli, "ends", code=[1, 0])
+    assert re.search("end of its script after 9: .* of batches", first.splitlines()[-1])
