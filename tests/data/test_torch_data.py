@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from torch.utils import data as torch_data
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 
 from arignote import TorchData
@@ -160,6 +161,73 @@ def test_a_loader_stands_for_its_data_set():
     data = TorchData(loader, loader, classes=range(6))
     assert (data.train_size, data.sample_shape) == (6, (1,))
     assert data.train_batch(np.arange(6), seed=0, epoch=0).inputs.flatten().tolist() == [*range(6)]
+
+
+NUMBERS = TensorDataset(torch.arange(20.0)[:, None], torch.arange(20) % 2)
+
+
+class Buckets:
+    """A sampler of batches that drops another sample in each epoch."""
+
+    def __iter__(self):
+        return iter(torch.randperm(20)[:19].view(-1, 1).tolist())
+
+
+def samples_of(**options):
+    data = TorchData(DataLoader(NUMBERS, **options), NUMBERS, classes=range(2))
+    batch = data.train_batch(np.arange(data.train_size), seed=0, epoch=0)
+    return batch.inputs.flatten().tolist()
+
+
+@pytest.mark.parametrize(
+    ("options", "samples"),
+    [
+        ({"sampler": torch_data.SubsetRandomSampler([7, 3, 5])}, [3, 5, 7]),
+        ({"sampler": [4, 4, 1]}, [1, 4, 4]),
+        ({"sampler": torch_data.SequentialSampler(range(3)), "batch_size": None}, [0, 1, 2]),
+        ({"batch_sampler": [[9, 2], [1]]}, [1, 2, 9]),
+        ({"batch_sampler": Buckets()}, range(20)),
+        ({"sampler": torch_data.DistributedSampler(NUMBERS, 4, 1)}, range(20)),
+        ({"collate_fn": lambda items: [*map(torch.stack, zip(*items, strict=True))]}, range(20)),
+    ],
+)
+def test_a_loader_stands_for_the_samples_that_it_selects(options, samples, caplog):
+    assert samples_of(**options) == list(samples) and not caplog.text
+
+
+def test_a_loader_that_draws_evenly_gets_a_warning(caplog):
+    sampler = torch_data.RandomSampler(NUMBERS, replacement=True, num_samples=5)
+    assert samples_of(sampler=sampler) == [*range(20)] and "draws 5 at random" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"sampler": torch_data.WeightedRandomSampler(range(20), 20)}, "weight the classes"),
+        ({"collate_fn": lambda items: [2 * x for x in torch_data.default_collate(items)]}, "stack"),
+        ({"collate_fn": list}, "collate_fn"),
+    ],
+)
+def test_a_loader_whose_meaning_would_be_lost_is_refused(options, words):
+    with pytest.raises(UserError, match=words):
+        samples_of(**options)
+
+
+def test_the_classes_of_the_validation_set_are_matched_by_name(caplog):
+    def folders(names):
+        found = Items(*((torch.zeros(2), number) for number in range(len(names))))
+        found.classes = list(names)
+        return found
+
+    def targets(validation):
+        data = TorchData(Subset(folders("abcd"), [0]), validation)
+        return data.validation_batch(np.arange(3)).targets.tolist()
+
+    assert targets(folders("abd")) == targets(Subset(folders("dba"), [2, 1, 0])) == [0, 1, 3]
+    with pytest.raises(UserError, match="validation set has the classes e, f, which"):
+        targets(folders("aef"))
+    (numbered := folders("abd")).target_transform = int
+    assert targets(numbered) == [0, 1, 2] and "target_transform must" in caplog.text
 
 
 def test_data_sets_without_items_by_index():

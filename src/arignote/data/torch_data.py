@@ -7,9 +7,10 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, IterableDataset, default_collate
+from torch.utils.data import DataLoader, IterableDataset, Subset, default_collate
 
-from arignote.base.errors import DataError, UserError
+from arignote.base.errors import DataError, UserError, shorten
+from arignote.base.log import ONCE, logger
 from arignote.data.base import Batch, Dataset, DictBatch, Split, as_batch, tensors_in
 from arignote.data.draws import (
     global_generators_restored,
@@ -17,9 +18,12 @@ from arignote.data.draws import (
     seed_global_generators,
 )
 from arignote.data.sharding import Indices
+from arignote.data.torch_samplers import selected
 
 _IGNORED = -100
 """`ignore_index` of torch's cross entropy."""
+_TRIED_BATCHES, _TRIED_ITEMS = 8, 4
+"""A `collate_fn` is compared with our own stacking on so many batches of so many items."""
 
 
 class TorchData(Dataset):
@@ -29,7 +33,7 @@ class TorchData(Dataset):
     class number, or floats (regression; then there are no classes). Floats, and bytes and booleans
     of inputs, become float32, other whole numbers int64. The global generators of torch (on the
     CPU), NumPy and `random` are seeded for each item by (seed, epoch, index), in validation by
-    index alone, and restored afterwards. Of a `DataLoader` only its data set is used.
+    index alone, and restored afterwards. A `DataLoader` stands for the samples that it selects.
 
     An input may also be a dict of these, and an item a dict whose target is `labels` or `label`.
     Lists in a dict become tensors, its booleans stay booleans, and its texts are left out.
@@ -42,7 +46,8 @@ class TorchData(Dataset):
 
         Raises:
             UserError: targets are class numbers without names, or a data set cannot be asked for an
-                item by number.
+                item by number, or a DataLoader weights or changes its samples, or the validation
+                set has classes that the training set lacks.
             DataError: a data set is empty, or its first item is not of the form.
         """
         self._splits: dict[Split, Any] = {
@@ -51,8 +56,9 @@ class TorchData(Dataset):
         }
         self.train_size, self.validation_size = map(len, self._splits.values())
         names = () if isinstance(classes, (str, int)) else tuple(classes)
-        names = names or getattr(self._splits["train"], "classes", ())
+        names = names or getattr(_whole(self._splits["train"]), "classes", ())
         self.classes = tuple(map(str, names))
+        self._numbers = _numbers_in_training(*map(_whole, self._splits.values()))
         first = self.train_batch(np.zeros(1, np.int64), seed=0, epoch=0)
         if not (self.classes or first.targets.is_floating_point() or isinstance(first, DictBatch)):
             raise UserError(
@@ -60,6 +66,24 @@ class TorchData(Dataset):
                 'classes=["cat", "dog"] or classes=range(10)'
             )
         self.sample_shape = tuple(tensors_in(first.inputs)[0].shape[1:])
+        for split, given in zip(self._splits, (train, validation), strict=True):
+            if isinstance(given, DataLoader) and given.batch_sampler is not None:
+                self._check_collate_fn(split, given.collate_fn)
+
+    def _check_collate_fn(self, split: Split, collate: Any) -> None:
+        """Raise a UserError unless it only stacks the items, since we do that ourselves."""
+        if collate is default_collate:
+            return
+        dataset = self._splits[split]
+        indices = np.linspace(0, len(dataset) - 1, _TRIED_BATCHES * _TRIED_ITEMS).astype(int)
+        with global_generators_restored():
+            for some in indices.reshape(_TRIED_ITEMS, _TRIED_BATCHES).T.tolist():
+                if not _only_stacks(collate, [dataset[index] for index in some]):
+                    raise UserError(
+                        f"TorchData: the DataLoader of the {split} set has a collate_fn that does "
+                        "more than stack the items: pad or change each item in __getitem__, or "
+                        "change the batch in the model's loss"
+                    )
 
     def train_batch(self, indices: Indices, *, seed: int, epoch: int) -> Batch:
         return self._batch("train", indices, seed=seed, epoch=epoch)
@@ -94,6 +118,9 @@ class TorchData(Dataset):
                 f"items of the {split} set are not tensors, arrays or numbers of one shape (for "
                 f"images, add ToTensor() to the transform; pad texts to one length): {reason}"
             ) from None
+        if split == "validation" and self._numbers and not targets.is_floating_point():
+            known = (targets >= 0) & (targets < len(self._numbers))
+            targets[known] = torch.tensor(self._numbers, device=targets.device)[targets[known]]
         if self.classes and targets.ndim == 1 and not targets.is_floating_point():
             wrong = ((targets < 0) | (targets >= len(self.classes))) & (targets != _IGNORED)
             if wrong.any():
@@ -103,6 +130,49 @@ class TorchData(Dataset):
                     f"expected 0..{len(self.classes) - 1}: name all classes in classes=..."
                 )
         return batch._replace(targets=targets)
+
+
+def _whole(dataset: Any) -> Any:
+    return _whole(dataset.dataset) if type(dataset) is Subset else dataset
+
+
+def _numbers_in_training(train: Any, validation: Any) -> list[int]:
+    """Return the training set's number for each class of the validation set; none if they agree.
+
+    Raises:
+        UserError: the training set lacks one.
+    """
+    ours, theirs = ([*map(str, getattr(each, "classes", ()))] for each in (train, validation))
+    numbering = [getattr(each, "class_to_idx", None) for each in (train, validation)]
+    if not ours or theirs == ours[: len(theirs)] or (numbering[0] and numbering[0] == numbering[1]):
+        return []
+    if getattr(validation, "target_transform", None) is not None:
+        logger.warning(
+            "the classes of the validation set differ from those of the training set, so its "
+            "target_transform must give them the training set's numbers",
+            extra=ONCE,
+        )
+        return []
+    if unknown := [name for name in theirs if name not in ours]:
+        raise UserError(
+            f"TorchData: the validation set has the classes {shorten(unknown)}, which the training "
+            "set lacks: remove them, or give both sets the same names"
+        )
+    return [ours.index(name) for name in theirs]
+
+
+def _only_stacks(collate: Any, items: list[Any]) -> bool:
+    try:
+        ours, theirs = as_batch(_collated(items)), as_batch(collate(items))
+    except (TypeError, ValueError, RuntimeError, AttributeError, KeyError):
+        return False
+    if isinstance(ours, DictBatch) and isinstance(theirs, DictBatch):
+        theirs = theirs._replace(inputs=[theirs.inputs.get(key) for key in ours.inputs])
+    own, other = (tensors_in([batch.inputs, batch.targets]) for batch in (ours, theirs))
+    return len(own) == len(other) and all(
+        first.shape == second.shape and first.allclose(second.to(first), 0, 0, equal_nan=True)
+        for first, second in zip(own, other, strict=True)
+    )
 
 
 def _as_numbers(tensor: torch.Tensor, *, bytes_are_numbers: bool = True) -> torch.Tensor:
@@ -133,7 +203,7 @@ def _collated_dicts(items: list[Mapping[str, Any]]) -> dict[str, torch.Tensor]:
 
 
 def _map_style(split: Split, given: Any) -> Any:
-    """The data set, also where its loader is given."""
+    """Return the data set, or the part of it that a given loader selects."""
     dataset: Any = given.dataset if isinstance(given, DataLoader) else given
     has_items = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
     if isinstance(dataset, IterableDataset) or not has_items:
@@ -141,6 +211,8 @@ def _map_style(split: Split, given: Any) -> Any:
             f"TorchData: the {split} set ({type(dataset).__name__}) cannot be asked for an item by "
             "index: give a torch.utils.data.Dataset with __getitem__ and __len__"
         )
+    indices = selected(split, given, len(dataset)) if isinstance(given, DataLoader) else None
+    dataset = dataset if indices is None else Subset(dataset, indices)
     if not len(dataset):
         raise DataError(f"TorchData: the {split} set is empty: give it an item")
     return dataset
