@@ -32,13 +32,15 @@ def name_for(rank: int, sample: Sequence[float], first: Sequence[float]) -> str:
     return f"{PREFIX}{rank}-{_NUMBERS.pack(allowed, *projections).hex()}"
 
 
-def agree(marks: Iterable[str], workers: int) -> bool:
-    """Return whether one of worker 0's samples matches a sample of each other worker."""
+def agree(marks: Iterable[str], workers: int) -> bool | None:
+    """Return whether a sample of worker 0 matches one of each other worker; None without any."""
     found: dict[int, list[tuple[float, ...]]] = defaultdict(list)
     for mark in marks:
         if mark.startswith(PREFIX):
             rank, _, numbers = mark.removeprefix(PREFIX).partition("-")
             found[int(rank)].append(_NUMBERS.unpack(bytes.fromhex(numbers)))
+    if not found:
+        return None
     return any(
         all(any(_is_near(own, theirs) for theirs in found[rank]) for rank in range(1, workers))
         for own in found[0]

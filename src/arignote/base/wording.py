@@ -321,6 +321,15 @@ def exchanges_itself(option: str) -> str:
     )
 
 
+def own_exchange_has_failed(rule: str) -> str:
+    """Return the error at the end of such a script."""
+    return (
+        "the workers have not trained together, because their weights differ at the end: the "
+        "script must start them alike and average all gradients, or use DistributedDataParallel as "
+        f"in {_GUIDE}; --rule {rule} had no effect"
+    )
+
+
 def rule_had_no_effect(rule: str) -> str:
     """Return the error at the end of a run in which the rule has trained nothing."""
     return (

@@ -11,11 +11,21 @@ from arignote.config.shares import as_likely_cause
 
 
 def check_rule_had_effect(
-    variables: Mapping[str, str], *, has_trained: bool, has_divided: bool
+    variables: Mapping[str, str],
+    *,
+    has_trained: bool,
+    has_divided: bool,
+    weights_agree: bool | None,
 ) -> None:
-    """Raise a UserError if a script has ended well, but its rule has trained nothing."""
-    if not (rule := variables.get(RULE_VARIABLE)) or has_trained:
+    """Raise a UserError if a script has ended well, but its rule has trained nothing.
+
+    Args:
+        weights_agree: None unless the script has exchanged tensors itself.
+    """
+    if not (rule := variables.get(RULE_VARIABLE)) or has_trained or weights_agree:
         return
+    if weights_agree is not None:
+        raise UserError(wording.own_exchange_has_failed(rule))
     if has_divided:
         shares = as_likely_cause(f"--shares {variables.get(SHARES_VARIABLE, '')}")
         raise UserError(f"no DistributedDataParallel module has trained; {shares}")

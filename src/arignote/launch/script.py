@@ -238,8 +238,11 @@ def run_script(
     if outcome.divided and outcome.exit_code:
         sys.stderr.write(f"arignote: {shares}\n")
     if not outcome.exit_code:
-        has_trained = outcome.taken_over or script.was_taken_over or outcome.weights_agree
+        has_trained = outcome.taken_over or script.was_taken_over
         check_rule_had_effect(
-            launched.environment, has_trained=has_trained, has_divided=outcome.divided
+            launched.environment,
+            has_trained=has_trained,
+            has_divided=outcome.divided,
+            weights_agree=outcome.weights_agree,
         )
     return outcome.exit_code

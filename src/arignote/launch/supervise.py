@@ -67,8 +67,8 @@ class Outcome:
     """Whether a worker has left a copy with `arignote.snapshot`."""
     taken_over: bool = False
     """Whether a DDP module has trained with the rule of `arignote run --rule`."""
-    weights_agree: bool = False
-    """Whether a script has exchanged its tensors itself, and has ended with equal weights."""
+    weights_agree: bool | None = None
+    """Whether a script has ended with equal weights, if it has exchanged its tensors itself."""
     divided: bool = False
     """Whether shares have changed the script's batches."""
     joined: bool = False

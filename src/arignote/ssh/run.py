@@ -120,8 +120,8 @@ class Run:
             raise self._error_for(cause, advice)
         check_rule_had_effect(
             self._job.variables,
-            has_trained=control.TAKEN_OVER in self._marks
-            or weight_marks.agree(attempt.marks, sum(host.slots for host in self._placed)),
+            has_trained=control.TAKEN_OVER in self._marks,
+            weights_agree=weight_marks.agree(attempt.marks, sum(one.slots for one in self._placed)),
             has_divided=control.DIVIDED in self._marks,
         )
         if control.ALONE in self._marks:

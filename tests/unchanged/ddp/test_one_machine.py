@@ -12,6 +12,8 @@ import torch
 from pretended_hosts import run_on_hosts
 
 from arignote.base import weight_marks
+from arignote.base.errors import UserError
+from arignote.launch.rule_effect import check_rule_had_effect
 from arignote.unchanged.checks import same_batches
 from arignote.unchanged.groups.own_address import master_instead
 
@@ -154,7 +156,11 @@ def test_marks_allow_for_rounding_and_need_all_workers():
     assert weight_marks.agree(["taken", mark(0, 0), mark(1, 0.003)], 2)
     assert not weight_marks.agree([mark(0, 0), mark(1, 0.2)], 2)
     assert not weight_marks.agree([mark(0, 0), mark(1, 0)], 3)
-    assert not weight_marks.agree([], 1)
+    assert weight_marks.agree([], 1) is None
+    with pytest.raises(UserError, match="weights differ at the end"):
+        check_rule_had_effect(
+            {"ARIGNOTE_RULE": "auto"}, has_trained=False, has_divided=False, weights_agree=False
+        )
     # Under MPI, a line on stderr carries the name.
     assert re.fullmatch(r"[\w-]{1,255}", mark(1000, 0))
 
@@ -163,10 +169,10 @@ def test_marks_allow_for_rounding_and_need_all_workers():
     ("how", "rule", "agree"),
     [
         ("averages", "auto", True),
-        ("same data", "auto", False),
+        ("same data", "auto", None),
         pytest.param("averages", "trickle", True, marks=pytest.mark.slow),
         pytest.param("at first", "auto", False, marks=pytest.mark.slow),
-        pytest.param("logs", "auto", False, marks=pytest.mark.slow),
+        pytest.param("logs", "auto", None, marks=pytest.mark.slow),
     ],
 )
 def test_a_script_may_average_its_own_gradients(cli, how, rule, agree):

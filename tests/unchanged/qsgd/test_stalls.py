@@ -111,6 +111,7 @@ def test_a_worker_that_does_not_answer_is_named(cli):
 
 def test_a_batch_too_few_is_named_although_the_workers_would_wait_on(cli):
     first, _ = said_by(cli, "reduces", code=1)
+    assert first.count("number of batches") == 2 and "number of batches" in first.splitlines()[-1]
     assert re.search(r"after 10 backward .* worker 1 on b is at all_reduce .* of batches", first)
 
 

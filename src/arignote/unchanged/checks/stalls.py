@@ -87,7 +87,9 @@ def parted(
                 advice = f"one has probably left its loop, so {wording.SAME_NUMBER_OF_BATCHES}"
             here = f"waits at {own.place()} after {own.passes:,} backward passes, but"
             there = f"is at {theirs.place()} after {theirs.passes:,}"
-            if differs and own.calls > theirs.calls:
+            if goes_on:
+                there = f"has begun a further batch, and is at {theirs.place()}"
+            elif own.calls > theirs.calls:
                 # The call has returned, as on a GPU, or the backend has paired it with the other.
                 here, there = f"has begun {calls[theirs.calls]}, where", f"{there} backward passes"
             return f"{names[rank]} {here} {names[other]} {there}: {advice}"
@@ -160,7 +162,8 @@ class StallWatch:
         self._asked_at = 0.0
         self._unanswered: Counter[int] = Counter()
         self._patience: dict[str, float] = defaultdict(lambda: SPEAK_SECONDS)
-        self._has_parted = False
+        self._cause = ""
+        """Why the workers cannot go on, once one of them has found that."""
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="stalls", daemon=True)
 
@@ -203,26 +206,26 @@ class StallWatch:
             self.inside, self._since = "", time.monotonic()
 
     def _explain_failure(self, error: Exception) -> None:
-        """gloo only says that a connection was closed."""
+        """gloo only says that a connection was closed, or that a wait has timed out."""
         from arignote.base import failure
 
         is_lost = isinstance(error, LostWorkerError) or failure.has_lost_peer(str(error))
-        if not (is_lost and control.is_qsgd(control.running_rule())):
+        if not control.is_qsgd(control.running_rule()):
             return
-        deadline, line = time.monotonic() + _NOTE_SECONDS, ""
-        while not line and time.monotonic() < deadline:
+        deadline, rank = time.monotonic() + _NOTE_SECONDS, self._workers.rank
+        while is_lost and not self._cause and time.monotonic() < deadline:
             time.sleep(_NOTE_SECONDS / _LOOKS)
             with self._lock:
                 self._read()
-                line = parted(self._workers.rank, self._positions(), self._own_calls(), self._names)
-                self._has_parted |= bool(line)
-        failure.likely_cause = failure.likely_cause or line
+                line = parted(rank, self._positions(), self._own_calls(), self._names)
+                self._cause = self._cause or line
+        failure.likely_cause = failure.likely_cause or self._cause
 
     def _watch(self) -> None:
         while not self._is_over.wait(SPEAK_SECONDS / _LOOKS):
             with self._lock:
                 self._read()
-                if control.is_qsgd(control.running_rule()) and not self._has_parted:
+                if control.is_qsgd(control.running_rule()) and not self._cause:
                     self._look(time.monotonic())
 
     def _read(self) -> None:
@@ -231,8 +234,8 @@ class StallWatch:
             while note := self._notes.take(other):
                 calls, position = note.value
                 self._unanswered[other] = 0
-                if calls is None and position is None:
-                    self._has_parted = True  # That worker has said why.
+                if isinstance(position, str):
+                    self._cause = position  # That worker has said it.
                 elif position is None:
                     self._notes.send([other], [calls, self._position()])
                 elif calls in (None, self._calls[-1][0]):
@@ -252,8 +255,8 @@ class StallWatch:
         if own.has_left or _another_speaks(rank, positions):
             return
         if line := parted(rank, positions, self._own_calls(), self._names):
-            self._has_parted = True
-            self._notes.send(self._workers.others, [None, None])
+            self._cause = line
+            self._notes.send(self._workers.others, [None, line])
             say(line)
         # Our own backend names those for which its calls wait.
         elif not (own.inside and dist.is_initialized() and dist.get_backend() == "arignote"):

@@ -36,7 +36,7 @@ def session_for(module: nn.Module, call: str, rule: RuleSpec, **options: Any) ->
         start=call,
         rule_option=rule_option(control.AUTO_RULE),
         mean_of_loss="an all_reduce of the loss",
-        sharding="a DistributedSampler",
+        sharding="a DistributedSampler with the global rank, and not LOCAL_RANK",
         rank="rank",
         without_drift_check=f"without {rule_option()}, {plain}",
     )
