@@ -166,9 +166,10 @@ def _only_stacks(collate: Any, items: list[Any]) -> bool:
         ours, theirs = as_batch(_collated(items)), as_batch(collate(items))
     except (TypeError, ValueError, RuntimeError, AttributeError, KeyError):
         return False
-    if isinstance(ours, DictBatch) and isinstance(theirs, DictBatch):
-        theirs = theirs._replace(inputs=[theirs.inputs.get(key) for key in ours.inputs])
-    own, other = (tensors_in([batch.inputs, batch.targets]) for batch in (ours, theirs))
+    inputs: Any = theirs.inputs
+    if isinstance(ours, DictBatch) and isinstance(inputs, dict):
+        inputs = [inputs.get(key) for key in ours.inputs]
+    own, other = tensors_in([ours.inputs, ours.targets]), tensors_in([inputs, theirs.targets])
     return len(own) == len(other) and all(
         first.shape == second.shape and first.allclose(second.to(first), 0, 0, equal_nan=True)
         for first, second in zip(own, other, strict=True)
