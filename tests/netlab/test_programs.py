@@ -30,6 +30,7 @@ NEWS = (
     "starting ",
     "they connect ",
     "the gradients travel ",
+    "auto keeps ",
     "2 hosts train ",
     "brought back ",
 )

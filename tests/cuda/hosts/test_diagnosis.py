@@ -35,3 +35,24 @@ def test_a_wrong_interface_is_named_before_nccl_connects(hosts):
     variables = "ARIGNOTE_CONNECT=direct NCCL_SOCKET_IFNAME=lo"
     output = hosts.run("--rule qsgd cases.py ours", variables=variables, code=1)
     assert "init_process_group may fail or hang, because NCCL uses lo on" in output
+
+
+FAILS_ON_B = """
+import os, sys, torch, torch.distributed as dist
+rank = int(os.environ["RANK"])
+torch.cuda.set_device(rank if "global" in sys.argv else 0)
+dist.init_process_group("nccl")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8).cuda())
+for step in range(1000):
+    if (rank, step) == (1, 3):
+        raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
+    (loss := model(torch.randn(4, 8).cuda()).sum()).backward()
+    loss.item()
+"""
+
+
+@pytest.mark.parametrize(("habit", "advice"), [("", "--shares 2,1"), ("global", "LOCAL_RANK")])
+def test_a_failure_on_b_ends_with_its_remedy_and_hides_the_stack_of_nccl(hosts, habit, advice):
+    (hosts.project / "fails.py").write_text(FAILS_ON_B)
+    output = hosts.run(f"--rule qsgd:bits=32 fails.py {habit}", code=1)
+    assert advice in output.splitlines()[-1] and "frame #" not in output, output
