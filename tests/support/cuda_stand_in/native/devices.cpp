@@ -173,6 +173,12 @@ CUresult cuDevicePrimaryCtxGetState(CUdevice device, unsigned* flags, int* is_ac
   return CUDA_SUCCESS;
 }
 
+// Torch asks for this when it describes an error, to learn whether the driver keeps a log.
+CUresult cuDriverGetVersion(int* version) {
+  *version = 0;
+  return CUDA_ERROR_NOT_SUPPORTED;
+}
+
 CUresult cuCtxGetCurrent(CUcontext* context) {
   *context = reinterpret_cast<CUcontext>(&has_context[chosen_device]);
   return CUDA_SUCCESS;
