@@ -28,7 +28,9 @@ _PROGRESS_SECONDS = {True: 0.2, False: 10.0}
 """The time between two reports of a transfer's progress, on a terminal (True) and in a file."""
 _ESTIMATE_SECONDS = 3.0
 _AFTER_BAR = re.compile(rb"([\r\b\x1b][^\r\n]*?)(arignote: )")
-_OF_WATCHDOG = re.compile(rb"(\[rank0\]: ?)?\[E\d+ [\d:.]+ \w+\.cpp:|terminate called after throwing")
+_OF_WATCHDOG = re.compile(
+    rb"(\[rank0\]: ?)?\[E\d+ [\d:.]+ \w+\.cpp:|terminate called after throwing"
+)
 """So torch begins a C++ stack. It prints one on each worker if any other worker has failed."""
 _MOST_BYTES = 1 << 16
 _ERASE = b"\r\x1b[K"

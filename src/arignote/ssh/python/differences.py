@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
+from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import shorten
 from arignote.ssh.connection import Event
 from arignote.ssh.login import TAKE_COPY
@@ -14,7 +15,9 @@ from arignote.ssh.python import installed
 
 _IGNORED = frozenset({"pip", "setuptools", "wheel", "uv", "arignote"})
 """These only install others, and Arignote has a check of its own."""
-_OF_TORCH = re.compile(r"torch(vision|audio|codec)?|(pytorch-)?triton.*|(nvidia|cuda)-(?!ml-py).*")
+_OF_TORCH = re.compile(
+    rf"torch(vision|audio|codec)?|(pytorch-)?triton.*|(nvidia|{ACCELERATOR})-(?!ml-py).*"
+)
 """These packages follow the build of torch."""
 _FAILED_IMPORT = re.compile("ModuleNotFoundError|ImportError")
 

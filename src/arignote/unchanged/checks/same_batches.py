@@ -19,6 +19,7 @@ from torch import Tensor
 
 from arignote.base import control, internals, wording
 from arignote.base.internals import reducer
+from arignote.base.internals.ddp import can_replace_reducer
 from arignote.comm.waiting import say
 from arignote.session.record import of_process
 
@@ -38,7 +39,7 @@ _patches: list[internals.Holder] = []
 
 def watch_wrappers() -> None:
     """See the inputs of the script's DDP modules."""
-    if hasattr(torch.nn.parallel.DistributedDataParallel, "_pre_forward"):
+    if can_replace_reducer():
         _patches.append(reducer.patch_of_inputs(_before_wrapper).hold())
 
 
