@@ -144,7 +144,7 @@ def test_a_new_wrapper_is_judged_anew(cli):
     for name, one in run_jobs(cli, "ab", stay + follow).items():
         choices = ["hands", "keeps" if name in stay else "hands"]
         assert one.has_learned, f"{name}: {one}"
-        assert re.findall(": auto (hands|keeps) ", one.said) == choices, f"{name}: {one}"
+        assert re.findall(r"\bauto (hands|keeps) ", one.said) == choices, f"{name}: {one}"
         assert (one.results[0] == one.results[1]) == (name in stay), f"{name}: {one}"
         assert ("an earlier model goes on" in one.said) == (name == "FirstModelTrainsOn"), one
         assert "weights of DDP" not in one.said, f"{name}: {one}"

@@ -22,10 +22,11 @@ from torch.optim import Optimizer
 
 from arignote.base import control, internals, weight_marks, wording
 from arignote.base.internals.ddp import Collective
+from arignote.base.internals.fsdp import is_creating_state
 from arignote.comm.waiting import say
 from arignote.session.record import of_process
 from arignote.unchanged.checks.payloads import payload_of
-from arignote.unchanged.unsupported import rule_option
+from arignote.unchanged.unsupported import rule_option, sharding
 
 _NEARLY_ALL = 0.9
 _MANY_ELEMENTS = 4096
@@ -58,7 +59,10 @@ class OwnExchange:
 
     def before_step(self, optimizer: Optimizer) -> None:
         """An optimizer makes a step."""
-        if of_process.rank is None or not self._follows(optimizer):
+        # FSDP has its own exchange, and a load may make a step only to create the state.
+        if of_process.rank is None or sharding.meshes or is_creating_state(optimizer):
+            return
+        if not self._follows(optimizer):
             return
         carried, self._carried = self._carried, 0
         gradients = (weight.numel() for weight in _trained(optimizer) if weight.grad is not None)

@@ -74,6 +74,7 @@ cuda = SimpleNamespace(
     set_rng_state=_set_random_state,
     current_stream=streams.current_stream,
     is_current_stream_capturing=lambda: False,
+    empty_cache=lambda: None,
     stream=streams.on_stream,
     Stream=streams.Stream,
     Event=streams.Event,
