@@ -13,6 +13,7 @@ from torch import Tensor
 
 from arignote.base.accelerator import Reading
 from arignote.base.checksums import checksum_of
+from arignote.base.internals import is_wrapper
 from arignote.replica.base import real
 
 Values = NDArray[np.float64]
@@ -24,6 +25,12 @@ def every(tensor: Tensor, stride: int) -> Tensor:
     if tensor.is_contiguous() or tensor.ndim == 1:
         return tensor.detach().view(-1)[::stride]
     return tensor.detach().take(torch.arange(0, tensor.numel(), stride, device=tensor.device))
+
+
+def can_sample(tensor: Tensor) -> bool:
+    """Return whether `tensor` has elements that `sample` can read."""
+    is_plain = tensor.layout == torch.strided and not is_wrapper(tensor)
+    return is_plain and not (tensor.is_meta or tensor.is_quantized) and tensor.numel() > 0
 
 
 def sample(tensor: Tensor, elements: int = 64) -> Tensor:

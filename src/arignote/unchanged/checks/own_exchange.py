@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from arignote.base import control, internals, weight_marks, wording
+from arignote.base import control, weight_marks, wording
 from arignote.base.internals.ddp import Collective
 from arignote.base.internals.fsdp import is_creating_state
 from arignote.comm.waiting import say
@@ -90,8 +90,10 @@ class OwnExchange:
         followed = self._optimizer and self._optimizer()
         self._other_steps = 0 if followed is optimizer else self._other_steps + 1
         if followed is None or self._other_steps > _MOST_OTHER_STEPS:
+            from arignote.replica.probe import can_sample
+
             self._optimizer, self._other_steps, self._samples = weakref.ref(optimizer), 0, []
-            weights = sorted(filter(_is_plain, _trained(optimizer)), key=Tensor.numel)
+            weights = sorted(filter(can_sample, _trained(optimizer)), key=Tensor.numel)
             # A copy from another device would wait for the GPU.
             self._weights = [w for w in weights if w.device == weights[-1].device][:_TENSORS]
         return not self._other_steps
@@ -99,9 +101,9 @@ class OwnExchange:
     def _take_sample(self) -> None:
         from arignote.base import accelerator
         from arignote.replica.base import real
-        from arignote.replica.probe import sample
+        from arignote.replica.probe import can_sample, sample
 
-        weights = list(filter(_is_plain, self._weights))
+        weights = list(filter(can_sample, self._weights))
         if weights and not accelerator.is_capturing(device := weights[0].device):
             parts = [sample(real(weight.data)).to(device, torch.float32) for weight in weights]
             self._samples = [*self._samples[:1], torch.cat(parts)]
@@ -115,11 +117,6 @@ class OwnExchange:
 def _trained(optimizer: Optimizer) -> list[Tensor]:
     weights = (weight for group in optimizer.param_groups for weight in group["params"])
     return [weight for weight in weights if weight.requires_grad]
-
-
-def _is_plain(weight: Tensor) -> bool:
-    is_dense = weight.layout == torch.strided and not internals.is_wrapper(weight)
-    return is_dense and not weight.is_meta and weight.numel() > 0
 
 
 own_exchange = OwnExchange()

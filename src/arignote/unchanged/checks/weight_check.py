@@ -21,7 +21,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from torch import Tensor, nn
+from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from arignote.base import accelerator, control, internals, wording
@@ -30,7 +30,7 @@ from arignote.comm.base import Communicator
 from arignote.comm.notes import Notes, Topic
 from arignote.comm.waiting import say
 from arignote.replica.base import real
-from arignote.replica.probe import sample
+from arignote.replica.probe import can_sample, sample
 from arignote.session.process import process
 from arignote.unchanged.unsupported import rule_option
 
@@ -223,9 +223,7 @@ class WeightCheck:
             for name, parameter in module.named_parameters()
             if name in self._names
         )
-        tensors = {
-            name: real(parameter.data) for name, parameter in named if _can_sample(parameter)
-        }
+        tensors = {name: real(parameter.data) for name, parameter in named if can_sample(parameter)}
         device = next((tensor.device for tensor in tensors.values()), None)
         if device is None or accelerator.is_capturing(device):
             self.close()
@@ -298,11 +296,6 @@ class WeightCheck:
         else:
             say(wording.weights_differ(*facts))
         self.close()
-
-
-def _can_sample(parameter: Tensor) -> bool:
-    is_plain = parameter.layout == torch.strided and not internals.is_wrapper(parameter)
-    return is_plain and not (parameter.is_meta or parameter.is_quantized) and parameter.numel() > 0
 
 
 def _checksum(layout: Layout) -> int:
