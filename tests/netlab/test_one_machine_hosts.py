@@ -10,7 +10,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 PYTHON = shlex.quote(sys.executable)
 RUN = f"{PYTHON} -m arignote run --hosts localhost,b"
 NO_FIREWALL = "for n in 0 1; do $ON h$n nft flush ruleset; done"
-REAL_SSH = "unset PRTE_MCA_plm_ssh_agent OMPI_MCA_plm_rsh_agent HYDRA_LAUNCHER_EXEC"
 HABITS = """
 import os, sys
 os.environ.update(MASTER_ADDR="localhost", MASTER_PORT="29500")
@@ -82,7 +81,7 @@ no IPv6 to the master port at first, so that its workers take the NAT."""
 def test_a_script_with_its_own_address_and_exchange_trains(lab, options, habit, firewall):
     """MPI is installed, but b lacks the folder."""
     command = f"note run {RUN} {options} train.py {habit}"
-    lab("\n".join([firewall, REAL_SSH, command]), HABITS, has_mpi=True)
+    lab("\n".join([firewall, command]), HABITS, has_mpi=True)
     said = lab.log("run")
     assert "trained with 2" in said and "together" not in said and "anyone" not in said
     assert ("changes nothing so far" in said) == bool(options)

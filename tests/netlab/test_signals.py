@@ -56,7 +56,6 @@ def slurmlab(netlab_anywhere: Any) -> Any:
     (lab.folder / "bin").mkdir()
     (lab.folder / "bin/ssh").touch(0o755)
     lab.environment["PATH"] = f"{lab.folder / 'bin'}:{lab.environment['PATH']}"
-    lab.environment["SLURMLAB_USERS"] = ""
 
     def start(start_slurm: str, *command: str) -> int:
         change = f"subprocess.Popen, script['start_slurm'] = Late, lambda *_: {start_slurm}"

@@ -14,6 +14,12 @@ def firewall(port=29500):
 
 
 UBUNTU = 'sed "s/.* h$N$/127.0.1.1 h$N/" /etc/hosts > hosts$N; mount --bind hosts$N /etc/hosts'
+DOCKER = """
+ip link add docker0 type bridge; ip address add 172.17.0.1/16 dev docker0
+ip link add container type veth peer name inner; ip link set container master docker0 up
+ip link set inner up; ip link set docker0 up
+"""
+"""Docker's bridge with a running container. It has the same address on all hosts."""
 IPV6 = """
 ip -4 address flush dev eth0
 ip address add fd77::$((N + 1))/64 dev eth0 nodad
