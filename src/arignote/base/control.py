@@ -1,7 +1,8 @@
 """What workers tell the launcher by files, and how processes end with their parent.
 
 Workers on the launcher's host leave files for it in the control folder. Those on other hosts do not
-see the folder. There, our trainer has the run's events, and a script names the files on stderr.
+see the folder, and name the files on stderr. Our trainer only does so until it has joined, since it
+then has the run's events.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ _OPEN_MPI = ("PRTE_MCA_prte_tmpdir_base", "OMPI_MCA_orte_tmpdir_base")
 """The variables for the folder of Open MPI's launcher on all hosts (versions 5 and 4)."""
 INTERRUPT = signal.SIGUSR2
 """The signal that a user's script gets on Ctrl-C."""
+STARTED = "started"
+"""File: MPI's launcher has connected its daemons, and started a worker."""
 JOINED = "joined"
 """File: all workers have joined MPI."""
 LOADED = "loaded"
@@ -82,6 +85,10 @@ FAILED, LOST = "failed", "lost"
 RELAY_VARIABLE = "ARIGNOTE_RELAY"
 """It is set if the launcher creates the file that a line on stderr names after `RELAYED`."""
 RELAYED = "arignote-mark: "
+LAUNCHER_VARIABLE = "ARIGNOTE_LAUNCHER_ID"
+"""It is set for our trainer. It tells apart the runs of containers that share /tmp."""
+HOME_VARIABLE = "ARIGNOTE_LAUNCHERS_HOME"
+"""It has the home folder of the user who has started our trainer on several hosts."""
 _STREAMS = {"stdout": 1, "stderr": 2}
 _PR_SET_PDEATHSIG = 1
 _RANKS = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "SLURM_PROCID")
@@ -189,10 +196,11 @@ def host_of(rank: int, own_name: str) -> str:
 
 def mark(name: str) -> None:
     """Leave an empty file for the launcher."""
+    is_of_start = name.startswith((STARTED, joining(""), JOINED))
     with suppress(OSError):
         if (here := folder()) is not None:
             (here / name).touch()
-        elif RELAY_VARIABLE in os.environ:
+        elif RELAY_VARIABLE in os.environ or (is_of_start and LAUNCHER_VARIABLE in os.environ):
             # A progress bar may have left a line unfinished.
             os.write(2, f"\n{RELAYED}{name}\n".encode())
 

@@ -19,12 +19,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from arignote.base.channel import peer_of
+from arignote.base.control import LAUNCHER_VARIABLE
 
 FORK_SERVER = "arignote.launch.forkserver.server"
 SHARED_SERVER = "ARIGNOTE_FORK_SERVER"
 """This variable holds the process id and the name of a server for several runs in a row."""
-LAUNCHER_VARIABLE = "ARIGNOTE_LAUNCHER_ID"
-"""It tells apart the runs of containers that share /tmp and have their folders at the same path."""
 FILES_VARIABLE = "ARIGNOTE_MEMORY_FILES"
 """It tells a script which of its open files hold copies of its state, as JSON by rank."""
 DYING_SECONDS = 60.0

@@ -58,6 +58,12 @@ class Launched:
     """The variables that the caller of `prepare` has set for all workers."""
     secrets_left: list[str] = field(default_factory=list)
     """The secret variables of common libraries that some workers do not get."""
+    job: Job | None = None
+    """That from which the flavor has made `argv`."""
+    problem: str = ""
+    """Why the hosts do not reach each other, if a trial has shown that (`host_setup.py`)."""
+    doubt: str = ""
+    """What else may keep MPI from connecting them."""
 
     def shell(self) -> str:
         """The command as one would type it in a shell."""
@@ -124,8 +130,9 @@ def prepare(
     here = on_one_host or any(is_here(host.name) for host in hosts)
     all_get_all = found.flavor.forwards_all or all(is_here(host.name) for host in hosts)
     left = [] if all_get_all else secrets_left(environment, job.environment)
+    flavor, forwarded = found.flavor, job.environment
     return Launched(
-        argv, environment, found.flavor, job.environment, local_processes, here, variables, left
+        argv, environment, flavor, forwarded, local_processes, here, variables, left, job
     )
 
 

@@ -66,7 +66,7 @@ if os.path.isdir({folder!r}):
     os.chdir({folder!r})
 for path in {needed!r}:
     os.path.exists(path) or sys.exit("it has no " + path)
-os.execv(sys.executable, [sys.executable, "-m", "arignote.launch.hostcheck", *{options!r}])
+os.execv(sys.executable, [sys.executable, "-m", {module!r}, *{options!r}])
 """
 
 
@@ -193,23 +193,39 @@ def run_child(
     return f"unusable ({lines[-1].strip() if lines else f'exit code {child.returncode}'})"
 
 
-def remote_python(host: str) -> list[str]:
-    """The command line that runs Python on `host`; Python reads its program from stdin.
+def start_program(
+    module: str, options: Sequence[str], environment: Mapping[str, str], needed: Sequence[str] = ()
+) -> str:
+    """Return a program for `remote_python` that runs `module` as a worker there would be run.
+
+    The variables are in the program, since other users can read a command line.
+    """
+    return _START.format(
+        module=module,
+        options=list(options),
+        environment=dict(environment),
+        folder=str(Path.cwd()),
+        needed=list(needed),
+    )
+
+
+def remote_python(host: str, words: Sequence[str] = ("-",)) -> list[str]:
+    """The command line that runs Python on `host`, by default with a program from stdin.
 
     It uses srun in a Slurm allocation, else the remote shell that the user has set for MPI, or ssh.
     """
     allocation = find_allocation()
     if allocation is not None and allocation.scheduler == "Slurm":
         options = ["--overlap", "--nodes=1", "--ntasks=1", "--mpi=none", f"--nodelist={host}"]
-        return ["srun", *options, sys.executable, "-"]
+        return ["srun", *options, sys.executable, *words]
     if is_here(host):
-        return [sys.executable, "-"]
+        return [sys.executable, *words]
     named = next(filter(None, map(os.environ.get, _REMOTE_SHELLS)), "ssh")
     # Open MPI takes a list and prefers the first.
     shell = shlex.split(named.partition(":")[0])
     # Fail instead of asking for a password.
     options = ["-x", "-oBatchMode=yes"] if Path(shell[0]).name == "ssh" else []
-    return [*shell, *options, host, "exec", shlex.quote(sys.executable), "-"]
+    return [*shell, *options, host, "exec", *map(shlex.quote, [sys.executable, *words])]
 
 
 def ask_hosts(
@@ -230,13 +246,8 @@ def ask_hosts(
 
     def ask(host: str) -> HostFacts | str:
         others = [other for other in hosts if other != host]
-        program = _START.format(
-            # In the program, since other users can read a command line.
-            environment=dict(environment),
-            folder=str(Path.cwd()),
-            needed=list(needed),
-            options=["--with-torch", *others] if with_torch else [],
-        )
+        options = ["--with-torch", *others] if with_torch else []
+        program = start_program("arignote.launch.hostcheck", options, environment, needed)
         command = remote_python(host)
         try_it = f"try `{shlex.join([*command[:-1], '-V'])}`"
         try:

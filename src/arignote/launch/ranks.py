@@ -61,6 +61,6 @@ if __name__ == "__main__":
     # By this the script's child processes know that they are not the worker (session/children.py).
     os.environ["ARIGNOTE_STARTED"] = str(os.getpid())
     if "ARIGNOTE_RELAY" in os.environ and os.environ["RANK"] == "0":
-        # This is `control.mark(STARTED)` of `supervise.py`: MPI's daemons have connected.
+        # This is `control.mark(STARTED)`: MPI's daemons have connected.
         os.write(2, b"arignote-mark: started\n")
     os.execvp(command[0], command)

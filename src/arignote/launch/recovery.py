@@ -24,6 +24,7 @@ from arignote.launch.ending import reason
 from arignote.launch.flavors.slurm import start_beside
 from arignote.launch.forkserver.step import READY
 from arignote.launch.forkserver.stub import REPLACEABLE
+from arignote.launch.host_setup import HostSetup, find_setup
 from arignote.launch.hostcheck import silent_hosts
 from arignote.launch.hosts import named_hosts
 from arignote.launch.output import Screen
@@ -138,24 +139,39 @@ class Recovery(ABC):
         self._restarts_left, self.why = restarts, ""
         self._ended_at = 0.0
         """When the last workers that trained ended."""
+        self._setup: HostSetup | None = None
 
     def run(self, launched: Launched, name: str) -> Outcome:
         """Return how the last workers ended; `name` tells this run's fork server from others."""
         with closing(ForkServer(name)) as server:
             while True:
+                # It imports torch while the hosts are tried.
+                fork_server = server.ensure(launched)
                 outcome = Supervisor(
-                    launched,
+                    self._set_up(launched),
                     self.settings,
                     self._screen,
                     script=self.is_script,
                     must_leave=self.must_leave,
                     asked=self._asked,
-                    fork_server=server.ensure(launched),
+                    fork_server=fork_server,
                     recovers=self.recovers,
                 ).run()
+                before = self.settings
                 if not self.goes_on(outcome):
                     return outcome
                 launched = self.prepare(outcome, launched)
+                # After the death of a mere worker, another trial would only cost time.
+                if self.settings != before or outcome.death is None or not outcome.death.signal:
+                    self._setup = None
+
+    def _set_up(self, launched: Launched) -> Launched:
+        if self._setup is None:
+            self._setup = find_setup(self.settings, launched)
+            if self._setup.problem:
+                # The user may have opened those ports that MPI is set to use.
+                self._screen.line(f"arignote: warning: {self._setup.problem}", error=True)
+        return self._setup.given_to(launched)
 
     def must_leave(self) -> bool:
         """Return whether the workers must save and exit now, for another reason than a signal."""

@@ -38,9 +38,11 @@ _AFTER_FAILURE_HERE_SECONDS = 0.2
 _AFTER_END_SECONDS = 30.0
 _LOOK_SECONDS = 0.5
 _TERMINATE_SECONDS = 1.5
-_CONNECT_SECONDS = 10.0
-_STARTED = "started"
-"""File: `ranks.py` has begun a script's worker 0, in a run with other hosts."""
+CONNECT_SECONDS = 20.0
+"""If MPI has not connected the hosts by then, a line says so."""
+_STALLED = f"MPI has not connected the hosts within {CONNECT_SECONDS:g} s"
+_NO_CAUSE = "a worker is still starting, or a port is blocked; `arignote doctor` tries the hosts"
+_OR_SSH = "with --set launch.launcher=ssh, the run needs only ssh"
 _LATE, _ASKED, _ASKED_AGAIN = "not all workers have joined", "asked to stop", "asked again"
 
 
@@ -119,13 +121,20 @@ class Supervisor:
         self._has_forked = False
         is_script_on_hosts = control.RELAY_VARIABLE in launched.environment
         self._could_use_ssh = is_script_on_hosts and find_allocation() is None
+        is_trainer = control.LAUNCHER_VARIABLE in launched.variables
+        self._may_stall = is_script_on_hosts or (is_trainer and not launched.local_processes)
+        """Whether workers on several hosts tell how far their start is, and no line has yet."""
         self._workers_left = True
         """Whether this host's fork server, if there is one, still has workers."""
         self._open_to_all = launched.flavor.stays_on_host and launched.local_processes > 0
         """Whether the MPI launcher listens on all interfaces without need."""
 
     def run(self) -> Outcome:
-        """Start the processes, watch them, and return once none is left."""
+        """Start the processes, watch them, and return once none is left.
+
+        Raises:
+            UserError: the start has stalled, and a trial has shown why.
+        """
         with (
             stop_signals(self._asked),
             _control_folder() as folder,
@@ -167,6 +176,8 @@ class Supervisor:
         if process.stdin is not None:
             process.stdin.close()
         self._screen.refresh()
+        if why == _STALLED:
+            raise UserError(self._with_way_out(f"{_STALLED}, because {self._launched.problem}"))
         cause = find_cause(_worker_ends(folder), self._run_end(process, folder, by_itself))
         outcome = Outcome(
             cause.exit_code,
@@ -187,8 +198,11 @@ class Supervisor:
             ended_at=ended_at,
         )
         self._show_held_lines(outcome, by_script=cause.by_script)
-        if outcome.exit_code and not self._asked and not (folder / _STARTED).exists():
-            self._name_ssh("MPI has started no worker")
+        has_started = (folder / control.STARTED).exists()
+        if outcome.exit_code and self._could_use_ssh and not (self._asked or has_started):
+            self._explain(
+                "MPI has started no worker, and it needs all ports open in both directions"
+            )
         return outcome
 
     def _stdin(self) -> int | None:
@@ -212,8 +226,10 @@ class Supervisor:
             now = time.monotonic()
             if joined or not self._is_connecting(folder):
                 connected_at = now
-            elif now - connected_at > _CONNECT_SECONDS:
-                self._name_ssh(f"MPI has not connected the hosts within {_CONNECT_SECONDS:g} s")
+            elif now - connected_at > CONNECT_SECONDS:
+                if self._launched.problem:
+                    return _STALLED
+                self._explain(f"{_STALLED}: {self._launched.doubt or _NO_CAUSE}")
             self._screen.refresh()
             if process.stdin is not None:
                 _pass_on_keyboard(process.stdin)
@@ -241,19 +257,18 @@ class Supervisor:
 
     def _is_connecting(self, folder: Path) -> bool:
         """Return whether MPI's daemons or the workers are trying to reach each other."""
-        if not self._could_use_ssh:
+        if not self._may_stall:
             return False
-        return not (folder / _STARTED).exists() or any(folder.glob(control.joining("*")))
+        return not (folder / control.STARTED).exists() or any(folder.glob(control.joining("*")))
 
-    def _name_ssh(self, problem: str) -> None:
-        """Say once that a script can do without MPI."""
-        if self._could_use_ssh:
-            self._could_use_ssh = False
-            self._screen.line(
-                f"arignote: {problem}, and it needs all ports open in both directions; with "
-                "--set launch.launcher=ssh, the run needs only ssh",
-                error=True,
-            )
+    def _explain(self, problem: str) -> None:
+        """Say once why the start does not get further."""
+        if self._may_stall:
+            self._may_stall = False
+            self._screen.line(f"arignote: {self._with_way_out(problem)}", error=True)
+
+    def _with_way_out(self, problem: str) -> str:
+        return f"{problem}; {_OR_SSH}" if self._could_use_ssh else problem
 
     def _reasons_to_end(self, folder: Path, joined: bool, asked_again: bool) -> dict[str, float]:
         """Why the processes must end; for each reason, how many seconds they have left."""
@@ -359,9 +374,9 @@ class Supervisor:
     def _show_held_lines(self, outcome: Outcome, *, by_script: bool) -> None:
         """Print the errors of the processes that `outcome` does not contain."""
         reported = outcome.report.text() if outcome.report is not None else None
-        # Several workers may report the same error.
+        # Several workers may report the same error, those on other hosts after their host's name.
         for line in dict.fromkeys(self._output.errors):
-            if line != reported:
+            if reported is None or not line.endswith(reported.removeprefix(failure.ERROR_PREFIX)):
                 self._screen.line(line, error=True)
         has_cause = by_script or outcome.report is not None or outcome.death is not None
         if outcome.exit_code and not (has_cause or outcome.asked_to_stop or outcome.overdue):

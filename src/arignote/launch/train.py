@@ -10,11 +10,11 @@ import uuid
 from functools import partial
 from pathlib import Path
 
+from arignote.base.control import HOME_VARIABLE, LAUNCHER_VARIABLE
 from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import UserError, failed
 from arignote.base.failure import Report
 from arignote.base.files import user_path
-from arignote.base.fork_server import LAUNCHER_VARIABLE
 from arignote.config.data_spec import parse_data_spec
 from arignote.config.load import SETTINGS_VARIABLE, to_stored_toml
 from arignote.config.logical import check_logical, launch_for
@@ -205,6 +205,7 @@ def prepare_run(
     if sends_settings and not all(is_here(host.name) for host in placement.hosts):
         # As JSON it is one line of ASCII, which every launcher passes on.
         variables[SETTINGS_VARIABLE] = json.dumps(to_stored_toml(settings))
+        variables[HOME_VARIABLE] = os.path.realpath(user_path("~"))
     return prepare(settings.launch, command, placement, variables)
 
 

@@ -236,4 +236,4 @@ def test_an_mpi_that_does_not_start_says_what_it_needs(lab, with_mpi, monkeypatc
     failure = {}, ["unusable (exit code 181)"]
     monkeypatch.setattr("arignote.tools.doctor.checks.run_job", lambda *_: failure)
     code, found = lab.doctor("--hosts", "a,b")
-    assert code == 0 and "181); MPI needs this folder" in found["notes"][-1]
+    assert code == 0 and "181); MPI needs this Python" in found["notes"][-1]

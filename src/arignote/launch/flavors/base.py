@@ -7,6 +7,7 @@ import signal
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from ipaddress import IPv4Interface
 from types import MappingProxyType
 
 from arignote.base import control
@@ -37,6 +38,10 @@ class Job:
     """All workers run on this host."""
     launcher_environment: dict[str, str] = field(default_factory=dict)
     """All variables that the program itself is started with."""
+    daemons: tuple[IPv4Interface, ...] = ()
+    """The addresses at which the program and its daemons meet, its own first; empty: any."""
+    lacks_folder: bool = False
+    """Whether a host lacks the current folder, so that `command` enters one itself."""
 
 
 @dataclass(frozen=True)

@@ -39,11 +39,15 @@ class MPICH(Flavor):
         if place.hosts:
             argv += ["-hosts", ",".join(f"{host.name}:{host.slots}" for host in place.hosts)]
             argv += ["-genvlist", ",".join(job.environment)]
+        if job.daemons:
+            argv += ["-localhost", str(job.daemons[0].ip)]
         if job.on_one_host:
             argv += ["-iface", LOOPBACK]
             for name in _INTERFACES:
                 if name not in job.launcher_environment:
                     argv += ["-genv", name, LOOPBACK]
+        if job.lacks_folder:
+            argv += ["-wdir", "/"]
         argv += self._binding(job)
         return [*argv, *job.extra, *job.command]
 

@@ -40,6 +40,8 @@ _ONE_HOST = {
 """For jobs on one host."""
 _SHARED_CORES = {"mpi_yield_when_idle": "1"}
 """If workers share cores, one that waits in MPI must yield."""
+_DAEMONS_NETWORK = ("PRTE_MCA_prte_if_include", "OMPI_MCA_oob_tcp_if_include")
+"""These are for versions 5 and 4, which have no argument in common."""
 
 
 class OpenMPI(Flavor):
@@ -50,7 +52,7 @@ class OpenMPI(Flavor):
 
     def argv(self, job: Job) -> list[str]:
         place = job.placement
-        argv = [job.program, "-n", str(place.processes)]
+        argv = [*_for_daemons(job), job.program, "-n", str(place.processes)]
         if job.as_root:
             argv.append("--allow-run-as-root")
         if place.hosts:
@@ -102,6 +104,16 @@ class OpenMPI(Flavor):
         if match is not None:
             return Death(None, host=match.group(1))
         return Death(None) if "An error occurred in Socket closed" in noise else None
+
+
+def _for_daemons(job: Job) -> list[str]:
+    """Return the start of a command that keeps the daemons on their subnet, if they have one."""
+    # Of several subnets, each host would warn about those that it lacks.
+    subnets = {address.network for address in job.daemons}
+    if len(subnets) != 1:
+        return []
+    (subnet,) = subnets
+    return ["env", *(f"{name}={subnet}" for name in _DAEMONS_NETWORK)]
 
 
 def parameters(job: Job, *, by_mpirun: bool) -> dict[str, str]:

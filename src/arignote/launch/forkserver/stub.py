@@ -20,7 +20,7 @@ from types import FrameType
 from typing import NoReturn
 
 from arignote.base.channel import Message, fits, receive, send
-from arignote.base.control import DIED, mark, own_rank
+from arignote.base.control import DIED, STARTED, mark, own_rank
 from arignote.base.fork_server import connect
 from arignote.launch.slurm_gpus import has_own_gpus
 
@@ -35,6 +35,7 @@ PMI_FILE = "PMI_FD"
 
 def main(arguments: list[str]) -> None:
     """Run one worker."""
+    mark(STARTED)
     # Long environments do not fit into one message. A forked worker would stay in the server's
     # cgroup, where the numbers of the GPUs that Slurm has bound this task to mean other GPUs.
     can_fork = fits(_description(arguments)) and not has_own_gpus(os.environ)

@@ -15,10 +15,12 @@ from arignote.base.errors import UserError
 from arignote.config.settings import Launch
 from arignote.launch import c_compiler
 from arignote.launch.command import NO_MPI, find_launcher, prepare
+from arignote.launch.host_setup import find_setup
 from arignote.launch.hostcheck import HostFacts, ask_hosts, differences, run_child, shortages
 from arignote.launch.hosts import find_allocation
 from arignote.launch.network_check import missing_interfaces, slow_links
 from arignote.launch.placement import place
+from arignote.launch.supervise import CONNECT_SECONDS
 from arignote.tools.doctor.launching import asks_for_mpi
 
 _WITHOUT_MPI = (
@@ -202,10 +204,14 @@ def run_job(
     except UserError as error:
         return {"launcher": "none"}, [str(error)]
     facts: dict[str, Any] = {"launcher": f"{launcher.version} ({launcher.program})"}
+    launched = find_setup(settings, launched).given_to(launched)
+    if launched.problem:
+        timeout_seconds, link_seconds = min(timeout_seconds, CONNECT_SECONDS), 0
     printed = run_child(launched.argv, launched.environment, timeout_seconds + link_seconds)
     found = [json.loads(line) for line in printed.splitlines() if line.startswith("{")]
     if not found:
-        return facts, [f"{count} processes under {launcher.program}: {printed}"]
+        line = f"{count} processes under {launcher.program}: {printed}"
+        return facts, [launched.problem or "; ".join(filter(None, [line, launched.doubt]))]
     facts |= found[0]
     problems = []
     if facts["processes"] != count:

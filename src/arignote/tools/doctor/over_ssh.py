@@ -123,8 +123,8 @@ def _examine_mpi(
     facts, problems = checks.run_job(settings, names, timeout_seconds, 0)
     facts.pop("links", None)
     if len(names) > 1 and "processes" not in facts:
-        # Under another user name this folder is missing, for which mpirun only has an exit code.
-        problems = [f"{line}; MPI needs this folder and Python on all hosts" for line in problems]
+        # For a missing program, mpirun only has an exit code.
+        problems = [f"{line}; MPI needs this Python on all hosts" for line in problems]
     return facts, notes + [f"{problem}; {_NOT_NEEDED}" for problem in problems]
 
 

@@ -1,0 +1,143 @@
+"""The program that tries the network with plain sockets on each host; see `network_trial.py`.
+
+It prints what its host has, and then answers each line of its stdin with one line; all are JSON.
+The first line has addresses whose routes to look up, and each further one has connections to try.
+"""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+import platform
+import re
+import socket
+import sys
+import threading
+import uuid
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from ipaddress import IPv4Interface
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from arignote.base import network
+from arignote.base.files import user_path
+
+OF_MESSAGES = re.compile(
+    r"btl_tcp_if_(in|ex)clude|UCX_NET_DEVICES|(FI_TCP|FI_SOCKETS|HYDRA|NETWORK)_IFACE|-iface\b"
+    r"|INTERFACE_HOSTNAME"
+)
+"""The settings by which a user chooses the interface between the workers."""
+OF_DAEMONS = re.compile(r"(prte|oob_tcp)_if_(in|ex)clude|HYDRA_IFACE|-(iface|localhost)\b")
+"""Those for the interface between MPI's launcher and its daemons."""
+CONNECT_SECONDS = 3.5
+"""Linux repeats a lost request to connect after 1 s and after 3 s."""
+_FILES = (
+    *("~/.openmpi/mca-params.conf", "~/.prte/mca-params.conf", "~/.mpiexec.hydra.conf"),
+    *("/etc/openmpi*/*.conf", "/etc/prte/*.conf", "/etc/ucx/ucx.conf", "~/ucx.conf", "ucx.conf"),
+)
+_NAMES_FILES = re.compile("_param_files|_file_prefix|HYDRA_CONFIG_FILE")
+_CARDS = Path("/sys/class/infiniband")
+_MOST_THREADS = 256
+
+
+def chosen_interfaces(command: Sequence[str], environment: Mapping[str, str]) -> list[str]:
+    """Return the user's settings that choose an interface, from wherever MPI reads them here.
+
+    Args:
+        command: MPI's launcher, and the user's arguments for it.
+    """
+    program, *arguments = command
+    lines = [f"{name}={value}" for name, value in environment.items()]
+    lines += [" ".join(arguments[start : start + 2]) for start in reversed(range(len(arguments)))]
+    named = [*arguments, *(one for name, one in environment.items() if _NAMES_FILES.search(name))]
+    patterns = [*_FILES, f"{Path(program).parent.parent}/etc/*.conf"]
+    files = [file for one in patterns for file in glob.glob(user_path(one))]  # noqa: PTH207
+    for file in (*files, *(part for value in named for part in re.split("[,:]", value))):
+        with suppress(OSError):
+            if Path(file).is_file():
+                text = Path(file).read_text(errors="replace")
+                lines += [f"{line} in {file}" for line in re.findall(r"(?m)^[^#\n]+", text)]
+    return [line for line in lines if OF_MESSAGES.search(line) or OF_DAEMONS.search(line)]
+
+
+def _interfaces() -> Iterator[dict[str, Any]]:
+    """Yield each IPv4 address that may lead to other hosts. Open MPI uses no others by default."""
+    idle, with_speed = network.idle_interfaces(), network.interfaces_with_speed()
+    for name, entries in psutil.net_if_addrs().items():
+        for entry in entries:
+            if entry.family != socket.AF_INET or name in idle:
+                continue
+            address = IPv4Interface(f"{entry.address}/{entry.netmask or 32}")
+            if not address.is_loopback:
+                mbit = psutil.net_if_stats()[name].speed if name in with_speed else 0
+                yield {"name": name, "address": str(address), "mbit": mbit}
+
+
+def _answer(listener: socket.socket, word: str) -> None:
+    while True:
+        with suppress(OSError):
+            connection, (source, _) = listener.accept()
+            with connection:
+                connection.sendall(f"{word} {source}".encode())
+
+
+def _dial(source: str, target: str, port: int, word: str) -> str:
+    """Return why the host that knows `word` cannot be reached from `source`; empty if it can."""
+    expected = f"{word} {source}".encode()
+    try:
+        with (
+            socket.create_connection((target, port), CONNECT_SECONDS, (source, 0)) as connection,
+            connection.makefile("rb") as stream,
+        ):
+            answer = stream.read(len(expected) + 1)
+    except OSError as error:
+        return error.strerror or str(error)
+    if not answer.startswith(word.encode()):
+        return "something else answers there"
+    # Open MPI drops a connection from an address that it does not know.
+    return "" if answer == expected else "NAT changes the sender's address"
+
+
+def _say(value: Any) -> None:
+    # A shell's greeting may have left a line unfinished.
+    sys.stdout.write(f"\n{json.dumps({'answer': value})}\n")
+    sys.stdout.flush()
+
+
+def main(folder: str, below_home: str, *command: str) -> None:
+    """Serve the launcher until it closes stdin.
+
+    Args:
+        folder: the launcher's current folder.
+        below_home: the same path, but with `~` for the launcher's home folder.
+        command: see `chosen_interfaces`.
+    """
+    folders = map(user_path, (folder, below_home, "~"))
+    word = uuid.uuid4().hex
+    listener = socket.create_server(("", 0), backlog=socket.SOMAXCONN)
+    threading.Thread(target=_answer, args=(listener, word), daemon=True).start()
+    _say(
+        {
+            "node": platform.node(),
+            "port": listener.getsockname()[1],
+            "word": word,
+            "interfaces": list(_interfaces()),
+            "settings": chosen_interfaces(command, os.environ),
+            "folder": next(filter(os.path.isdir, folders), "/"),
+            "has_card": any(_CARDS.glob("*")),
+        }
+    )
+    routes = map(network.route_to, json.loads(sys.stdin.readline() or "[]"))
+    _say([route[0] if route else "" for route in routes])
+    with ThreadPoolExecutor(_MOST_THREADS) as pool:
+        for line in sys.stdin:
+            _say(list(pool.map(lambda connection: _dial(*connection), json.loads(line))))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

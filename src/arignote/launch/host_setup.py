@@ -1,0 +1,144 @@
+"""Fit an MPI job to its hosts: the interfaces that join them, and a current folder that each has.
+
+By itself, Open MPI uses every interface, and waits forever if one leads nowhere, as Docker's bridge
+does. MPICH's daemons look up the launcher's host by a name that other hosts may not know, and
+they end if their host lacks the current folder, as with another user's name.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from ipaddress import IPv4Interface, ip_address
+from pathlib import Path
+
+from arignote.base.control import RELAY_VARIABLE
+from arignote.base.network import interface_addresses
+from arignote.config.settings import Launch
+from arignote.launch.command import Launched
+from arignote.launch.flavors.slurm import Slurm
+from arignote.launch.host_probe import OF_DAEMONS, OF_MESSAGES, chosen_interfaces
+from arignote.launch.hosts import find_allocation, is_here
+from arignote.launch.network_trial import Candidate, NoAnswerError, Probed, Probes, probes_on
+
+_OF_TCP = ("OMPI_MCA_btl_tcp_if_include", "FI_TCP_IFACE", "FI_SOCKETS_IFACE", "GLOO_SOCKET_IFNAME")
+_OF_FOLDER = {"-wd", "--wd", "-wdir", "--wdir"}
+_ENTER = (
+    "import json, os, sys; "
+    "folder, variables = (json.loads(one).get(os.uname().nodename) for one in sys.argv[1:3]); "
+    "os.chdir(folder or os.curdir); "
+    "os.execvpe(sys.argv[3], sys.argv[3:], (variables or {}) | dict(os.environ))"
+)
+"""It runs before each worker, because launchers give all hosts the same folder and variables."""
+
+
+@dataclass(frozen=True)
+class HostSetup:
+    """What a trial on a job's hosts has found. Without a trial it is empty."""
+
+    variables: dict[str, dict[str, str]] = field(default_factory=dict)
+    """Those for the workers, by the own name of their host."""
+    folders: dict[str, str] = field(default_factory=dict)
+    """The workers' current folder on each host; empty if all have the launcher's."""
+    daemons: tuple[IPv4Interface, ...] = ()
+    """The addresses at which the daemons of MPI's launcher meet; its own comes first."""
+    problem: str = ""
+    """Why the hosts do not reach each other, and what to do."""
+    doubt: str = ""
+    """What else may keep MPI from connecting them."""
+
+    def given_to(self, launched: Launched) -> Launched:
+        """Return what starts the same job with this setup."""
+        if launched.job is None:
+            return launched
+        job = replace(launched.job, daemons=self.daemons, lacks_folder=bool(self.folders))
+        if self.variables or self.folders:
+            by_host = json.dumps(self.folders), json.dumps(self.variables)
+            job = replace(
+                job, command=(sys.executable, "-SEI", "-c", _ENTER, *by_host, *job.command)
+            )
+        argv = launched.flavor.argv(job)
+        return replace(launched, argv=argv, problem=self.problem, doubt=self.doubt)
+
+
+def find_setup(settings: Launch, launched: Launched) -> HostSetup:
+    """Try the network between the hosts of a job, if it has several and they can be asked."""
+    job = launched.job
+    if job is None or job.on_one_host or not (settings.check_hosts and _is_worth_trying()):
+        return HostSetup()
+    names = [host.name for host in job.placement.hosts]
+    has_daemons = not isinstance(launched.flavor, Slurm) and find_allocation() is None
+    outside = ["localhost"] if has_daemons and not any(map(is_here, names)) else []
+    command = [job.program, *job.extra]
+    chosen = chosen_interfaces(command, launched.environment)
+    try:
+        with probes_on([*names, *outside], launched.forwarded, command) as probes:
+            setup = _choose(probes, names, chosen, has_daemons=has_daemons)
+    except NoAnswerError:
+        # The check of the hosts, or MPI itself, has better words for that.
+        return HostSetup()
+    folders = {host.node: host.folder for host in probes.hosts}
+    # A script was looked for where MPI would start it.
+    stays = RELAY_VARIABLE in launched.variables or _OF_FOLDER.intersection(job.extra)
+    if stays or set(folders.values()) == {str(Path.cwd())}:
+        return setup
+    return replace(setup, folders=folders)
+
+
+def _is_worth_trying() -> bool:
+    allocation = find_allocation()
+    if allocation is None:
+        return True
+    # Each probe costs a job step, and other schedulers may allow no ssh.
+    addresses = (ip_address(one) for its in interface_addresses().values() for one in its)
+    has_choice = sum(one.version == 4 and not one.is_loopback for one in addresses) > 1
+    return allocation.scheduler == "Slurm" and has_choice
+
+
+def _choose(
+    probes: Probes, names: Sequence[str], chosen: list[str], *, has_daemons: bool
+) -> HostSetup:
+    everyone = probes.hosts
+    hosts = [host for host in everyone if host.name in names]
+    chosen = [*chosen, *(line for host in everyone for line in host.settings)]
+    between, problem = probes.best(hosts) if len(hosts) > 1 else ([], "")
+    of_daemons = between
+    if len(everyone) > len(hosts) and not problem:
+        of_daemons, problem = probes.best(everyone)
+    daemons: tuple[IPv4Interface, ...] = ()
+    if has_daemons and of_daemons and not any(map(OF_DAEMONS.search, chosen)):
+        pairs = zip(everyone, of_daemons, strict=True)
+        launcher_first = sorted(pairs, key=lambda pair: not is_here(pair[0].name))
+        daemons = tuple(interface.address for _, interface in launcher_first)
+    is_ours = between and not any(map(OF_MESSAGES.search, chosen))
+    return HostSetup(
+        variables=_variables(hosts, between) if is_ours else {},
+        daemons=daemons,
+        problem=problem and f"{problem}; MPI needs all ports open in both directions, without NAT",
+        doubt=_doubt(chosen, between),
+    )
+
+
+def _variables(hosts: Sequence[Probed], interfaces: Candidate) -> dict[str, dict[str, str]]:
+    names = list(_OF_TCP)
+    # It would keep UCX from using the card.
+    if not any(host.has_card for host in hosts):
+        names.append("UCX_NET_DEVICES")
+    # Other hosts may not know the name by which ssh knows the first.
+    master = {"MASTER_ADDR": str(interfaces[0].address.ip)}
+    return {
+        host.node: dict.fromkeys(names, interface.name) | master
+        for host, interface in zip(hosts, interfaces, strict=True)
+    }
+
+
+def _doubt(chosen: Sequence[str], interfaces: Candidate) -> str:
+    if not (chosen and interfaces):
+        return ""
+    names = " and ".join(dict.fromkeys(one.name for one in interfaces))
+    return (
+        f"you have chosen the interface with {' '.join(chosen[0].split())}; without that, "
+        f"MPI takes {names}, through which the hosts reach each other"
+    )

@@ -1,0 +1,207 @@
+"""Find the interfaces through which all hosts reach each other, with `host_probe.py` on each.
+
+Every address of the first host is a candidate, together with the interface that leads to it on each
+other host. The candidate with the fastest cables is tried first.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from ipaddress import IPv4Interface
+from itertools import permutations
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from arignote.base.errors import shorten
+from arignote.base.files import user_path
+from arignote.launch import host_probe
+from arignote.launch.hostcheck import remote_python, start_program
+
+_SECONDS = 30.0
+"""A trial that takes longer has no result."""
+_RUN_FIRST_LINE = "import json; exec(json.loads(input()))"
+
+
+class Interface(NamedTuple):
+    """One address of a host."""
+
+    name: str
+    address: IPv4Interface
+    mbit: int
+    """Its speed; 0 if that is unknown, as for Wi-Fi or a VPN."""
+
+    def __str__(self) -> str:
+        return f"{self.address.ip} ({self.name})"
+
+
+@dataclass(frozen=True)
+class Probed:
+    """What the probe on a host has said."""
+
+    name: str
+    """The host's name, as the user has given it."""
+    node: str
+    """Its own name."""
+    port: int
+    word: str
+    interfaces: list[Interface]
+    settings: list[str]
+    """The user's settings there that choose an interface."""
+    folder: str
+    """The launcher's current folder if it has that, else the one that takes its place."""
+    has_card: bool
+    """Whether it has InfiniBand or another card for RDMA."""
+
+
+Candidate = list[Interface]
+"""An interface for each host."""
+
+
+class NoAnswerError(Exception):
+    """A probe has ended, or has not answered in time."""
+
+
+class Probes:
+    """The running probes, by the names of their hosts."""
+
+    def __init__(self, processes: Mapping[str, subprocess.Popen[str]], program: str) -> None:
+        self._processes = processes
+        self.hosts: list[Probed] = []
+        for name, found in self._ask(dict.fromkeys(processes, program)).items():
+            found["interfaces"] = [
+                Interface(one["name"], IPv4Interface(one["address"]), one["mbit"])
+                for one in found["interfaces"]
+            ]
+            # A host may have been named twice.
+            if all(found["node"] != other.node for other in self.hosts):
+                self.hosts.append(Probed(name, **found))
+        anchors = [str(one.address.ip) for one in self.hosts[0].interfaces]
+        self._sources = self._ask({host.name: anchors for host in self.hosts})
+
+    def _ask(self, questions: Mapping[str, Any]) -> dict[str, Any]:
+        """Send each host its line, and return the answers."""
+        for name, question in questions.items():
+            stdin = self._processes[name].stdin
+            assert stdin is not None
+            with suppress(OSError):
+                stdin.write(json.dumps(question) + "\n")
+                stdin.flush()
+        return {name: _next_answer(self._processes[name]) for name in questions}
+
+    def best(self, hosts: Sequence[Probed]) -> tuple[Candidate, str]:
+        """Return the best interfaces that join `hosts`, or else a line on why the best do not.
+
+        Args:
+            hosts: some of `self.hosts`, which begin with its first.
+        """
+        candidates = sorted(self._candidates(hosts), key=_merit, reverse=True)
+        problems = []
+        # Those that fail may take seconds, so they are tried together.
+        for some in (candidates[:1], candidates[1:]):
+            for candidate, problem in zip(some, self._try(hosts, some), strict=True):
+                if not problem:
+                    return candidate, ""
+                problems.append(problem)
+        if not problems and all(host.interfaces for host in hosts):
+            has = (f"{one.name} has {', '.join(map(str, one.interfaces))}" for one in hosts)
+            return [], f"no IPv4 network joins the hosts ({shorten(list(has))})"
+        return [], next(iter(problems), "")
+
+    def _candidates(self, hosts: Sequence[Probed]) -> Iterator[Candidate]:
+        for number, anchor in enumerate(hosts[0].interfaces):
+            routed = (_with_address(host, self._sources[host.name][number]) for host in hosts[1:])
+            found = [anchor, *filter(None, routed)]
+            # Docker's bridge has the same address on all hosts.
+            if len({one.address.ip for one in found}) == len(hosts):
+                yield found
+
+    def _try(self, hosts: Sequence[Probed], candidates: Sequence[Candidate]) -> list[str]:
+        """Return why each candidate fails; an empty line for one that works."""
+        pairs = list(permutations(range(len(hosts)), 2))
+        questions: dict[str, list[Any]] = {host.name: [] for host in hosts}
+        for one in candidates:
+            for source, target in pairs:
+                addresses = str(one[source].address.ip), str(one[target].address.ip)
+                to = hosts[target]
+                questions[hosts[source].name].append([*addresses, to.port, to.word])
+        causes = {name: iter(its) for name, its in self._ask(questions).items()}
+        problems = []
+        for one in candidates:
+            failures = [
+                f"{hosts[source].name} cannot reach port {hosts[target].port} of "
+                f"{hosts[target].name} at {one[target]}: {cause}"
+                for source, target in pairs
+                if (cause := next(causes[hosts[source].name]))
+            ]
+            problems.append(next(iter(failures), ""))
+        return problems
+
+
+def _with_address(host: Probed, address: str) -> Interface | None:
+    return next((one for one in host.interfaces if str(one.address.ip) == address), None)
+
+
+def _merit(candidate: Candidate) -> tuple[int, bool]:
+    """The slowest cable counts first, and then whether the packets need no router."""
+    subnets = {one.address.network for one in candidate}
+    return min(one.mbit for one in candidate), len(subnets) == 1
+
+
+def _next_answer(process: subprocess.Popen[str]) -> Any:
+    for line in process.stdout or ():
+        # A shell's greeting may come first.
+        if line.startswith('{"answer"'):
+            return json.loads(line)["answer"]
+    raise NoAnswerError
+
+
+@contextmanager
+def probes_on(
+    hosts: Sequence[str], environment: Mapping[str, str], command: Sequence[str]
+) -> Iterator[Probes]:
+    """Start a probe on each host, and end all afterwards.
+
+    Args:
+        environment: the variables that workers there will have.
+        command: MPI's launcher, and the user's arguments for it.
+
+    Raises:
+        NoAnswerError: a probe has ended, or the trial has taken too long.
+    """
+    with ExitStack() as stack:
+        processes = {host: stack.enter_context(_started(host)) for host in hosts}
+        deadline = threading.Timer(_SECONDS, lambda: [one.kill() for one in processes.values()])
+        deadline.start()
+        stack.callback(deadline.cancel)
+        folder, home = Path.cwd(), Path(user_path("~")).resolve()
+        below_home = "~" / folder.relative_to(home) if folder.is_relative_to(home) else folder
+        options = [str(folder), str(below_home), *command]
+        yield Probes(processes, start_program(host_probe.__name__, options, environment))
+
+
+@contextmanager
+def _started(host: str) -> Iterator[subprocess.Popen[str]]:
+    try:
+        process = subprocess.Popen(
+            remote_python(host, ["-c", _RUN_FIRST_LINE]),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            text=True,
+            errors="replace",
+        )
+    except OSError as error:
+        raise NoAnswerError from error
+    try:
+        yield process
+    finally:
+        # This closes its stdin, which ends the probe.
+        with suppress(OSError, subprocess.TimeoutExpired):
+            process.communicate(timeout=host_probe.CONNECT_SECONDS)
+        process.kill()
+        process.wait()
