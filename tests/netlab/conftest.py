@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from emulated_hosts import Netlab, require_netlab
-from ssh_lab import Lab
+from ssh_lab import Lab, MpiLab
 
 
 @pytest.fixture
@@ -26,3 +26,9 @@ def netlab(netlab_anywhere: Netlab) -> Netlab:
 def lab(netlab: Netlab) -> Lab:
     """Unlike hosts with a real sshd; skips the test if this machine cannot have them."""
     return Lab(netlab)
+
+
+@pytest.fixture
+def mpi_lab(netlab: Netlab) -> MpiLab:
+    """Such hosts with MPI, Docker and no firewall."""
+    return MpiLab(netlab)

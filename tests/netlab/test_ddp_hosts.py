@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
+from ssh_lab import ARIGNOTE
 
 PROGRAM = str(Path(__file__).parents[1] / "support/worker_checks/frameworks.py")
+RUN = f"{ARIGNOTE} run --set launch.launcher=mpirun --hosts"
 
 
 @pytest.mark.slow
-def test_the_weights_of_one_process(netlab: Any) -> None:
-    run = [sys.executable, "-m", "arignote", "run", "--hosts", "h0:2,h1:1"]
-    netlab("2", "1gbit", "--", *run, PROGRAM, ".", "ddp", "fsdp", "lightning", "accelerate")
+def test_the_weights_of_one_process(mpi_lab):
+    shared = "umask 0; mkdir $TOP/shared; cd $TOP/shared"
+    mpi_lab(f"{shared}; note run {RUN} h0:2,h1:1 {PROGRAM} . ddp fsdp lightning accelerate")
+    mpi_lab.log("run")
 
 
 RING = """
@@ -35,7 +36,6 @@ dist.destroy_process_group()
 
 
 @pytest.mark.slow
-def test_large_tensors_are_reduced_in_a_ring(netlab: Any) -> None:
-    (netlab.folder / "ring.py").write_text(RING)
-    run = [sys.executable, "-m", "arignote", "run", "--hosts", "h0:1,h1:1,h2:1"]
-    netlab("3", "1gbit", "--", *run, "ring.py")
+def test_large_tensors_are_reduced_in_a_ring(mpi_lab):
+    mpi_lab(f"cp train.py $TOP; cd $TOP; note run {RUN} h0:1,h1:1,h2:1 train.py", RING, hosts=3)
+    mpi_lab.log("run")

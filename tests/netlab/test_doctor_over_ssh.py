@@ -22,10 +22,8 @@ def doctor(lab):
 
     def run(options, *, code=0, is_open=False, rate="100mbit", variables="", **hosts):
         change = "flush ruleset" if is_open else "insert rule inet wall in tcp dport 4000 accept"
-        # MPI only starts if each host has a folder with this path.
-        folder = "$ON h1 mkdir $HOME" if hosts.get("has_mpi") else ""
         printed = lab(
-            f"""for n in 0 1; do $ON h$n nft {change}; done; cd; {folder}
+            f"""for n in 0 1; do $ON h$n nft {change}; done; cd
             {variables} {DOCTOR} {options} 2>&1 > $TOP/out; echo exit $?""",
             rate=rate,
             **hosts,

@@ -5,40 +5,36 @@ from __future__ import annotations
 import json
 import shlex
 import sys
-from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
+from ssh_lab import ARIGNOTE
 
 STEPS, EXCHANGE = 2, "asa:fp32"
-SETTINGS = ["--steps", str(STEPS), "--exchange", EXCHANGE, "--set", "launch.threads=1"]
-TRAIN = shlex.join([sys.executable, "-m", "arignote", "train", "digits-mlp", *SETTINGS])
-MPICH = Path(sys.prefix) / "mpich" / "bin" / "mpiexec"
+SETTINGS = f"--steps {STEPS} --exchange {EXCHANGE} --set launch.threads=1 --rule bsp:overlap=on"
 
 
 @pytest.mark.slow
-def test_two_and_four_hosts_give_the_bits_of_one(netlab: Any, train: Any) -> None:
-    lab, others = netlab, "".join(f"h{i}\n" for i in range(4))
-    (lab.folder / "hosts").write_text(others)
-    commands = [f"{TRAIN} --rule bsp:overlap=on --hosts h0:2,h1:2 --out two"]
-    if MPICH.exists():
-        commands.append(
-            f"ARIGNOTE_MPIRUN={MPICH} {TRAIN} --rule bsp:overlap=on --hostfile hosts --out four"
-        )
-    lab("4", "1gbit", "--", "sh", "-ec", "\n".join(commands), timeout=200)
-    settings = {"train.steps": STEPS, "run.exchange": EXCHANGE}
-    one = train(4, settings)
-    for name, hosts in (("two", 2), ("four", 4)):
-        if name == "four" and not MPICH.exists():
-            pytest.skip("no MPICH beside this Python: `make setup` installs one")
-        summary = json.loads((lab.folder / name / "summary.json").read_text())
-        assert (summary["workers"], summary["status"]) == (4, "finished")
-        assert summary["weights_sha256"] == one.sha
-        events = (lab.folder / name / "events.jsonl").read_text().splitlines()
-        (start,) = (e for e in map(json.loads, events) if e["event"] == "start")
-        where = [peer["host"] for peer in start["peers"]]
-        assert where == sorted([f"h{i}" for i in range(hosts)] * (4 // hosts))
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    ("mpi", "hosts", "option"),
+    [("openmpi", 2, "--hosts h0:2,h1:2"), ("mpich", 4, "--hostfile hosts")],
+    ids=["two", "four"],
+)
+def test_two_and_four_hosts_give_the_bits_of_one(mpi_lab, train, mpi, hosts, option):
+    (mpi_lab.project / "hosts").write_text("".join(f"h{i}\n" for i in range(4)))
+    command = f"note run {ARIGNOTE} train digits-mlp {SETTINGS} {option} --out run"
+    mpi_lab(command, mpi=mpi, hosts=hosts)
+    mpi_lab.log("run")
+    summary = json.loads((mpi_lab.project / "run/summary.json").read_text())
+    assert (summary["workers"], summary["status"]) == (4, "finished")
+    one = train(4, {"train.steps": STEPS, "run.exchange": EXCHANGE})
+    assert summary["weights_sha256"] == one.sha
+    events = (mpi_lab.project / "run/events.jsonl").read_text().splitlines()
+    (start,) = (e for e in map(json.loads, events) if e["event"] == "start")
+    where = [peer["host"] for peer in start["peers"]]
+    assert where == sorted([f"h{i}" for i in range(hosts)] * (4 // hosts))
 
 
 KILLED = """

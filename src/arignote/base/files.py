@@ -9,6 +9,7 @@ import hashlib
 import os
 import shlex
 import stat
+import tempfile
 from pathlib import Path
 from typing import BinaryIO
 
@@ -89,6 +90,18 @@ def user_path(text: str) -> str:
     """Expand `~`, which neither TOML nor a shell does after a colon or an equals sign."""
     is_literal = not text.startswith("~") or os.path.lexists(text.partition("/")[0])
     return text if is_literal else os.path.expanduser(text)  # noqa: PTH111 - Path would raise
+
+
+def why_unwritable(folder: Path) -> str:
+    """Return why `folder` cannot be created or written; empty if it can. Nothing is left behind."""
+    existing = next(path for path in (folder, *folder.parents) if os.path.lexists(path))
+    try:
+        tempfile.TemporaryFile(dir=existing).close()
+    except OSError as error:
+        # A full disk may have room again at the next checkpoint.
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            return f"{existing}: {error.strerror}"
+    return ""
 
 
 def for_shell(path: object) -> str:

@@ -122,6 +122,8 @@ class Communicator(ABC):
     """Name of the setting for `timeout_seconds`, for error messages."""
     step_seconds: Callable[[], float] = staticmethod(lambda: 0.0)
     """Returns the duration of a step; a wait of many steps is reported as long."""
+    long_wait_seconds: float = 0.0
+    """If it is not 0, a wait is reported as long after this time, instead of the usual one."""
     nap_seconds: float = 0.0
     """The least pause between two polls, for a thread that shares its core with a computation."""
     yield_when_idle: bool = False

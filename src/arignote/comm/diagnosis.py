@@ -68,7 +68,8 @@ class Diagnosing(Communicator):
             logger.warning(f"{what} continues after {time.monotonic() - begun:.0f} s")
 
     def _is_long(self, waited: float) -> bool:
-        return waited > max(LONG_WAIT_SECONDS, _LONG_WAIT_STEPS * self.step_seconds())
+        usual = max(LONG_WAIT_SECONDS, _LONG_WAIT_STEPS * self.step_seconds())
+        return waited > (self.long_wait_seconds or usual)
 
     def _here(self, what: str) -> dict[int, str]:
         """What each worker is waiting for, by rank; only workers that respond."""

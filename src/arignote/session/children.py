@@ -42,6 +42,10 @@ class Identity(NamedTuple):
     local_rank: int
 
 
+of_trainer: Identity | None = None
+"""That of a worker of `arignote train`, whose model may ask for it while the others wait."""
+
+
 def _checksum(*variables: str) -> int:
     return zlib.crc32(repr([os.environ.get(name) for name in variables]).encode())
 
@@ -102,7 +106,9 @@ def is_run_of_its_own() -> bool:
 
 
 def identity_without_joining() -> Identity | None:
-    """Return the identity of a child process; None if this process may be the worker itself."""
+    """Return the identity of a child process; None if this may be a script's worker itself."""
+    if of_trainer is not None:
+        return of_trainer
     parent = _joined_parent()
     if parent is not None:
         if _is_of_multiprocessing():

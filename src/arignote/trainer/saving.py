@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import errno
 import math
-import os
-import tempfile
 import time
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
-from pathlib import Path
 from typing import Any
 
 from arignote.base.errors import CheckpointError, RunFolderError, UserError
+from arignote.base.files import why_unwritable
 from arignote.base.seeds import load_random_state, random_state
 from arignote.config.defaults import defaults_of, exchange_name_today, with_defaults
 from arignote.config.load import to_stored
@@ -220,7 +217,7 @@ class Saver:
     def _refuse_unwritable_folder(self) -> None:
         """One such host would prevent every checkpoint; the launcher has only checked its own."""
         comm, folder = self.store.comm, self.store.folder.parent
-        own = _why_unwritable(folder) if comm.rank else ""
+        own = why_unwritable(folder) if comm.rank else ""
         for rank, reason in enumerate(comm.allgather_object(own, "checking the run's folder")):
             if reason:
                 raise UserError(
@@ -343,18 +340,6 @@ class Saver:
             rate = ", and the learning rate with it" if scaled else ""
             changes.append(f"global batch {new_batch} instead of {old_batch}{rate}")
         return changes
-
-
-def _why_unwritable(folder: Path) -> str:
-    """Return why `folder` cannot be created or written; empty if it can. Nothing is left behind."""
-    existing = next(path for path in (folder, *folder.parents) if os.path.lexists(path))
-    try:
-        tempfile.TemporaryFile(dir=existing).close()
-    except OSError as error:
-        # A full disk may have room again at the next checkpoint.
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-            return f"{existing}: {error.strerror}"
-    return ""
 
 
 def _copy(saved: Any, vectors: Any) -> None:

@@ -42,6 +42,7 @@ from arignote.trainer import modes
 from arignote.trainer.attributes import Attributes
 from arignote.trainer.device import recurrent_layers, with_device_defaults
 from arignote.trainer.feed import check_mixing, open_device_transform, open_feed
+from arignote.trainer.opening import open_on_all
 from arignote.trainer.schedule import learning_rate_factor
 from arignote.trainer.scheduler import Sampler
 from arignote.trainer.scores import Scores
@@ -93,7 +94,8 @@ class TorchTask(Task):
         self.has_own_loss = type(model).loss is not Model.loss
         check_mixing(model, settings)
         model.settings = settings
-        model.dataset = self.dataset = self._open_data()
+        self.dataset, self._data_warnings = open_on_all(model, self._open_data, comm)
+        model.dataset = self.dataset
         self.sample_name = self.dataset.sample_name
         self.train_size = self.dataset.train_size
         if self.train_size < workers:
@@ -286,7 +288,7 @@ class TorchTask(Task):
             for c in classes
             if is_trivial
         ]
-        found = [*self.sampler.warnings(), *trivial]
+        found = [*self._data_warnings, *self.sampler.warnings(), *trivial]
         if self._cudnn_layers and self.settings.train.precision == "bf16":
             found.append(
                 "with bf16, cuDNN may compute recurrent layers in float16 without a loss scale, so "

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from arignote.base import accelerator, failure, log
-from arignote.base.control import die_with_parent, note_exits
+from arignote.base.control import STARTED, die_with_parent, mark, note_exits
 from arignote.base.errors import UserError
 from arignote.base.files import user_path
 from arignote.base.seeds import seed_build
@@ -52,8 +52,10 @@ from arignote.models.base import Model
 from arignote.recorder.events import EVENTS_FILE
 from arignote.rules.driver import Driver
 from arignote.rules.parameter_server import serve
+from arignote.session import children
 from arignote.trainer.device import explain_nondeterminism, explain_out_of_memory
 from arignote.trainer.loop import Trainer
+from arignote.trainer.other_hosts import naming_the_host, other_code, own_run_folder
 from arignote.trainer.pretrained import load_pretrained
 from arignote.trainer.saving import Saver
 from arignote.trainer.scheduler import open_scheduler
@@ -67,6 +69,7 @@ def main(arguments: list[str]) -> None:
     # still finalized, so that the files of the user's code are written.
     gc.freeze()
     die_with_parent()
+    mark(STARTED)
     note_exits()
     if faults.VARIABLE in os.environ:
         faults.install()
@@ -86,6 +89,8 @@ def main(arguments: list[str]) -> None:
         log.set_up(rank, verbose=settings.recorder.verbose)
         if rank == 0:
             _launchers_file(run_folder)
+        else:
+            run_folder = own_run_folder(run_folder)
         if groups.is_server:
             if server is not None:
                 server.close()
@@ -93,8 +98,9 @@ def main(arguments: list[str]) -> None:
         else:
             for comm in (groups.whole, groups.workers):
                 comm.timeout_seconds = settings.train.timeout_seconds
-            children = [] if server is None else [server.pid]
-            where = locate(groups.workers, settings.launch, children=children)
+            workers, helpers = groups.workers, [] if server is None else [server.pid]
+            children.of_trainer = children.Identity(workers.rank, workers.size, workers.local_rank)
+            where = locate(workers, settings.launch, children=helpers)
             trainer = build_trainer(
                 settings,
                 groups,
@@ -175,7 +181,11 @@ def build_trainer(
     rule = open_rule(run.rule, how, groups, device, stop_on_nan=stops, seed=run.seed)
     if settings.train.logical_workers:
         logical = LogicalWorkers(settings.train.logical_workers, rule, run.seed)
-    task = _build_task(settings, comm, rule.exchange, device, server, logical)
+    with naming_the_host(comm):
+        source = find_model(run.model)
+        model_class = source.load()
+    rule.warnings += other_code(source.path, comm)
+    task = _build_task(model_class, settings, comm, rule.exchange, device, server, logical)
     _refuse_muon_on_mixed_devices(settings, where)
     # With these, the run can be resumed from the folder of any host.
     records = {name: run_folder / name for name in (CONFIG_FILE, EVENTS_FILE, f"{FOLDER}/{BEST}")}
@@ -229,6 +239,7 @@ def _refuse_muon_on_mixed_devices(settings: Settings, where: Sequence[Location])
 
 
 def _build_task(
+    model_class: Any,
     settings: Settings,
     comm: Communicator,
     exchange: Exchange,
@@ -236,7 +247,6 @@ def _build_task(
     server: ServerProcess | None,
     logical: LogicalWorkers | None,
 ) -> Task:
-    model_class: Any = find_model(settings.run.model).load()
     if isinstance(model_class, type) and issubclass(model_class, Model):
         return TorchTask(model_class(), settings, comm, exchange.route, device, server, logical)
     if settings.train.shares:

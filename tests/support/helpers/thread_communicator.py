@@ -31,12 +31,17 @@ from script import Script, Text
 T = TypeVar("T")
 
 
+class EndedError(Exception):
+    """This worker has waited without a deadline, and another has failed."""
+
+
 class Hub:
     """What the threads of one communicator share: open collectives, and messages under way."""
 
     def __init__(self, size: int, script: Script | None) -> None:
         self.size = size
         self.script = script
+        self.has_failed = False
         self.changed = threading.Condition(threading.RLock())
         self.collectives: dict[int, Collective] = {}
         """By number; only those that some thread has not joined yet."""
@@ -65,7 +70,11 @@ class Hub:
             self.script.wait_until(condition, lost)
             return
         with self.changed:
-            if not self.changed.wait_for(condition, timeout_seconds):
+            if timeout_seconds == threading.TIMEOUT_MAX:
+                self.changed.wait_for(lambda: condition() or self.has_failed)
+                if not condition():
+                    raise EndedError
+            elif not self.changed.wait_for(condition, timeout_seconds):
                 raise LostWorkerError(f"{lost()} within {timeout_seconds:g} s")
 
     def join(self, number: int, rank: int, item: Any) -> Collective:
@@ -305,14 +314,28 @@ def run_threads(
     with ThreadPoolExecutor(len(comms)) as pool:
         futures: list[Future[T]] = []
         for comm in comms:
-            futures.append(pool.submit(work, comm))
+            futures.append(pool.submit(_ending_endless_waits, work, comm))
             while (
                 in_turns
                 and not futures[-1].done()
                 and not (isinstance(comm, ThreadCommunicator) and comm.waits_for_others())
             ):
                 time.sleep(0.001)
+        errors = [error for future in futures if (error := future.exception()) is not None]
+        if errors:
+            raise next(error for error in errors if not isinstance(error, EndedError))
         return [future.result() for future in futures]
+
+
+def _ending_endless_waits(work: Callable[[Communicator], T], comm: Communicator) -> T:
+    """After a failure, a launcher would end the workers that wait without a deadline."""
+    try:
+        return work(comm)
+    except Exception:
+        if isinstance(comm, ThreadCommunicator):
+            comm._hub.has_failed = True
+            comm._hub.notify()
+        raise
 
 
 def restart_script(comm: Communicator, seed: int) -> None:

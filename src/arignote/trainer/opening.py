@@ -1,0 +1,138 @@
+"""Open a model's data set on all workers, and check that they have the same one.
+
+A user's `data()` may download or convert files, which only one worker on each disk must do. So
+worker 0 calls it first, then the first worker of each other host, and then the rest.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import re
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from arignote.base.errors import UserError, shorten
+from arignote.comm.base import Communicator
+from arignote.data.base import Dataset, as_batch, tensors_in
+from arignote.models.base import Model
+from arignote.trainer.other_hosts import naming_the_host
+
+_WHAT = "the end of the model's data()"
+_LINE_SECONDS = 3.0
+_NAP_SECONDS = 0.005
+_COLLECTIVE = re.compile(
+    r"\b(barrier|bcast|broadcast_object\w*|all_?gather\w*|all_?reduce|arignote\.device)\(",
+    re.IGNORECASE,
+)
+_COMPARED_SAMPLES = 8
+_TOLERANCE = 1e-3
+"""Two kinds of processor may resize an image slightly differently."""
+
+
+def open_on_all(
+    model: Model, data: Callable[[], Dataset], comm: Communicator
+) -> tuple[Dataset, list[str]]:
+    """Return the model's data set, which `data` opens, and the warnings about it; collective.
+
+    Raises:
+        UserError: the workers have different numbers of samples, or different classes.
+    """
+    if comm.size == 1:
+        return data(), []
+    if type(model).data.__module__.startswith("arignote."):
+        with naming_the_host(comm):
+            dataset = data()
+        _compare_sizes(dataset, comm)
+        return dataset, []
+    # In turns, a collective in `data()` would never end. Such a model orders its workers itself.
+    has_collective = any(comm.allgather_object(_calls_collective(model), "the model's data()"))
+    turn = 0 if has_collective or comm.rank == 0 else 1 if comm.local_rank == 0 else 2
+    with _without_deadline(comm):
+        for _ in range(turn):
+            comm.synchronize(_WHAT)
+        with naming_the_host(comm):
+            dataset = data()
+        for _ in range(turn, 3):
+            comm.synchronize(_WHAT)
+    _compare_sizes(dataset, comm)
+    return dataset, list(_other_samples(dataset, comm))
+
+
+def _calls_collective(model: Model) -> bool:
+    """Return whether the file of `data`, or an imported one beside it, has such a call."""
+    folder = Path(inspect.getfile(inspect.unwrap(type(model).data))).parent
+    files = (getattr(module, "__dict__", {}).get("__file__") for module in [*sys.modules.values()])
+    for path in (Path(file) for file in files if isinstance(file, str) and file.endswith(".py")):
+        with suppress(OSError):
+            if path.parent == folder and _COLLECTIVE.search(path.read_text(errors="replace")):
+                return True
+    return False
+
+
+@contextmanager
+def _without_deadline(comm: Communicator) -> Iterator[None]:
+    """Let waits last as long as a download does, and say early for whom they are."""
+    before = comm.timeout_seconds, comm.long_wait_seconds, comm.nap_seconds
+    comm.timeout_seconds, comm.long_wait_seconds = threading.TIMEOUT_MAX, _LINE_SECONDS
+    comm.nap_seconds = _NAP_SECONDS
+    try:
+        yield
+    finally:
+        comm.timeout_seconds, comm.long_wait_seconds, comm.nap_seconds = before
+
+
+def _compare_sizes(dataset: Dataset, comm: Communicator) -> None:
+    sizes = f"{dataset.train_size:,} training and {dataset.validation_size:,} validation samples"
+    classes = [*map(str, getattr(dataset, "classes", ()))]
+    first, *others = comm.allgather_object([sizes, classes], "the comparison of the data")
+    for peer, (its_sizes, its_classes) in zip(comm.peers[1:], others, strict=True):
+        who = f"worker {peer.rank} on {peer.host}"
+        if its_sizes != first[0]:
+            raise UserError(
+                f"{who} has {its_sizes}, but worker 0 has {first[0]}: give every worker the whole "
+                "data set, which Arignote divides itself"
+            )
+        if its_classes != first[1]:
+            raise UserError(
+                f"{who} has the classes {shorten(its_classes)}, but worker 0 has "
+                f"{shorten(first[1])}: give every worker the same ones, and sort them"
+            )
+
+
+def _other_samples(dataset: Dataset, comm: Communicator) -> Iterator[str]:
+    """Yield a warning if a worker finds other samples than worker 0 at the same indices."""
+    first, *others = comm.allgather_object(_sums(dataset), "the comparison of the samples")
+    for peer, its in zip(comm.peers[1:], others, strict=True):
+        pairs = zip(first, its, strict=False)
+        if not all(math.isclose(*pair, rel_tol=_TOLERANCE, abs_tol=_TOLERANCE) for pair in pairs):
+            yield (
+                f"data() gives worker {peer.rank} on {peer.host} other samples than worker 0, so "
+                "the training may repeat some, or see those of the validation: use the same files, "
+                "sort lists of files and sets, and seed a random split"
+            )
+            return
+
+
+def _sums(dataset: Dataset) -> list[float]:
+    """Return sums over a few samples. The training's inputs are left out, as they may be random."""
+    tensors: list[Any] = []
+    # A broken sample is reported when its turn comes.
+    with suppress(Exception):
+        for index in _some_indices(dataset.train_size):
+            tensors += tensors_in(as_batch(dataset.train_batch(index, seed=0, epoch=0)).targets)
+        for index in _some_indices(dataset.validation_size):
+            batch = as_batch(dataset.validation_batch(index))
+            tensors += tensors_in([batch.inputs, batch.targets])
+    return [float(tensor.double().nan_to_num(0, 0, 0).abs().sum()) for tensor in tensors]
+
+
+def _some_indices(size: int) -> Any:
+    """Return batches of one index each, which are spread evenly."""
+    return np.linspace(0, size - 1, min(size, _COMPARED_SAMPLES)).astype(np.int64)[:, None]
