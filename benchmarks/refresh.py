@@ -109,20 +109,26 @@ def comparison(groups: dict[str, list[dict[str, Any]]], peer: str, unit: str | N
         cells = {row["name"]: cell(row, peer, unit) for row in rows}
         lines.append([label, *(cells.get(name, "") for name in names)])
     what = f"rate in {unit}" if unit else "time"
-    legend = f"A cell shows the median {what}, and in brackets its ratio to `{peer}`."
+    legend = (
+        f"A cell shows the median {what}, in brackets the middle half of the rounds, and in bold "
+        f"its ratio to `{peer}`."
+    )
     return f"{markdown_table(lines)}\n\n{legend}"
 
 
 def cell(row: dict[str, Any], peer: str, unit: str | None) -> str:
-    """The time or rate of a case, and its ratio to the peer's."""
+    """The time or rate of a case with its quartiles, and its ratio to the peer's."""
     seconds, ratio = row["median_seconds"], row["ratios"][peer]
+    times = seconds, *row["quartiles"]
     if unit:
-        text, ratio = f"{row['samples_per_second']:,.0f}", 1 / ratio
+        middle, high, low = (f"{row['samples_per_second'] * seconds / one:,.0f}" for one in times)
+        ratio = 1 / ratio
     else:
         name, scale = ("s", 1) if seconds >= 1 else ("ms", 1e3) if seconds >= 1e-3 else ("µs", 1e6)
-        text = f"{float(f'{seconds * scale:.3g}'):g} {name}"
-    digits = ".2f" if ratio >= 0.1 else ".2g"
-    return text if row["name"] == peer else f"{text} ({ratio:{digits}})"
+        middle, low, high = (f"{float(f'{one * scale:.3g}'):g}" for one in times)
+        middle += f" {name}"
+    text, digits = f"{middle} ({low} to {high})", ".2f" if ratio >= 0.1 else ".2g"
+    return text if row["name"] == peer else f"{text}, **{ratio:{digits}}**"
 
 
 def machine() -> str:

@@ -328,6 +328,7 @@ def test_refresh_rewrites_only_its_table(
 ) -> None:
     rows = [
         {"group": "small", "name": name, "median_seconds": seconds, "ratios": {"ddp": ratio}}
+        | {"quartiles": [seconds * 0.8, seconds * 2]}
         for name, seconds, ratio in (("ours", 0.00125, 0.5), ("ddp", 2.5, 1.0))
     ]
     (tmp_path / "times").write_text(f"print({json.dumps({'rows': rows})!r})")
@@ -342,7 +343,7 @@ def test_refresh_rewrites_only_its_table(
         refresh.refresh("b", tmp_path)
     new = page.read_text().removeprefix(first).removesuffix(second).strip().splitlines()
     assert new[0].split() == ["|", "|", "ours", "|", "ddp", "|"]
-    assert new[2] == "| mlp, small | 1.25 ms (0.50) | 2.5 s |"
+    assert new[2] == "| mlp, small | 1.25 ms (1 to 2.5), **0.50** | 2.5 s (2 to 5) |"
     assert new[-1] == "A machine."
 
 

@@ -1,0 +1,96 @@
+"""The speedup of the paper's models on all workers, in turns with one worker alone.
+
+    arignote run -n 2 benchmarks/scaling.py alexnet:128 googlenet:32
+
+The number after a model is a worker's batch. Each round has one step of `arignote train` on all
+workers, and one on worker 0 while the others sleep. A first round is not counted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from statistics import median
+
+import click
+import torch
+
+from arignote.comm.process_groups import ProcessGroups, form_groups
+from arignote.comm.serial import SerialCommunicator
+from arignote.config.load import nest, resolve
+from arignote.config.model_source import find_model
+from arignote.exchange.exchange import open_exchange
+from arignote.recorder.phases import Recorder
+from arignote.recorder.summary import markdown_table
+from arignote.session.process import process
+from arignote.tools.bench.harness import Case, measure
+from arignote.trainer.torch_task import TorchTask
+
+IMAGES = 5120
+"""The paper gives its times for so many."""
+CPU = torch.device("cpu")
+
+
+def stepper(model: str, batch_size: int, groups: ProcessGroups) -> Callable[[], None]:
+    """Return a function that loads a batch and makes a step of bsp on these workers."""
+    source, comm = find_model(model), groups.workers
+    own = {
+        "run.model": model,
+        "run.data": "synthetic:3x224x224,1000,train=1024,validation=1",
+        "train.batch_size": batch_size,
+        # The gradients would vanish if the model memorized the batch.
+        "optimizer.learning_rate": 1e-4,
+        "launch.workers": comm.size,
+    }
+    settings = resolve([("", nest(layer, "")) for layer in (source.defaults, own)])
+    exchange, recorder = open_exchange(settings.run.exchange, comm, CPU), Recorder()
+    task = TorchTask(source.load()(), settings, comm, exchange.route, CPU)
+    spec = settings.run.rule
+    rule = spec.type(spec.options, comm, exchange, recorder, groups=groups, seed=settings.run.seed)
+    rule.start(task.replica)
+
+    def step() -> None:
+        recorder.start()
+        rule.step(task.replica, task.train(0, 0, comm.rank, recorder))
+        recorder.steps += 1
+
+    return step
+
+
+def with_range(values: Sequence[float], form: str) -> str:
+    """Return the median, and in brackets the lowest and the highest value."""
+    return f"{median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
+
+
+def row(model: str, batch_size: int, rounds: int) -> list[str]:
+    """Measure a model; collective."""
+    groups = process().groups
+    comm = groups.workers
+    together = Case("all", stepper(model, batch_size, groups))
+    serial = form_groups(SerialCommunicator(), 0)
+    step = stepper(model, batch_size, serial) if comm.rank == 0 else lambda: None
+    alone = Case("one", step, alone=True)
+    measure(model, [together, alone], comm, 0, least_rounds=rounds)
+    slowest = map(max, zip(*comm.allgather_object(together.seconds, "the times"), strict=True))
+    many = [seconds * IMAGES / batch_size / comm.size for seconds in slowest]
+    one = [seconds * IMAGES / batch_size for seconds in alone.seconds]
+    speedups = [first / second for first, second in zip(one, many, strict=True)]
+    times = (with_range(seconds, ",.0f") for seconds in (one, many))
+    return [f"`{model}`", str(batch_size), *times, with_range(speedups, ".2f")]
+
+
+@click.command(help=__doc__)
+@click.argument("models", nargs=-1, required=True)
+@click.option("--rounds", type=click.IntRange(1), default=5, show_default=True)
+def main(models: Sequence[str], rounds: int) -> None:
+    """Print the table."""
+    torch.set_num_threads(1)
+    comm = process().groups.workers
+    lines = [["model", "a worker's batch", "n = 1", f"n = {comm.size}", "speedup"]]
+    for model, _, batch_size in (text.partition(":") for text in models):
+        lines.append(row(model, int(batch_size), rounds))
+    if comm.rank == 0:
+        click.echo(markdown_table(lines))
+
+
+if __name__ == "__main__":
+    main()
