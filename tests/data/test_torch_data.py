@@ -173,6 +173,41 @@ class Buckets:
         return iter(torch.randperm(20)[:19].view(-1, 1).tolist())
 
 
+class MostOfSplit:
+    """A sampler of batches for the first 19 samples, which drops one in each epoch."""
+
+    def __iter__(self):
+        return iter(torch.randperm(19)[:18].view(-1, 3))
+
+
+class Endless:
+    def __init__(self, length):
+        self.length = length
+
+    def __len__(self):
+        return self.length
+
+    def __iter__(self):
+        while True:
+            yield from torch.randperm(20)
+
+
+class ByEpoch:
+    """It draws with a generator of its own, from the epoch's number."""
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        return iter(np.random.default_rng(getattr(self, "epoch", 0)).integers(20, size=20))
+
+
+def distributed(**attributes):
+    sampler = torch_data.DistributedSampler(NUMBERS, 4, 1)
+    vars(sampler).update(attributes)
+    return sampler
+
+
 def samples_of(**options):
     data = TorchData(DataLoader(NUMBERS, **options), NUMBERS, classes=range(2))
     batch = data.train_batch(np.arange(data.train_size), seed=0, epoch=0)
@@ -188,6 +223,12 @@ def samples_of(**options):
         ({"batch_sampler": [[9, 2], [1]]}, [1, 2, 9]),
         ({"batch_sampler": Buckets()}, range(20)),
         ({"sampler": torch_data.DistributedSampler(NUMBERS, 4, 1)}, range(20)),
+        ({"batch_sampler": MostOfSplit()}, range(19)),
+        ({"sampler": Endless(20)}, range(20)),
+        ({"sampler": Endless(2**31)}, range(20)),
+        ({"sampler": distributed(sampler=torch_data.SubsetRandomSampler([7, 3]))}, [3, 7]),
+        ({"sampler": torch_data.BatchSampler(range(5), 2, False), "batch_size": None}, range(5)),
+        ({"batch_size": None, "collate_fn": lambda item: item}, range(20)),
         ({"collate_fn": lambda items: [*map(torch.stack, zip(*items, strict=True))]}, range(20)),
     ],
 )
@@ -206,11 +247,28 @@ def test_a_loader_that_draws_evenly_gets_a_warning(caplog):
         ({"sampler": torch_data.WeightedRandomSampler(range(20), 20)}, "weight the classes"),
         ({"collate_fn": lambda items: [2 * x for x in torch_data.default_collate(items)]}, "stack"),
         ({"collate_fn": list}, "collate_fn"),
+        ({"batch_size": None, "collate_fn": lambda item: (2 * item[0], item[1])}, "collate_fn"),
+        ({"sampler": ByEpoch()}, "has a ByEpoch"),
+        ({"sampler": distributed(weights=torch.arange(20))}, "weight the classes"),
+        (
+            {"sampler": distributed(sampler=torch_data.WeightedRandomSampler(range(20), 20))},
+            "has a WeightedRandomSampler",
+        ),
     ],
 )
 def test_a_loader_whose_meaning_would_be_lost_is_refused(options, words):
     with pytest.raises(UserError, match=words):
         samples_of(**options)
+
+
+def test_a_collate_fn_may_round_to_float32_and_classes_may_be_a_number():
+    pairs = Items(*[(torch.zeros(2), 0.1)] * 4)
+    pairs.classes = 10
+
+    def collate(items):
+        return torch.stack([x for x, _ in items]), torch.tensor([y for _, y in items])
+
+    assert TorchData(DataLoader(pairs, 2, collate_fn=collate), pairs).train_size == 4
 
 
 def test_the_classes_of_the_validation_set_are_matched_by_name(caplog):

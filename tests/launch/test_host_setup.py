@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from ipaddress import IPv4Address, IPv4Interface
+from types import SimpleNamespace
 
 import pytest
 
@@ -49,8 +50,8 @@ class MadeUp(Probes):
         ]
 
 
-def choose(probes, names="ab", chosen=()):
-    return host_setup._choose(probes, list(names), list(chosen), has_daemons=True)
+def choose(probes, names="ab", chosen=(), mpi=host_setup.OPEN_MPI):
+    return host_setup._choose(probes, list(names), chosen, mpi)
 
 
 def names_in(setup):
@@ -59,7 +60,7 @@ def names_in(setup):
 
 @pytest.fixture(autouse=True)
 def launcher_is_a(monkeypatch):
-    monkeypatch.setattr(host_setup, "is_here", lambda name: name == "a")
+    monkeypatch.setattr(host_setup, "platform", SimpleNamespace(node=lambda: "a"))
 
 
 WIFI_AND_CABLE = {
@@ -72,7 +73,6 @@ def test_the_cable_comes_before_wifi_and_docker():
     setup = choose(MadeUp(**WIFI_AND_CABLE))
     assert names_in(setup) == ["eno1", "enp3s0"]
     assert setup.variables["b"]["MASTER_ADDR"] == "10.0.0.1"
-    assert setup.variables["b"]["UCX_NET_DEVICES"] == "enp3s0"
     assert (setup.problem, [*map(str, setup.daemons)]) == ("", ["10.0.0.1/24", "10.0.0.2/24"])
 
 
@@ -103,8 +103,15 @@ def test_a_launcher_without_workers_does_not_keep_them_off_their_fast_network():
     assert [str(one.ip) for one in setup.daemons] == ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
 
 
-def test_ucx_keeps_its_card():
-    assert "UCX_NET_DEVICES" not in choose(MadeUp(has_card=True, **WIFI_AND_CABLE)).variables["a"]
+@pytest.mark.parametrize(("has_card", "devices"), [(False, "enp3s0"), (True, None)])
+def test_ucx_keeps_its_card(has_card, devices):
+    own = choose(MadeUp(has_card=has_card, **WIFI_AND_CABLE), mpi=host_setup.MPICH).variables["b"]
+    assert (own["FI_TCP_IFACE"], own.get("UCX_NET_DEVICES")) == ("enp3s0", devices)
+
+
+def test_a_choice_for_another_mpi_does_not_count():
+    setup = choose(MadeUp(**WIFI_AND_CABLE), chosen=["FI_TCP_IFACE=wlan0", "HYDRA_IFACE=wlan0"])
+    assert setup.variables and setup.daemons and not setup.doubt
 
 
 def test_a_choice_of_the_user_on_any_host_stays():
@@ -124,7 +131,7 @@ def test_choices_are_found_in_variables_arguments_and_files(tmp_path, monkeypatc
     def found(*arguments, **variables):
         return host_probe.chosen_interfaces([f"{tmp_path}/bin/mpirun", *arguments], variables)
 
-    assert found("--tag-output", PATH="/bin") == []
+    assert found("--tag-output", SETTINGS="btl_tcp_if_include -iface") == []
     assert found(UCX_NET_DEVICES="eth1") == ["UCX_NET_DEVICES=eth1"]
     assert found("--mca", "btl_tcp_if_include", "eth1")[0] == "btl_tcp_if_include eth1"
     assert found("-iface", "eth1") == ["-iface eth1"]

@@ -6,7 +6,8 @@ import re
 import pytest
 from ssh_lab import ARIGNOTE, MPIS
 
-TRAIN = f"{ARIGNOTE} train --hosts localhost,b"
+# Unlike real hosts, these share their cores.
+TRAIN = f"{ARIGNOTE} train --hosts localhost,b --set launch.threads=1 --set launch.bind=false"
 SHORT = f"{TRAIN} digits-mlp --steps 2 --out run"
 BLOCKED = """$ON h1 "nft 'table inet wall { chain in { type filter hook input priority 0
     tcp dport 22 accept; iifname enp3s0 tcp flags & (syn | ack) == syn drop; }; }'"
@@ -15,7 +16,7 @@ DOWNLOADS = """
 import os, platform, time, torch, arignote
 
 class Net(arignote.Model):
-    defaults = {"train.epochs": 40, "train.batch_size": 8, "optimizer.learning_rate": 0.1}
+    defaults = {"train.epochs": 8, "train.batch_size": 8, "optimizer.learning_rate": 0.1}
 
     def data(self):
         if not os.path.exists("points.pt"):
@@ -59,7 +60,13 @@ def summary(run):
     ],
 )
 def test_the_main_job_reaches_98_percent(mpi_lab, mpi, rule):
-    mpi_lab(f"note run {TRAIN} digits-cnn --rule {rule} --out run", mpi=mpi)
+    left = "ls -d $TOP/tmp?/arignote-sockets* $TOP/tmp?/ompi* $TOP/tmp?/prte* 2> /dev/null"
+    printed = mpi_lab(
+        f"""note run {TRAIN} digits-cnn --rule {rule} --out run
+        for _ in $(seq 300); do [ -z "$({left})" ] && break; sleep 0.1; done; {left}""",
+        mpi=mpi,
+    )
+    assert printed == ""
     said = mpi_lab.log("run")
     assert float(re.findall(r"validation accuracy ([\d.]+)%", said)[-1]) >= 98
     assert "WARN" not in said and "arignote-mark" not in said
@@ -78,18 +85,19 @@ def test_an_own_model_downloads_once_on_each_disk_and_outlives_a_kill(mpi_lab, m
         ssh b 'mkdir -p "my project"; cat > "my project/train.py"' < train.py
         note straight {train} --out straight
         ssh b 'cd "my project"; touch kill; echo "# changed" >> train.py'
-        note killed {train} --out killed --steps 100
-        note resumed {ARIGNOTE} train --resume killed --steps 400""",
+        note killed {train} --out killed --steps 50
+        note resumed {ARIGNOTE} train --resume killed --steps 80""",
         DOWNLOADS,
         mpi=mpi,
     )
     lacking = mpi_lab.log("lacking", 2)
-    assert "host h1 needs its own files (it works in /home/guest): no file 'train.py'" in lacking
+    assert "host h1, which reads its own files in /home/guest: no file 'train.py'" in lacking
     straight, killed = mpi_lab.log("straight"), mpi_lab.log("killed")
     assert re.findall(r"worker (\d) downloads on (\w+)", straight) == [("0", "h0"), ("2", "h1")]
     assert "differs" not in straight and "train.py on h1 differs from that on h0" in killed
     assert "the run went on from step" in killed and "downloads" not in mpi_lab.log("resumed")
-    assert summary(mpi_lab.project / "killed")["steps"] == 400
+    runs = (summary(mpi_lab.project / name) for name in ("straight", "killed"))
+    assert len({run["weights_sha256"] for run in runs}) == 1
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ from thread_communicator import run_threads, thread_comms
 
 from arignote import Model, TorchData
 from arignote.base.errors import DataError, UserError
+from arignote.trainer import opening
 from arignote.trainer.opening import open_on_all
 
 PAIRS = [(torch.tensor([float(number)]), number % 2) for number in range(20)]
@@ -36,6 +37,12 @@ class Own(Model):
 
     def build(self):
         raise NotImplementedError
+
+
+@pytest.fixture(autouse=True)
+def without_other_tests(monkeypatch):
+    """Their files lie beside this one, and call collectives."""
+    monkeypatch.setattr(opening, "_file_with_collective", lambda model: "")
 
 
 def opened(data, hosts="aa"):
@@ -98,7 +105,7 @@ def test_a_file_that_only_another_host_lacks_is_named_with_it():
             raise DataError("no file points.npy")
         return TorchData(PAIRS, PAIRS, classes=range(2))
 
-    with pytest.raises(UserError, match=r"^host b needs its own files \(.*\): no file points.npy"):
+    with pytest.raises(UserError, match=r"^on host b, which reads its own .*: no file points.npy"):
         opened(data, "ab")
 
 
@@ -123,4 +130,4 @@ def test_a_long_download_is_no_timeout_and_gets_a_line(cli):
 
 def test_a_model_that_orders_its_workers_itself_is_not_held_up(cli):
     (cli.folder / "net.py").write_text(WAITS_ITSELF % "barrier")
-    cli("train", "net.py:Net", "-n", "2")
+    assert "net.py calls a collective, so" in cli("train", "net.py:Net", "-n", "2").err

@@ -26,8 +26,8 @@ _OPEN_MPI = ("PRTE_MCA_prte_tmpdir_base", "OMPI_MCA_orte_tmpdir_base")
 """The variables for the folder of Open MPI's launcher on all hosts (versions 5 and 4)."""
 INTERRUPT = signal.SIGUSR2
 """The signal that a user's script gets on Ctrl-C."""
-STARTED = "started"
-"""File: MPI's launcher has connected its daemons, and started a worker."""
+STARTED = "started-"
+"""File: MPI's launcher has started the process whose rank follows the dash."""
 JOINED = "joined"
 """File: all workers have joined MPI."""
 LOADED = "loaded"

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, IterableDataset, Subset, default_collate
+from torch.utils.data import DataLoader, IterableDataset, Subset, default_collate, default_convert
 
 from arignote.base.errors import DataError, UserError, shorten
 from arignote.base.log import ONCE, logger
@@ -56,8 +56,7 @@ class TorchData(Dataset):
         }
         self.train_size, self.validation_size = map(len, self._splits.values())
         names = () if isinstance(classes, (str, int)) else tuple(classes)
-        names = names or getattr(_whole(self._splits["train"]), "classes", ())
-        self.classes = tuple(map(str, names))
+        self.classes = tuple(map(str, names or _classes_of(_whole(self._splits["train"]))))
         self._numbers = _numbers_in_training(*map(_whole, self._splits.values()))
         first = self.train_batch(np.zeros(1, np.int64), seed=0, epoch=0)
         if not (self.classes or first.targets.is_floating_point() or isinstance(first, DictBatch)):
@@ -67,13 +66,20 @@ class TorchData(Dataset):
             )
         self.sample_shape = tuple(tensors_in(first.inputs)[0].shape[1:])
         for split, given in zip(self._splits, (train, validation), strict=True):
-            if isinstance(given, DataLoader) and given.batch_sampler is not None:
-                self._check_collate_fn(split, given.collate_fn)
+            if isinstance(given, DataLoader):
+                self._check_collate_fn(split, given)
 
-    def _check_collate_fn(self, split: Split, collate: Any) -> None:
+    def _check_collate_fn(self, split: Split, loader: DataLoader[Any]) -> None:
         """Raise a UserError unless it only stacks the items, since we do that ourselves."""
-        if collate is default_collate:
+        if loader.collate_fn in (default_collate, default_convert):
             return
+
+        def collate(items: list[Any]) -> Any:
+            if loader.batch_sampler is None:
+                # With batch_size=None, it gets what the data set has returned.
+                return _collated([loader.collate_fn(item) for item in items])
+            return loader.collate_fn(items)
+
         dataset = self._splits[split]
         indices = np.linspace(0, len(dataset) - 1, _TRIED_BATCHES * _TRIED_ITEMS).astype(int)
         with global_generators_restored():
@@ -136,13 +142,19 @@ def _whole(dataset: Any) -> Any:
     return _whole(dataset.dataset) if type(dataset) is Subset else dataset
 
 
+def _classes_of(dataset: Any) -> list[str]:
+    """Some data sets have only the number of their classes under this name."""
+    classes = getattr(dataset, "classes", ())
+    return [*map(str, classes)] if isinstance(classes, Iterable) else []
+
+
 def _numbers_in_training(train: Any, validation: Any) -> list[int]:
     """Return the training set's number for each class of the validation set; none if they agree.
 
     Raises:
         UserError: the training set lacks one.
     """
-    ours, theirs = ([*map(str, getattr(each, "classes", ()))] for each in (train, validation))
+    ours, theirs = _classes_of(train), _classes_of(validation)
     numbering = [getattr(each, "class_to_idx", None) for each in (train, validation)]
     if not ours or theirs == ours[: len(theirs)] or (numbering[0] and numbering[0] == numbering[1]):
         return []
@@ -172,7 +184,7 @@ def _only_stacks(collate: Any, items: list[Any]) -> bool:
     own, other = tensors_in([ours.inputs, ours.targets]), tensors_in([inputs, theirs.targets])
     return len(own) == len(other) and all(
         first.shape == second.shape and first.allclose(second.to(first), 0, 0, equal_nan=True)
-        for first, second in zip(own, other, strict=True)
+        for first, second in zip(map(_as_numbers, own), other, strict=True)
     )
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sized
 from itertools import chain, islice
 from typing import Any
 
+import numpy as np
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -17,10 +18,13 @@ from torch.utils.data import (
 from arignote.base.errors import UserError
 from arignote.base.log import ONCE, logger
 from arignote.data.draws import global_generators_restored, seed_global_generators
+from arignote.data.sharding import Indices
 
-_PASSES = 3
-"""A sampler that gives the same samples in so many passes selects a fixed subset."""
+_PASSES = 8
+"""A sampler that gives the same samples in so many epochs selects a fixed subset."""
 _NEARLY_ALL = 0.9
+_MOST_REPEATS = 1000
+"""A sampler that claims to be so many times as long as its data set is endless."""
 
 
 def selected(split: str, loader: DataLoader[Any], size: int) -> list[int] | None:
@@ -29,31 +33,41 @@ def selected(split: str, loader: DataLoader[Any], size: int) -> list[int] | None
     Raises:
         UserError: it has weights, or draws other samples in each epoch.
     """
-    batches = loader.batch_sampler
-    is_plain = batches is None or type(batches) is BatchSampler
-    sampler: Any = getattr(batches, "sampler", loader.sampler) if is_plain else batches
-    if any(map(_divides_among_workers, (sampler, getattr(sampler, "sampler", None)))):
-        return None
-    if _draws_evenly(sampler):
-        population = _population(sampler)
-        if getattr(sampler, "replacement", False) or len(sampler) != population:
+    given = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    sampler = _undivided(given)
+    indices: list[int] | None = None
+    if _divides_among_workers(sampler):
+        if getattr(sampler, "weights", None) is None:
+            indices = list(range(min(size, len(getattr(sampler, "dataset", range(size))))))
+    elif _draws_evenly(sampler):
+        indices = list(range(_population(sampler)))
+        if getattr(sampler, "replacement", False) or len(sampler) != len(indices):
             logger.warning(
                 f"TorchData uses each sample of the {split} set once in an epoch, although its "
                 f"DataLoader draws {len(sampler):,} at random",
                 extra=ONCE,
             )
-        return None if population == size else list(range(population))
-    passes = [] if isinstance(sampler, WeightedRandomSampler) else _passes(sampler, is_plain, size)
-    if passes and all(indices == passes[0] for indices in passes):
-        return None if passes[0] == list(range(size)) else passes[0]
-    # A sampler of batches may drop a few other samples in each epoch.
-    if passes and all(len(set(some)) == len(some) >= _NEARLY_ALL * size for some in passes):
-        return None
-    raise UserError(
-        f"TorchData: the DataLoader of the {split} set has a {type(sampler).__name__}, but each "
-        "epoch here has the same samples: give Subset(dataset, indices), in which an index may "
-        "repeat, or weight the classes in the model's loss"
+    elif not isinstance(sampler, WeightedRandomSampler):
+        indices = _fixed_subset(sampler, size)
+    if indices is None:
+        raise UserError(
+            f"TorchData: the DataLoader of the {split} set has a {type(sampler).__name__}, but "
+            "each epoch here has the same samples: give Subset(dataset, indices), in which an "
+            "index may repeat, or weight the classes in the model's loss"
+        )
+    return None if indices == list(range(size)) else indices
+
+
+def _undivided(sampler: Any) -> Any:
+    """Return the sampler whose indices this one only divides into batches or among workers."""
+    inner = getattr(sampler, "sampler", None)
+    if _divides_among_workers(sampler) and inner is None:
+        # Lightning's wrapper keeps it in a data set of indices.
+        inner = getattr(getattr(sampler, "dataset", None), "_sampler", None)
+    only_divides = type(sampler) is BatchSampler or any(
+        map(_divides_among_workers, (sampler, inner))
     )
+    return _undivided(inner) if only_divides and inner is not None else sampler
 
 
 def _divides_among_workers(sampler: Any) -> bool:
@@ -72,13 +86,26 @@ def _population(sampler: Any) -> int:
     return len(sampler.weights if is_weighted else sampler.data_source)
 
 
-def _passes(sampler: Iterable[Any], is_plain: bool, size: int) -> list[list[int]]:
-    """Return the sorted indices of some epochs. A sampler without a length may never end."""
-    passes = []
+def _fixed_subset(sampler: Any, size: int) -> list[int] | None:
+    """Return the sorted indices that a sampler gives in every epoch; None if they change."""
     with global_generators_restored():
-        for seed in range(_PASSES):
-            seed_global_generators(seed)
-            indices = sampler if is_plain else chain.from_iterable(sampler)
-            most = None if hasattr(sampler, "__len__") else size
-            passes.append(sorted(map(int, islice(indices, most))))
-    return passes
+        epochs = [_epoch(sampler, number, size) for number in range(_PASSES)]
+    if all(np.array_equal(indices, epochs[0]) for indices in epochs):
+        return list(map(int, epochs[0]))
+    # A sampler of batches may drop a few other samples in each epoch.
+    seen = np.unique(np.concatenate(epochs))
+    if all(len(np.unique(some)) == len(some) >= _NEARLY_ALL * len(seen) for some in epochs):
+        return list(map(int, seen))
+    return None
+
+
+def _epoch(sampler: Any, number: int, size: int) -> Indices:
+    """Return the sorted indices of an epoch. A sampler may never end, even if it has a length."""
+    seed_global_generators(number)
+    if hasattr(sampler, "set_epoch"):
+        sampler.set_epoch(number)
+    has_length = isinstance(sampler, Sized) and len(sampler) < _MOST_REPEATS * size
+    items = islice(sampler, len(sampler) if has_length else None)
+    batches = ([item] if isinstance(item, int) else np.ravel(item) for item in items)
+    indices = islice(chain.from_iterable(batches), None if has_length else size)
+    return np.sort(np.fromiter(indices, np.int64))

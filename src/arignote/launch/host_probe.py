@@ -19,6 +19,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from ipaddress import IPv4Interface
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -27,13 +28,10 @@ import psutil
 from arignote.base import network
 from arignote.base.files import user_path
 
-OF_MESSAGES = re.compile(
-    r"btl_tcp_if_(in|ex)clude|UCX_NET_DEVICES|(FI_TCP|FI_SOCKETS|HYDRA|NETWORK)_IFACE|-iface\b"
-    r"|INTERFACE_HOSTNAME"
+_CHOICE = re.compile(
+    r"_if_(in|ex)clude|UCX_NET_DEVICES|_IFACE|INTERFACE_HOSTNAME|(^|\s)-+(iface|localhost)\b"
 )
-"""The settings by which a user chooses the interface between the workers."""
-OF_DAEMONS = re.compile(r"(prte|oob_tcp)_if_(in|ex)clude|HYDRA_IFACE|-(iface|localhost)\b")
-"""Those for the interface between MPI's launcher and its daemons."""
+"""The names of the settings by which a user chooses an interface."""
 CONNECT_SECONDS = 3.5
 """Linux repeats a lost request to connect after 1 s and after 3 s."""
 _FILES = (
@@ -41,7 +39,7 @@ _FILES = (
     *("/etc/openmpi*/*.conf", "/etc/prte/*.conf", "/etc/ucx/ucx.conf", "~/ucx.conf", "ucx.conf"),
 )
 _NAMES_FILES = re.compile("_param_files|_file_prefix|HYDRA_CONFIG_FILE")
-_CARDS = Path("/sys/class/infiniband")
+_INTERFACES, _CARDS = Path("/sys/class/net"), Path("/sys/class/infiniband")
 _MOST_THREADS = 256
 
 
@@ -53,7 +51,7 @@ def chosen_interfaces(command: Sequence[str], environment: Mapping[str, str]) ->
     """
     program, *arguments = command
     lines = [f"{name}={value}" for name, value in environment.items()]
-    lines += [" ".join(arguments[start : start + 2]) for start in reversed(range(len(arguments)))]
+    lines += [f"{one} {after}" for one, after in pairwise([*arguments, ""]) if _CHOICE.search(one)]
     named = [*arguments, *(one for name, one in environment.items() if _NAMES_FILES.search(name))]
     patterns = [*_FILES, f"{Path(program).parent.parent}/etc/*.conf"]
     files = [file for one in patterns for file in glob.glob(user_path(one))]  # noqa: PTH207
@@ -62,7 +60,7 @@ def chosen_interfaces(command: Sequence[str], environment: Mapping[str, str]) ->
             if Path(file).is_file():
                 text = Path(file).read_text(errors="replace")
                 lines += [f"{line} in {file}" for line in re.findall(r"(?m)^[^#\n]+", text)]
-    return [line for line in lines if OF_MESSAGES.search(line) or OF_DAEMONS.search(line)]
+    return [line for line in lines if _CHOICE.search(line.partition("=")[0])]
 
 
 def _interfaces() -> Iterator[dict[str, Any]]:
@@ -74,15 +72,22 @@ def _interfaces() -> Iterator[dict[str, Any]]:
                 continue
             address = IPv4Interface(f"{entry.address}/{entry.netmask or 32}")
             if not address.is_loopback:
-                mbit = psutil.net_if_stats()[name].speed if name in with_speed else 0
-                yield {"name": name, "address": str(address), "mbit": mbit}
+                own = _INTERFACES / name
+                # A virtual machine's cable has no speed, but it is a device, unlike a VPN.
+                is_cable = (own / "device").exists() and not (own / "wireless").exists()
+                yield {
+                    "name": name,
+                    "address": str(address),
+                    "mbit": psutil.net_if_stats()[name].speed if name in with_speed else is_cable,
+                    "suits_ucx": own.exists() and not (own / "bridge").exists(),
+                }
 
 
 def _answer(listener: socket.socket, word: str) -> None:
-    while True:
-        with suppress(OSError):
+    with suppress(OSError):
+        while True:
             connection, (source, _) = listener.accept()
-            with connection:
+            with connection, suppress(OSError):
                 connection.sendall(f"{word} {source}".encode())
 
 

@@ -8,22 +8,44 @@ they end if their host lacks the current folder, as with another user's name.
 from __future__ import annotations
 
 import json
+import platform
+import re
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Interface, ip_address
 from pathlib import Path
+from typing import NamedTuple
 
 from arignote.base.control import RELAY_VARIABLE
 from arignote.base.network import interface_addresses
 from arignote.config.settings import Launch
 from arignote.launch.command import Launched
+from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm
-from arignote.launch.host_probe import OF_DAEMONS, OF_MESSAGES, chosen_interfaces
-from arignote.launch.hosts import find_allocation, is_here
+from arignote.launch.host_probe import chosen_interfaces
+from arignote.launch.hosts import Allocation, find_allocation, is_here
 from arignote.launch.network_trial import Candidate, NoAnswerError, Probed, Probes, probes_on
 
-_OF_TCP = ("OMPI_MCA_btl_tcp_if_include", "FI_TCP_IFACE", "FI_SOCKETS_IFACE", "GLOO_SOCKET_IFNAME")
+
+class Mpi(NamedTuple):
+    """How an MPI is told its interfaces."""
+
+    variables: tuple[str, ...]
+    """Those that we set to the interface between the workers."""
+    of_workers: str
+    """A pattern for the settings by which a user chooses that interface."""
+    of_daemons: str
+    """The same for the interface between the launcher and its daemons."""
+
+
+OPEN_MPI = Mpi(("OMPI_MCA_btl_tcp_if_include",), "btl_tcp_if_", "(prte|oob_tcp)_if_")
+MPICH = Mpi(
+    ("UCX_NET_DEVICES", "FI_TCP_IFACE", "FI_SOCKETS_IFACE"),
+    "UCX_NET_DEVICES|(FI_TCP|FI_SOCKETS|HYDRA|NETWORK)_IFACE|INTERFACE_HOSTNAME|-iface",
+    "HYDRA_IFACE|-iface|-localhost",
+)
+_MOST_STEPS = 32
 _OF_FOLDER = {"-wd", "--wd", "-wdir", "--wdir"}
 _ENTER = (
     "import json, os, sys; "
@@ -63,74 +85,85 @@ class HostSetup:
         return replace(launched, argv=argv, problem=self.problem, doubt=self.doubt)
 
 
-def find_setup(settings: Launch, launched: Launched) -> HostSetup:
-    """Try the network between the hosts of a job, if it has several and they can be asked."""
+NO_ANSWER = HostSetup(doubt="a host has not answered when Arignote tried their network")
+
+
+def find_setup(settings: Launch, launched: Launched) -> HostSetup | None:
+    """Try the hosts of a job, if it has several. Return None if one does not answer."""
     job = launched.job
-    if job is None or job.on_one_host or not (settings.check_hosts and _is_worth_trying()):
+    if job is None or job.on_one_host or not settings.check_hosts:
         return HostSetup()
     names = [host.name for host in job.placement.hosts]
-    has_daemons = not isinstance(launched.flavor, Slurm) and find_allocation() is None
+    allocation = find_allocation()
+    if allocation is not None and not _is_worth_trying(allocation, len(names)):
+        return HostSetup()
+    # In an allocation, the scheduler starts the daemons.
+    has_daemons = allocation is None
     outside = ["localhost"] if has_daemons and not any(map(is_here, names)) else []
     command = [job.program, *job.extra]
-    chosen = chosen_interfaces(command, launched.environment)
+    flavor = launched.flavor
+    is_open_mpi = isinstance(flavor, OpenMPI) or (
+        isinstance(flavor, Slurm) and "pmix" in flavor.pmi
+    )
+    mpi, chosen = (
+        OPEN_MPI if is_open_mpi else MPICH,
+        chosen_interfaces(command, launched.environment),
+    )
     try:
         with probes_on([*names, *outside], launched.forwarded, command) as probes:
-            setup = _choose(probes, names, chosen, has_daemons=has_daemons)
+            setup = _choose(probes, names, chosen, mpi)
     except NoAnswerError:
-        # The check of the hosts, or MPI itself, has better words for that.
-        return HostSetup()
+        return None
     folders = {host.node: host.folder for host in probes.hosts}
     # A script was looked for where MPI would start it.
     stays = RELAY_VARIABLE in launched.variables or _OF_FOLDER.intersection(job.extra)
-    if stays or set(folders.values()) == {str(Path.cwd())}:
-        return setup
-    return replace(setup, folders=folders)
+    if not stays and set(folders.values()) != {str(Path.cwd())}:
+        setup = replace(setup, folders=folders)
+    return setup if has_daemons else replace(setup, daemons=())
 
 
-def _is_worth_trying() -> bool:
-    allocation = find_allocation()
-    if allocation is None:
-        return True
-    # Each probe costs a job step, and other schedulers may allow no ssh.
+def _is_worth_trying(allocation: Allocation, hosts: int) -> bool:
+    """Each probe costs a job step of Slurm, and other schedulers may allow no ssh."""
     addresses = (ip_address(one) for its in interface_addresses().values() for one in its)
     has_choice = sum(one.version == 4 and not one.is_loopback for one in addresses) > 1
-    return allocation.scheduler == "Slurm" and has_choice
+    return allocation.scheduler == "Slurm" and has_choice and hosts <= _MOST_STEPS
 
 
-def _choose(
-    probes: Probes, names: Sequence[str], chosen: list[str], *, has_daemons: bool
-) -> HostSetup:
+def _choose(probes: Probes, names: Sequence[str], chosen: Sequence[str], mpi: Mpi) -> HostSetup:
     everyone = probes.hosts
     hosts = [host for host in everyone if host.name in names]
     chosen = [*chosen, *(line for host in everyone for line in host.settings)]
+    for_workers, for_daemons = (
+        [line for line in chosen if re.search(pattern, line.partition("=")[0])]
+        for pattern in (mpi.of_workers, mpi.of_daemons)
+    )
     between, problem = probes.best(hosts) if len(hosts) > 1 else ([], "")
     of_daemons = between
     if len(everyone) > len(hosts) and not problem:
         of_daemons, problem = probes.best(everyone)
     daemons: tuple[IPv4Interface, ...] = ()
-    if has_daemons and of_daemons and not any(map(OF_DAEMONS.search, chosen)):
+    if of_daemons and not for_daemons:
         pairs = zip(everyone, of_daemons, strict=True)
-        launcher_first = sorted(pairs, key=lambda pair: not is_here(pair[0].name))
+        launcher_first = sorted(pairs, key=lambda pair: pair[0].node != platform.node())
         daemons = tuple(interface.address for _, interface in launcher_first)
-    is_ours = between and not any(map(OF_MESSAGES.search, chosen))
     return HostSetup(
-        variables=_variables(hosts, between) if is_ours else {},
+        variables=_variables(hosts, between, mpi) if between and not for_workers else {},
         daemons=daemons,
         problem=problem and f"{problem}; MPI needs all ports open in both directions, without NAT",
-        doubt=_doubt(chosen, between),
+        doubt=_doubt([*for_workers, *for_daemons], between),
     )
 
 
-def _variables(hosts: Sequence[Probed], interfaces: Candidate) -> dict[str, dict[str, str]]:
-    names = list(_OF_TCP)
-    # It would keep UCX from using the card.
-    if not any(host.has_card for host in hosts):
-        names.append("UCX_NET_DEVICES")
+def _variables(hosts: Sequence[Probed], between: Candidate, mpi: Mpi) -> dict[str, dict[str, str]]:
+    names = [*mpi.variables, "GLOO_SOCKET_IFNAME"]
+    # It would keep UCX from using a card.
+    if any(host.has_card for host in hosts) or not all(one.suits_ucx for one in between):
+        names = [name for name in names if not name.startswith("UCX")]
     # Other hosts may not know the name by which ssh knows the first.
-    master = {"MASTER_ADDR": str(interfaces[0].address.ip)}
+    master = {"MASTER_ADDR": str(between[0].address.ip)}
     return {
         host.node: dict.fromkeys(names, interface.name) | master
-        for host, interface in zip(hosts, interfaces, strict=True)
+        for host, interface in zip(hosts, between, strict=True)
     }
 
 

@@ -33,7 +33,9 @@ class Interface(NamedTuple):
     name: str
     address: IPv4Interface
     mbit: int
-    """Its speed; 0 if that is unknown, as for Wi-Fi or a VPN."""
+    """Its speed; 1 for a cable that states none, and 0 for Wi-Fi or a VPN."""
+    suits_ucx: bool = True
+    """UCX leaves out bridges and aliases."""
 
     def __str__(self) -> str:
         return f"{self.address.ip} ({self.name})"
@@ -74,7 +76,7 @@ class Probes:
         self.hosts: list[Probed] = []
         for name, found in self._ask(dict.fromkeys(processes, program)).items():
             found["interfaces"] = [
-                Interface(one["name"], IPv4Interface(one["address"]), one["mbit"])
+                Interface(**one | {"address": IPv4Interface(one["address"])})
                 for one in found["interfaces"]
             ]
             # A host may have been named twice.

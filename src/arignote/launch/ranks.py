@@ -60,7 +60,7 @@ if __name__ == "__main__":
     os.environ["ARIGNOTE_MASTER"] = " ".join(os.environ[name] for name in place)
     # By this the script's child processes know that they are not the worker (session/children.py).
     os.environ["ARIGNOTE_STARTED"] = str(os.getpid())
-    if "ARIGNOTE_RELAY" in os.environ and os.environ["RANK"] == "0":
-        # This is `control.mark(STARTED)`: MPI's daemons have connected.
-        os.write(2, b"arignote-mark: started\n")
+    if "ARIGNOTE_RELAY" in os.environ:
+        # This is what `control.mark` does with STARTED.
+        os.write(2, f"arignote-mark: started-{os.environ['RANK']}\n".encode())
     os.execvp(command[0], command)

@@ -24,7 +24,7 @@ from arignote.launch.ending import reason
 from arignote.launch.flavors.slurm import start_beside
 from arignote.launch.forkserver.step import READY
 from arignote.launch.forkserver.stub import REPLACEABLE
-from arignote.launch.host_setup import HostSetup, find_setup
+from arignote.launch.host_setup import NO_ANSWER, find_setup
 from arignote.launch.hostcheck import silent_hosts
 from arignote.launch.hosts import named_hosts
 from arignote.launch.output import Screen
@@ -139,7 +139,7 @@ class Recovery(ABC):
         self._restarts_left, self.why = restarts, ""
         self._ended_at = 0.0
         """When the last workers that trained ended."""
-        self._setup: HostSetup | None = None
+        self._setup, self._needs_trial = NO_ANSWER, True
 
     def run(self, launched: Launched, name: str) -> Outcome:
         """Return how the last workers ended; `name` tells this run's fork server from others."""
@@ -162,12 +162,13 @@ class Recovery(ABC):
                     return outcome
                 launched = self.prepare(outcome, launched)
                 # After the death of a mere worker, another trial would only cost time.
-                if self.settings != before or outcome.death is None or not outcome.death.signal:
-                    self._setup = None
+                self._needs_trial = outcome.death is None or not outcome.death.signal
+                if self.settings != before:
+                    self._setup, self._needs_trial = NO_ANSWER, True
 
     def _set_up(self, launched: Launched) -> Launched:
-        if self._setup is None:
-            self._setup = find_setup(self.settings, launched)
+        if self._needs_trial:
+            self._setup = find_setup(self.settings, launched) or self._setup
             if self._setup.problem:
                 # The user may have opened those ports that MPI is set to use.
                 self._screen.line(f"arignote: warning: {self._setup.problem}", error=True)

@@ -130,11 +130,7 @@ class Supervisor:
         """Whether the MPI launcher listens on all interfaces without need."""
 
     def run(self) -> Outcome:
-        """Start the processes, watch them, and return once none is left.
-
-        Raises:
-            UserError: the start has stalled, and a trial has shown why.
-        """
+        """Start the processes, watch them, and return once none is left."""
         with (
             stop_signals(self._asked),
             _control_folder() as folder,
@@ -177,7 +173,10 @@ class Supervisor:
             process.stdin.close()
         self._screen.refresh()
         if why == _STALLED:
-            raise UserError(self._with_way_out(f"{_STALLED}, because {self._launched.problem}"))
+            line = self._with_way_out(f"{_STALLED}, because {self._launched.problem}")
+            report = failure.describe(UserError(line), 0)
+            report.may_pass = self._recovers
+            return Outcome(report.exit_code, report=report, ended_at=ended_at)
         cause = find_cause(_worker_ends(folder), self._run_end(process, folder, by_itself))
         outcome = Outcome(
             cause.exit_code,
@@ -198,7 +197,7 @@ class Supervisor:
             ended_at=ended_at,
         )
         self._show_held_lines(outcome, by_script=cause.by_script)
-        has_started = (folder / control.STARTED).exists()
+        has_started = any(folder.glob(f"{control.STARTED}*"))
         if outcome.exit_code and self._could_use_ssh and not (self._asked or has_started):
             self._explain(
                 "MPI has started no worker, and it needs all ports open in both directions"
@@ -226,9 +225,7 @@ class Supervisor:
             now = time.monotonic()
             if joined or not self._is_connecting(folder):
                 connected_at = now
-            elif now - connected_at > CONNECT_SECONDS:
-                if self._launched.problem:
-                    return _STALLED
+            elif now - connected_at > CONNECT_SECONDS and not self._launched.problem:
                 self._explain(f"{_STALLED}: {self._launched.doubt or _NO_CAUSE}")
             self._screen.refresh()
             if process.stdin is not None:
@@ -259,7 +256,17 @@ class Supervisor:
         """Return whether MPI's daemons or the workers are trying to reach each other."""
         if not self._may_stall:
             return False
-        return not (folder / control.STARTED).exists() or any(folder.glob(control.joining("*")))
+        return not self._all_have(control.STARTED, folder) or any(folder.glob(control.joining("*")))
+
+    def _waits_for_network(self, folder: Path) -> bool:
+        """Return whether no worker can be the reason why they have not joined."""
+        return not self._all_have(control.STARTED, folder) or self._all_have(
+            control.joining(""), folder
+        )
+
+    def _all_have(self, mark: str, folder: Path) -> bool:
+        job = self._launched.job
+        return job is not None and len([*folder.glob(f"{mark}*")]) >= job.placement.processes
 
     def _explain(self, problem: str) -> None:
         """Say once why the start does not get further."""
@@ -280,6 +287,7 @@ class Supervisor:
         flavor, noise = self._launched.flavor, self._output.noise
         reports = failure.FAILURE_FILE, control.FAILED, control.LOST
         can_save = joined or (self._recovers and len(self._asked) == 1)
+        is_cut_off = self._may_stall and bool(self._launched.problem) and not joined
         reasons = {
             "a worker died": (any(folder.glob(f"{control.DIED}*")), 0.0),
             "MPI launcher reports it": (flavor.has_failed(noise), 0.0),
@@ -292,6 +300,7 @@ class Supervisor:
             "no worker is left here": (joined and not self._workers_left, _AFTER_FAILURE_SECONDS),
             # A thread of the user may keep a worker alive.
             "the run has ended": (self._screen.ended, _AFTER_END_SECONDS),
+            _STALLED: (is_cut_off and self._waits_for_network(folder), CONNECT_SECONDS),
             _LATE: (joining, self._settings.start_timeout_seconds),
         }
         return {reason: seconds for reason, (holds, seconds) in reasons.items() if holds}

@@ -9,7 +9,9 @@ from __future__ import annotations
 import inspect
 import math
 import re
+import site
 import sys
+import sysconfig
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -19,7 +21,10 @@ from typing import Any
 import numpy as np
 
 from arignote.base.errors import UserError, shorten
+from arignote.base.log import ONCE, logger
 from arignote.comm.base import Communicator
+from arignote.config.data_spec import parse_data_spec
+from arignote.config.registry import DATA
 from arignote.data.base import Dataset, as_batch, tensors_in
 from arignote.models.base import Model
 from arignote.trainer.other_hosts import naming_the_host
@@ -28,8 +33,9 @@ _WHAT = "the end of the model's data()"
 _LINE_SECONDS = 3.0
 _NAP_SECONDS = 0.005
 _COLLECTIVE = re.compile(
-    r"\b(barrier|bcast|broadcast_object\w*|all_?gather\w*|all_?reduce|arignote\.device)\(",
-    re.IGNORECASE,
+    r"^[^#\n]*\b(barrier|bcast|broadcast_object\w*|all_?gather\w*|all_?reduce|init_process_group"
+    r"|arignote\.(device|load|save)|(comm\w*|world)\.(gather|scatter|reduce|send|recv|split)\w*)\(",
+    re.IGNORECASE | re.MULTILINE,
 )
 _COMPARED_SAMPLES = 8
 _TOLERANCE = 1e-3
@@ -46,14 +52,18 @@ def open_on_all(
     """
     if comm.size == 1:
         return data(), []
-    if type(model).data.__module__.startswith("arignote."):
+    if _is_ours(model):
         with naming_the_host(comm):
             dataset = data()
         _compare_sizes(dataset, comm)
         return dataset, []
     # In turns, a collective in `data()` would never end. Such a model orders its workers itself.
-    has_collective = any(comm.allgather_object(_calls_collective(model), "the model's data()"))
-    turn = 0 if has_collective or comm.rank == 0 else 1 if comm.local_rank == 0 else 2
+    file = max(comm.allgather_object(_file_with_collective(model), "the model's data()"))
+    if file:
+        logger.warning(
+            f"{file} calls a collective, so all workers open the data at once", extra=ONCE
+        )
+    turn = 0 if file or comm.rank == 0 else 1 if comm.local_rank == 0 else 2
     with _without_deadline(comm):
         for _ in range(turn):
             comm.synchronize(_WHAT)
@@ -65,15 +75,34 @@ def open_on_all(
     return dataset, list(_other_samples(dataset, comm))
 
 
-def _calls_collective(model: Model) -> bool:
-    """Return whether the file of `data`, or an imported one beside it, has such a call."""
-    folder = Path(inspect.getfile(inspect.unwrap(type(model).data))).parent
-    files = (getattr(module, "__dict__", {}).get("__file__") for module in [*sys.modules.values()])
-    for path in (Path(file) for file in files if isinstance(file, str) and file.endswith(".py")):
-        with suppress(OSError):
-            if path.parent == folder and _COLLECTIVE.search(path.read_text(errors="replace")):
-                return True
-    return False
+def _is_ours(model: Model) -> bool:
+    """Return whether Arignote's own code opens the data, which only reads."""
+    if not type(model).data.__module__.startswith("arignote."):
+        return False
+    data = model.settings.run.data
+    return not data or parse_data_spec(data).name in DATA
+
+
+def _file_with_collective(model: Model) -> str:
+    """Return an imported file of the user's, in or below the model's folder, with such a call."""
+    data = inspect.unwrap(type(model).data)
+    is_own = not data.__module__.startswith("arignote.")
+    folder = Path(inspect.getfile(data)).parent if is_own else Path.cwd()
+    paths = sysconfig.get_paths()
+    places = paths["stdlib"], paths["purelib"], paths["platlib"], site.getusersitepackages()
+    # The model itself may be an installed package.
+    installed = tuple(path for path in places if not folder.is_relative_to(path))
+    for name, module in list(sys.modules.items()):
+        file = getattr(module, "__dict__", {}).get("__file__")
+        if not isinstance(file, str) or name.partition(".")[0] == "arignote":
+            continue
+        is_installed = file.startswith(installed)
+        path = Path(file)
+        if path.suffix == ".py" and not is_installed and path.is_relative_to(folder):
+            with suppress(OSError):
+                if _COLLECTIVE.search(path.read_text(errors="replace")):
+                    return path.name
+    return ""
 
 
 @contextmanager

@@ -24,13 +24,13 @@ def own_run_folder(folder: Path) -> Path:
 
 @contextmanager
 def naming_the_host(comm: Communicator) -> Iterator[None]:
-    """Add this host and its current folder to a UserError, unless worker 0 runs here."""
+    """Add this host and its current folder to an error about files, unless worker 0 runs here."""
     try:
         yield
-    except UserError as error:
+    except (UserError, FileNotFoundError) as error:
         if 0 in comm.neighbors:
             raise
-        where = f"host {comm.peers[comm.rank].host} needs its own files (it works in {Path.cwd()})"
+        where = f"on host {comm.peers[comm.rank].host}, which reads its own files in {Path.cwd()}"
         raise UserError(f"{where}: {error}") from None
 
 

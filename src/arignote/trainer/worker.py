@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from arignote.base import accelerator, failure, log
-from arignote.base.control import STARTED, die_with_parent, mark, note_exits
+from arignote.base.control import STARTED, die_with_parent, mark, note_exits, own_rank
 from arignote.base.errors import UserError
 from arignote.base.files import user_path
 from arignote.base.seeds import seed_build
@@ -69,7 +69,7 @@ def main(arguments: list[str]) -> None:
     # still finalized, so that the files of the user's code are written.
     gc.freeze()
     die_with_parent()
-    mark(STARTED)
+    mark(f"{STARTED}{own_rank()}")
     note_exits()
     if faults.VARIABLE in os.environ:
         faults.install()
@@ -100,6 +100,8 @@ def main(arguments: list[str]) -> None:
                 comm.timeout_seconds = settings.train.timeout_seconds
             workers, helpers = groups.workers, [] if server is None else [server.pid]
             children.of_trainer = children.Identity(workers.rank, workers.size, workers.local_rank)
+            if workers.size > 1:
+                children.announce(children.of_trainer)
             where = locate(workers, settings.launch, children=helpers)
             trainer = build_trainer(
                 settings,

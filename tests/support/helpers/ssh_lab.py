@@ -131,3 +131,9 @@ class MpiLab(Lab):
             export ARIGNOTE_MPIRUN={MPIS[mpi]}
         """
         return super().__call__(before + lines, script, hosts=hosts, has_mpi=True, **options)
+
+    def log(self, name, code=0):
+        """MPI's launchers pass on the greeting of a login."""
+        file = self.top / f"{name}.log"
+        file.write_text(file.read_text().replace("Welcome\n", "").replace("no newline", ""))
+        return super().log(name, code)

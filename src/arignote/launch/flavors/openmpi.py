@@ -20,8 +20,9 @@ _SPEAKERS = (
     "Primary job",
     "An MPI communication peer process",
 )
-_ABORTING = re.compile(r"\[[^]\s]+:\d+\] \*\*\* ")
-"""The MPI of an aborting worker prints `[a:00071] *** An error occurred in ...`."""
+_ABORTING = re.compile(r"\[[^]\s]+:\d+\] \*\*\* |\[warn\] Epoll ")
+"""The MPI of an aborting worker prints `[a:00071] *** An error occurred in ...`, and a daemon that
+ends its workers may print a warning of libevent."""
 
 _ETHERNET = {
     # If two workers send each other long messages and one starts late, its clear-to-send waits

@@ -35,7 +35,7 @@ PMI_FILE = "PMI_FD"
 
 def main(arguments: list[str]) -> None:
     """Run one worker."""
-    mark(STARTED)
+    mark(f"{STARTED}{own_rank()}")
     # Long environments do not fit into one message. A forked worker would stay in the server's
     # cgroup, where the numbers of the GPUs that Slurm has bound this task to mean other GPUs.
     can_fork = fits(_description(arguments)) and not has_own_gpus(os.environ)

@@ -15,7 +15,7 @@ from arignote.base.errors import UserError
 from arignote.config.settings import Launch
 from arignote.launch import c_compiler
 from arignote.launch.command import NO_MPI, find_launcher, prepare
-from arignote.launch.host_setup import find_setup
+from arignote.launch.host_setup import NO_ANSWER, find_setup
 from arignote.launch.hostcheck import HostFacts, ask_hosts, differences, run_child, shortages
 from arignote.launch.hosts import find_allocation
 from arignote.launch.network_check import missing_interfaces, slow_links
@@ -204,7 +204,7 @@ def run_job(
     except UserError as error:
         return {"launcher": "none"}, [str(error)]
     facts: dict[str, Any] = {"launcher": f"{launcher.version} ({launcher.program})"}
-    launched = find_setup(settings, launched).given_to(launched)
+    launched = (find_setup(settings, launched) or NO_ANSWER).given_to(launched)
     if launched.problem:
         timeout_seconds, link_seconds = min(timeout_seconds, CONNECT_SECONDS), 0
     printed = run_child(launched.argv, launched.environment, timeout_seconds + link_seconds)
