@@ -133,7 +133,7 @@ def test_fixed_bits_repeat_and_get_one_line(cli, script):
 @pytest.mark.quiet
 def test_a_slow_worker_is_no_reason_for_fewer_bits(cli, script):
     first, _ = run(cli, "ab", script, "slow worker")
-    assert "travel unchanged" in first.stderr and "the link" not in first.stderr
+    assert "travel unchanged" in first.stderr and first.stderr.count("arignote") == 1
 
 
 @pytest.mark.parametrize(
