@@ -177,9 +177,10 @@ def probes_on(
     """
     with ExitStack() as stack:
         processes = {host: stack.enter_context(_started(host)) for host in hosts}
-        deadline = threading.Timer(_SECONDS, lambda: [one.kill() for one in processes.values()])
-        deadline.start()
-        stack.callback(deadline.cancel)
+        for process in processes.values():
+            deadline = threading.Timer(_SECONDS, process.kill)
+            deadline.start()
+            stack.callback(deadline.cancel)
         folder, home = Path.cwd(), Path(user_path("~")).resolve()
         below_home = "~" / folder.relative_to(home) if folder.is_relative_to(home) else folder
         options = [str(folder), str(below_home), *command]
