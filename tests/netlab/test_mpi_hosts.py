@@ -91,7 +91,9 @@ def test_an_own_model_downloads_once_on_each_disk_and_outlives_a_kill(mpi_lab, m
         mpi=mpi,
     )
     lacking = mpi_lab.log("lacking", 2)
-    assert "host h1, which reads its own files in /home/guest: no file 'train.py'" in lacking
+    assert (
+        "h1, which needs its own copy of each file, in /home/guest: no file 'train.py'" in lacking
+    )
     straight, killed = mpi_lab.log("straight"), mpi_lab.log("killed")
     assert re.findall(r"worker (\d) downloads on (\w+)", straight) == [("0", "h0"), ("2", "h1")]
     assert "differs" not in straight and "train.py on h1 differs from that on h0" in killed
@@ -110,11 +112,14 @@ def test_a_script_trains(mpi_lab, mpi, rule):
 
 
 @pytest.mark.slow
-def test_a_firewall_is_named_by_the_run_and_by_doctor(mpi_lab):
+@pytest.mark.parametrize("mpi", MPIS)
+def test_a_firewall_is_named_by_the_run_and_by_doctor(mpi_lab, mpi):
     doctor = f"{ARIGNOTE} doctor --hosts localhost,b --set launch.launcher=mpirun"
-    mpi_lab(f"{BLOCKED}note doctor {doctor} & note run {SHORT}; wait")
+    mpi_lab(f"{BLOCKED}note doctor {doctor} & note run {SHORT}; wait", mpi=mpi)
     cause = r"localhost cannot reach port \d+ of b at 10.77.0.2 \(enp3s0\): timed out; MPI needs"
-    assert re.search(f"error: MPI has not connected .*, because {cause}", mpi_lab.log("run", 2))
+    assert re.search(
+        f"error: MPI has not connected the hosts, because {cause}", mpi_lab.log("run", 2)
+    )
     assert re.search(f"advice: {cause}", mpi_lab.log("doctor", 1))
 
 

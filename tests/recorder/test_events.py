@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from types import SimpleNamespace
 
@@ -9,7 +10,7 @@ import pytest
 
 from arignote.comm.serial import SerialCommunicator
 from arignote.engine.events import EventLog
-from arignote.recorder.events import EVENTS_FILE, EventFile, EventTail, read_events
+from arignote.recorder.events import EVENTS_FILE, EventFile, EventTail, append_event, read_events
 from arignote.recorder.phases import Recorder
 
 
@@ -108,3 +109,8 @@ def test_a_full_disk_does_not_end_the_run(tmp_path):
     log = EventFile(tmp_path)
     log.write("step", step=1)
     log.close()
+
+
+def test_no_nan_is_written_at_any_depth(tmp_path):
+    append_event(tmp_path, "begin", validation={"top5": math.nan, "all": [math.inf, 1.0]})
+    assert read_events(tmp_path)[0]["validation"] == {"top5": None, "all": [None, 1.0]}

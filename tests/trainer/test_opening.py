@@ -105,11 +105,12 @@ def test_a_file_that_only_another_host_lacks_is_named_with_it():
             raise DataError("no file points.npy")
         return TorchData(PAIRS, PAIRS, classes=range(2))
 
-    with pytest.raises(UserError, match=r"^on host b, which reads its own .*: no file points.npy"):
+    with pytest.raises(UserError, match=r"^on host b, which needs its own .*: no file points.npy"):
         opened(data, "ab")
 
 
-def test_a_long_download_is_no_timeout_and_gets_a_line(cli):
+def test_a_long_download_is_no_timeout_and_gets_a_line(mpi_cli):
+    cli = mpi_cli
     slow = WAITS_ITSELF.replace("arignote.%s()", "__import__('time').sleep(8 * arignote.is_main())")
     # A short timeout in the settings would also hold for the steps, which the load may delay.
     impatient = (
@@ -124,10 +125,17 @@ def test_a_long_download_is_no_timeout_and_gets_a_line(cli):
         "opening._without_deadline = with_one_second\n"
     )
     (cli.folder / "net.py").write_text(slow + impatient)
-    said = cli("train", "net.py:Net", "-n", "2").err
-    assert "worker 1: waiting for worker 0" in said and "the end of the model's data()" in said
+    ended = cli("train", "net.py:Net", "-n", "2")
+    said = ended.err
+    assert "worker 1: waiting for worker 0" in said and "at the opening of the data" in said
+    assert "UCX" not in ended.out + said
 
 
 def test_a_model_that_orders_its_workers_itself_is_not_held_up(cli):
     (cli.folder / "net.py").write_text(WAITS_ITSELF % "barrier")
     assert "net.py calls a collective, so" in cli("train", "net.py:Net", "-n", "2").err
+
+
+def test_a_loader_may_ask_for_its_rank_and_call_a_barrier(cli):
+    (cli.folder / "net.py").write_text(WAITS_ITSELF % "barrier")
+    cli("train", "net.py:Net", "-n", "2", "--loaders", "1")

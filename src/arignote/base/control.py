@@ -89,6 +89,8 @@ LAUNCHER_VARIABLE = "ARIGNOTE_LAUNCHER_ID"
 """It is set for our trainer. It tells apart the runs of containers that share /tmp."""
 HOME_VARIABLE = "ARIGNOTE_LAUNCHERS_HOME"
 """It has the home folder of the user who has started our trainer on several hosts."""
+JOINED_VARIABLE = "ARIGNOTE_JOINED"
+"""By it a worker's children know that they must not join the run; see `session/children.py`."""
 _STREAMS = {"stdout": 1, "stderr": 2}
 _PR_SET_PDEATHSIG = 1
 _RANKS = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "SLURM_PROCID")

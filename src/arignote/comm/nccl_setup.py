@@ -303,7 +303,8 @@ def _setting(name: str) -> str:
 
 def _working_interface(comm: Communicator) -> str:
     """Return an interface that leads to the other workers; empty if none is known."""
-    if comm.uses_gloo:
+    # Under MPI, our launcher has tried the network, and named the result in gloo's variable.
+    if comm.uses_gloo or os.environ.get(interfaces.INTERFACE_VARIABLE):
         return interfaces.interface_of_gloo()
     others = [peer.host for peer in comm.peers if peer.host != comm.peers[comm.rank].host]
     route = network.route_to(others[0] if others else "localhost")

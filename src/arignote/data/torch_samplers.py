@@ -52,8 +52,8 @@ def selected(split: str, loader: DataLoader[Any], size: int) -> list[int] | None
     if indices is None:
         raise UserError(
             f"TorchData: the DataLoader of the {split} set has a {type(sampler).__name__}, but "
-            "each epoch here has the same samples: give Subset(dataset, indices), in which an "
-            "index may repeat, or weight the classes in the model's loss"
+            "Arignote takes the same samples in every epoch: give Subset(dataset, indices) with "
+            "seeded indices, which may repeat, or weight the classes in the model's loss"
         )
     return None if indices == list(range(size)) else indices
 

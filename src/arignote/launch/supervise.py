@@ -40,7 +40,8 @@ _LOOK_SECONDS = 0.5
 _TERMINATE_SECONDS = 1.5
 CONNECT_SECONDS = 20.0
 """If MPI has not connected the hosts by then, a line says so."""
-_STALLED = f"MPI has not connected the hosts within {CONNECT_SECONDS:g} s"
+_NOT_CONNECTED = "MPI has not connected the hosts"
+_STALLED = f"{_NOT_CONNECTED} within {CONNECT_SECONDS:g} s"
 _NO_CAUSE = "a worker is still starting, or a port is blocked; `arignote doctor` tries the hosts"
 _OR_SSH = "with --set launch.launcher=ssh, the run needs only ssh"
 _LATE, _ASKED, _ASKED_AGAIN = "not all workers have joined", "asked to stop", "asked again"
@@ -172,8 +173,9 @@ class Supervisor:
         if process.stdin is not None:
             process.stdin.close()
         self._screen.refresh()
-        if why == _STALLED:
-            line = self._with_way_out(f"{_STALLED}, because {self._launched.problem}")
+        has_given_up = by_itself and process.returncode and self._is_cut_off(folder)
+        if why == _STALLED or (has_given_up and not self._asked):
+            line = self._with_way_out(f"{_NOT_CONNECTED}, because {self._launched.problem}")
             report = failure.describe(UserError(line), 0)
             report.may_pass = self._recovers
             return Outcome(report.exit_code, report=report, ended_at=ended_at)
@@ -258,8 +260,10 @@ class Supervisor:
             return False
         return not self._all_have(control.STARTED, folder) or any(folder.glob(control.joining("*")))
 
-    def _waits_for_network(self, folder: Path) -> bool:
-        """Return whether no worker can be the reason why they have not joined."""
+    def _is_cut_off(self, folder: Path) -> bool:
+        """Return whether a trial has failed, and no late worker explains that none has joined."""
+        if not (self._may_stall and self._launched.problem) or (folder / control.JOINED).exists():
+            return False
         return not self._all_have(control.STARTED, folder) or self._all_have(
             control.joining(""), folder
         )
@@ -287,7 +291,6 @@ class Supervisor:
         flavor, noise = self._launched.flavor, self._output.noise
         reports = failure.FAILURE_FILE, control.FAILED, control.LOST
         can_save = joined or (self._recovers and len(self._asked) == 1)
-        is_cut_off = self._may_stall and bool(self._launched.problem) and not joined
         reasons = {
             "a worker died": (any(folder.glob(f"{control.DIED}*")), 0.0),
             "MPI launcher reports it": (flavor.has_failed(noise), 0.0),
@@ -300,7 +303,7 @@ class Supervisor:
             "no worker is left here": (joined and not self._workers_left, _AFTER_FAILURE_SECONDS),
             # A thread of the user may keep a worker alive.
             "the run has ended": (self._screen.ended, _AFTER_END_SECONDS),
-            _STALLED: (is_cut_off and self._waits_for_network(folder), CONNECT_SECONDS),
+            _STALLED: (self._is_cut_off(folder), CONNECT_SECONDS),
             _LATE: (joining, self._settings.start_timeout_seconds),
         }
         return {reason: seconds for reason, (holds, seconds) in reasons.items() if holds}
@@ -383,9 +386,9 @@ class Supervisor:
     def _show_held_lines(self, outcome: Outcome, *, by_script: bool) -> None:
         """Print the errors of the processes that `outcome` does not contain."""
         reported = outcome.report.text() if outcome.report is not None else None
-        # Several workers may report the same error, those on other hosts after their host's name.
+        # Several workers may report the same error.
         for line in dict.fromkeys(self._output.errors):
-            if reported is None or not line.endswith(reported.removeprefix(failure.ERROR_PREFIX)):
+            if line != reported:
                 self._screen.line(line, error=True)
         has_cause = by_script or outcome.report is not None or outcome.death is not None
         if outcome.exit_code and not (has_cause or outcome.asked_to_stop or outcome.overdue):

@@ -39,9 +39,7 @@ class EventFile:
 
     def write(self, event: str, /, **values: Any) -> None:
         """Append one event. If the disk is full, the event is lost and the run continues."""
-        # JSON has neither NaN nor infinity.
-        bad = [k for k, v in values.items() if isinstance(v, float) and not math.isfinite(v)]
-        values |= dict.fromkeys(bad)
+        values = _finite(values)
         if event == "start":
             values = {"format": FORMAT, **values}
         line = json.dumps({"event": event, "time": time.time(), **values}) + "\n"
@@ -51,6 +49,15 @@ class EventFile:
     def close(self) -> None:
         """Close the file."""
         self._file.close()
+
+
+def _finite(value: Any) -> Any:
+    """Return a value with None for each NaN or infinity in it, since JSON has neither."""
+    if isinstance(value, dict):
+        return {key: _finite(one) for key, one in value.items()}
+    if isinstance(value, list | tuple):
+        return [_finite(one) for one in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def append_event(run_folder: Path, event: str, **values: Any) -> None:

@@ -17,12 +17,10 @@ import zlib
 from multiprocessing.util import register_after_fork
 from typing import NamedTuple
 
-from arignote.base.control import die_with_parent
+from arignote.base.control import JOINED_VARIABLE, die_with_parent
 from arignote.comm.process_groups import rendezvous_without_mpi, started_by_mpi
 from arignote.comm.rendezvous import size_in_variables
 
-_JOINED = "ARIGNOTE_JOINED"
-"""A worker that joins sets this to its process id, its job, its torchrun and its `Identity`."""
 STARTED = "ARIGNOTE_STARTED"
 """`launch/ranks.py` sets this to the process id of the script that `arignote run` starts."""
 _JOB = ("ARIGNOTE_CONTROL", "PMIX_NAMESPACE", "PMI_FD", "PMI_PORT", "SLURM_STEP_ID", STARTED)
@@ -51,9 +49,9 @@ def _checksum(*variables: str) -> int:
 
 
 def announce(identity: Identity) -> None:
-    """Let the children of this process know that it is the worker."""
+    """Tell the children of this process its id, its job, its torchrun and its `Identity`."""
     numbers = os.getpid(), _checksum(*_JOB), _checksum(_TORCHRUN), *identity
-    os.environ[_JOINED] = " ".join(map(str, numbers))
+    os.environ[JOINED_VARIABLE] = " ".join(map(str, numbers))
 
 
 def prepare_forks(*, has_launcher: bool) -> None:
@@ -78,9 +76,9 @@ def prepare_forks(*, has_launcher: bool) -> None:
 
 def _joined_parent() -> Identity | None:
     """Return the identity of the worker whose child this process is, if that has joined its run."""
-    if _JOINED not in os.environ:
+    if JOINED_VARIABLE not in os.environ:
         return None
-    pid, job, torchrun, *identity = map(int, os.environ[_JOINED].split())
+    pid, job, torchrun, *identity = map(int, os.environ[JOINED_VARIABLE].split())
     if pid == os.getpid() or job != _checksum(*_JOB):
         return None
     # The workers of a new torchrun may only meet over gloo. In MPI, they have their parent's rank.

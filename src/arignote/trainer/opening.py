@@ -13,6 +13,7 @@ import site
 import sys
 import sysconfig
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -23,13 +24,14 @@ import numpy as np
 from arignote.base.errors import UserError, shorten
 from arignote.base.log import ONCE, logger
 from arignote.comm.base import Communicator
+from arignote.comm.diagnosis import ANSWER_AFTER_SECONDS
 from arignote.config.data_spec import parse_data_spec
 from arignote.config.registry import DATA
 from arignote.data.base import Dataset, as_batch, tensors_in
 from arignote.models.base import Model
-from arignote.trainer.other_hosts import naming_the_host
+from arignote.trainer.other_hosts import reading_own_files
 
-_WHAT = "the end of the model's data()"
+_WHAT = "the opening of the data"
 _LINE_SECONDS = 3.0
 _NAP_SECONDS = 0.005
 _COLLECTIVE = re.compile(
@@ -53,7 +55,7 @@ def open_on_all(
     if comm.size == 1:
         return data(), []
     if _is_ours(model):
-        with naming_the_host(comm):
+        with reading_own_files(comm, _WHAT):
             dataset = data()
         _compare_sizes(dataset, comm)
         return dataset, []
@@ -65,12 +67,12 @@ def open_on_all(
         )
     turn = 0 if file or comm.rank == 0 else 1 if comm.local_rank == 0 else 2
     with _without_deadline(comm):
-        for _ in range(turn):
-            comm.synchronize(_WHAT)
-        with naming_the_host(comm):
-            dataset = data()
-        for _ in range(turn, 3):
-            comm.synchronize(_WHAT)
+        for number in range(3):
+            with reading_own_files(comm, _WHAT):
+                if number == turn:
+                    dataset = data()
+    # Answer those who have asked meanwhile, because UCX warns at the end about unread messages.
+    comm.still_waiting(_WHAT, time.monotonic() - ANSWER_AFTER_SECONDS)
     _compare_sizes(dataset, comm)
     return dataset, list(_other_samples(dataset, comm))
 
@@ -144,7 +146,7 @@ def _other_samples(dataset: Dataset, comm: Communicator) -> Iterator[str]:
             yield (
                 f"data() gives worker {peer.rank} on {peer.host} other samples than worker 0, so "
                 "the training may repeat some, or see those of the validation: use the same files, "
-                "sort lists of files and sets, and seed a random split"
+                "sort lists of files and sets, and seed what is random"
             )
             return
 

@@ -23,15 +23,21 @@ def own_run_folder(folder: Path) -> Path:
 
 
 @contextmanager
-def naming_the_host(comm: Communicator) -> Iterator[None]:
-    """Add this host and its current folder to an error about files, unless worker 0 runs here."""
+def reading_own_files(comm: Communicator, what: str) -> Iterator[None]:
+    """Raise another host's error about its files on all workers, with that host; collective.
+
+    If only that worker ended, MPICH might crash the others, and the launcher would restart them.
+    """
+    problem = ""
     try:
         yield
     except (UserError, FileNotFoundError) as error:
         if 0 in comm.neighbors:
             raise
-        where = f"on host {comm.peers[comm.rank].host}, which reads its own files in {Path.cwd()}"
-        raise UserError(f"{where}: {error}") from None
+        host = comm.peers[comm.rank].host
+        problem = f"on host {host}, which needs its own copy of each file, in {Path.cwd()}: {error}"
+    for line in filter(None, comm.allgather_object(problem, what)):
+        raise UserError(line)
 
 
 def other_code(file: Path, comm: Communicator) -> Iterator[str]:

@@ -55,7 +55,7 @@ from arignote.rules.parameter_server import serve
 from arignote.session import children
 from arignote.trainer.device import explain_nondeterminism, explain_out_of_memory
 from arignote.trainer.loop import Trainer
-from arignote.trainer.other_hosts import naming_the_host, other_code, own_run_folder
+from arignote.trainer.other_hosts import other_code, own_run_folder, reading_own_files
 from arignote.trainer.pretrained import load_pretrained
 from arignote.trainer.saving import Saver
 from arignote.trainer.scheduler import open_scheduler
@@ -183,7 +183,7 @@ def build_trainer(
     rule = open_rule(run.rule, how, groups, device, stop_on_nan=stops, seed=run.seed)
     if settings.train.logical_workers:
         logical = LogicalWorkers(settings.train.logical_workers, rule, run.seed)
-    with naming_the_host(comm):
+    with reading_own_files(comm, "the import of the model"):
         source = find_model(run.model)
         model_class = source.load()
     rule.warnings += other_code(source.path, comm)

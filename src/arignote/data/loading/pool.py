@@ -26,6 +26,7 @@ from typing import NoReturn, TypeAlias
 import numpy as np
 
 from arignote.base.channel import Message, channel_pair, readable, receive, send
+from arignote.base.control import JOINED_VARIABLE
 from arignote.base.errors import DataError, ForeignError, LoaderError, UserError
 from arignote.base.files import memory_file
 from arignote.base.limits import within_cpu_quota
@@ -186,6 +187,7 @@ class Pool:
                 "statistics": dataset.statistics if isinstance(dataset, ImageDataset) else None,
                 "arrays": self._types,
                 "worker": worker,
+                "joined": os.environ.get(JOINED_VARIABLE, ""),
             }
         )
         self._loaders = [_Loader(server.fork(number, self._file)) for number in range(count)]

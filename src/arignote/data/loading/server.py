@@ -24,7 +24,7 @@ import numpy as np
 
 from arignote.base import log
 from arignote.base.channel import Message, receive, send
-from arignote.base.control import die_with_parent
+from arignote.base.control import JOINED_VARIABLE, die_with_parent
 from arignote.base.errors import ArignoteError, DataError
 from arignote.base.log import logger
 from arignote.config.data_spec import parse_data_spec
@@ -77,6 +77,9 @@ def _open(given: Message) -> Dataset:
         UserError: it cannot be opened, although the worker could open it.
     """
     settings = Settings(**given["settings"])
+    if given["joined"]:
+        # This process was started before its worker joined, and the user's code may ask for a rank.
+        os.environ[JOINED_VARIABLE] = given["joined"]
     opened: Callable[[], Dataset]
     if given["own_data"]:
         model: Any = find_model(settings.run.model).load()()

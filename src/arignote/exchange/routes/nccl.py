@@ -12,7 +12,7 @@ Theano-MPI's nccl32 and nccl16 work within one host and make one call per tensor
 step.
 
 The collectives run in a private process group of torch.distributed, so the default group is left to
-the user. The group needs no configuration (see `rendezvous`). NCCL chooses its network as it does
+the user. The group needs no configuration (see `rendezvous`). NCCL's interface is chosen as it is
 for DDP, and torch's watchdog ends a worker whose collective does not finish in time.
 
 Two NCCL communicators that run at once may deadlock (see `base/nccl_order.py`). So a thread shares
@@ -198,8 +198,13 @@ class NCCL(Route):
                 )
 
     def _check_network(self) -> str:
-        """Refuse what NCCL would retry for an hour, and return advice for a wait; collective."""
+        """Choose NCCL's interface, and return advice for a wait; collective.
+
+        Raises:
+            UserError: NCCL would retry for an hour.
+        """
         if self.comm.host_count > 1:
+            nccl_setup.choose_interface(self.comm, _START, uses_nccl=True)
             setup = nccl_setup.examine(self.comm, _START)
             for line in setup.certain:
                 raise UserError(f"nccl cannot start, because {line}; or use --exchange ring")

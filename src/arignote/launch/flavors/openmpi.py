@@ -20,9 +20,9 @@ _SPEAKERS = (
     "Primary job",
     "An MPI communication peer process",
 )
-_ABORTING = re.compile(r"\[[^]\s]+:\d+\] \*\*\* |\[warn\] Epoll ")
-"""The MPI of an aborting worker prints `[a:00071] *** An error occurred in ...`, and a daemon that
-ends its workers may print a warning of libevent."""
+_ABORTING = re.compile(r"\[[^]\s]+:\d+\] \*\*\* |\[warn\] Epoll |\S+ plm:ssh: Warning: setpgid")
+"""The MPI of an aborting worker prints `[a:00071] *** An error occurred in ...`. The other two
+warnings come from harmless races, when a daemon ends its workers and when mpirun starts ssh."""
 
 _ETHERNET = {
     # If two workers send each other long messages and one starts late, its clear-to-send waits

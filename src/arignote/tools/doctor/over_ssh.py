@@ -116,7 +116,8 @@ def _examine_mpi(
         # MPI would wait in vain at a firewall, or open the ports that the tunnel keeps closed.
         settings, names = settings.model_copy(update={"hosts": [], "hostfile": ""}), names[:1]
         notes.append(
-            "MPI was not tried between the hosts, because it needs open ports; "
+            "MPI was not tried between the hosts, because it needs all ports open, and so does "
+            "`arignote train`; "
             f"{_NOT_NEEDED}, and --set launch.launcher=mpirun tries it"
         )
     say_progress("tries MPI")
