@@ -21,6 +21,7 @@ from arignote.config.model_source import find_model
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
 from arignote.recorder.summary import markdown_table
+from arignote.session.alone import note_exchange
 from arignote.session.process import process
 from arignote.tools.bench.harness import Case, measure
 from arignote.trainer.torch_task import TorchTask
@@ -85,6 +86,8 @@ def main(models: Sequence[str], rounds: int) -> None:
     """Print the table."""
     torch.set_num_threads(1)
     comm = process().groups.workers
+    # The steps below do not go through `attach`, which would tell this itself.
+    note_exchange()
     lines = [["model", "a worker's batch", "n = 1", f"n = {comm.size}", "speedup"]]
     for model, _, batch_size in (text.partition(":") for text in models):
         lines.append(row(model, int(batch_size), rounds))

@@ -9,7 +9,8 @@ import pytest
 from arignote.base import topology
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
-from arignote.launch.command import NO_MPI
+from arignote.launch.command import NO_MPI, Launched
+from arignote.launch.flavors.base import Direct
 from arignote.launch.network_check import interface_to, slow_links
 from arignote.tools.doctor import checks as doctor
 
@@ -34,7 +35,7 @@ def fake(facts, monkeypatch):
 
     def prepare(settings, command):
         answers.started.append(settings)
-        return SimpleNamespace(argv=command, environment={}, forwarded={})
+        return Launched(command, {}, Direct(), {})
 
     def ask(hosts, environment, **options):
         return {host: answers.hosts.get(host, facts()) for host in hosts}
