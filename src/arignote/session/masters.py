@@ -166,7 +166,8 @@ class MasterWeights:
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Verify or find the masters that `optimizer` is about to step."""
-        record = self._record(optimizer)
+        # This runs in every step, whose calls are counted.
+        record = self._records.get(optimizer) or self._record(optimizer)
         record.steps += 1
         record.is_scheduled = schedule.is_due(record.steps)
         for other in self._records.values():
@@ -179,7 +180,7 @@ class MasterWeights:
 
     def after_update(self, optimizer: Optimizer) -> None:
         """Verify or find the masters that `optimizer` keeps, and copy those that it has stepped."""
-        record = self._record(optimizer)
+        record = self._records.get(optimizer) or self._record(optimizer)
         if record.stepped:
             self._copy_stepped(record)
         if record.kept:
