@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from obstacles import DOCKER
 
 from arignote.engine.faults import VARIABLE, Fault, write_plan
 
@@ -124,3 +125,16 @@ def test_several_launchers_by_srun_are_refused(user: Any) -> None:
     said = user.run("srun", "-n", "2", sys.executable, "-m", "arignote", *TRAIN, code=2)
     assert said.count("arignote: error: srun has started this command 2 times: leave out srun") == 2
     assert not (user.folder / "run").exists()
+
+
+@pytest.mark.parametrize("who", ["user", "mpich_user"])
+def test_nodes_that_run_docker_find_each_other(request: Any, who: str) -> None:
+    user, hosts = request.getfixturevalue(who), ("h0", "h1", "h2")
+    try:
+        for host in hosts:
+            user.run("ssh", host, DOCKER)
+        user.arignote(*TRAIN, within=TWO)
+    finally:
+        for host in hosts:
+            user.run("ssh", host, "ip link delete docker0; ip link delete container")
+    assert user.starts("run") == [["h1", "h2"]]
