@@ -145,3 +145,11 @@ def test_a_launcher_without_workers_waits_for_a_long_download(mpi_lab):
     mpi_lab(f"cp train.py $TOP; cd $TOP; umask 0; note run {train} --out run", slow)
     said = mpi_lab.log("run")
     assert "waiting for worker 0" in said and "not connected" not in said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mpi", MPIS)
+def test_doctor_connects_the_hosts_as_a_run_does(mpi_lab, mpi):
+    doctor = f"{ARIGNOTE} doctor --hosts b,localhost --seconds 0 --set launch.launcher=mpirun"
+    found = json.loads(mpi_lab(f"{doctor} --json", mpi=mpi))
+    assert found["mpi"]["processes"] == 2

@@ -207,7 +207,9 @@ def run_job(
     launched = (find_setup(settings, launched) or NO_ANSWER).given_to(launched)
     if launched.problem:
         timeout_seconds, link_seconds = min(timeout_seconds, CONNECT_SECONDS), 0
-    printed = run_child(launched.argv, launched.environment, timeout_seconds + link_seconds)
+    # MPICH 5.0 does not send the last variable to other hosts, and that may name the library.
+    environment = launched.environment | {"ARIGNOTE_DOCTOR": "1"}
+    printed = run_child(launched.argv, environment, timeout_seconds + link_seconds)
     found = [json.loads(line) for line in printed.splitlines() if line.startswith("{")]
     if not found:
         line = f"{count} processes under {launcher.program}: {printed}"
