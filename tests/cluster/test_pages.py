@@ -15,6 +15,9 @@ DOCS = Path(__file__).parents[2] / "docs"
 NAMES = {
     "node1:4": "h1:1",
     "node2:4": "h2:1",
+    "node1,node2": "h1,h2",
+    "=eth1": "=eth0",
+    "digits-cnn": "net.py:Net --steps 4",
     "localhost,b": "localhost,h1",
     "/shared/": "",
     "--partition=gpu --gres=gpu:4": "--partition=lab --wait",
