@@ -81,7 +81,7 @@ def _passes_of_qsgd(module):
         if measured is None:
             return None
         _wait_of_qsgd = wait = transfer_seconds(measured.sent_bytes)
-        return measured._replace(wait=wait, step=step_seconds() + wait, coding=0.0)
+        return measured._replace(wait=wait, step=step_seconds() + wait, coding=0.0, overlap=0.0)
 
     _replace_result(module.Timer, "agree", timing)
 

@@ -10,6 +10,7 @@ import torch
 from arignote.comm import link_rate
 from arignote.recorder.phases import HostClock
 from arignote.unchanged.qsgd import timer as timers
+from arignote.unchanged.qsgd.choice import Choice
 from arignote.unchanged.qsgd.decision import FIRST_LOOK, trickle_pays
 from arignote.unchanged.qsgd.step import MeasuredLink, Timing
 
@@ -96,6 +97,36 @@ def test_a_connection_that_starts_slowly_is_no_slow_link(timing_of):
 @pytest.mark.parametrize(("link", "pays"), [(0.0, None), (0.3, None), (0.7, True), (13, True)])
 def test_only_a_far_longer_wait_decides_at_the_first_look(link, pays):
     assert trickle_pays(Timing(link, 1 + link), 2, FIRST_LOOK) is pays
+
+
+@pytest.mark.parametrize(
+    ("link", "transfer", "overlap", "pays"),
+    [
+        pytest.param(0.2, 0.5, 0.3, True, id="the bytes outlast the pass"),
+        pytest.param(0.2, 0.35, 0.3, None, id="the wait may be chance"),
+        pytest.param(0.05, 0.5, 0.3, None, id="the link was measured too slow"),
+    ],
+)
+def test_bytes_that_no_pass_can_hide_decide_at_the_first_look(link, transfer, overlap, pays):
+    timing = Timing(link, 1 + link, overlap=overlap, transfer=transfer)
+    assert trickle_pays(timing, 2, FIRST_LOOK) is pays
+
+
+def test_messages_can_only_overlap_with_the_work_after_the_first_bucket(monkeypatch):
+    now = [0.0]
+    monkeypatch.setattr(timers, "HostClock", lambda: HostClock(lambda: now[0]))
+    timer = timers.Timer(lambda _: None, torch.device("cpu"))
+    for _ in range(3):
+        for computing, coding, link in (7, 0.25, 0), (1, 0.25, 2):
+            now[0] += computing
+            with timer.waiting():
+                with timer.coding():
+                    now[0] += coding
+                now[0] += link
+        timer.end_pass(3500)
+    timing = Choice(4, lambda: MeasuredLink(1000, 0)).explain(timer.agree())
+    assert (timing.link, timing.overlap, timing.transfer) == (2, 1.5, 3.5)
+    assert trickle_pays(timing, 2, FIRST_LOOK)
 
 
 @pytest.mark.parametrize(("rate", "round_trip"), [(1.25e8, 0.001), (2e6, 0.05)])

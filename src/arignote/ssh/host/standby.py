@@ -6,6 +6,8 @@ no port and starts no worker.
 
 from __future__ import annotations
 
+import atexit
+import gc
 import importlib
 import json
 import os
@@ -77,7 +79,14 @@ def _read_early(environment: Mapping[str, str]) -> dict[str, object]:
 
 def main() -> None:
     """Import torch, wait for the agent, and run torchrun."""
+    has_succeeded = False
+    # The run waits for this process, and unloading torch takes long. This handler runs last.
+    atexit.register(lambda: has_succeeded and os._exit(0))
+    # The imports make no garbage, so looking for it would only delay the workers.
+    gc.disable()
     importlib.import_module("torch")
+    gc.freeze()
+    gc.enable()
     folder, environment, sys.argv[1:] = json.load(sys.stdin)
     os.chdir(folder)
     os.environ.clear()
@@ -94,3 +103,4 @@ def main() -> None:
             # Only the relay can refuse strangers, so a run without a rule gets one too.
             stack.enter_context(master_port.for_run(may_span_hosts=True))
         runpy.run_module("torch.distributed.run", run_name="__main__", alter_sys=True)
+    has_succeeded = True

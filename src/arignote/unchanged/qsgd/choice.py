@@ -63,7 +63,9 @@ class Choice:
         if self._measure is None:
             return timing
         self._link = self._link or self._measure()
-        return timing._replace(explained=self._link.explains(timing.sent_bytes))
+        size = timing.sent_bytes
+        transfer = size / self._link.bytes_per_second if math.isfinite(size) else 0.0
+        return timing._replace(explained=self._link.explains(size), transfer=transfer)
 
     def observe(self, timing: Timing) -> None:
         """Update `bits` and `passes` from the timing since the last call; collective."""

@@ -19,7 +19,8 @@ _BY_CHANCE = 0.05
 FIRST_LOOK = 2
 """Passes on a very slow link are expensive, so `auto` first looks after this many timed ones."""
 _FAR = 4
-"""The first look only decides if the wait is this many times as long as a hand-over needs."""
+"""The first look decides if the wait is this many times as long as a hand-over needs. It also does
+so if the bytes alone need that wait, since later passes cannot hide more of them."""
 
 
 def trickle_pays(timing: Timing, hosts: int, passes: int = TRIAL_PASSES) -> bool | None:
@@ -27,4 +28,5 @@ def trickle_pays(timing: Timing, hosts: int, passes: int = TRIAL_PASSES) -> bool
     price = (EXTRA_STEPS_PER_HOST * hosts + _BY_CHANCE) * (timing.step - timing.link)
     if passes >= TRIAL_PASSES:
         return timing.link > price
-    return True if timing.link > _FAR * price else None
+    unhidden = min(timing.link, timing.transfer - timing.overlap)
+    return True if timing.link > _FAR * price or unhidden > price else None

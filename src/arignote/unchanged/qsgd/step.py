@@ -48,6 +48,10 @@ class Timing(NamedTuple):
     sent_bytes: float = 0.0
     explained: float = math.inf
     """The longest wait that the link can cause."""
+    overlap: float = 0.0
+    """The work from the first bucket of a pass to its end, during which messages can travel."""
+    transfer: float = 0.0
+    """The time for `sent_bytes` at the link's measured rate; 0 if either is unknown."""
 
     @property
     def link(self) -> float:

@@ -21,7 +21,7 @@ from arignote.unchanged.qsgd.step import Timing
 
 _Spans = list[tuple[Any, Any]]
 """The readings of a clock at the start and at the end of some intervals."""
-_DISTURBED = [-1.0] * 4
+_DISTURBED = [-(2.0**100)] * 5
 """The times that stand for a pass that does not count. They win the minimum over the workers."""
 
 
@@ -101,7 +101,9 @@ class Timer:
             wait = self._seconds(waits)
             step = self._seconds([(begun, waits[-1][1])])
             link = max(wait - self._seconds(codings), 0.0)
-            rows.append(_DISTURBED if is_disturbed else [wait, step, link, sent_bytes])
+            overlap = self._seconds([(waits[0][0], waits[-1][1])]) - link
+            # The longest overlap of any worker counts, so it enters the minimum negated.
+            rows.append(_DISTURBED if is_disturbed else [wait, step, link, sent_bytes, -overlap])
         seconds = torch.tensor(rows, dtype=torch.float32, device=self._device)
         # Take the minimum: the slowest worker waits only for the link, and the others also for it.
         self._least(seconds)
@@ -114,8 +116,8 @@ class Timer:
         if not keeps_passes:
             self._passes.clear()
         # The median ignores a pass that follows an evaluation or a checkpoint.
-        wait, step, link, sent_bytes = map(median_low, zip(*valid, strict=True))
-        return Timing(wait, step, wait - link, sent_bytes)
+        wait, step, link, sent_bytes, negated = map(median_low, zip(*valid, strict=True))
+        return Timing(wait, step, wait - link, sent_bytes, overlap=-negated)
 
     def _seconds(self, spans: _Spans) -> float:
         return sum(self._clock.seconds(*span, wait=True) or 0.0 for span in spans)

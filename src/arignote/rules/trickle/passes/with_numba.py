@@ -84,6 +84,9 @@ class NumbaPass(Pass):
             np.float32(step.coefficients.residual_decay),
             np.array(shares, np.float32),
             code.shape,
+            np.empty((5, code.height * COLUMNS), self._common.dtype),
+            np.empty(COLUMNS, np.int32),
+            np.empty(COLUMNS, np.float32),
         )
 
 
@@ -111,6 +114,16 @@ _pointer: Any = intrinsic(_pointer_for)
 def _array(address: int, start: int, length: int, like: _Values) -> Any:
     """Return a view of the memory at `address`, from its element `start` on."""
     return numba.carray(_pointer(address + start * like.itemsize, like), length)  # type: ignore[attr-defined]
+
+
+@jit
+def _bare(array: _Values) -> Any:
+    """Return a view of a contiguous array that does not keep it alive; the caller must do that.
+
+    Numba counts the references to each slice of other arrays, with atomic operations. The pass
+    takes dozens of slices for each of its small blocks.
+    """
+    return numba.carray(_pointer(array.ctypes.data, array), array.shape)  # type: ignore[attr-defined]
 
 
 @jit
@@ -246,15 +259,21 @@ def _one_pass(
     residual_decay: Any,
     shares: Floats,
     shape: Shape,
+    scratch: _Values,
+    keys: npt.NDArray[np.int32],
+    picked: Floats,
 ) -> None:
-    """Compute the formula of `base.py`; `scales` and `codes` are views of the same buffer."""
+    """Compute the formula of `base.py`; `scales` and `codes` are views of the same buffer.
+
+    The last three arguments are room for one block.
+    """
     size = shape.height * COLUMNS
     minus_one = np.float32(-1)
-    residual = np.empty(size, all_common.dtype)
-    change = np.empty(size, all_common.dtype)
-    room = np.empty((3, size), all_common.dtype)
-    keys = np.empty(COLUMNS, np.int32)
-    picked = np.empty(COLUMNS, np.float32)
+    addresses, numbers, all_common = _bare(addresses), _bare(numbers), _bare(all_common)
+    codes, scratch, keys, picked = _bare(codes), _bare(scratch), _bare(keys), _bare(picked)
+    own, arrived = _bare(own), _bare(arrived)
+    shape = Shape(*shape[:4], _bare(shape.offsets), _bare(shape.multiples))
+    residual, change, room = scratch[0], scratch[1], scratch[2:]
     first = 0
     for segment in segments:
         for block, start in enumerate(range(segment[tables.START], segment[tables.STOP], size)):
