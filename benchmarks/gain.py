@@ -150,7 +150,7 @@ def together(hosts, mbit, script, slower, *, shares="", text=""):
     lab = sys.executable, NETLAB, str(hosts), f"{mbit:.0f}mbit", "--", "sh", "-ec"
     speed, said = output_of([*lab, f"{' '.join(starts)} {first}; wait"])
     rule = "`trickle`" if "auto hands" in said else "`qsgd`"
-    return speed, rule, re.search(r"hosts train .*", said)[0]
+    return speed, rule, said.partition("hosts train ")[2]
 
 
 def gains(line, measured):

@@ -63,6 +63,8 @@ CHOSEN[8] = "trickle:one_in=42,delay=1"
 not depend on the link."""
 LATER_OF_8 = "trickle:one_in=31,delay=2"
 """The link of eight hosts also carries these options."""
+FEWEST_BITS, FAST = "qsgd:bits=4", 0.2
+"""Its result does not depend on the link either, but qsgd needs two hosts, which get this R."""
 SPARSE = tuple(f"trickle:one_in={one_in},delay=2" for one_in in (127, 508))
 """These show the limit of `trickle`."""
 IN_TURNS = "turns"
@@ -70,6 +72,8 @@ IN_TURNS = "turns"
 CURVE_METHODS = (COPY, *OF_TORCH, *RULES)
 
 WHOLE_GPT = replace(GPT, steps=330)
+SMALL_BATCH_GPT = replace(GPT, batch=GPT.batch // 2)
+"""With it, two hosts make the steps that `HALF` makes with `WHOLE_GPT`."""
 WHOLE_RATIO = 3
 """Whole commands train this task on this link. On a slower one, DDP's runs would take hours."""
 CHECKPOINT_STEPS = 10
@@ -109,6 +113,7 @@ class Run:
         task = (
             self.task.name + "-hasty" * (self.task in HASTY) + "-short" * (self.task == SHORT_GPT)
         )
+        task += "-small-batch" * (self.task == SMALL_BATCH_GPT)
         method = self.method + f"-of-{self.workers}" * (self.workers != 2)
         return f"{self.part}/{task}/{self.ratio:g}/{method}/{self.seed}"
 
@@ -137,6 +142,12 @@ def whole_run(method: str, seed: int) -> Run:
     return Run(WHOLE, WHOLE_GPT, method, WHOLE_RATIO, seed)
 
 
+def small_batch_runs(seed: int) -> tuple[Run, Run]:
+    """Return a further run of `HALF`, and the run of two hosts that takes turns with it."""
+    control = replace(whole_run(HALF, seed), rounds=2)
+    return control, Run(WHOLE, SMALL_BATCH_GPT, AUTO, WHOLE_RATIO, seed)
+
+
 def runs() -> list[Run]:
     """Return all runs in their order. Those that are compared by time follow each other."""
     found = [Run(SIZES, task, HALF) for task in (GPT, CNN, DISTILGPT2)]
@@ -147,6 +158,7 @@ def runs() -> list[Run]:
         found += [
             whole_run(method, seed) for method in (DDP, FP16, TUNED, ONE, AUTO, HALF) if method
         ]
+    found += [run for seed in SEEDS for run in small_batch_runs(seed)]
     found += [Run(TRIAL, WHOLE_GPT, method, WHOLE_RATIO) for method in CANDIDATES]
     dense, fp16 = (CHOSEN[2], LOOPBACK), (FP16, LOOPBACK)
     for part, tasks, methods in (
@@ -156,6 +168,7 @@ def runs() -> list[Run]:
             [(DDP, LOOPBACK), (AUTO, NEAR), dense, (AUTO, FARTHEST), (SPARSE[0], LOOPBACK)],
         ),
         (LOSS, [CNN, DISTILGPT2, *HASTY], [(DDP, LOOPBACK), dense]),
+        (LOSS, [GPT, CNN, DISTILGPT2, HASTY[1]], [(FEWEST_BITS, FAST)]),
         (MORE, [GPT], [fp16]),
         (MORE, [CNN, DISTILGPT2], [(AUTO, NEAR), fp16]),
     ):

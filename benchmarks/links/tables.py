@@ -28,7 +28,8 @@ from links.plan import AUTO, CNN, DDP, FAR, GPT, ONE, Result, Task
 
 Row = Sequence[str]
 _WITH_LOSS = TITLES | {
-    rule: f"`{rule}`" for rule in (*plan.CHOSEN.values(), plan.LATER_OF_8, *plan.SPARSE)
+    rule: f"`{rule}`"
+    for rule in (plan.FEWEST_BITS, *plan.CHOSEN.values(), plan.LATER_OF_8, *plan.SPARSE)
 }
 _WITH_LOSS[plan.COPY] = "no second worker"
 _OF_BEST = 0.95
@@ -47,7 +48,7 @@ def _table(headings: Row, rows: Iterable[Row]) -> str:
     return "\n".join([lines[0], rule, *lines[1:]]) if lines[1:] else ""
 
 
-def _spread(values: Sequence[float], form: str = ".2f") -> str:
+def spread(values: Sequence[float], form: str = ".2f") -> str:
     """Return the median, and in brackets the range."""
     if len(values) < 2:
         return "".join(f"{value:{form}}" for value in values)
@@ -87,7 +88,7 @@ def curve(results: Results) -> str:
     rows = [
         [
             *(TASK_TITLES[task.name], f"{link.run.mbit:g}", _ratio(link.ratio)),
-            *(_spread(link.over(method)) for method in TITLES),
+            *(spread(link.over(method)) for method in TITLES),
             _choices([link.result["methods"][AUTO]]),
         ]
         for task in (GPT, CNN)
@@ -104,7 +105,7 @@ def ceiling(results: Results) -> str:
         for link in links_of(results, task)
         for hosts in link.result["methods"][plan.COPY]["step_seconds"]
     ]
-    return f"Two copies that waited for each other would have {_spread(speeds)}." if speeds else ""
+    return f"Two copies that waited for each other would have {spread(speeds)}." if speeds else ""
 
 
 def _kinds() -> list[Kind]:
@@ -122,7 +123,7 @@ def _kinds() -> list[Kind]:
 
 def _title(method: str, ratio: float, workers: int = 2) -> str:
     hosts = f", {workers} hosts" if workers != 2 else ""
-    return _WITH_LOSS[method] + (f" at R = {ratio:g}" if ratio else "") + hosts
+    return _WITH_LOSS[method] + (f" at R = {ratio:g}" if method == AUTO else "") + hosts
 
 
 def _task_title(task: Task) -> str:
@@ -150,7 +151,7 @@ def loss(results: Results) -> str:
 def _to_loss(runs: Collection[Result]) -> str:
     seconds = [seconds_to_loss(one) for one in runs if one["reached"] is not None]
     some = f" in {len(seconds)} of {len(runs)} runs" if len(seconds) < len(runs) else ""
-    return _spread(seconds, ".0f") + some if seconds else "not reached"
+    return spread(seconds, ".0f") + some if seconds else "not reached"
 
 
 def whole(results: Results) -> str:
@@ -165,17 +166,41 @@ def whole(results: Results) -> str:
     rows = [
         [
             title,
-            _spread([samples / whole_seconds(one) for one in runs], ".1f"),
-            "1" if method == ONE else _spread(speedups(results, method, ONE, whole_seconds)),
+            spread([samples / whole_seconds(one) for one in runs], ".1f"),
+            "1" if method == ONE else spread(speedups(results, method, ONE, whole_seconds)),
             _to_loss(runs),
-            "1" if method == ONE else _spread(speedups(results, method, ONE, seconds_to_loss)),
+            "1" if method == ONE else spread(speedups(results, method, ONE, seconds_to_loss)),
             ", ".join(f"{one['loss']:.3f}" for one in runs),
         ]
         for method, title in titles.items()
         if (runs := whole_runs(results, method).values())
     ]
+    # These runs have their own control; see `small_batch`.
+    if runs := [hosts for _, hosts in _small_batch_pairs(results)]:
+        speed = spread([samples / whole_seconds(one) for one in runs], ".1f")
+        losses = ", ".join(f"{one['loss']:.3f}" for one in runs)
+        rows.append(["`auto`, half the batch", speed, "", _to_loss(runs), "", losses])
     speeds = "samples/s", "speedup in samples", "seconds to DDP's loss", "speedup to that loss"
     return _table(["method", *speeds, "final loss by seed"], rows)
+
+
+def _small_batch_pairs(results: Results) -> list[tuple[Result, Result]]:
+    pairs = map(plan.small_batch_runs, plan.SEEDS)
+    return [(results[one], results[two]) for one, two in pairs if one in results and two in results]
+
+
+def small_batch(results: Results) -> str:
+    """The sentence about two hosts with half of the global batch."""
+    if not (pairs := _small_batch_pairs(results)):
+        return ""
+    in_samples, to_loss = (
+        spread([seconds(one) / seconds(two) for one, two in pairs])
+        for seconds in (whole_seconds, seconds_to_loss)
+    )
+    return (
+        "The last row took turns with further runs of the row above it, on another day. Over "
+        f"those, its speedup is {in_samples} in samples, and {to_loss} to DDP's loss."
+    )
 
 
 def trial(results: Results) -> str:
@@ -286,8 +311,8 @@ def headline(results: Results) -> str:
     # A run that has missed the loss must not silently drop out of a range.
     if any(len(one) < len(plan.SEEDS) for one in to_loss):
         return ""
-    over_one, over_ddp, over_powersgd = (_spread(one, ".1f") for one in to_loss)
-    samples = _spread(speedups(results, AUTO, ONE, whole_seconds), ".1f")
+    over_one, over_ddp, over_powersgd = (spread(one, ".1f") for one in to_loss)
+    samples = spread(speedups(results, AUTO, ONE, whole_seconds), ".1f")
     return (
         f"**On a slow link, two hosts bring a small GPT within {100 * plan.LOSS_TOLERANCE:g} % of "
         f"DDP's final loss {over_one} times as fast as one idle machine with the same global "
@@ -300,5 +325,5 @@ def headline(results: Results) -> str:
 
 def tables_of(results: Results) -> dict[str, str]:
     """Return all tables and sentences by their names."""
-    parts = sizes, curve, ceiling, loss, whole, trial, goals, machine, headline
+    parts = sizes, curve, ceiling, loss, whole, small_batch, trial, goals, machine, headline
     return {part.__name__: part(results) for part in parts}

@@ -1,0 +1,308 @@
+"""Time one fine-tuning recipe on one machine, and with half of its accumulation on two hosts.
+
+    python benchmarks/same_job.py measure DATA [RUN...] [--before PYTHON]
+    python benchmarks/same_job.py profile DATA [--python PYTHON]
+    python benchmarks/same_job.py table
+
+DATA has Tiny Shakespeare as input.txt, and the files of distilbert/distilgpt2 in distilgpt2/. The
+runs need root, sshd, transformers and two idle cores. `fine_tune.py` has the recipe.
+
+`measure` times whole commands, and appends each to the results. It leaves out those that are there
+already, so it can be stopped at any time. A RUN is a job or a round of one, such as auto or auto/2.
+The job "before" is `auto` in the environment of another version.
+
+`profile` lets `auto` and the limit take turns of three steps, since this machine's speed drifts
+too much to compare the steps of whole runs.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from runpy import run_path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import click
+import numpy as np
+import psutil
+from links.choices import lines_of_rules
+from links.tables import spread
+from unchanged_script import NETLAB, echo_headings, echo_row
+
+from arignote.base.topology import processor_name
+
+HERE = Path(__file__).resolve()
+RESULTS = HERE.parents[1] / "docs/benchmarks/same-job.jsonl"
+RATE, STEPS, ACCUMULATION = "100mbit", 60, 8
+DDP_STEPS = 4
+"""Plain DDP would take over half an hour, so its time is calculated from so many steps."""
+TITLES = {
+    "alone": "one idle machine",
+    "limit": "the limit",
+    "auto": "`auto`",
+    "before": "`auto` before tuning",
+    "fp16": "fp16 hook",
+    "ddp": "DDP (calculated)",
+}
+PLAN = (
+    *("before/1", "limit/1", "auto/1", "alone/1"),
+    *("auto/2", "limit/2", "before/2", "fp16/2"),
+    *("before/3", "limit/3", "auto/3", "ddp/3"),
+)
+"""A run is compared with the limit of its round."""
+TURN_STEPS, LEAD_TURNS, TURNS = 3, 3, 4
+"""In its first turns, `auto` hands over, and `trickle` chooses its options."""
+
+_OWN_MACHINE = run_path(str(HERE.parents[1] / "tests/support/helpers/obstacles.py"))["OWN_MACHINE"]
+# Torchrun needs open ports, so no job gets the firewall.
+_LINES = """
+for n in 0 1; do ssh h$n "cd $PWD; N=$n sh -e setup.sh; nft flush ruleset"; done
+TOP=$PWD; export PATH=$TOP/bin:$PATH HOME=$TOP/home OMP_NUM_THREADS=1
+cd home/project
+date +%s.%N > $TOP/times
+{command}
+date +%s.%N >> $TOP/times
+"""
+_FILL_CACHES = """
+import compileall, arignote
+from arignote.rules.trickle.passes import with_numba as trickle
+from arignote.unchanged.qsgd import with_numba as qsgd
+compileall.compile_dir(arignote.__path__[0], quiet=1), trickle.compile_loops(), qsgd.compile_loops()
+"""
+Result = dict[str, Any]
+
+
+def command_of(job: str, data: Path, python: str, steps: int, mode: str = "") -> str:
+    """Return the shell's command for a job; see `fine_tune.py` for `mode`."""
+    accumulation = ACCUMULATION if job == "alone" else ACCUMULATION // 2
+    words = ["fine_tune.py", data / "distilgpt2", "input.txt", accumulation, steps, mode]
+    script, python = shlex.join(map(str, words)), shlex.quote(python)
+    if job == "alone":
+        return f"{python} {script}"
+    if job == "limit":
+        return f"{python} {script} & {python} {script}; wait $!"
+    if job in ("auto", "before"):
+        return f"{python} -m arignote run --hosts localhost,b --rule auto {script}"
+    torchrun = f"OMP_NUM_THREADS=1 {python} -m torch.distributed.run --nnodes=2 --master-addr=h0"
+    second = shlex.quote(f"cd ~/project; {torchrun} --node-rank=1 {script}")
+    return f"(ssh b {second} || kill $$) & {torchrun} --node-rank=0 {script}; wait $!"
+
+
+def in_lab(command: str, data: Path, *, is_copied: bool) -> tuple[str, float, float]:
+    """Return what a command prints on the first host, and the times of its start and its end."""
+    with TemporaryDirectory(prefix="arignote-same-job-") as name:
+        top = Path(name)
+        (top / "setup.sh").write_text(_OWN_MACHINE)
+        for disk in ["disk0"] if is_copied else ["disk0", "disk1"]:
+            (top / disk / "project").mkdir(parents=True)
+            for file in HERE.with_name("fine_tune.py"), data / "input.txt":
+                shutil.copy(file, top / disk / "project")
+        # The signal also ends the lab if this process is killed.
+        lab = ["setpriv", "--pdeathsig", "TERM", sys.executable, NETLAB, "2", RATE, "--"]
+        done = subprocess.run(
+            [*lab, "sh", "-ec", _LINES.format(command=command)],
+            cwd=top,
+            env={
+                "PATH": os.environ["PATH"]
+            },  # The caller's other variables could change the speed.
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+        )
+        if done.returncode:
+            raise click.ClickException(done.stdout[-3000:])
+        launched, ended = map(float, (top / "times").read_text().split())
+    return done.stdout, launched, ended
+
+
+def workers_in(output: str) -> list[Result]:
+    """Return what the workers have printed, with worker 0 first."""
+    found = map(json.loads, re.findall(r"RESULT (\{.*\})", output))
+    return sorted(found, key=lambda worker: worker["rank"])
+
+
+def whole_command(job: str, data: Path, python: str) -> Result:
+    """Run a job, and return its times from the start of its command."""
+    steps, mode = DDP_STEPS if job == "ddp" else STEPS, "fp16-hook" * (job == "fp16")
+    command = command_of(job, data, python, steps, mode)
+    output, launched, ended = in_lab(command, data, is_copied=job in ("auto", "before"))
+    first = workers_in(output)[0]
+    ends = [round(reading[0] - launched, 2) for reading in first["readings"][::3]]
+    source = subprocess.check_output([python, "-c", "import arignote; print(*arignote.__path__)"])
+    describe = "git", "describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"
+    commit = subprocess.check_output(describe, cwd=source.strip(), text=True).strip()
+    return {
+        "commit": f"g{commit}",
+        "processor": processor_name(),
+        "seconds": round(ended - launched, 1),
+        "script_begun": round(first["begun"] - launched, 1),
+        "ends": ends,
+        "loss": round(first["loss"], 4),
+        "lines": lines_of_rules(output),
+    }
+
+
+def stored(results: Path) -> dict[str, Result]:
+    """Return the results by their runs."""
+    lines = results.read_text().splitlines() if results.exists() else []
+    return {result["run"]: result for result in map(json.loads, lines)}
+
+
+def steady_step(result: Result) -> float:
+    """Return the median of the second half of the steps."""
+    steps = np.diff(result["ends"])
+    return median(steps[len(steps) // 2 :].tolist())
+
+
+def whole_seconds(result: Result) -> float:
+    """Return the time of the command, with steady steps for those that it has not made."""
+    return result["seconds"] + (STEPS + 1 - len(result["ends"])) * steady_step(result)
+
+
+@click.group(help=__doc__)
+def main() -> None:
+    pass
+
+
+_data = click.argument("data", type=click.Path(exists=True, path_type=Path, resolve_path=True))
+_results = click.option("--results", type=click.Path(path_type=Path), default=RESULTS)
+
+
+@main.command()
+@_data
+@click.argument("runs", nargs=-1, type=click.Choice([*TITLES, *PLAN]), metavar="[RUN]...")
+@click.option("--before", help="The Python of the version to compare with.")
+@_results
+def measure(data: Path, runs: tuple[str, ...], before: str | None, results: Path) -> None:
+    """Make the runs that the results lack."""
+    for python in filter(None, (sys.executable, before)):
+        subprocess.run([python, "-c", _FILL_CACHES], check=True)
+    for run in PLAN:
+        job = run.partition("/")[0]
+        python = before if job == "before" else sys.executable
+        if python and run not in stored(results) and (not runs or {run, job} & set(runs)):
+            result = {"run": run} | whole_command(job, data, python)
+            with results.open("a") as file:
+                file.write(json.dumps(result) + "\n")
+            click.echo(f"{run}: {result['seconds']} s, loss {result['loss']}")
+
+
+@main.command()
+@_results
+def table(results: Path) -> None:
+    """Print the whole commands."""
+    found = stored(results)
+    echo_headings(
+        *("job", "runs", "whole command, s", "of the limit's speed", "until the first step, s"),
+        *("a steady step, s", "final loss"),
+    )
+    for job, title in TITLES.items():
+        runs = {run: result for run, result in found.items() if run.startswith(f"{job}/")}
+        limits = {run: found.get(f"limit/{run.partition('/')[2]}") for run in runs}
+        speeds = [
+            whole_seconds(its) / whole_seconds(runs[run]) for run, its in limits.items() if its
+        ]
+        # These two have trained on fewer samples.
+        losses = [] if job in ("limit", "ddp") else [result["loss"] for result in runs.values()]
+        if runs:
+            echo_row(
+                title,
+                str(len(runs)),
+                spread([*map(whole_seconds, runs.values())], ".0f"),
+                "1" if job == "limit" else spread(speeds),
+                spread([result["ends"][0] for result in runs.values()], ".1f"),
+                spread([*map(steady_step, runs.values())]),
+                spread(losses, ".3f"),
+            )
+
+
+@main.command()
+@_data
+@click.option("--python", default=sys.executable, help="The Python whose Arignote runs.")
+def profile(data: Path, python: str) -> None:
+    """Print what a steady step costs under `auto`, and in the limit."""
+    subprocess.run([python, "-c", _FILL_CACHES], check=True)
+    controller = shlex.join([sys.executable, str(HERE), "take-turns", str(data), python])
+    output, *_ = in_lab(controller, data, is_copied=True)
+    found = json.loads(re.search(r"TURNS (.*)", output)[1])
+    echo_headings(
+        *("job", "a step", "passes: program", "passes: kernel", "update and rule"),
+        *("other threads", "no thread runs", "other processes"),
+    )
+    by_turn = {}
+    for job in "limit", "auto":
+        # The dimensions are the worker, the step, the part of the step, and the clock.
+        readings = np.array([worker["readings"] for worker in workers_in(found[job])])
+        parts = np.diff(readings, axis=1).reshape(2, -1, 3, 4)[:, -TURNS * TURN_STEPS :, :2]
+        by_turn[job] = parts[..., 0].reshape(2, TURNS, -1).sum(2).max(0)
+        passes, update = parts.mean((0, 1))
+        step, program, kernel, threads = passes + update
+        times = step, *passes[1:3], update[1] + update[2], threads - program - kernel
+        times += step - program - kernel, found["others"][job] / (2 * TURNS * TURN_STEPS)
+        echo_row(TITLES[job], *(f"{seconds:.2f}" for seconds in times))
+    speeds = by_turn["limit"] / by_turn["auto"]
+    click.echo(f"\nIn a turn, `auto` has {spread(speeds.tolist())} of the limit's speed.")
+    click.echo("\n".join(lines_of_rules(found["auto"])))
+
+
+@main.command(hidden=True)
+@_data
+@click.argument("python")
+def take_turns(data: Path, python: str) -> None:
+    """Within the lab, start both jobs, and let one at a time make its steps."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN])
+
+    def paused() -> Iterator[int]:
+        for _ in range(2):
+            if (sender := signal.sigtimedwait([signal.SIGRTMIN], 600)) is None:
+                raise click.ClickException("a worker has not ended its turn")
+            yield sender.si_pid
+
+    def seconds_of_others() -> float:
+        seconds = 0.0
+        for process in psutil.process_iter():
+            with suppress(psutil.Error):
+                is_worker = any(process.pid in pids for pids in workers.values())
+                seconds += 0 if is_worker else sum(process.cpu_times()[:2])
+        return seconds
+
+    def go_on(job: str) -> None:
+        for pid in workers[job]:
+            os.kill(pid, signal.SIGRTMIN)
+
+    started, workers = {}, {}
+    for job, lead in ("limit", 1), ("auto", LEAD_TURNS):
+        command = command_of(job, data, python, (lead + TURNS) * TURN_STEPS, str(os.getpid()))
+        started[job] = subprocess.Popen(["sh", "-ec", command], stderr=subprocess.PIPE, text=True)
+        workers[job] = list(paused())
+        for _ in range(lead - 1):
+            go_on(job)
+            list(paused())
+    others = dict.fromkeys(started, 0.0)
+    for job in [*started] * TURNS:
+        before = seconds_of_others()
+        go_on(job)
+        list(paused())
+        others[job] += seconds_of_others() - before
+    found: Result = {"others": others}
+    for job, process in started.items():
+        go_on(job)
+        found[job] = process.communicate()[1]
+    click.echo(f"TURNS {json.dumps(found)}")
+
+
+if __name__ == "__main__":
+    main()
