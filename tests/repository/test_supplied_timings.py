@@ -38,4 +38,4 @@ def test_a_worker_that_stalls_changes_no_line_and_no_weight(cli, rule, line):
     )
     lines = [re.findall("arignote: .*", ended.stderr) for ended in (idle, busy)]
     assert (lines[0], idle.stdout) == (lines[1], busy.stdout)
-    assert line in idle.stderr and "2 hosts train 2.0 times as fast" in idle.stderr
+    assert line in idle.stderr and "2 hosts train on 2.0 times as many" in idle.stderr

@@ -144,6 +144,12 @@ def memory_bytes(index: int) -> tuple[int, int]:
     return free, total
 
 
+def peak_and_capacity(device: torch.device) -> tuple[int, int]:
+    """Return the most bytes that torch has held on a GPU, and all that it has; without a wait."""
+    capacity = torch.cuda.get_device_properties(device).total_memory
+    return torch.cuda.max_memory_reserved(device), capacity
+
+
 def free_cached_memory() -> None:
     """Give the memory that torch keeps for later tensors back to the driver."""
     torch.cuda.empty_cache()

@@ -129,16 +129,32 @@ def trickle_sends(sender: str, size: str, reason: str, remark: str, spec: str) -
 # What the run gains
 
 
-def gain(hosts: int, factor: float, samples: tuple[int, int], cause: Sequence[str]) -> str:
-    """Return the line with the estimated gain.
+def gain(hosts: int, factor: float, samples: tuple[int, int], cause: Sequence[str]) -> list[str]:
+    """Return the line with the estimated gain, and another with its cause if it is poor.
 
     Args:
         samples: those of a step on all hosts, and on this one alone; 0 if they are unknown.
         cause: what costs most with its remedy, and then details; empty if the gain is good.
     """
-    line = f"{hosts} hosts train {_times(factor)} as fast as this one alone (estimated)"
+    rate = f"{_times(factor)} as many samples per second"
+    line = f"{hosts} hosts train on {rate} as this one alone (estimated)"
     batch = f"; a step has {samples[0]:,} samples instead of {samples[1]:,}" if samples[0] else ""
-    return _fit("; ".join([line, *cause[:1]]), *cause[1:], batch)
+    return [_fit(line, batch), *([_fit(*cause)] if cause else [])]
+
+
+def same_batch(settings: str, steps: int) -> list[str]:
+    """Return the advice to keep one machine's global batch, if there is anything to say.
+
+    Args:
+        settings: those that do so; empty if the batch does not divide evenly.
+        steps: their number if that is fixed, or 0.
+    """
+    condition = "if these are one machine's settings"
+    late = f"the {steps:,} steps will not end sooner"
+    if not settings:
+        return [f"{condition}, {late}, and its global batch does not divide evenly"] * bool(steps)
+    line = f"{condition}, set {settings} to keep its global batch"
+    return [f"{line}; without that, {late}" if steps else line]
 
 
 def _times(factor: float) -> str:
@@ -379,6 +395,15 @@ def trainer_goes_on(checkpoint: str, *, has_finished: bool) -> str:
     if has_finished:
         return f"this training had finished before the restart, so the Trainer loads {checkpoint}"
     return f"the Trainer goes on from {checkpoint}, which it has saved before the restart"
+
+
+def resumes_with_other_batch(checkpoint: str, saved: int, now: int, settings: str) -> str:
+    """Return the warning for a Trainer; `settings` give it the `saved` global batch, if any do."""
+    advice = f"set {settings}" if settings else "use the earlier workers and settings"
+    return (
+        f"the Trainer may skip or repeat samples, because {checkpoint} had a global batch of "
+        f"{saved:,}, and this run has {now:,}: to continue the same training, {advice}"
+    )
 
 
 def trainer_begins_again(folder: str) -> str:

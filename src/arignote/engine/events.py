@@ -30,6 +30,10 @@ class EventLog:
     Args:
         run_folder: None if nothing is recorded.
         facts: the `model`, `data`, `rule` and `parameters` of the run.
+
+    Attributes:
+        earlier_seconds: the phases of the steps before this rule, which the events `step` include.
+        last_consumed: the progress at the last event `step`, or else at `begin`.
     """
 
     def __init__(
@@ -44,6 +48,7 @@ class EventLog:
         self._file: EventFile | None = None
         self._every_seconds = every_seconds
         self._facts = facts
+        self.earlier_seconds: Mapping[str, float] = {}
 
     def open(self, **values: Any) -> None:
         """Write the event `start`; earlier events are ignored."""
@@ -78,7 +83,7 @@ class EventLog:
                 (self._run_folder / SUMMARY_FILE).unlink()
         self._last_time = since or time.monotonic()
         self._due = 0.0
-        self._last_consumed = consumed
+        self.last_consumed = consumed
         self._steps_before = self.recorder.steps
         self._seconds_before = dict(self.recorder.seconds)
         self._facts |= {"exchange": self._rule.description, "library": self.comm.library}
@@ -105,15 +110,18 @@ class EventLog:
         if self._file is None or not (now or moment >= self._due):
             return
         self._due = moment + self._every_seconds
-        rate = samples_each * (consumed - self._last_consumed) / (moment - self._last_time)
+        rate = samples_each * (consumed - self.last_consumed) / (moment - self._last_time)
         self._last_time = moment
-        self._last_consumed = consumed
+        self.last_consumed = consumed
         self.event(
             "step",
             step=step,
             **values(),
             images_per_second=rate,
-            seconds=dict(self.recorder.seconds),
+            seconds={
+                phase: seconds + self.earlier_seconds.get(phase, 0.0)
+                for phase, seconds in self.recorder.seconds.items()
+            },
             wire_bytes=self.recorder.wire_bytes,
             own_steps=self.recorder.steps,
             exchanges=self.recorder.exchanges,

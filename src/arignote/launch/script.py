@@ -162,8 +162,8 @@ def record(folder: Path, log: str, run: Callable[[list[int]], int]) -> int:
                 _show_summary(folder, status)
             else:
                 sys.stderr.write(
-                    "arignote: no step was recorded: that takes an optimizer in arignote.attach, "
-                    f"and a worker 0 that sees {folder}; the rule qsgd records none\n"
+                    "arignote: no step was recorded: that takes a rule or arignote.attach, the "
+                    f"steps of a torch optimizer, and a worker 0 that sees {folder}\n"
                 )
     return code
 

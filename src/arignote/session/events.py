@@ -6,7 +6,7 @@ Only the summary is collective, so recording cannot change a script or make it h
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +14,18 @@ from arignote.base.log import session_logger
 from arignote.comm.notes import Notes, Topic
 from arignote.engine.engine import Engine
 from arignote.recorder.events import read_events
+from arignote.session.record import of_process
 
 # Both are estimates, which no measurement or test set.
 EVERY_SECONDS = 1.0
 _REPORT_SECONDS = 2.0
 """Worker 0 waits this long for the others' phases; an asynchronous one may have had no batch."""
+
+
+def warn_if_replacing(folder: Path, events: Sequence[Mapping[str, Any]]) -> None:
+    """Warn if a run that starts at step 0 finds the `events` of another one in its folder."""
+    if events and events[-1]["event"] != "restart":
+        session_logger.warning(f"this run starts at step 0, so it replaces the curves in {folder}")
 
 
 class LoopEvents:
@@ -47,19 +54,25 @@ class LoopEvents:
         self._last: dict[str, tuple[int, float]] = {}
         """The step and the samples at the last event of each kind; empty unless it records."""
         self._notes = Notes(self._comm, Topic.PHASES)
+        recorded, of_process.recorded = of_process.recorded, {}
+        self._steps_before = recorded.get("step", 0)
+        """Worker 0's steps before a hand-over, of which the rule knows nothing."""
+        self._log.earlier_seconds = recorded.get("seconds", {})
+
+    @property
+    def _steps(self) -> int:
+        return int(self._steps_before + self._rule.steps)
 
     def begin(self) -> None:
         """Write that training begins, once: in the first step, when any checkpoint is loaded."""
         if self._last:
             return
-        steps = self._rule.steps
+        steps = self._steps
         events = []
         if self._comm.rank == 0:
             events = read_events(self._folder)
-        if events and not steps and events[-1]["event"] != "restart":
-            session_logger.warning(
-                f"this run starts at step 0, so it replaces the curves in {self._folder}"
-            )
+        if not steps:
+            warn_if_replacing(self._folder, events)
         # A resumed run takes its epoch and its samples from the last event of its step.
         before: dict[str, Any] = {}
         if steps > 0:
@@ -88,7 +101,16 @@ class LoopEvents:
     def step(self, *, now: bool = False) -> None:
         """Write an event `step` if it is due, or `now`, and there was a step since the last."""
         if self._has_stepped("step"):
-            self._log.step(self._rule.steps, self.samples, lambda: self._values("step"), now=now)
+            if self._last["step"][0] == self._steps_before > 0 and not self._last["step"][1]:
+                self._count_earlier_samples()
+            self._log.step(self._steps, self.samples, lambda: self._values("step"), now=now)
+
+    def _count_earlier_samples(self) -> None:
+        """Nobody has counted the samples before the hand-over, so take those of the first step."""
+        earlier = self._steps_before * self.samples / self._rule.steps
+        self.samples += earlier
+        self._last["step"] = self._steps_before, earlier
+        self._log.last_consumed = earlier
 
     def epoch(self) -> None:
         """Write that a loop over the training data has ended."""
@@ -103,7 +125,7 @@ class LoopEvents:
         if self._comm.rank:
             self._notes.send([0], [self._rule.steps, seconds])
         else:
-            self._log.epoch(seconds=[seconds, *self._others()], step=self._rule.steps, **values)
+            self._log.epoch(seconds=[seconds, *self._others()], step=self._steps, **values)
 
     def _others(self) -> list[dict[str, float]]:
         """Return the other workers' seconds by phase in this epoch, as far as they arrive."""
@@ -123,15 +145,15 @@ class LoopEvents:
         """Write the results of a validation; those before the first step wait for it."""
         self._metrics = self._metrics | dict(metrics)
         self.step(now=True)
-        self._log.metrics(self._rule.steps, metrics)
+        self._log.metrics(self._steps, metrics)
 
     def _has_stepped(self, kind: str) -> bool:
-        return kind in self._last and self._last[kind][0] != self._rule.steps
+        return kind in self._last and self._last[kind][0] != self._steps
 
     def _values(self, kind: str) -> dict[str, Any]:
         """Return the fields of the next event of this kind, and begin to count anew."""
         _, samples_before = self._last[kind]
-        self._last[kind] = (self._rule.steps, self.samples)
+        self._last[kind] = (self._steps, self.samples)
         total, count = self._losses.pop(kind, (0.0, 0))
         return {
             "epoch": self._epochs,
@@ -150,7 +172,7 @@ class LoopEvents:
             self.step(now=True)
             self._log.summarize(
                 status="stopped" if self._engine.stopping else "finished",
-                steps=max(self._rule.steps, self._rule.recorder.steps),
+                steps=max(self._steps, self._rule.recorder.steps),
                 epochs=self._epochs,
                 validation=self._metrics,
                 weights_sha256=self.weights_sha256,

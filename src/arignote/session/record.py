@@ -7,7 +7,7 @@ in `alone.py`, `attachment.py`, `unchanged/checks/unused.py` and `script/unseen.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Any, Literal
 
 Verdict = Literal[
     "ran", "idle", "no exchange", "unseen updates", "no group", "no wrapper", "wrapper not called"
@@ -38,6 +38,8 @@ class Record:
     """Whether a pass has gone through a wrapper whose rule has all that it needs."""
     has_warned: bool = False
     has_named_same_batches: bool = False
+    recorded: dict[str, Any] = field(default_factory=dict)
+    """The last event `step` before a hand-over, from which the first session counts on."""
 
 
 of_process = Record()

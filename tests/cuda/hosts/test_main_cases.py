@@ -4,18 +4,32 @@ import json
 import re
 
 import pytest
+from gain_lines import ABOUT_GAIN
 
 pytestmark = [pytest.mark.cold, pytest.mark.timeout(1200)]
 
 NEWS = [
     "copied |brought back |sending |fetching ",
-    "starting 4 workers|they connect|waiting for the |waiting for worker . to join|2 hosts train",
+    "starting 4 workers|they connect|waiting for the |waiting for worker . to join",
+    ABOUT_GAIN,
     "auto hands ",
     "worker 3 on b was killed|the Trainer goes on",
 ]
 """How the lines begin that only say what the run does."""
 HIDDEN_TRITON = r"\w+ cannot use its Triton .*import of triton halted"
 """The stand-in hides Triton, whose interpreter is slow."""
+RECORDED = """
+import torch, torch.distributed as dist
+
+dist.init_process_group("nccl")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64).cuda())
+optimizer = torch.optim.SGD(model.parameters())
+for _ in range(40):
+    model(torch.ones(4, 64).cuda()).sum().backward()
+    optimizer.step()
+    dist.barrier()
+    torch.cuda.synchronize()
+"""
 
 
 def test_32_bits_end_with_the_bits_of_plain_ddp_over_nccl(hosts):
@@ -45,3 +59,11 @@ def test_a_trainer_in_bf16_hands_over_and_recovers_from_a_kill(hosts):
     warnings = [line for line in ours if not re.match("|".join([*NEWS, HIDDEN_TRITON]), line)]
     assert not warnings
     assert not re.search("Warning|Traceback", output), output
+
+
+def test_watch_shows_the_memory_of_each_hosts_gpu(hosts):
+    (hosts.project / "recorded.py").write_text(RECORDED)
+    hosts.run("--rule qsgd:bits=32 --out runs/one recorded.py")
+    shown = hosts.python("-m arignote watch runs/one")
+    for host in "localhost", "b":
+        assert re.search(rf"(?m)^{host} +1 +\d+% +[1-9][\d.]* MB of [\d.]+ GB", shown), shown

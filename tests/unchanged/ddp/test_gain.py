@@ -9,6 +9,7 @@ from thread_communicator import thread_comms
 from torch.utils.data import BatchSampler, DistributedSampler
 
 from arignote.recorder.phases import HostClock
+from arignote.unchanged.frameworks.global_batch import Recipe
 from arignote.unchanged.qsgd.step import Timing
 from arignote.unchanged.speedup import step_timer as meters
 from arignote.unchanged.speedup.estimate import Remedies, Report, gain_of, verdict
@@ -40,16 +41,37 @@ def test_the_gain_is_over_the_first_host(reports, hosts, gain):
 
 def test_a_script_may_give_each_worker_a_batch_size_of_its_own():
     reports = [Report(1.0, weight=size, batch=size, samples=size) for size in (64, 32)]
-    line = verdict(reports, "ab", Remedies())
-    assert "1.5 times as fast" in line and line.endswith("48 samples instead of 32")
+    (line,) = verdict(reports, "ab", Remedies())
+    assert "1.5 times as many" in line and line.endswith("48 samples instead of 32")
 
 
 def test_a_good_gain_names_no_cause():
-    assert verdict([GOOD] * 2, "ab", Remedies()) == (
-        "2 hosts train 1.9 times as fast as this one alone (estimated); a step has 64 "
-        "samples instead of 32"
-    )
-    assert verdict([GOOD._replace(samples=0)] * 2, "ab", Remedies()).endswith("(estimated)")
+    assert verdict([GOOD] * 2, "ab", Remedies()) == [
+        "2 hosts train on 1.9 times as many samples per second as this one alone (estimated); a "
+        "step has 64 samples instead of 32"
+    ]
+    assert verdict([GOOD._replace(samples=0)] * 2, "ab", Remedies())[0].endswith("(estimated)")
+
+
+@pytest.mark.parametrize(
+    ("hosts", "batch", "accumulation", "steps", "advice"),
+    [
+        ("ab", 2, 8, 0, "set accumulation=4 to keep its global batch"),
+        ("aabb", 2, 8, 60, "set accumulation=4 .*; without that, the 60 steps will not end sooner"),
+        ("aab", 2, 3, 0, "set accumulation=2 to keep its global batch"),
+        ("ab", 8, 3, 0, "set batch=4 to keep its global batch"),
+        ("abcd", 2, 2, 0, "set batch=1 and accumulation=1 to keep its global batch"),
+        ("ab", 3, 1, 60, "the 60 steps will not end sooner, and .* does not divide evenly"),
+        ("ab", 3, 1, 0, None),
+        ("ab", 0, 1, 0, None),
+    ],
+)
+def test_the_advice_keeps_the_first_hosts_global_batch(hosts, batch, accumulation, steps, advice):
+    recipe = Recipe(("batch", "accumulation"), batch, accumulation, steps)
+    _, *lines = verdict([GOOD] * len(hosts), hosts, Remedies(), (), recipe)
+    assert len(lines) == (advice is not None)
+    for line in lines:
+        assert re.fullmatch(f"if these are one machine's settings, {advice}", line)
 
 
 @pytest.mark.parametrize(
@@ -73,8 +95,8 @@ def test_a_good_gain_names_no_cause():
     ],
 )
 def test_a_poor_gain_names_what_costs_most(reports, hosts, remedies, words):
-    line = f"arignote: {verdict(reports, hosts, Remedies(*remedies))}"
-    assert re.search(words, line) and len(line) <= 160
+    _, line = verdict(reports, hosts, Remedies(*remedies))
+    assert re.search(words, line) and len(f"arignote: {line}") <= 160
 
 
 class Owner:
@@ -122,7 +144,7 @@ def run(monkeypatch):
 
     begin()
     run.begin, run.steps = begin, steps
-    run.gains = lambda: [re.search(r"[\d.]+(?= times)", line)[0] for line in run.lines]
+    run.gains = lambda: re.findall(r"([\d.]+) times as many", " ".join(run.lines))
     return run
 
 
@@ -177,7 +199,7 @@ def test_nobody_waits_for_a_gpu_or_for_a_worker(run):
 )
 def test_the_link_is_blamed_only_for_what_it_explains(run, explained, words):
     run.steps(9, wait=1.0, timing=Timing(0.5, 1.0, explained=explained))
-    assert words in run.lines[0]
+    assert words in run.lines[1]
 
 
 @pytest.mark.parametrize(
@@ -192,4 +214,4 @@ def test_the_link_is_blamed_only_for_what_it_explains(run, explained, words):
 )
 def test_the_advice_has_the_words_of_the_framework_that_makes_the_steps(run, module, words):
     eval("run.steps(9, wait=9.0)", {"__name__": module, "run": run})
-    assert words in run.lines[0] and len(f"arignote: {run.lines[0]}") <= 160
+    assert words in run.lines[1] and len(f"arignote: {run.lines[1]}") <= 160

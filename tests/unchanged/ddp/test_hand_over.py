@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from drawn_scripts import AXES, Script, is_right_under_ddp
+from gain_lines import ABOUT_GAIN
 from pretended_hosts import run_on_hosts
 from torch_launch import run_launcher
 
@@ -100,7 +101,9 @@ def check_handed_over(ended, rule="trickle", steps=4):
 
 def check_one_choice(said):
     """The other lines here depend on the script, on Numba's cache, or on the way to connect."""
-    others = "hosts train|waits for Numba|own collectives make|Lightning uses|master port"
+    others = (
+        f"arignote: ({ABOUT_GAIN})|waits for Numba|own collectives make|Lightning uses|master port"
+    )
     others += "|first host has broadcast"  # The Trainer resumes FSDP from worker 0's weights.
     lines = [line for line in re.findall("arignote: .*", said) if not re.search(others, line)]
     assert len(lines) == 1 and len(lines[0]) <= 160 and said.count("hosts train") <= 1, said

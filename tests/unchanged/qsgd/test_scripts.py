@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import supplied_timings
 import torch
+from gain_lines import ABOUT_GAIN
 from pretended_hosts import run_on_hosts
 from torch_launch import TORCHRUN, free_port, run_launcher
 from unchanged_runs import DRIVER, FRAMEWORKS, names
@@ -16,7 +17,7 @@ MORE_HOSTS = "aa", "aab", "abc", "abab", "abcc"
 HOSTS = ["ab", *(pytest.param(one, marks=pytest.mark.slow) for one in MORE_HOSTS)]
 USUAL_LINES = (
     ".*( travel .*qsgd:bits|qsgd leaves DDP.* as plain DDP| connect through the master port"
-    "|times as fast as this one alone)"
+    f")|{ABOUT_GAIN}"
 )
 
 

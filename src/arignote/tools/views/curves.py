@@ -15,6 +15,8 @@ _POINTS = 12_000
 """The maximum number of step records on a page. Beyond it, `thinned` selects which to keep."""
 _ENOUGH_STEPS = 100
 """With fewer step records, the training loss has a value per epoch, not a running mean."""
+_SPEED = " speed"
+"""The key of that chart. With its space, it differs from the names of metrics."""
 _LEFT_OUT = ("error", "error_top5")
 """Metrics without a chart of their own, since the accuracy says the same."""
 
@@ -28,6 +30,11 @@ def chart_data(histories: Sequence[History]) -> dict[str, Any]:
     runs = []
     charts: dict[str, dict[str, Any]] = {
         "loss": {"title": "Loss", "format": "number", "series": []},
+        _SPEED: {
+            "title": f"{histories[0].sample_name.capitalize()} per second",
+            "format": "number",
+            "series": [],
+        },
         "learning_rate": {"title": "Learning rate", "format": "number", "series": []},
     }
     for index, history in enumerate(histories):
@@ -66,6 +73,8 @@ def _series(
     else:
         yield "loss", "steps", "single steps", "faint", column("steps", "loss")
         yield "loss", "steps", "training", "solid", running_means(history.steps, kept)
+    if not history.has_loss:
+        yield _SPEED, "steps", "speed", "solid", history.speeds(kept)
     yield "learning_rate", "steps", "learning rate", "solid", column("steps", "learning_rate")
     for name in dict.fromkeys(name for event in history.validations for name in event["metrics"]):
         values = [event.get(metric_field(name)) for event in history.validations]

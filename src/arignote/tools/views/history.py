@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from arignote.base.errors import UserError
 from arignote.recorder.events import EVENTS_FILE, stream_events
@@ -28,6 +28,28 @@ class Note:
     """Seconds since the run began, as in `History`."""
     kind: Literal["fault", "warning", "change"]
     text: str
+
+
+class HostShare(NamedTuple):
+    """One host of a script, as text."""
+
+    name: str
+    workers: str
+    waiting: str
+    memory: str
+    """That of its fullest GPU; empty without one."""
+
+    @classmethod
+    def of(cls, host: Event) -> HostShare:
+        """Return the row for an item of the event `hosts`."""
+        used, capacity = host["gpu_bytes"], host["gpu_capacity"]
+        memory = f"{size(used)} of {size(capacity)}" if capacity else ""
+        return cls(
+            str(host["name"]), f"{host['workers']:d}", f"{host['waiting_share']:.0%}", memory
+        )
+
+
+HOST_HEADINGS = HostShare("host", "workers", "share of waiting", "GPU memory at its peak")
 
 
 class History:
@@ -91,6 +113,35 @@ class History:
         return "wire_bytes" in self.newest or not self.newest["step"]
 
     @property
+    def hosts(self) -> list[HostShare]:
+        """What the last timed steps of a script have shown of each host."""
+        return [HostShare.of(host) for host in self.facts.get("hosts", {}).get("hosts", ())]
+
+    @property
+    def sender(self) -> str:
+        """Whose bytes the run counts."""
+        return str(self.begin.get("sender", "worker 0"))
+
+    @property
+    def sample_name(self) -> str:
+        """What `speeds` counts."""
+        return str(self.begin.get("sample_name", "samples")) if self.counts_samples else "steps"
+
+    @property
+    def has_loss(self) -> bool:
+        """False for an unchanged script, which does not tell us its loss."""
+        series = self.steps, self.epochs, self.validations
+        return any(event.get("loss") is not None for events in series for event in events)
+
+    def speeds(self, kept: Sequence[int]) -> list[float | None]:
+        """Return the samples or steps per second at these indices of `steps`, where it is known."""
+        if self.counts_samples:
+            return [self.steps[index]["images_per_second"] or None for index in kept]
+        pairs = ((self.steps[max(index - 1, 0)], self.steps[index]) for index in kept)
+        spans = ((new["step"] - old["step"], new["elapsed"] - old["elapsed"]) for old, new in pairs)
+        return [steps / seconds if seconds > 0 else None for steps, seconds in spans]
+
+    @property
     def newest(self) -> Event:
         """The newest step or epoch; zeros if there is none."""
         nothing = {"step": 0, "epoch": 0.0, "elapsed": 0.0, "sent": 0}
@@ -109,6 +160,9 @@ class History:
 
     def add(self, event: Event) -> None:
         """Add the next event."""
+        if event["event"] == "end" and self.is_own_loop:
+            # The launcher writes it, whose clock may differ from that of worker 0.
+            event["time"] = self.last["time"]
         kind, now = event["event"], event["time"]
         if not self.last:
             self._began_at = now
@@ -156,6 +210,7 @@ class History:
             # Another run in the same folder.
             self._began_at, event["elapsed"], self.notes = event["time"], 0.0, []
             self.notes_left_out = 0
+        self.facts.pop("hosts", None)
         # If the number of workers has changed, its counter holds what all had sent.
         counted = event.get("wire_bytes", 0) if self.counts_bytes else 0
         self._sent_before = self.newest["sent"] - counted
@@ -209,6 +264,20 @@ def refuse_damage(run_folders: Sequence[Path]) -> Iterator[None]:
     except wrong as error:
         places = ", ".join(str(folder / EVENTS_FILE) for folder in run_folders)
         raise UserError(f"{places} has damaged events ({error!r}): remove them") from None
+
+
+def size(count: float) -> str:
+    """Format a number of bytes, such as `512 B` or `1.25 GB`."""
+    units = ["B", "kB", "MB", "GB", "TB"]
+    while count >= 999.5 and len(units) > 1:
+        count /= 1000
+        units.pop(0)
+    return f"{count:.3g} {units[0]}"
+
+
+def rate(per_second: float) -> str:
+    """Format a speed, such as `0.125`, `2.5` or `1,250`."""
+    return f"{per_second:,.0f}" if per_second >= 100 else f"{per_second:.3g}"
 
 
 def duration(seconds: float) -> str:

@@ -16,7 +16,15 @@ from arignote.base.topology import format_ranges
 from arignote.config.load import CONFIG_FILE, read_file
 from arignote.recorder.events import EVENTS_FILE
 from arignote.tools.views.curves import chart_data
-from arignote.tools.views.history import History, duration, read_histories, refuse_damage
+from arignote.tools.views.history import (
+    HOST_HEADINGS,
+    History,
+    duration,
+    rate,
+    read_histories,
+    refuse_damage,
+    size,
+)
 
 _NOTES_SHOWN = 200
 
@@ -49,13 +57,14 @@ def _page(histories: Sequence[History], settings: Sequence[Mapping[str, str]]) -
         for history in histories
     )
     # Escape `<`, which would let a string end the script element.
-    charts = {"samples": _sample_name(histories[0]), **chart_data(histories)}
+    charts = {"samples": histories[0].sample_name, **chart_data(histories)}
     data = json.dumps(charts, separators=(",", ":"), allow_nan=False).replace("<", "\\u003c")
     return Template(read["page.html"]).substitute(
         title=escape(histories[0].name if len(histories) == 1 else f"{len(histories)} runs"),
         subtitle=escape(", ".join(subjects)),
-        samples=escape(_sample_name(histories[0]).capitalize()),
+        samples=escape(histories[0].sample_name.capitalize()),
         runs="".join(_overview(index, history) for index, history in enumerate(histories)),
+        hosts=_hosts(histories),
         timelines=_timelines(histories),
         facts=_table(histories, [_facts(history) for history in histories]),
         settings=_settings_section(histories, settings),
@@ -73,16 +82,17 @@ def _overview(index: int, history: History) -> str:
     begin, now = history.begin, history.newest
     samples, by_phase = history.spent
     seconds = sum(by_phase.values())
-    rate = f"{samples / seconds:,.0f}/s" if samples and seconds else "–"
+    done = samples if history.counts_samples else now["step"]
+    speed = f"{rate(done / seconds)}/s" if done and seconds else "–"
     of_all = f" of {begin['epochs']}" if begin["epochs"] else ""
     epoch = f"epoch {now['epoch']:.3g}{of_all}" if now["epoch"] or of_all else ""
-    sent = _bytes(now["sent"]) if history.counts_bytes else "–"
+    sent = size(now["sent"]) if history.counts_bytes else "–"
     cells = [
         ("Accuracy", *_best(history, "accuracy", max, "{:.2%}")),
         ("Validation loss", *_best(history, "loss", min, "{:.4g}")),
         ("Time", duration(now["elapsed"]), epoch),
-        ("Speed", rate, _sample_name(history)),
-        ("Sent by worker 0", sent, f"in {now['step']:,} steps"),
+        ("Speed", speed, history.sample_name),
+        (f"Sent by {history.sender}", sent, f"in {now['step']:,} steps"),
     ]
     return (
         f'<article class="run" style="--color:var(--run{index % 8})"><div>'
@@ -104,6 +114,25 @@ def _best(history: History, name: str, better: Any, form: str) -> tuple[str, str
         return "–", "not recorded"
     best = better(known, key=lambda event: event[name])
     return form.format(known[-1][name]), f"best {form.format(best[name])}"
+
+
+def _hosts(histories: Sequence[History]) -> str:
+    """Return the section on each host of a script, or an empty string if no run has one."""
+    has_several = len(histories) > 1
+    rows = [
+        [f"{history.name}: {host.name}" if has_several else host.name, *host[1:]]
+        for history in histories
+        for host in history.hosts
+    ]
+    if not rows:
+        return ""
+    head = "".join(f"<th>{heading}</th>" for heading in HOST_HEADINGS)
+    body = "".join(
+        "<tr>" + "".join(f"<td>{escape(cell or '–')}</td>" for cell in row) + "</tr>"
+        for row in rows
+    )
+    table = f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
+    return f'<section><h2>Hosts</h2><div class="table">{table}</div></section>'
 
 
 def _timelines(histories: Sequence[History]) -> str:
@@ -158,7 +187,7 @@ def _facts(history: History) -> dict[str, str]:
         "Device memory": exchange.get("memory", ""),
         "Update": exchange.get("update", ""),
         "First step": history.facts.get("traffic", {}).get("message", ""),
-        "Sent by worker 0": f"{_bytes(now['sent'] / steps)} per step"
+        "Sent": f"{size(now['sent'] / steps)} per step by {history.sender}"
         if history.counts_bytes
         else "",
         "Exchanging": f"{seconds['comm'] / total:.1%} of the time" if total else "",
@@ -216,17 +245,5 @@ def _table(histories: Sequence[History], columns: Sequence[Mapping[str, str]]) -
     return f'<div class="table"><table>{top}<tbody>{rows}</tbody></table></div>'
 
 
-def _sample_name(history: History) -> str:
-    return str(history.begin.get("sample_name", "samples")) if history.counts_samples else "steps"
-
-
 def _workers(count: int) -> str:
     return "1 worker" if count == 1 else f"{count} workers"
-
-
-def _bytes(count: float) -> str:
-    units = ["B", "kB", "MB", "GB", "TB"]
-    while count >= 999.5 and len(units) > 1:
-        count /= 1000
-        units.pop(0)
-    return f"{count:.3g} {units[0]}"

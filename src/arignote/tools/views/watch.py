@@ -19,7 +19,17 @@ from arignote.config.load import CONFIG_FILE
 from arignote.recorder.events import EventTail
 from arignote.recorder.phases import PHASES
 from arignote.tools.views.curves import running_means
-from arignote.tools.views.history import Event, History, Note, duration, refuse_damage, require_run
+from arignote.tools.views.history import (
+    HOST_HEADINGS,
+    Event,
+    History,
+    Note,
+    duration,
+    rate,
+    refuse_damage,
+    require_run,
+    size,
+)
 
 _POLL_SECONDS = 0.5
 _STOPPED_SECONDS = 5
@@ -35,8 +45,8 @@ _CHART_HEIGHTS = (8, 16)
 _WIDE = 70
 """With this many columns, a screen has room for two charts and for numbers beside the bars."""
 _POINTS = 1000
-_CURVES = {"training": "blue", "validation": "magenta"}
-_MARKERS = {"training": "braille", "validation": "•"}
+_CURVES = {"training": "blue", "validation": "magenta", "speed": "green"}
+_MARKERS = {"training": "braille", "validation": "•", "speed": "braille"}
 _KEYS = {"training": "⠒⠒", "validation": "••"}
 
 Point = tuple[float, float]
@@ -100,7 +110,8 @@ def snapshot(history: History, width: int, height: int) -> Group:
     # Reserve four lines at the top, two empty lines, and the header of the table.
     room = height - 8 - len(notes)
     chart_height = min(max(room - begin["workers"], _CHART_HEIGHTS[0]), _CHART_HEIGHTS[1])
-    workers = _workers(history, width, max(1, room - chart_height))
+    limit = max(1, room - chart_height)
+    workers = _hosts(history, limit) if history.hosts else _workers(history, width, limit)
     return Group(*_head(history), _charts(history, width, chart_height), "", workers, _notes(notes))
 
 
@@ -120,12 +131,26 @@ def _head(history: History) -> Iterator[RenderableType]:
             seconds = (now["elapsed"] - begin["elapsed"]) / done * (epochs - now["epoch"])
             left = f" · about {duration(max(0.0, seconds))} left"
     elapsed = duration(history.last["elapsed"])
-    yield _line(f"epoch {now['epoch']:.3g}{bar}step {now['step']:,} · {elapsed}{left}")
+    epoch = f"epoch {now['epoch']:.3g}{bar}" if epochs or now["epoch"] else ""
+    yield _line(f"{epoch}step {now['step']:,} · {elapsed}{left}")
     if "loss" in now:
-        loss = "-" if now["loss"] is None else f"{now['loss']:.4g}"
-        rate = f"{now['images_per_second']:,.0f} {begin.get('sample_name', 'samples')}/s"
-        speed = f" · {rate}" if history.counts_samples else ""
-        yield _line(f"loss {loss} · learning rate {now['learning_rate']:.3g}{speed}")
+        yield _line(" · ".join(_measures(history)))
+
+
+def _measures(history: History) -> Iterator[str]:
+    """Yield what is known of the newest step."""
+    now = history.newest
+    if history.has_loss or not history.is_own_loop:
+        yield "loss -" if now["loss"] is None else f"loss {now['loss']:.4g}"
+    if now["learning_rate"] is not None:
+        yield f"learning rate {now['learning_rate']:.3g}"
+    speed = now["images_per_second"]
+    if not history.counts_samples and history.steps:
+        (speed,) = history.speeds([len(history.steps) - 1])
+    if speed:
+        yield f"{rate(speed)} {history.sample_name}/s"
+    if history.is_own_loop and now["sent"]:
+        yield f"{history.sender} sent {size(now['sent'])}"
 
 
 def _line(text: str, style: str = "", *, wraps: bool = False) -> Text:
@@ -149,6 +174,10 @@ def _charts(history: History, width: int, height: int) -> Table:
     charts = {
         "loss": {"training": training, "validation": _points(history, history.validations, "loss")}
     }
+    if history.is_own_loop and not history.has_loss:
+        speeds = zip(steps, history.speeds(kept), strict=True)
+        points = [(event["step"], speed) for event, speed in speeds if speed]
+        charts = {f"{history.sample_name} per second": {"speed": points}}
     accuracy = [(x, 100 * y) for x, y in _points(history, history.validations, "accuracy")]
     if accuracy and width >= _WIDE:
         charts["accuracy in %"] = {"training": [], "validation": accuracy}
@@ -158,7 +187,7 @@ def _charts(history: History, width: int, height: int) -> Table:
         shown = [
             (f"  {_KEYS[label]} {label}", _CURVES[label])
             for label, points in curves.items()
-            if points
+            if points and label in _KEYS
         ]
         keys.append(Text.assemble((title, "bold"), *shown))
     grid.add_row(*keys)
@@ -182,8 +211,10 @@ def _chart(curves: dict[str, list[Point]], axis: str, width: int, height: int) -
     plotext.plot_size(width, height)
     plotext.theme("clear")
     plotext.frame(False)
-    if curves["training"] and all(y > 0 for points in curves.values() for _, y in points):
+    if curves.get("training") and all(y > 0 for points in curves.values() for _, y in points):
         plotext.yscale("log")
+    if curves.get("speed"):
+        plotext.ylim(0, max(y for _, y in curves["speed"]))
     for label, points in curves.items():
         if points:
             x, y = zip(*points, strict=True)
@@ -202,6 +233,19 @@ def _ticks(first: float, last: float) -> list[float]:
     unit = 10.0 ** math.floor(math.log10(least))
     spacing = next((unit * factor for factor in (1, 2, 5) if unit * factor >= least), 10 * unit)
     return [spacing * n for n in range(math.ceil(first / spacing), math.floor(last / spacing) + 1)]
+
+
+def _hosts(history: History, limit: int) -> Table:
+    """Return a row for each host of a script, as far as there is room."""
+    hosts = history.hosts
+    columns = len(HOST_HEADINGS) - (not any(host.memory for host in hosts))
+    table = Table.grid(padding=(0, 2))
+    table.add_row(*HOST_HEADINGS[:columns], style="dim")
+    for host in hosts[:limit]:
+        table.add_row(*map(_line, host[:columns]))
+    if len(hosts) > limit:
+        table.add_row(f"{len(hosts) - limit} more")
+    return table
 
 
 def _workers(history: History, width: int, limit: int) -> RenderableType:

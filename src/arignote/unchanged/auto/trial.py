@@ -49,6 +49,7 @@ from arignote.unchanged.qsgd.choice import TRIAL_PASSES, Choice
 from arignote.unchanged.qsgd.report import Report
 from arignote.unchanged.qsgd.step import MeasuredLink, Timing
 from arignote.unchanged.qsgd.timer import Timer
+from arignote.unchanged.speedup.progress import progress
 from arignote.unchanged.tracking import collectives
 from arignote.unchanged.unsupported import rule_option
 
@@ -291,6 +292,8 @@ class Trial:
             say(wording.auto_hands_over(self._report.name, rule, self.watch.steps + 1, share))
         # Every worker has the same votes, and qsgd has left the same weights on all. So from here
         # on none may turn back: one that stayed with qsgd would wait for gradients that never come.
+        if (recorder := progress()) is not None:
+            recorder.end()
         control.hand_over_to(rule)
         collectives.observer = None
         failure.advice = f"auto has handed over to {rule}, which {rule_option('qsgd')} avoids"

@@ -100,6 +100,9 @@ class _Qsgd:
             collectives.stalls.begin(stalls.CONSTRUCTOR)
 
     def after_constructor(self, wrapper: Wrapper) -> None:
+        from arignote.unchanged.speedup.progress import record_steps
+
+        record_steps()
         if control.is_auto(control.running_rule()) and _spans_hosts(wrapper.group):
             from arignote.unchanged.auto import trial
 

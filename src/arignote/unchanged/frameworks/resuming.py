@@ -27,7 +27,7 @@ from torch.utils.data import Subset
 from arignote.base import control, wording
 from arignote.base.internals import trainer as internals
 from arignote.comm.waiting import say
-from arignote.unchanged.frameworks import output_dir
+from arignote.unchanged.frameworks import output_dir, resumed_batch
 
 SEAL = "arignote_restart.json"
 _SETTINGS = ("learning_rate", "max_steps", "num_train_epochs", "seed")
@@ -41,6 +41,7 @@ def prepare() -> None:
 
 def _train(original: Callable[..., Any], trainer: Any, given: dict[str, Any]) -> Any:
     output_dir.agree(trainer.args)
+    resumed_batch.check(trainer.args, given.get("resume_from_checkpoint"))
     run = os.environ.get(control.RESTARTABLE_VARIABLE) or os.environ.get(control.RUN_VARIABLE)
     if not run:
         return original(**given)
@@ -63,6 +64,8 @@ def _train(original: Callable[..., Any], trainer: Any, given: dict[str, Any]) ->
             if found is not None:
                 folder, has_finished = found
                 given = given | {"resume_from_checkpoint": str(folder)}
+                # With --min-workers, a restart may have fewer workers.
+                resumed_batch.check(trainer.args, None if has_finished else folder)
                 line = wording.trainer_goes_on(str(folder), has_finished=has_finished)
                 # From its last checkpoint, the Trainer would train beyond the end.
                 holders += [internals.without_epochs(trainer)] if has_finished else []

@@ -20,6 +20,9 @@ class Report:
         obstacle: None unless auto stays with qsgd. It is empty if a hand-over would not pay.
     """
 
+    total_bytes = 0.0
+    """What this host has sent for all models, without sparse gradients."""
+
     def __init__(self, name: str, choice: Choice, hosts: int, *, prints: bool) -> None:
         self.name = name
         self.obstacle: str | None = None
@@ -34,7 +37,8 @@ class Report:
         """Count a bucket of the running pass."""
         row_bytes = code_for(self._choice.bits, bucket.dtype, bucket.device).row_bytes
         rows = math.inf if bucket.is_sparse else bucket.numel() / BLOCK
-        self.sent_bytes += self._copies * rows * row_bytes
+        self.sent_bytes += (size := self._copies * rows * row_bytes)
+        Report.total_bytes += size if size < math.inf else 0
 
     def end_pass(self) -> None:
         """Print the line if it is due."""

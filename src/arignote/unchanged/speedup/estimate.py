@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from arignote.base import wording
 from arignote.config.shares import divide, fastest_counts, ratio_text, shares_option
+from arignote.unchanged.frameworks.global_batch import Recipe
 from arignote.unchanged.qsgd.decision import trickle_pays
 from arignote.unchanged.qsgd.step import Timing
 
@@ -44,6 +45,14 @@ class Report(NamedTuple):
     batch: int = 0
     samples: int = 0
     """The samples of one batch and of a whole step, if all workers had this one's loader; or 0."""
+    gpu_bytes: int = 0
+    gpu_capacity: int = 0
+    """The most memory that torch has held on this worker's GPU, and all that it has; or 0."""
+
+    @property
+    def waiting_share(self) -> float:
+        """The part of a step that this worker would not need alone."""
+        return 1 - self.busy / self.step if self.step > 0 else 0.0
 
     @property
     def busy(self) -> float:
@@ -72,19 +81,28 @@ def gain_of(reports: Sequence[Report], hosts: Sequence[str]) -> float:
 
 
 def verdict(
-    reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, callers: Sequence[str] = ()
-) -> str:
-    """Return the line for the user, from the report and the host of each worker.
+    reports: Sequence[Report],
+    hosts: Sequence[str],
+    remedies: Remedies,
+    callers: Sequence[str] = (),
+    recipe: Recipe | None = None,
+) -> list[str]:
+    """Return the lines for the user, from the report and the host of each worker.
 
     Args:
         callers: the modules that call the optimizer's step, which show the framework.
+        recipe: that framework's settings, if we know them.
     """
     gain = gain_of(reports, hosts)
     counts = [report.samples for report in reports]
     samples = round(fmean(counts)) if all(counts) else 0
     alone = round(reports[0].samples * hosts.count(hosts[0]) / len(hosts))
     cause = _cause(reports, hosts, remedies, callers)
-    return wording.gain(len(set(hosts)), gain, (samples, alone), cause)
+    lines = wording.gain(len(set(hosts)), gain, (samples, alone), cause)
+    if recipe is not None:
+        settings = recipe.settings_for(hosts.count(hosts[0]), len(hosts))
+        lines += wording.same_batch(settings, recipe.steps)
+    return lines
 
 
 def _cause(

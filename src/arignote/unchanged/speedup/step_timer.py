@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import os
 import threading
 import weakref
 from collections import defaultdict
@@ -31,13 +32,16 @@ from arignote.base.internals.loaders import patches_of_batches
 from arignote.comm.base import Communicator
 from arignote.comm.notes import Notes, Topic
 from arignote.comm.waiting import say
+from arignote.recorder.events import OUT_VARIABLE
 from arignote.recorder.phases import Clock, HostClock
 from arignote.session import changed_batches
 from arignote.session.process import process
+from arignote.unchanged.frameworks import global_batch
 from arignote.unchanged.qsgd.step import Timing
 from arignote.unchanged.shares.samplers import global_batches
 from arignote.unchanged.speedup import estimate
 from arignote.unchanged.speedup.estimate import Remedies, Report
+from arignote.unchanged.speedup.progress import progress
 from arignote.unchanged.tracking import collectives
 
 T = TypeVar("T")
@@ -85,10 +89,12 @@ class Meter:
 
     Attributes:
         is_timing: whether the running step lies in a window. Other steps cost next to nothing.
+        on_window: on worker 0, it gets each worker's report of a window, and each one's host.
     """
 
     def __init__(self, workers: Communicator) -> None:
         self._workers = workers
+        self.on_window: Callable[[list[Report], list[str]], None] | None = None
         self._notes = Notes(workers, Topic.GAIN)
         self._source: Source | None = None
         self._stage = 0
@@ -99,10 +105,12 @@ class Meter:
         self._clock: Clock = HostClock()
         self._traffic = FileTraffic()
         self._is_on_gpu = False
+        self._is_recorded = OUT_VARIABLE in os.environ
         self._batch = 0
         self._times_waits = False
         self._has_spoken = False
         self._callers: list[str] = []
+        self._recipe: global_batch.Recipe | None = None
         self._reset()
 
     def _reset(self) -> None:
@@ -189,6 +197,7 @@ class Meter:
             self._owner = weakref.ref(owner)
             frames = walk_stack(inspect.currentframe())
             self._callers = [str(frame.f_globals.get("__name__")) for frame, _ in frames]
+            self._recipe = global_batch.of_caller()
         elif first is not owner:
             return
         self._count += 1
@@ -213,10 +222,15 @@ class Meter:
         totals = self._totals
         if totals and not self._has_spoken and self._covered * totals[0].step >= _LEAST_SECONDS:
             self._has_spoken = True
-            peers = self._workers.peers
-            names = {peer.host: control.host_of(peer.rank, peer.host) for peer in reversed(peers)}
-            hosts = [names[peer.host] for peer in peers]
-            say(estimate.verdict(totals, hosts, self._source.remedies, self._callers))
+            facts = self._source.remedies, self._callers, self._recipe
+            for line in estimate.verdict(totals, self._hosts(), *facts):
+                say(line)
+
+    def _hosts(self) -> list[str]:
+        """Return each worker's host, as the user has named it."""
+        peers = self._workers.peers
+        names = {peer.host: control.host_of(peer.rank, peer.host) for peer in reversed(peers)}
+        return [names[peer.host] for peer in peers]
 
     def _ends_for_graph(self) -> bool:
         """Stop if a CUDA graph is being captured, because we could not time its replays."""
@@ -271,7 +285,10 @@ class Meter:
         # Without shares, a script may still give each worker a batch size of its own.
         weight = changed.own_samples if changed and changed.own_samples else self._batch or 1
         samples = median_low([step.samples for step in steps])
-        return Report(whole, exchange, link, script, weight, samples and self._batch, samples)
+        shows_memory = self._is_on_gpu and self._is_recorded
+        memory = accelerator.peak_and_capacity(source.device) if shows_memory else (0, 0)
+        sizes = weight, samples and self._batch, samples
+        return Report(whole, exchange, link, script, *sizes, *memory)
 
     def _receive(self) -> None:
         for rank, note in self._notes.arrived("the times of a worker"):
@@ -288,6 +305,8 @@ class Meter:
         """Add a window to the means, for all steps since the last one."""
         if _NO_STEPS in reports:
             return
+        if self.on_window is not None:
+            self.on_window(reports, self._hosts())
         if not self._totals or [report.weight for report in reports] != [
             t.weight for t in self._totals
         ]:
@@ -309,6 +328,8 @@ def _mixed(old: Report, new: Report, part: float) -> Report:
 def meter() -> Meter:
     """Return the meter of this process. The first call must lie outside of an optimizer's step."""
     created = Meter(process().groups.workers)
+    if (recorder := progress()) is not None:
+        created.on_window = recorder.note_window
     register_optimizer_step_post_hook(created.after_step)
     for patch in patches_of_batches(created.note_batch):
         patch.hold()

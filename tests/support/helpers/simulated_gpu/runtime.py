@@ -66,7 +66,10 @@ cuda = SimpleNamespace(
     set_device=streams.set_device,
     device=streams.on_device,
     get_device_name=_of_device(lambda index: "simulated GPU"),
-    get_device_properties=_of_device(lambda index: SimpleNamespace(uuid=f"GPU-{index}")),
+    get_device_properties=_of_device(
+        lambda index: SimpleNamespace(uuid=f"GPU-{index}", total_memory=1 << 30)
+    ),
+    max_memory_reserved=_of_device(lambda index: 0),
     get_device_capability=_of_device(lambda index: tuple(machine.capability)),
     mem_get_info=_of_device(lambda index: (1 << 30, 1 << 30)),
     nccl=SimpleNamespace(version=lambda: machine.nccl_version),

@@ -134,7 +134,7 @@ function drawCurves(chart, index, charts) {
     item.append(label);
   }
   const positive =
-    chart === charts[0] && chart.series.every((one) => one.values.every((v) => v == null || v > 0));
+    chart.title === "Loss" && chart.series.every((one) => one.values.every((v) => v == null || v > 0));
   const logarithmic = positive && document.getElementById("log").checked;
   const tables = chart.series.map((one) => [
     data.runs[one.run].tables[one.table][axis],
@@ -278,6 +278,7 @@ function drawAll() {
   for (const button of document.querySelectorAll("[data-axis]"))
     button.setAttribute("aria-pressed", button.dataset.axis === axis);
   data.charts.forEach(drawCurves);
+  document.getElementById("log").parentNode.hidden = data.charts[0]?.title !== "Loss";
   const timed = data.runs.filter((run) => run.phases.epochs.length);
   const total = (run) =>
     run.phases.epochs.map((_, e) =>

@@ -1,0 +1,69 @@
+"""Warn if the Hugging Face Trainer resumes with another global batch than it has saved with.
+
+Its checkpoint only counts steps. So it would go on at another place in the data, or even beyond
+their end, and then return as if it had trained.
+"""
+
+from __future__ import annotations
+
+import pickletools
+import zipfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from arignote.base import wording
+from arignote.comm.waiting import say
+from arignote.unchanged.frameworks import global_batch
+
+_ARGUMENTS_FILE = "training_args.bin"
+_SIZES = "per_device_train_batch_size", "gradient_accumulation_steps", "_n_gpu", "num_processes"
+_BOOLEANS = {"NEWTRUE": 1, "NEWFALSE": 0}
+
+
+def check(arguments: Any, checkpoint: Any) -> None:
+    """Compare `TrainingArguments` with those of `checkpoint`, which `Trainer.train` has got."""
+    if not checkpoint or arguments.process_index or arguments.auto_find_batch_size:
+        return
+    if checkpoint is True:
+        from transformers.trainer_utils import get_last_checkpoint
+
+        # Without the folder or a checkpoint in it, the Trainer raises its own error.
+        folder = arguments.output_dir
+        checkpoint = Path(folder).is_dir() and get_last_checkpoint(folder)
+    saved = saved_batch(Path(checkpoint)) if checkpoint else 0
+    recipe = global_batch.of_trainer(arguments)
+    own = recipe.batch, recipe.accumulation, arguments.n_gpu, arguments.world_size
+    now = _product(*own, splits=global_batch.splits_batches(arguments))
+    if saved and saved != now:
+        settings = recipe.settings_for(saved, now)
+        say(wording.resumes_with_other_batch(Path(checkpoint).name, saved, now, settings))
+
+
+def saved_batch(checkpoint: Path) -> int:
+    """Return the global batch of a checkpoint, or 0 if it does not say."""
+    with suppress(OSError, ValueError, KeyError, StopIteration, zipfile.BadZipFile):
+        with zipfile.ZipFile(checkpoint / _ARGUMENTS_FILE) as archive:
+            name = next(name for name in archive.namelist() if name.endswith("/data.pkl"))
+            numbers = _numbers_in(archive.read(name))
+        return _product(*(numbers[size] for size in _SIZES), splits=numbers.get("split_batches", 0))
+    return 0
+
+
+def _product(batch: int, accumulation: int, gpus: int, workers: int, *, splits: object) -> int:
+    # A single process uses several GPUs through DataParallel.
+    return batch * accumulation * max(gpus, 1) * (1 if splits else workers)
+
+
+def _numbers_in(pickled: bytes) -> dict[str, int]:
+    """Return the first integer that follows each string. Unlike unpickling, this runs nothing."""
+    numbers: dict[str, int] = {}
+    before: object = None
+    for operation, value, _ in pickletools.genops(pickled):
+        if "PUT" in operation.name or operation.name == "MEMOIZE":
+            continue
+        is_number = "INT" in operation.name or operation.name in _BOOLEANS
+        if is_number and isinstance(before, str):
+            numbers.setdefault(before, _BOOLEANS.get(operation.name, value or 0))
+        before = value
+    return numbers

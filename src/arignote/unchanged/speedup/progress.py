@@ -1,0 +1,158 @@
+"""Record worker 0's steps under qsgd and auto, for `watch`, `report` and `--log`.
+
+The steps and the bytes are counted. All else comes from the windows of `step_timer.py`. After a
+hand-over, the session records the further steps, and goes on from our last event.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Sequence
+from functools import cache
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+from weakref import WeakSet
+
+import torch
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from arignote.base import control, internals
+from arignote.recorder.events import OUT_VARIABLE, EventFile, read_events
+from arignote.recorder.phases import PHASES
+from arignote.recorder.summary import SUMMARY_FILE
+from arignote.session.events import EVERY_SECONDS, warn_if_replacing
+from arignote.session.process import process
+from arignote.session.record import of_process
+from arignote.unchanged.qsgd import report as qsgd_report
+from arignote.unchanged.speedup.estimate import Report
+
+
+@internals.not_compiled
+class Progress:
+    """Writes the events of this process's optimizer steps to `folder`, at most one in a second."""
+
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        self._folder = folder
+        self._file = EventFile(folder)
+        self._stepped: WeakSet[Optimizer] = WeakSet()
+        """The optimizers of the last step. A step begins when one of them steps again."""
+        self._steps = 0
+        self._samples_each = 0
+        """The samples of all workers in a step; 0 until a window has counted them."""
+        self._waiting_share = 0.0
+        self._last: dict[str, Any] = {"step": 0, "samples_done": 0}
+        """The fields of the last event `step`."""
+        self._seconds = dict.fromkeys(PHASES, 0.0)
+        self._last_time = time.monotonic()
+        self._has_ended = False
+
+    def after_step(self, optimizer: Optimizer, *_: object) -> None:
+        """Count the step of an optimizer."""
+        if torch.compiler.is_compiling() or self._has_ended:
+            return
+        if optimizer in self._stepped or not self._stepped:
+            self._stepped.clear()
+            self._steps += 1
+        self._stepped.add(optimizer)
+        if not self._last["step"] or time.monotonic() >= self._last_time + EVERY_SECONDS:
+            self._write_step()
+
+    def note_window(self, reports: Sequence[Report], hosts: Sequence[str]) -> None:
+        """Write what a window has found on each host, from each worker's report and host."""
+        counts = [report.samples for report in reports]
+        self._samples_each = round(fmean(counts)) if all(counts) else 0
+        self._waiting_share = fmean(report.waiting_share for report in reports)
+        rows = []
+        for host in dict.fromkeys(hosts):
+            own = [report for report, its in zip(reports, hosts, strict=True) if its == host]
+            fullest = max(own, key=lambda report: report.gpu_bytes / (report.gpu_capacity or 1))
+            waiting = fmean(report.waiting_share for report in own)
+            memory = {"gpu_bytes": fullest.gpu_bytes, "gpu_capacity": fullest.gpu_capacity}
+            rows.append({"name": host, "workers": len(own), "waiting_share": waiting, **memory})
+        self._write_step()
+        self._file.write("hosts", hosts=rows)
+
+    def end(self) -> None:
+        """Write the last step, because a session or nothing follows."""
+        self._write_step()
+        if not self._has_ended and self._steps:
+            of_process.recorded = self._last
+        self._has_ended = True
+
+    def _write_step(self) -> None:
+        # A session records its own steps, also if the script has started it with `attach`.
+        self._has_ended |= process().attached > 0
+        steps = self._steps - self._last["step"]
+        if self._has_ended or not steps:
+            return
+        now = time.monotonic()
+        seconds, self._last_time = now - self._last_time, now
+        if not self._last["step"]:
+            self._begin()
+        self._seconds["comm"] += seconds * self._waiting_share
+        self._seconds["calc"] += seconds * (1 - self._waiting_share)
+        # The steps before the first window had as many samples as those in it.
+        before = self._last["samples_done"] or self._last["step"] * self._samples_each
+        samples = steps * self._samples_each
+        groups = [group for optimizer in self._stepped for group in optimizer.param_groups]
+        self._last = {
+            "step": self._steps,
+            "epoch": 0,
+            "samples": samples,
+            "samples_done": before + samples,
+            "loss": None,
+            "learning_rate": _learning_rate(groups),
+            "images_per_second": samples / seconds,
+            "seconds": dict(self._seconds),
+            "wire_bytes": round(qsgd_report.Report.total_bytes),
+        }
+        self._file.write("step", **self._last)
+
+    def _begin(self) -> None:
+        warn_if_replacing(self._folder, read_events(self._folder))
+        (self._folder / SUMMARY_FILE).unlink(missing_ok=True)
+        groups = [group for optimizer in self._stepped for group in optimizer.param_groups]
+        workers = process().groups.workers
+        self._file.write("start")
+        self._file.write(
+            "begin",
+            steps=0,
+            epoch=0,
+            epochs=None,
+            wire_bytes=0,
+            model=Path(sys.argv[0]).name,
+            data="",
+            rule=control.rule_name(control.running_rule()),
+            parameters=sum(one.numel() for group in groups for one in group["params"]),
+            exchange="gradients",
+            library=workers.library,
+            workers=workers.size,
+            sender="each host",
+        )
+
+
+def _learning_rate(groups: Sequence[dict[str, Any]]) -> float | None:
+    """Return the rate of the first group, unless reading it would wait for a GPU."""
+    rate = groups[0].get("lr") if groups else None
+    is_here = isinstance(rate, float | int) or (torch.is_tensor(rate) and rate.is_cpu)
+    return float(rate) if rate is not None and is_here else None
+
+
+@cache
+def progress() -> Progress | None:
+    """Return the recorder, if this is worker 0 of a run with `--out`."""
+    folder = os.environ.get(OUT_VARIABLE)
+    return Progress(Path(folder)) if folder and process().groups.workers.rank == 0 else None
+
+
+@cache
+def record_steps() -> None:
+    """Begin to record, before the script's first step."""
+    if (recorder := progress()) is not None:
+        register_optimizer_step_post_hook(recorder.after_step)
+        process().last_words.append(recorder.end)
