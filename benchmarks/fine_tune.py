@@ -4,7 +4,7 @@
 
 The batches are those of the recipe in TRL's sft.py: 2 rows, accumulated 8 times on one machine.
 Each worker prints what its steps have cost, as one line of JSON. With the id of a controlling
-process, it waits for that one's signal after every third step.
+process, it waits for that one's signal after every fourth step.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import (  # noqa:
 BATCH, TOKENS, LEARNING_RATE = 2, 64, 1e-4
 ROWS, HELD_OUT = 960, 32
 """The rows of 60 steps, and those that give the final loss."""
-TURN_STEPS = 3
+TURN_STEPS = 4
 
 
 class Clock(transformers.TrainerCallback):

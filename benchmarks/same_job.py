@@ -11,7 +11,7 @@ runs need root, sshd, transformers and two idle cores. `fine_tune.py` has the re
 already, so it can be stopped at any time. A RUN is a job or a round of one, such as auto or auto/2.
 The job "before" is `auto` in the environment of another version.
 
-`profile` lets `auto` and the limit take turns of three steps, since this machine's speed drifts
+`profile` lets `auto` and the limit take turns of four steps, since this machine's speed drifts
 too much to compare the steps of whole runs.
 """
 
@@ -61,8 +61,10 @@ PLAN = (
     *("before/3", "limit/3", "auto/3", "ddp/3"),
 )
 """A run is compared with the limit of its round."""
-TURN_STEPS, LEAD_TURNS, TURNS = 3, 3, 4
-"""In its first turns, `auto` hands over, and `trickle` chooses its options."""
+TURN_STEPS, LEAD_TURNS, TURNS = 4, 3, 4
+"""In its first turns, `auto` hands over, and `trickle` chooses its options. The first step of a
+turn does not count, because no message is on its way after a pause."""
+_MOST_SECONDS = 3600
 
 _OWN_MACHINE = run_path(str(HERE.parents[1] / "tests/support/helpers/obstacles.py"))["OWN_MACHINE"]
 # Torchrun needs open ports, so no job gets the firewall.
@@ -120,6 +122,7 @@ def in_lab(command: str, data: Path, *, is_copied: bool) -> tuple[str, float, fl
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
+            timeout=_MOST_SECONDS,
             check=False,
         )
         if done.returncode:
@@ -138,12 +141,12 @@ def whole_command(job: str, data: Path, python: str) -> Result:
     """Run a job, and return its times from the start of its command."""
     steps, mode = DDP_STEPS if job == "ddp" else STEPS, "fp16-hook" * (job == "fp16")
     command = command_of(job, data, python, steps, mode)
-    output, launched, ended = in_lab(command, data, is_copied=job in ("auto", "before"))
-    first = workers_in(output)[0]
-    ends = [round(reading[0] - launched, 2) for reading in first["readings"][::3]]
     source = subprocess.check_output([python, "-c", "import arignote; print(*arignote.__path__)"])
     describe = "git", "describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"
     commit = subprocess.check_output(describe, cwd=source.strip(), text=True).strip()
+    output, launched, ended = in_lab(command, data, is_copied=job in ("auto", "before"))
+    first = workers_in(output)[0]
+    ends = [round(reading[0] - launched, 2) for reading in first["readings"][::3]]
     return {
         "commit": f"g{commit}",
         "processor": processor_name(),
@@ -184,7 +187,7 @@ _results = click.option("--results", type=click.Path(path_type=Path), default=RE
 @main.command()
 @_data
 @click.argument("runs", nargs=-1, type=click.Choice([*TITLES, *PLAN]), metavar="[RUN]...")
-@click.option("--before", help="The Python of the version to compare with.")
+@click.option("--before", help="The Python of a clone of the version to compare with.")
 @_results
 def measure(data: Path, runs: tuple[str, ...], before: str | None, results: Path) -> None:
     """Make the runs that the results lack."""
@@ -244,11 +247,11 @@ def profile(data: Path, python: str) -> None:
     )
     by_turn = {}
     for job in "limit", "auto":
-        # The dimensions are the worker, the step, the part of the step, and the clock.
+        # The dimensions are the worker, the turn, the step, the part of the step, and the clock.
         readings = np.array([worker["readings"] for worker in workers_in(found[job])])
-        parts = np.diff(readings, axis=1).reshape(2, -1, 3, 4)[:, -TURNS * TURN_STEPS :, :2]
-        by_turn[job] = parts[..., 0].reshape(2, TURNS, -1).sum(2).max(0)
-        passes, update = parts.mean((0, 1))
+        parts = np.diff(readings, axis=1).reshape(2, -1, TURN_STEPS, 3, 4)[:, -TURNS:, 1:, :2]
+        by_turn[job] = parts[..., 0].sum((2, 3)).max(0)
+        passes, update = parts.mean((0, 1, 2))
         step, program, kernel, threads = passes + update
         times = step, *passes[1:3], update[1] + update[2], threads - program - kernel
         times += step - program - kernel, found["others"][job] / (2 * TURNS * TURN_STEPS)
@@ -267,8 +270,10 @@ def take_turns(data: Path, python: str) -> None:
 
     def paused() -> Iterator[int]:
         for _ in range(2):
-            if (sender := signal.sigtimedwait([signal.SIGRTMIN], 600)) is None:
-                raise click.ClickException("a worker has not ended its turn")
+            while (sender := signal.sigtimedwait([signal.SIGRTMIN], 5)) is None:
+                for process in started.values():
+                    if process.poll() is not None:
+                        raise click.ClickException(process.communicate()[1])
             yield sender.si_pid
 
     def seconds_of_others() -> float:

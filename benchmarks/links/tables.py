@@ -194,12 +194,14 @@ def small_batch(results: Results) -> str:
     if not (pairs := _small_batch_pairs(results)):
         return ""
     in_samples, to_loss = (
-        spread([seconds(one) / seconds(two) for one, two in pairs])
+        [seconds(one) / seconds(two) for one, two in pairs]
         for seconds in (whole_seconds, seconds_to_loss)
     )
+    has_reached = all(one["reached"] is not None for pair in pairs for one in pair)
+    loss = f"{spread(to_loss)} to DDP's loss" if has_reached else "a run has missed DDP's loss"
     return (
         "The last row took turns with further runs of the row above it, on another day. Over "
-        f"those, its speedup is {in_samples} in samples, and {to_loss} to DDP's loss."
+        f"those, its speedup is {spread(in_samples)} in samples, and {loss}."
     )
 
 

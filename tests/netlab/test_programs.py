@@ -32,7 +32,7 @@ NEWS = (
     "the gradients travel ",
     "auto keeps ",
     "2 hosts train ",
-    "if these are one machine's settings",
+    "if your settings are for one machine",
     "brought back ",
 )
 """How the lines begin that only say what the run does."""

@@ -146,8 +146,11 @@ def memory_bytes(index: int) -> tuple[int, int]:
 
 def peak_and_capacity(device: torch.device) -> tuple[int, int]:
     """Return the most bytes that torch has held on a GPU, and all that it has; without a wait."""
-    capacity = torch.cuda.get_device_properties(device).total_memory
-    return torch.cuda.max_memory_reserved(device), capacity
+    try:
+        peak = torch.cuda.max_memory_reserved(device)
+    except RuntimeError:
+        return 0, 0  # A pluggable allocator has no statistics.
+    return peak, torch.cuda.get_device_properties(device).total_memory
 
 
 def free_cached_memory() -> None:

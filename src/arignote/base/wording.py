@@ -149,12 +149,16 @@ def same_batch(settings: str, steps: int) -> list[str]:
         settings: those that do so; empty if the batch does not divide evenly.
         steps: their number if that is fixed, or 0.
     """
-    condition = "if these are one machine's settings"
+    condition = "if your settings are for one machine"
     late = f"the {steps:,} steps will not end sooner"
     if not settings:
-        return [f"{condition}, {late}, and its global batch does not divide evenly"] * bool(steps)
+        advice = "choose a global batch that all workers can divide evenly"
+        return [f"{condition}, {late}: {advice}"] * bool(steps)
     line = f"{condition}, set {settings} to keep its global batch"
-    return [f"{line}; without that, {late}" if steps else line]
+    if not steps:
+        return [line]
+    whole = f"{line}; without that, {late}"
+    return [whole] if len(whole) <= TWO_ROWS else [line, f"without those settings, {late}"]
 
 
 def _times(factor: float) -> str:
@@ -193,6 +197,11 @@ def longer_steps(callers: Sequence[str], *, is_sharded: bool) -> str:
     if is_sharded:
         return "accumulate with set_requires_gradient_sync"
     return "use larger batches, or accumulate with no_sync"
+
+
+def if_batch_may_grow(advice: str) -> str:
+    """Return `longer_steps` for a user who is also told how to keep the global batch."""
+    return f"if the global batch may grow, {advice}"
 
 
 def exchange_costs(share: float, advice: str, *, is_link: bool) -> str:

@@ -1,8 +1,8 @@
 """events.jsonl: the events of a run, appended as they happen, one JSON object per line.
 
 Every event has `event` (its kind) and `time` (seconds since 1970). Kinds: start, placement, data,
-exchange, weights, begin, step, epoch, validation, checkpoint, warning, resume, balance, end, and
-those that the launcher writes: restart, resize. `start` states the `format` of the later events.
+exchange, weights, begin, step, epoch, validation, checkpoint, warning, resume, balance, hosts, end,
+and those that the launcher writes: restart, resize. `start` states the `format` of later events.
 """
 
 from __future__ import annotations
@@ -17,12 +17,15 @@ from pathlib import Path
 from typing import Any
 
 from arignote.base.files import open_regular
+from arignote.base.log import session_logger
 from arignote.formats import FORMAT
 from arignote.formats.events import EventUpgrader
 
 EVENTS_FILE = "events.jsonl"
 OUT_VARIABLE = "ARIGNOTE_OUT"
 """Names the folder for the events of a user's own loop."""
+EVERY_SECONDS = 1.0
+"""Such a loop gets an event `step` this often."""
 
 
 class EventFile:
@@ -101,6 +104,13 @@ def read_events(run_folder: Path) -> list[dict[str, Any]]:
 def stream_events(run_folder: Path) -> Iterator[dict[str, Any]]:
     """Like `read_events`, but with only one event in memory."""
     return EventTail(run_folder).new()
+
+
+def warn_if_replacing(run_folder: Path, events: list[dict[str, Any]]) -> None:
+    """Warn if a script that starts at step 0 finds the `events` of another run in its folder."""
+    if events and events[-1]["event"] != "restart":
+        line = f"this run starts at step 0, so it replaces the curves in {run_folder}"
+        session_logger.warning(line)
 
 
 def drop_last_start(run_folder: Path, earlier_bytes: int | None = None) -> None:

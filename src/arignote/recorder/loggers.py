@@ -190,7 +190,7 @@ def scalars(event: dict[str, Any]) -> dict[str, float]:
     values: dict[str, float | None] = {}
     if event["event"] == "step":
         values = {f"train/{name}": event[name] for name in ("loss", "learning_rate")}
-        values["train/samples_per_second"] = event["images_per_second"]
+        values["train/samples_per_second"] = event["images_per_second"] or None
     elif event["event"] == "epoch":
         values = {f"seconds/{phase}": seconds for phase, seconds in event["seconds"].items()}
         values["train/epoch_loss"] = event.get("loss")

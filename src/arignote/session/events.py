@@ -6,26 +6,18 @@ Only the summary is collective, so recording cannot change a script or make it h
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from arignote.base.log import session_logger
 from arignote.comm.notes import Notes, Topic
 from arignote.engine.engine import Engine
-from arignote.recorder.events import read_events
+from arignote.recorder.events import read_events, warn_if_replacing
 from arignote.session.record import of_process
 
-# Both are estimates, which no measurement or test set.
-EVERY_SECONDS = 1.0
+# This is an estimate, which no measurement or test set.
 _REPORT_SECONDS = 2.0
 """Worker 0 waits this long for the others' phases; an asynchronous one may have had no batch."""
-
-
-def warn_if_replacing(folder: Path, events: Sequence[Mapping[str, Any]]) -> None:
-    """Warn if a run that starts at step 0 finds the `events` of another one in its folder."""
-    if events and events[-1]["event"] != "restart":
-        session_logger.warning(f"this run starts at step 0, so it replaces the curves in {folder}")
 
 
 class LoopEvents:

@@ -35,6 +35,7 @@ from arignote.engine.checkpoints import weights_sha256
 from arignote.engine.engine import Engine, StopFlag
 from arignote.engine.events import EventLog
 from arignote.engine.unlike_workers import SpeedWatch
+from arignote.recorder.events import EVERY_SECONDS
 from arignote.replica.constants import set_aside
 from arignote.replica.gradients.weighted import WeightedSum
 from arignote.replica.module_replica import ModuleReplica
@@ -126,7 +127,7 @@ class Session:
         log = EventLog(
             out,
             self.rule,
-            every_seconds=events.EVERY_SECONDS,
+            every_seconds=EVERY_SECONDS,
             model=Path(sys.argv[0]).name,
             data="",
             rule=self.name,

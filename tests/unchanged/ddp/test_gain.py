@@ -61,7 +61,7 @@ def test_a_good_gain_names_no_cause():
         ("aab", 2, 3, 0, "set accumulation=2 to keep its global batch"),
         ("ab", 8, 3, 0, "set batch=4 to keep its global batch"),
         ("abcd", 2, 2, 0, "set batch=1 and accumulation=1 to keep its global batch"),
-        ("ab", 3, 1, 60, "the 60 steps will not end sooner, and .* does not divide evenly"),
+        ("ab", 3, 1, 60, "the 60 steps will not end sooner: choose a global batch that .*"),
         ("ab", 3, 1, 0, None),
         ("ab", 0, 1, 0, None),
     ],
@@ -71,7 +71,7 @@ def test_the_advice_keeps_the_first_hosts_global_batch(hosts, batch, accumulatio
     _, *lines = verdict([GOOD] * len(hosts), hosts, Remedies(), (), recipe)
     assert len(lines) == (advice is not None)
     for line in lines:
-        assert re.fullmatch(f"if these are one machine's settings, {advice}", line)
+        assert re.fullmatch(f"if your settings are for one machine, {advice}", line)
 
 
 @pytest.mark.parametrize(
@@ -97,6 +97,14 @@ def test_the_advice_keeps_the_first_hosts_global_batch(hosts, batch, accumulatio
 def test_a_poor_gain_names_what_costs_most(reports, hosts, remedies, words):
     _, line = verdict(reports, hosts, Remedies(*remedies))
     assert re.search(words, line) and len(f"arignote: {line}") <= 160
+
+
+def test_two_pieces_of_advice_do_not_contradict_each_other():
+    recipe = Recipe(("per_device_train_batch_size", "gradient_accumulation_steps"), 2, 2, 1000)
+    lines = verdict([Report(1, 0.4, 0.4)] * 4, "abcd", Remedies(), ["transformers.trainer"], recipe)
+    assert lines[1].endswith("if the global batch may grow, raise gradient_accumulation_steps")
+    assert "gradient_accumulation_steps=1 to keep" in lines[2] and "1,000 steps" in lines[3]
+    assert all(len(f"arignote: {line}") <= 160 for line in lines)
 
 
 class Owner:

@@ -119,7 +119,8 @@ def test_the_saved_arguments_are_read_without_unpickling(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     sizes = {"per_device_train_batch_size": 300, "gradient_accumulation_steps": 2, "_n_gpu": 0}
     for splits, expected in (False, 1800), (True, 600):
-        saved = [Touches(), sizes, {"split_batches": splits}, {"num_processes": 3}]
+        saved = sizes | {"accelerator_config": {"split_batches": splits}, "code": Touches()}
+        saved |= {"num_processes": 8, "distributed_state": {"num_processes": 3}}
         torch.save(saved, "training_args.bin")
         assert resumed_batch.saved_batch(tmp_path) == expected
     assert not Path("touched").exists()

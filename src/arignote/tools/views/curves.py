@@ -122,11 +122,14 @@ def running_means(steps: Series, kept: Sequence[int]) -> list[float | None]:
 def _positions(history: History, events: Sequence[Event]) -> dict[str, list[float]]:
     """Return the positions of the events on each horizontal axis."""
     size, counted = history.samples_per_epoch, history.counts_samples
+    now = history.newest
+    # Under qsgd, the first steps come before their samples are counted.
+    each = now.get("samples_done", 0) / max(now["step"], 1)
     return {
         "samples": [
             # A user's own loop counts its samples, because its epochs may have any size.
             event.get("samples_done")
-            or (round(event["epoch"] * size) if counted else event["step"])
+            or (round(event["epoch"] * size or event["step"] * each) if counted else event["step"])
             for event in events
         ],
         "seconds": [round(event["elapsed"], 2) for event in events],

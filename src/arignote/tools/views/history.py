@@ -217,7 +217,10 @@ class History:
         self.begin = event
         if self._change is not None:
             seconds = event["elapsed"] - self._change.elapsed
-            self._change.text += f"; the run went on from step {done:,} after {seconds:.1f} s"
+            # We cannot know from which step of its own checkpoint a script goes on.
+            how = "counts its steps anew" if self.is_own_loop and not done else ""
+            self._change.text += f"; the run {how or f'went on from step {done:,}'}"
+            self._change.text += f" after {seconds:.1f} s"
             self._change = None
 
 

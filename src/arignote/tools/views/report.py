@@ -179,6 +179,11 @@ def _facts(history: History) -> dict[str, str]:
     def different(name: str) -> str:
         return ", ".join(dict.fromkeys(str(worker[name]) for worker in where))
 
+    def share(phase: str) -> str:
+        # Under qsgd, a phase is 0 if it was not timed.
+        is_known = seconds[phase] or (total and not history.is_own_loop)
+        return f"{seconds[phase] / total:.1%} of the time" if is_known else ""
+
     facts = {
         "Data": history.facts.get("data", {}).get("message", "").removeprefix("data: "),
         "Rule": begin["rule"],
@@ -190,8 +195,8 @@ def _facts(history: History) -> dict[str, str]:
         "Sent": f"{size(now['sent'] / steps)} per step by {history.sender}"
         if history.counts_bytes
         else "",
-        "Exchanging": f"{seconds['comm'] / total:.1%} of the time" if total else "",
-        "Waiting for other workers": f"{seconds['sync'] / total:.1%} of the time" if total else "",
+        "Exchanging": share("comm"),
+        "Waiting for other workers": share("sync"),
         "Parameters": f"{begin['parameters']:,}",
         "Workers": "; ".join(f"{format_ranges(ranks)} on {host}" for host, ranks in hosts.items()),
         "Processor": different("processor"),

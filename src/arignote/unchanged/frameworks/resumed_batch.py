@@ -9,6 +9,7 @@ from __future__ import annotations
 import pickletools
 import zipfile
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from arignote.comm.waiting import say
 from arignote.unchanged.frameworks import global_batch
 
 _ARGUMENTS_FILE = "training_args.bin"
-_SIZES = "per_device_train_batch_size", "gradient_accumulation_steps", "_n_gpu", "num_processes"
+_SIZES = "per_device_train_batch_size", "gradient_accumulation_steps", "_n_gpu"
 _BOOLEANS = {"NEWTRUE": 1, "NEWFALSE": 0}
 
 
@@ -42,11 +43,13 @@ def check(arguments: Any, checkpoint: Any) -> None:
 
 def saved_batch(checkpoint: Path) -> int:
     """Return the global batch of a checkpoint, or 0 if it does not say."""
-    with suppress(OSError, ValueError, KeyError, StopIteration, zipfile.BadZipFile):
+    with suppress(OSError, ValueError, LookupError, StopIteration, zipfile.BadZipFile):
         with zipfile.ZipFile(checkpoint / _ARGUMENTS_FILE) as archive:
             name = next(name for name in archive.namelist() if name.endswith("/data.pkl"))
-            numbers = _numbers_in(archive.read(name))
-        return _product(*(numbers[size] for size in _SIZES), splits=numbers.get("split_batches", 0))
+            integer = partial(_integer, _values_in(archive.read(name)))
+        # A subclass of the arguments may have a `num_processes` of its own.
+        sizes = *map(integer, _SIZES), integer("distributed_state", "num_processes")
+        return _product(*sizes, splits=integer("accelerator_config", "split_batches"))
     return 0
 
 
@@ -55,15 +58,25 @@ def _product(batch: int, accumulation: int, gpus: int, workers: int, *, splits: 
     return batch * accumulation * max(gpus, 1) * (1 if splits else workers)
 
 
-def _numbers_in(pickled: bytes) -> dict[str, int]:
-    """Return the first integer that follows each string. Unlike unpickling, this runs nothing."""
-    numbers: dict[str, int] = {}
-    before: object = None
-    for operation, value, _ in pickletools.genops(pickled):
-        if "PUT" in operation.name or operation.name == "MEMOIZE":
-            continue
-        is_number = "INT" in operation.name or operation.name in _BOOLEANS
-        if is_number and isinstance(before, str):
-            numbers.setdefault(before, _BOOLEANS.get(operation.name, value or 0))
-        before = value
-    return numbers
+def _integer(values: list[object], *path: str) -> int:
+    """Return the value after the last name of `path`; each name is sought behind the one before."""
+    place = 0
+    for name in path:
+        place = values.index(name, place) + 1
+    if not isinstance(value := values[place], int):
+        raise ValueError(f"{path} is no integer")
+    return value
+
+
+def _values_in(pickled: bytes) -> list[object]:
+    """Return the argument of each instruction of a pickle. Unlike unpickling, this runs nothing."""
+    values: list[object] = [None]
+    memo = {}
+    for instruction, argument, _ in pickletools.genops(pickled):
+        if instruction.name.endswith("PUT"):
+            memo[argument] = values[-1]
+        elif instruction.name.endswith("GET"):
+            values.append(memo[argument])
+        else:
+            values.append(_BOOLEANS.get(instruction.name, argument))
+    return values

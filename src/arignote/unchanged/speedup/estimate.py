@@ -97,7 +97,10 @@ def verdict(
     counts = [report.samples for report in reports]
     samples = round(fmean(counts)) if all(counts) else 0
     alone = round(reports[0].samples * hosts.count(hosts[0]) / len(hosts))
-    cause = _cause(reports, hosts, remedies, callers)
+    advice = wording.longer_steps(callers, is_sharded=not remedies.takes_shares)
+    if recipe is not None:
+        advice = wording.if_batch_may_grow(advice)
+    cause = _cause(reports, hosts, remedies, advice)
     lines = wording.gain(len(set(hosts)), gain, (samples, alone), cause)
     if recipe is not None:
         settings = recipe.settings_for(hosts.count(hosts[0]), len(hosts))
@@ -106,7 +109,7 @@ def verdict(
 
 
 def _cause(
-    reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, callers: Sequence[str]
+    reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, longer_steps: str
 ) -> list[str]:
     step = max(report.step for report in reports)
     balanced = sum(report.weight for report in reports) / sum(report.speed for report in reports)
@@ -123,7 +126,7 @@ def _cause(
         return [wording.script_waits(script / step)]
     link = min(report.link for report in reports)
     is_link = link >= exchange / 2
-    advice = wording.longer_steps(callers, is_sharded=not remedies.takes_shares)
+    advice = longer_steps
     if is_link and remedies.auto and trickle_pays(Timing(link, step), len(set(hosts))):
         advice = f"use {remedies.auto}"
     return [wording.exchange_costs((link if is_link else exchange) / step, advice, is_link=is_link)]

@@ -10,6 +10,7 @@ import os
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from statistics import fmean
@@ -21,10 +22,17 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from arignote.base import control, internals
-from arignote.recorder.events import OUT_VARIABLE, EventFile, read_events
+from arignote.base.errors import UserError
+from arignote.base.log import logger
+from arignote.recorder.events import (
+    EVERY_SECONDS,
+    OUT_VARIABLE,
+    EventFile,
+    read_events,
+    warn_if_replacing,
+)
 from arignote.recorder.phases import PHASES
 from arignote.recorder.summary import SUMMARY_FILE
-from arignote.session.events import EVERY_SECONDS, warn_if_replacing
 from arignote.session.process import process
 from arignote.session.record import of_process
 from arignote.unchanged.qsgd import report as qsgd_report
@@ -39,6 +47,8 @@ class Progress:
         folder.mkdir(parents=True, exist_ok=True)
         self._folder = folder
         self._file = EventFile(folder)
+        warn_if_replacing(folder, read_events(folder))
+        self._pid = os.getpid()
         self._stepped: WeakSet[Optimizer] = WeakSet()
         """The optimizers of the last step. A step begins when one of them steps again."""
         self._steps = 0
@@ -53,7 +63,8 @@ class Progress:
 
     def after_step(self, optimizer: Optimizer, *_: object) -> None:
         """Count the step of an optimizer."""
-        if torch.compiler.is_compiling() or self._has_ended:
+        # A loader's process inherits this hook.
+        if torch.compiler.is_compiling() or self._has_ended or os.getpid() != self._pid:
             return
         if optimizer in self._stepped or not self._stepped:
             self._stepped.clear()
@@ -114,8 +125,8 @@ class Progress:
         self._file.write("step", **self._last)
 
     def _begin(self) -> None:
-        warn_if_replacing(self._folder, read_events(self._folder))
-        (self._folder / SUMMARY_FILE).unlink(missing_ok=True)
+        with suppress(OSError):
+            (self._folder / SUMMARY_FILE).unlink()
         groups = [group for optimizer in self._stepped for group in optimizer.param_groups]
         workers = process().groups.workers
         self._file.write("start")
@@ -147,7 +158,13 @@ def _learning_rate(groups: Sequence[dict[str, Any]]) -> float | None:
 def progress() -> Progress | None:
     """Return the recorder, if this is worker 0 of a run with `--out`."""
     folder = os.environ.get(OUT_VARIABLE)
-    return Progress(Path(folder)) if folder and process().groups.workers.rank == 0 else None
+    if not folder or process().groups.workers.rank:
+        return None
+    try:
+        return Progress(Path(folder))
+    except (OSError, UserError) as error:
+        logger.warning(f"worker 0 cannot record the run in {folder}: {error}")
+        return None
 
 
 @cache
