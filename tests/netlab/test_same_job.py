@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 PYTHON = shlex.quote(sys.executable)
 ON_TWO = f"{PYTHON} -m arignote run --hosts localhost,b --rule qsgd:bits=32"
-ON_ONE = f"{PYTHON} -m arignote run"
+ON_ONE = ON_TWO.replace("localhost,b", "localhost")
 COMMON = """
 import os, sys, torch
 

@@ -142,7 +142,7 @@ def test_a_loop_without_a_loader_records_steps(tmp_path: Any, monkeypatch: Any) 
     comm, spec, module = SerialCommunicator(), RuleSpec("bsp"), nn.Linear(1, 1)
     rule = spec.type(spec.options, comm, open_exchange("asa", comm), Recorder())
     optimizer = torch.optim.SGD(module.parameters())
-    monkeypatch.setattr("arignote.session.events.EVERY_SECONDS", 1e9)
+    monkeypatch.setattr("arignote.session.session.EVERY_SECONDS", 1e9)
     replica = attach_to(module, (optimizer,), rule, "bsp", tmp_path)
     for loss in (float("nan"), 2, torch.tensor([4.0], requires_grad=True)):
         module(torch.ones(1)).backward()
