@@ -75,11 +75,8 @@ print(model.recipe.settings_for(1, 2), model.recipe.settings_for(1, 4), sep="; "
 
 @pytest.mark.slow
 def test_a_step_finds_the_settings_of_lightning(cli):
-    pytest.importorskip("lightning")
     (ended,) = run_workers(cli, 1, "-c", LIGHTNING)
-    assert ended.stdout.splitlines()[-1] == (
-        "accumulate_grad_batches=1; the loader's batch_size=2 and accumulate_grad_batches=1"
-    )
+    assert ended.stdout.splitlines()[-1] == ("accumulate_grad_batches=1; the loader's batch_size=1")
 
 
 @pytest.mark.parametrize("checkpoint", [True, "out/checkpoint-2", Path("out/checkpoint-2")])

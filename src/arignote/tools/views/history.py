@@ -133,6 +133,13 @@ class History:
         series = self.steps, self.epochs, self.validations
         return any(event.get("loss") is not None for events in series for event in events)
 
+    @property
+    def mean_speed(self) -> float:
+        """The samples or steps per second of the whole run; 0 if that is unknown."""
+        samples, by_phase = self.spent
+        seconds = sum(by_phase.values())
+        return (samples if self.counts_samples else self.newest["step"]) / seconds if seconds else 0
+
     def speeds(self, kept: Sequence[int]) -> list[float | None]:
         """Return the samples or steps per second at these indices of `steps`, where it is known."""
         if self.counts_samples:

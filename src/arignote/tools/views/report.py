@@ -80,10 +80,7 @@ def _page(histories: Sequence[History], settings: Sequence[Mapping[str, str]]) -
 
 def _overview(index: int, history: History) -> str:
     begin, now = history.begin, history.newest
-    samples, by_phase = history.spent
-    seconds = sum(by_phase.values())
-    done = samples if history.counts_samples else now["step"]
-    speed = f"{rate(done / seconds)}/s" if done and seconds else "–"
+    speed = f"{rate(history.mean_speed)}/s" if history.mean_speed else "–"
     of_all = f" of {begin['epochs']}" if begin["epochs"] else ""
     epoch = f"epoch {now['epoch']:.3g}{of_all}" if now["epoch"] or of_all else ""
     sent = size(now["sent"]) if history.counts_bytes else "–"
@@ -202,7 +199,7 @@ def _facts(history: History) -> dict[str, str]:
         "Processor": different("processor"),
         "Threads per worker": different("threads"),
         "PyTorch": different("torch_version"),
-        "MPI": begin["library"],
+        "Communication": begin["library"],
     }
     return {name: str(value) for name, value in facts.items()}
 

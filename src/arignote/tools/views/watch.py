@@ -145,7 +145,9 @@ def _measures(history: History) -> Iterator[str]:
     if now["learning_rate"] is not None:
         yield f"learning rate {now['learning_rate']:.3g}"
     speed = now["images_per_second"]
-    if not history.counts_samples and history.steps:
+    if history.is_own_loop and history.status != "running":
+        speed = history.mean_speed  # The last few steps may have had a checkpoint.
+    elif not history.counts_samples and history.steps:
         (speed,) = history.speeds([len(history.steps) - 1])
     if speed:
         yield f"{rate(speed)} {history.sample_name}/s"

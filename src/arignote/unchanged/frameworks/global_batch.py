@@ -5,8 +5,8 @@ We only name them. To change them would silently change a program that computes 
 
 from __future__ import annotations
 
+import inspect
 import math
-import sys
 from traceback import walk_stack
 from typing import Any, NamedTuple
 
@@ -57,7 +57,7 @@ def splits_batches(arguments: Any) -> bool:
 
 def of_caller() -> Recipe | None:
     """Return the recipe of the framework that makes this step, unless it splits batches."""
-    for frame, _ in walk_stack(sys._getframe()):
+    for frame, _ in walk_stack(inspect.currentframe()):
         # To read a frame's variables keeps their values alive, so we leave the script's alone.
         module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_name
         if (module, function) == ("transformers.trainer", "train"):

@@ -52,6 +52,7 @@ class Progress:
         self._stepped: WeakSet[Optimizer] = WeakSet()
         """The optimizers of the last step. A step begins when one of them steps again."""
         self._steps = 0
+        self._learning_rate: float | None = None
         self._samples_each = 0
         """The samples of all workers in a step; 0 until a window has counted them."""
         self._waiting_share = 0.0
@@ -70,6 +71,7 @@ class Progress:
             self._stepped.clear()
             self._steps += 1
         self._stepped.add(optimizer)
+        self._learning_rate = _learning_rate(optimizer.param_groups)
         if not self._last["step"] or time.monotonic() >= self._last_time + EVERY_SECONDS:
             self._write_step()
 
@@ -110,14 +112,13 @@ class Progress:
         # The steps before the first window had as many samples as those in it.
         before = self._last["samples_done"] or self._last["step"] * self._samples_each
         samples = steps * self._samples_each
-        groups = [group for optimizer in self._stepped for group in optimizer.param_groups]
         self._last = {
             "step": self._steps,
             "epoch": 0,
             "samples": samples,
             "samples_done": before + samples,
             "loss": None,
-            "learning_rate": _learning_rate(groups),
+            "learning_rate": self._learning_rate,
             "images_per_second": samples / seconds,
             "seconds": dict(self._seconds),
             "wire_bytes": round(qsgd_report.Report.total_bytes),
