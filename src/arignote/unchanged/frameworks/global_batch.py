@@ -52,7 +52,10 @@ def of_trainer(arguments: Any) -> Recipe:
 
 def splits_batches(arguments: Any) -> bool:
     """Return whether a Trainer's workers divide each batch, so that their number cannot matter."""
-    return bool(getattr(arguments.accelerator_config, "split_batches", False))
+    # Before transformers 4.38, the arguments have that setting themselves.
+    return bool(
+        getattr(getattr(arguments, "accelerator_config", arguments), "split_batches", False)
+    )
 
 
 def of_caller() -> Recipe | None:
