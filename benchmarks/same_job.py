@@ -243,7 +243,7 @@ def profile(data: Path, python: str) -> None:
     found = json.loads(re.search(r"TURNS (.*)", output)[1])
     echo_headings(
         *("job", "a step", "passes: program", "passes: kernel", "update and rule"),
-        *("other threads", "no thread runs", "other processes"),
+        *("other threads", "waiting", "other processes"),
     )
     by_turn = {}
     for job in "limit", "auto":
