@@ -28,7 +28,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from runpy import run_path
 from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -37,6 +36,7 @@ import click
 import numpy as np
 import psutil
 from links.choices import lines_of_rules
+from links.launch import OWN_MACHINE, TIMED_LINES
 from links.tables import spread
 from unchanged_script import NETLAB, echo_headings, echo_row
 
@@ -66,16 +66,6 @@ TURN_STEPS, LEAD_TURNS, TURNS = 4, 3, 4
 turn does not count, because no message is on its way after a pause."""
 _MOST_SECONDS = 3600
 
-_OWN_MACHINE = run_path(str(HERE.parents[1] / "tests/support/helpers/obstacles.py"))["OWN_MACHINE"]
-# Torchrun needs open ports, so no job gets the firewall.
-_LINES = """
-for n in 0 1; do ssh h$n "cd $PWD; N=$n sh -e setup.sh; nft flush ruleset"; done
-TOP=$PWD; export PATH=$TOP/bin:$PATH HOME=$TOP/home OMP_NUM_THREADS=1
-cd home/project
-date +%s.%N > $TOP/times
-{command}
-date +%s.%N >> $TOP/times
-"""
 _FILL_CACHES = """
 import compileall, arignote
 from arignote.rules.trickle.passes import with_numba as trickle
@@ -105,7 +95,7 @@ def in_lab(command: str, data: Path, *, is_copied: bool) -> tuple[str, float, fl
     """Return what a command prints on the first host, and the times of its start and its end."""
     with TemporaryDirectory(prefix="arignote-same-job-") as name:
         top = Path(name)
-        (top / "setup.sh").write_text(_OWN_MACHINE)
+        (top / "setup.sh").write_text(OWN_MACHINE)
         for disk in ["disk0"] if is_copied else ["disk0", "disk1"]:
             (top / disk / "project").mkdir(parents=True)
             for file in HERE.with_name("fine_tune.py"), data / "input.txt":
@@ -113,7 +103,7 @@ def in_lab(command: str, data: Path, *, is_copied: bool) -> tuple[str, float, fl
         # The signal also ends the lab if this process is killed.
         lab = ["setpriv", "--pdeathsig", "TERM", sys.executable, NETLAB, "2", RATE, "--"]
         done = subprocess.run(
-            [*lab, "sh", "-ec", _LINES.format(command=command)],
+            [*lab, "sh", "-ec", TIMED_LINES.format(command=command)],
             cwd=top,
             env={
                 "PATH": os.environ["PATH"]

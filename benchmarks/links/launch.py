@@ -8,6 +8,7 @@ import shlex
 import subprocess
 import sys
 from pathlib import Path
+from runpy import run_path
 from tempfile import TemporaryDirectory
 
 from links import plan
@@ -19,6 +20,16 @@ _FEW_PAGE_FAULTS = (
     "glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold=17179869184:glibc.malloc.hugetlb=1"
 )
 """This shortens the steps of distilgpt2, whose times are not compared."""
+OWN_MACHINE = run_path(str(ROOT / "tests/support/helpers/obstacles.py"))["OWN_MACHINE"]
+# Torchrun needs open ports, so no method gets the firewall.
+TIMED_LINES = """
+for n in 0 1; do ssh h$n "cd $PWD; N=$n sh -e setup.sh; nft flush ruleset"; done
+TOP=$PWD; export PATH=$TOP/bin:$PATH HOME=$TOP/home OMP_NUM_THREADS=1
+cd home/project
+date +%s.%N > $TOP/times
+{command}
+date +%s.%N >> $TOP/times
+"""
 
 
 class RunError(Exception):

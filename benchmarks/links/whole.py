@@ -8,39 +8,27 @@ import shutil
 import sys
 from bisect import bisect_left
 from pathlib import Path
-from runpy import run_path
 from tempfile import TemporaryDirectory
 
 import torch
 
 from links import plan
 from links.choices import lines_of_rules
-from links.launch import ROOT, run_lab
+from links.launch import OWN_MACHINE, TIMED_LINES, run_lab
 from links.plan import Result, Run
 from links.train import gpt
-
-_OWN_MACHINE = run_path(str(ROOT / "tests/support/helpers/obstacles.py"))["OWN_MACHINE"]
-# Torchrun needs open ports, so no method gets the firewall.
-_LINES = """
-for n in 0 1; do ssh h$n "cd $PWD; N=$n sh -e setup.sh; nft flush ruleset"; done
-TOP=$PWD; export PATH=$TOP/bin:$PATH HOME=$TOP/home OMP_NUM_THREADS=1
-cd home/project
-date +%s.%N > $TOP/times
-{command}
-date +%s.%N >> $TOP/times
-"""
 
 
 def result_of(run: Run, data: Path, ddp_loss: float | None) -> Result:
     """Make a run. DDP's own run has no `ddp_loss`, because it sets the target."""
     with TemporaryDirectory(prefix="arignote-links-") as name:
         top = Path(name)
-        (top / "setup.sh").write_text(_OWN_MACHINE)
+        (top / "setup.sh").write_text(OWN_MACHINE)
         # Torchrun finds the project on both hosts, while `arignote run` must copy it.
         for disk in ["disk0"] if run.method == plan.AUTO else ["disk0", "disk1"]:
             shutil.copytree(Path(__file__).parent, top / disk / "project/links")
             shutil.copy(data / "input.txt", top / disk / "project")
-        run_lab(run, ["2", f"{run.mbit:g}mbit"], _LINES.format(command=_command(run)), top)
+        run_lab(run, ["2", f"{run.mbit:g}mbit"], TIMED_LINES.format(command=_command(run)), top)
         launched, ended = map(float, (top / "times").read_text().split())
         project = top / "disk0/project"
         result = json.loads((project / "0.json").read_text())
