@@ -32,6 +32,7 @@ NOT_OF_TORCH = {
     *("_exit", "_getframe", "_run_exitfuncs", "_inheriting", "_replace", "_fields"),  # Python
     *("_Enhance", "_FabricOptimizer", "_parameter_names"),  # Pillow, Lightning and Horovod
     "_instances",  # tqdm
+    "_n_gpu",  # a key in the checkpoints of Transformers
     *("_ARIGNOTE_COMPLETE", "_arignote_replicas", "_terms"),  # ours, but only in strings
     *("_MCA_", "_bytes", "_coalesced"),  # parts of words
 }
