@@ -2,9 +2,9 @@
 
     python benchmarks/links_report.py [PAGE...] [--results FILE]
 
-It prints all tables, and draws the chart beside the results. In each PAGE, it rewrites what stands
+It prints all tables, and draws the charts beside the results. In each PAGE, it rewrites what stands
 between `<!-- links: NAME -->` and `<!-- end -->`. The names are sizes, curve, ceiling, loss, whole,
-small_batch, trial, goals, machine and headline. What is not measured yet is left out.
+small_batch, trial, goals, machine, headline and jobs. What is not measured yet is left out.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ def main(pages: tuple[Path, ...], results: Path) -> None:
     for page in pages:
         rewrite(page, tables)
     chart.draw(found, results.with_suffix(".png"))
+    chart.draw_overview(found, results.with_name("overview.png"))
     for flaw in flaws(found):
         click.echo(f"warning: {flaw}", err=True)
 

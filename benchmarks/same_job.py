@@ -3,6 +3,7 @@
     python benchmarks/same_job.py measure DATA [RUN...] [--before PYTHON]
     python benchmarks/same_job.py profile DATA [--python PYTHON]
     python benchmarks/same_job.py table
+    python benchmarks/same_job.py headline
 
 DATA has Tiny Shakespeare as input.txt, and the files of distilbert/distilgpt2 in distilgpt2/. The
 runs need root, sshd, transformers and two idle cores. `fine_tune.py` has the recipe.
@@ -220,6 +221,27 @@ def table(results: Path) -> None:
                 spread([*map(steady_step, runs.values())]),
                 spread(losses, ".3f"),
             )
+
+
+@main.command()
+@_results
+def headline(results: Path) -> None:
+    """Print the README's sentences."""
+    found = stored(results)
+    alone = found["alone/1"]
+
+    def speedup(job: str) -> str:
+        runs = [result for run, result in found.items() if run.startswith(f"{job}/")]
+        return spread([whole_seconds(alone) / whole_seconds(run) for run in runs], ".1f")
+
+    losses = [result["loss"] for run, result in found.items() if run.startswith("auto/")]
+    excess = max(losses) / alone["loss"] - 1
+    click.echo(
+        f"**Over {RATE.removesuffix('mbit')} Mbit/s, two hosts fine-tune distilgpt2 "
+        f"{speedup('auto')} times as fast as one idle machine,** with the same global batch.\n"
+        f"Their loss ends at most {100 * excess:.1f} % higher. DDP's fp16 hook has "
+        f"{speedup('fp16')} times that machine's speed, and plain DDP a calculated {speedup('ddp')}."
+    )
 
 
 @main.command()

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Start torchrun on both hosts that scripts/netlab emulates. The README's demo uses this:
+# Start torchrun on both hosts that scripts/netlab emulates. docs/tutorial.md uses this:
 #
 #     scripts/netlab 2 10mbit -- examples/on_two_hosts.sh SCRIPT [ARGUMENTS]
 set -e

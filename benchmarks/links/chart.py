@@ -1,7 +1,8 @@
-"""The chart of the curve."""
+"""The charts of the curve."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 from statistics import median
 
@@ -9,7 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from links import plan
-from links.figures import TASK_TITLES, TITLES, Link, Results, links_of
+from links.figures import GPU_RATIOS, TASK_TITLES, TITLES, Link, Results, links_of
 
 _STYLES = {
     plan.DDP: ("#444444", "s"),
@@ -20,20 +21,13 @@ _STYLES = {
     plan.TRICKLE: ("#d9730d", "x"),
     plan.AUTO: ("#1f6fd0", "o"),
 }
-_GPU_JOBS = {
-    "Llama 8B, LoRA, 4090": (20e6, 1.33),  # torchtune's README
-    "ResNet-50, 4090": (25.6e6, 0.34),  # lambdal/deeplearning-benchmark
-    "BERT-base, 3090": (110e6, 0.56),  # lambdal/deeplearning-benchmark
-    "Qwen2.5 1.5B, 4090": (1.54e9, 3.5),  # LLaMA-Factory in IST-DASLab/llmq; 32,768 tokens
-    "GPT-2, 4090": (124e6, 0.074),  # tylerromero.com, scaled to 8,192 tokens
-}
-"""The trained weights of published jobs, and the seconds of their steps."""
-_GPU_BITS_PER_SECOND = 1e9
+_IN_OVERVIEW = plan.DDP, plan.FP16, plan.POWERSGD, plan.AUTO
 
 
-def _draw_task(axes: Axes, links: list[Link]) -> None:
+def _draw_task(axes: Axes, links: list[Link], methods: Iterable[str] = _STYLES) -> None:
     ratios = [link.ratio for link in links]
-    for method, (color, marker) in _STYLES.items():
+    for method in methods:
+        color, marker = _STYLES[method]
         rounds = [link.over(method) for link in links]
         label, width = TITLES[method].strip("`"), 2.6 if method == plan.AUTO else 1.2
         medians = [median(one) for one in rounds]
@@ -46,8 +40,7 @@ def _draw_task(axes: Axes, links: list[Link]) -> None:
 
 
 def _mark_gpu_jobs(axes: Axes) -> None:
-    for name, (weights, step_seconds) in _GPU_JOBS.items():
-        ratio = 32 * weights / _GPU_BITS_PER_SECOND / step_seconds
+    for name, ratio in GPU_RATIOS.items():
         axes.plot(ratio, 0.88, marker="^", color="#555555", ms=5)
         axes.text(ratio, 0.78, name, rotation=25, ha="right", va="top", size=8)
     caption = "Not measured: the calculated R of published GPU jobs at 1 Gbit/s"
@@ -76,4 +69,19 @@ def draw(results: Results, path: Path) -> None:
     )
     note = "Steps of two emulated hosts with CPUs. The one machine runs beside a copy of itself."
     figure.supxlabel(note, fontsize=9)
+    figure.savefig(path, dpi=110)
+
+
+def draw_overview(results: Results, path: Path) -> None:
+    """Write the README's chart, which has `auto` and torch's own methods for the GPT."""
+    if not (links := links_of(results, plan.GPT)):
+        return
+    figure = Figure(figsize=(8, 3.6), layout="constrained")
+    axes = figure.subplots()
+    _draw_task(axes, links, _IN_OVERVIEW)
+    label = "R: the link's time for the gradients, over a step's (slower links are to the right)"
+    axes.set(title="", xlabel=label, ylabel="speedup of two hosts", ylim=(0, None))
+    note = "one machine, beside a copy of itself"
+    axes.text(0.01, 0.96, note, transform=axes.get_yaxis_transform(), va="top", size=9)
+    figure.legend(loc="outside upper center", ncols=len(_IN_OVERVIEW), frameon=False)
     figure.savefig(path, dpi=110)

@@ -16,6 +16,16 @@ TASK_TITLES = {"gpt": "GPT", "cnn": "CNN", "distilgpt2": "distilgpt2"}
 TITLES = {plan.DDP: "DDP", plan.FP16: "fp16 hook", plan.POWERSGD: "PowerSGD"}
 TITLES[plan.WARMED_UP] = "with warm-up (calculated)"
 TITLES |= {rule: f"`{rule}`" for rule in plan.RULES}
+_GPU_JOBS = {
+    "Llama 8B, LoRA, 4090": (20e6, 1.33),  # torchtune's README
+    "ResNet-50, 4090": (25.6e6, 0.34),  # lambdal/deeplearning-benchmark
+    "BERT-base, 3090": (110e6, 0.56),  # lambdal/deeplearning-benchmark
+    "Qwen2.5 1.5B, 4090": (1.54e9, 3.5),  # LLaMA-Factory in IST-DASLab/llmq; 32,768 tokens
+    "GPT-2, 4090": (124e6, 0.074),  # tylerromero.com, scaled to 8,192 tokens
+}
+"""The trained weights of published jobs, and the seconds of their steps."""
+GPU_RATIOS = {name: 32 * weights / 1e9 / step for name, (weights, step) in _GPU_JOBS.items()}
+"""Their R at 1 Gbit/s."""
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ from statistics import mean, median
 from links import plan
 from links.choices import choice_in
 from links.figures import (
+    GPU_RATIOS,
     TASK_TITLES,
     TITLES,
     Kind,
@@ -200,8 +201,8 @@ def small_batch(results: Results) -> str:
     has_reached = all(one["reached"] is not None for pair in pairs for one in pair)
     loss = f"{spread(to_loss)} to DDP's loss" if has_reached else "a run has missed DDP's loss"
     return (
-        "The last row took turns with further runs of the row above it, on another day and with "
-        f"later code. Over those, its speedup is {spread(in_samples)} in samples, and {loss}."
+        "The last row took turns with further runs of the row above it, in a series of "
+        f"its own. Over those, its speedup is {spread(in_samples)} in samples, and {loss}."
     )
 
 
@@ -308,7 +309,7 @@ def machine(results: Results) -> str:
 
 
 def headline(results: Results) -> str:
-    """The README's sentences about the GPT. Both speeds come from the same runs."""
+    """The sentences that sum up the GPT's whole commands. Both speeds come from the same runs."""
     to_loss = [speedups(results, AUTO, one, seconds_to_loss) for one in (ONE, DDP, plan.TUNED)]
     # A run that has missed the loss must not silently drop out of a range.
     if any(len(one) < len(plan.SEEDS) for one in to_loss):
@@ -325,7 +326,25 @@ def headline(results: Results) -> str:
     )
 
 
+def jobs(_: Results) -> str:
+    """The README's calculated table of published jobs on two GPUs."""
+
+    def row(name: str, ratio: float, speed_of_other: float, advice: str) -> list[str]:
+        # At best, the exchange overlaps with the backward pass, which is two thirds of a step.
+        step = 1 / speed_of_other
+        return [name, _ratio(ratio), _ratio(2 / max(step, step / 3 + ratio)), advice]
+
+    rows = [
+        row(name, ratio, 1, "use `auto`" if ratio > 1 else "DDP may be enough")
+        for name, ratio in GPU_RATIOS.items()
+    ]
+    advice = "little gain: at most 1.25, with [shares](docs/recipes/unlike-gpus.md)"
+    pair = "ResNet-50, 4090 and a GPU of a quarter its speed"
+    rows.append(row(pair, GPU_RATIOS["ResNet-50, 4090"], 0.25, advice))
+    return _table(["job and GPU", "R", "plain DDP's best speedup", "advice"], rows)
+
+
 def tables_of(results: Results) -> dict[str, str]:
     """Return all tables and sentences by their names."""
-    parts = sizes, curve, ceiling, loss, whole, small_batch, trial, goals, machine, headline
+    parts = sizes, curve, ceiling, loss, whole, small_batch, trial, goals, machine, headline, jobs
     return {part.__name__: part(results) for part in parts}

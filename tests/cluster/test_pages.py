@@ -41,7 +41,7 @@ def test_clusters(user: Any) -> None:
     shutil.copy(DOCS.parent / "examples/ddp_digits.py", user.folder / "train.py")
     user.environment |= {"HF_TOKEN": "made-up", "MY_DATA": "data"}
     # There is no LSF or PBS here.
-    for command in commands("clusters.md", "(?!bsub|qsub)"):
+    for command in commands("clusters.md", "(?!bsub|qsub)") + commands("doctor.md", ""):
         user.run("rm", "-rf", "runs")
         user.run("bash", "-o", "pipefail", "-c", command)
         trained = list(user.folder.glob("runs/*/summary.json"))

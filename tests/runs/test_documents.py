@@ -21,6 +21,7 @@ from typing import Any
 import click
 import numpy as np
 import pytest
+from click.testing import CliRunner
 from PIL import Image
 
 from arignote import __all__ as public_names
@@ -34,9 +35,11 @@ ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BENCHMARK_PAGES = sorted((ROOT / "docs/benchmarks").glob("*.md"))
+RECIPES = sorted((ROOT / "docs/recipes").glob("*.md"))
 DEVELOPMENT_PAGES = sorted((ROOT / "docs/development").glob("*.md"))
 BESIDE_THE_CODE = "ARCHITECTURE.md", "CONTRIBUTING.md", "tests/README.md", "benchmarks/README.md"
-ALL_PAGES = [*PAGES, *BENCHMARK_PAGES, *DEVELOPMENT_PAGES, *map(ROOT.joinpath, BESIDE_THE_CODE)]
+ALL_PAGES = [*PAGES, *RECIPES, *BENCHMARK_PAGES, *DEVELOPMENT_PAGES]
+ALL_PAGES += map(ROOT.joinpath, BESIDE_THE_CODE)
 OWN_LOOP = ROOT / "docs/own-loop.md"
 EXAMPLE = "examples/plain_loop.py"
 
@@ -223,10 +226,12 @@ def test_commands_for_one_machine(cli: Any) -> None:
 
 
 def command_lines(page: Path) -> Iterator[str]:
-    """The lines in the shell blocks of a page, without comments."""
+    """The commands in the shell blocks of a page, without comments."""
     for language, code in re.findall(r"^```(\w*)\n(.*?)^```", page.read_text(), re.M | re.S):
         if language in ("", "bash", "console"):
-            yield from (line.partition("#")[0] for line in code.replace("\\\n", " ").splitlines())
+            for line in code.replace("\\\n", " ").splitlines():
+                if language != "console" or line.startswith("$ "):
+                    yield line.partition("#")[0]
 
 
 def parsed(words: list[str]) -> click.Context:
@@ -240,12 +245,12 @@ def parsed(words: list[str]) -> click.Context:
 
 def test_commands_in_the_pages_parse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Many of them need a cluster, or run for long."""
-    for folder in ("photos", "OUT"):
-        (tmp_path / folder).mkdir()
+    for folder in ("photos", "OUT", "~/corpus"):
+        (tmp_path / folder).mkdir(parents=True)
     monkeypatch.chdir(tmp_path)
-    for page in PAGES:
+    for page in (*PAGES, *RECIPES):
         for line in command_lines(page):
-            if found := re.search(r"(?<!\./)\barignote ([^|>&]*)", line):
+            if found := re.search(r"(?<!/)(?<!-r )\barignote ([^|>&]*)", line):
                 parsed(shlex.split(found[1]))
 
 
@@ -393,7 +398,7 @@ DATE = r"\b20\d\d-\d\d-\d\d\b"
 HASH = r"(?<![\w.-])(?=[0-9a-f]*[a-f])(?=[0-9a-f]*\d)[0-9a-f]{7,40}(?![\w-])"
 DIARY = (
     r"(?i)\b(earlier\s+rounds?|not\s+reached:|(the\s+)?goal(:|\s+(is|was))|at\s+commit"
-    r"|the\s+version\s+that\s+was\s+measured|ha(s|ve)\s+gone\s+since|issue\s+#?\d+)"
+    r"|development\s+version|the\s+version\s+that\s+was\s+measured|ha(s|ve)\s+gone\s+since|issue\s+#?\d+)"
 )
 
 
@@ -418,7 +423,7 @@ def test_nothing_advises_an_extra_from_the_package_index() -> None:
 def test_the_readme_and_the_site_list_every_page() -> None:
     """The README of each folder of docs/ lists the pages of that folder."""
     site = (ROOT / "zensical.toml").read_text()
-    for page in (*PAGES[1:], *BENCHMARK_PAGES):
+    for page in (*PAGES[1:], *RECIPES, *BENCHMARK_PAGES):
         path, index = page.relative_to(ROOT), page.with_name("README.md")
         assert f'"{path}"' in site
         assert page == index or f"({page.name})" in index.read_text(), path
@@ -502,6 +507,16 @@ def test_the_figures_of_the_study_are_those_of_its_raw_results(name: str, tmp_pa
     assert page.read_text() == text
 
 
+@pytest.mark.usefixtures("refresh")
+@pytest.mark.parametrize(
+    ("command", "page"), [("headline", "README.md"), ("table", "docs/benchmarks/same-job.md")]
+)
+def test_the_figures_of_the_same_job_are_those_of_its_raw_results(command: str, page: str) -> None:
+    printed = CliRunner().invoke(import_module("same_job").main, [command], catch_exceptions=False)
+    assert "distilgpt2" in printed.output or "| `auto` | 3 |" in printed.output
+    assert printed.output.strip() in (ROOT / page).read_text()
+
+
 def anchors(page: Path) -> set[str]:
     headings = re.findall(r"^#+ (.*)", page.read_text(), re.M)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
@@ -517,6 +532,24 @@ def test_files_that_the_documents_name_exist() -> None:
         for path in re.findall(r"`((?:[a-z_]+/)+[a-z_]+\.py)`", text):
             candidates = [ROOT / path, ROOT / "src/arignote" / path]
             assert any(candidate.exists() for candidate in candidates), f"{page.name}: {path}"
+
+
+def test_the_pages_that_our_messages_name_exist() -> None:
+    """A released message goes on naming them."""
+    texts = " ".join(text for file in (ROOT / "src").rglob("*.py") for text in texts_in(file))
+    named = re.findall(r"(docs/[\w/-]+\.md)(?:#([\w-]+))?", texts)
+    assert ("docs/ddp-scripts.md", "from-one-gpu-to-ddp") in named
+    for page, anchor in named:
+        assert anchor in {"", *anchors(ROOT / page)}, page
+
+
+def test_the_first_pages_are_short_and_full_of_examples() -> None:
+    assert len(README.split()) <= 900
+    first = [ROOT / "README.md", ROOT / "docs/two-machines.md", ROOT / "docs/tutorial.md"]
+    for page in (*first, ROOT / "docs/troubleshooting.md", *RECIPES):
+        text = page.read_text()
+        examples = text.count("```") // 2 + text.count("![")
+        assert examples >= 8 * len(text.split()) // 1000, page
 
 
 def test_settings_page_is_fresh() -> None:

@@ -73,7 +73,7 @@ class Launch(Section):
     `--nproc-per-node` sets it."""
     launcher: Literal["auto", "mpirun", "srun", "ssh"] = "auto"
     """What starts the processes; auto: srun in a Slurm allocation whose PMI the MPI supports, ssh
-    for [some scripts](two-machines.md#ssh-or-mpi), else mpirun."""
+    for [some scripts](ssh.md#ssh-or-mpi), else mpirun."""
     python: str = ""
     """With ssh, the Python of the other hosts, or several with colons between them; `copy`: a copy
     of this one with its packages; empty: a host's own if that has this Arignote, else a copy."""
@@ -129,7 +129,7 @@ class Train(Section):
     """Train as this many workers, with bitwise identical results on any number of processes up to
     it; see [Runs](runs.md#logical-workers). 0: each process is one worker."""
     shares: str = ""
-    """[Divide each step's samples](performance.md#unlike-workers) among the workers in this ratio,
+    """[Divide each step's samples](shares.md) among the workers in this ratio,
     such as `2,1`."""
     balance: bool = False
     """Give faster workers larger parts of a batch (synchronous rules only); results then depend on

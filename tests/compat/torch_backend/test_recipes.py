@@ -1,4 +1,4 @@
-"""The recipes of docs/frameworks.md for `--restarts` survive deaths during a save."""
+"""The recipes of docs/restarts.md for `--restarts` survive deaths during a save."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import torch
 
 ROOT = Path(__file__).parents[3]
 PROGRAM = str(ROOT / "tests/support/worker_checks/recipes.py")
-PAGE = (ROOT / "docs/frameworks.md").read_text()
+PAGE = (ROOT / "docs/restarts.md").read_text()
 RECIPES = dict(re.findall(r"<!-- recipe: (\w+) -->\n```python\n(.*?)```", PAGE, re.DOTALL))
 
 # Each death, and the steps that worker 0 has made in that start. None is for the last start.

@@ -1,0 +1,57 @@
+"""The recorded commands of the README and of docs/ print what their pages show."""
+
+import re
+
+import pytest
+from recorded_pages import ROOT, SCENES, commands_in, play
+from supplied_timings import STEP_VARIABLE
+
+CHOICE = r"arignote: (the gradients travel|auto hands) "
+BY_TIMING = (
+    rf"{CHOICE}|.*(of a step|'s speed:|s left$)|arignote: (brought back|this step waits|waiting)"
+    r"|[^a-zA-Z]*$"
+)
+"""The lines that follow from the times of a recording. The last ones are those of a chart."""
+
+
+def form(line):
+    """Return a line without its numbers, units and padding."""
+    return re.sub(r"\b[0-9a-f]{64}\b|\d[\d.,e-]* ?([kMG]?(B|bit/s)|[mµ]s|files?)?|\s", "", line)
+
+
+def missing(shown, printed):
+    """Return the lines of a page that a run has not printed."""
+    forms = {form(line) for line in printed.splitlines()}
+    steady = (line for line in shown.splitlines() if not re.match(BY_TIMING, line))
+    return [line for line in steady if form(line) not in forms]
+
+
+def test_only_numbers_may_differ():
+    shown = "arignote: copied 2 files to b (0.2 MB)\nepoch 1: accuracy 86.5%\n"
+    assert missing(shown, "epoch 1: accuracy 9%\narignote: copied 1 file to b (31 kB)") == []
+    assert missing(shown, shown.replace("copied", "sent")) == shown.splitlines()[:1]
+
+
+def test_each_recorded_page_has_its_scene_and_its_output():
+    pages = ROOT / "README.md", *ROOT.glob("docs/**/*.md")
+    found = {str(page.relative_to(ROOT)): commands_in(page.read_text()) for page in pages}
+    assert {page for page, commands in found.items() if commands} == SCENES.keys()
+    silent = [command for page in SCENES for command, shown in found[page] if not shown]
+    assert silent == ["rsync my_model.py b:"]
+
+
+@pytest.mark.slow
+@pytest.mark.cold
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("page", SCENES)
+def test_a_page_shows_what_its_commands_print(netlab, page):
+    netlab.environment[STEP_VARIABLE] = str(SCENES[page].step_seconds)
+    outputs = play(netlab, page, is_timed=False)
+    recorded = commands_in((ROOT / page).read_text())
+    for (command, shown), printed in zip(recorded, outputs, strict=True):
+        assert missing(shown, printed) == [], f"{command}\n{printed}"
+        assert re.search(CHOICE, printed) or not re.search(CHOICE, shown), printed
+        # No epoch is repeated or lost, even if a worker is killed, and the digits are learned.
+        theirs, ours = (re.findall(r"epoch (\d+): accuracy (\S+)%", x) for x in (shown, printed))
+        assert [epoch for epoch, _ in ours] == [epoch for epoch, _ in theirs]
+        assert not ours or float(ours[-1][1]) > 90

@@ -1,0 +1,197 @@
+"""Run the commands that a page of the manual marks with `<!-- recorded -->`.
+
+`scripts/record-manual` writes their output into the page, and `tests/netlab/test_recorded_pages.py`
+compares the page with a new run. The commands of a page follow each other in one working folder.
+"""
+
+import re
+import shlex
+import subprocess
+import sys
+from dataclasses import dataclass, field
+from pathlib import Path
+from pydoc_data.topics import topics
+
+from ssh_lab import Lab
+
+ROOT = Path(__file__).parents[3]
+BLOCK = re.compile(r"(<!-- recorded -->\n```console\n)(.*?)(?=^```)", re.DOTALL | re.MULTILINE)
+COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n", re.MULTILINE)
+_FILE = re.compile(r"<!-- file: (\S+) -->\n```\w+\n(.*?)```", re.DOTALL)
+_OWN_LINES = r"(\[worker .*?\] )?(arignote: |FileNotFound)|epoch \d|accuracy |\{'train_runtime'"
+"""Our lines and the example's, but not those of other libraries."""
+_CHOICE = "gradients travel|auto hands"
+_WITHOUT_GAIN = rf"(?!.*({_CHOICE}|hosts train on|of a step|your settings))({_OWN_LINES})"
+"""For a page that is not about speed."""
+
+DDP, TRAINER, LIGHTNING = (
+    (ROOT / f"examples/{name}.py").read_text()
+    for name in ("ddp_digits", "trainer_text", "lightning_digits")
+)
+_DIES = """
+import os, signal, transformers
+
+def on_step_end(self, args, state, *more, plain=transformers.DefaultFlowCallback.on_step_end, **rest):
+    is_first = os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
+    if is_first and args.process_index == 1 and state.global_step == 30:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return plain(self, args, state, *more, **rest)
+
+transformers.DefaultFlowCallback.on_step_end = on_step_end
+"""  # noqa: E501
+_NAMES_ITS_TEXT = TRAINER.replace('"input.txt"', 'str(Path.home() / "corpus/input.txt")')
+_EVALUATES = "        with torch.no_grad():\n"
+_PAUSES = DDP.replace(_EVALUATES, f"{_EVALUATES}            time.sleep(35 * (epoch == 1))\n")
+
+_ORDINARY_NETWORK = """
+for n in $HOSTS; do $ON h$n "nft flush ruleset; : > $TOP/disk$n/.bashrc"; done
+"""
+_COLUMNS = 'ls() { command ls -C --width=100 --tabsize=0 "$@"; }; '
+"""On a terminal, `ls` prints columns by itself."""
+_TEXT_OUTSIDE = "mkdir ~/texts ~/corpus; cp input.txt ~/texts; mv input.txt ~/corpus"
+_HALF_SPEED = """
+taskset -pc 0 $$ > /dev/null; echo 'taskset -pc 1 $$ > /dev/null' > $TOP/disk1/.bashrc
+taskset -c 1 sh -c 'while :; do :; done' > /dev/null 2>&1 &
+"""
+
+
+def _alias(name, *options):
+    """Return the line that gives ssh another name for a host. Its first setting wins."""
+    entry = "\\n".join([f"Host {name}", *options, "Host *"])
+    return f"sed -i '1i {entry}' $TOP/ssh_config"
+
+
+@dataclass(frozen=True)
+class Scene:
+    """The machines and the files that the reader of a page has.
+
+    Attributes:
+        script: the text of train.py.
+        step_seconds: the time of a step that a test supplies.
+        before: shell lines on the first host.
+        load: such lines for the recording alone, since a test's timings are supplied.
+        shown: matches the beginning of each line that the page shows.
+        hosts: their number, or 0 if the commands emulate their own.
+    """
+
+    script: str = TRAINER
+    rate: str = "100mbit"
+    step_seconds: float = 1
+    files: dict[str, str] = field(default_factory=dict)
+    before: str = ""
+    load: str = ""
+    shown: str = _OWN_LINES
+    hosts: int = 2
+    has_firewall: bool = False
+    has_mpi: bool = False
+
+
+SCENES = {
+    "README.md": Scene(shown=r"arignote: |\{'loss'"),
+    "docs/two-machines.md": Scene(DDP, "10mbit", shown=r"\S|  (torch|GPUs|C comp|worker)"),
+    "docs/tutorial.md": Scene(hosts=0),
+    "docs/troubleshooting.md": Scene(
+        _NAMES_ITS_TEXT,
+        files={"evaluates.py": _PAUSES},
+        before=f"{_TEXT_OUTSIDE}; {_alias('new', 'HostName h1', 'User unknown')}",
+        shown=_WITHOUT_GAIN,
+    ),
+    "docs/recipes/ddp.md": Scene(DDP, "10mbit", 0.02, shown=""),
+    "docs/recipes/trainer.md": Scene(),
+    "docs/recipes/lightning.md": Scene(LIGHTNING),
+    "docs/recipes/outside.md": Scene(
+        files={"fixed.py": _NAMES_ITS_TEXT}, before=_TEXT_OUTSIDE, shown=_WITHOUT_GAIN
+    ),
+    "docs/recipes/sooner.md": Scene(shown=r"arignote: (2 hosts|if your)|\{'train_runtime'"),
+    "docs/recipes/restart.md": Scene(_DIES + TRAINER, shown=_WITHOUT_GAIN),
+    "docs/recipes/unlike-gpus.md": Scene(
+        rate="1gbit", load=_HALF_SPEED, shown=f"(?!.*({_CHOICE}|your settings))({_OWN_LINES})"
+    ),
+    "docs/recipes/rented-machine.md": Scene(
+        DDP,
+        "1gbit",
+        before=f"{_alias('rented', 'HostName h1')}; $ON h1 mount -t tmpfs tmpfs {sys.prefix}",
+        has_firewall=True,
+    ),
+    "docs/recipes/laptop.md": Scene(DDP, "1gbit", before=_alias("a", "HostName h2"), hosts=3),
+    "docs/recipes/own-model.md": Scene(
+        "", "1gbit", shown="my_model|epoch|  valid|finished|weights|report|.* exchanges;", has_mpi=True
+    ),
+}
+
+
+def commands_in(text):
+    """Return the recorded commands of a page, each with the output that the page shows."""
+    found = []
+    for _, block in BLOCK.findall(text):
+        _, *parts = COMMAND.split(block)
+        found += zip(parts[::2], parts[1::2], strict=True)
+    return found
+
+
+def _on_unlike_hosts(netlab, scene, files, commands, *, is_timed):
+    lab = Lab(netlab)
+    if "input.txt" in scene.script:
+        files = files | {"input.txt": "".join(topics.values())[:200_000]}
+    for name, content in (scene.files | files).items():
+        (lab.project / name).write_text(content)
+    lines = [
+        f"HOSTS=$(seq 0 {scene.hosts - 1})",
+        "" if scene.has_firewall else _ORDINARY_NETWORK,
+        scene.before,
+        scene.load if is_timed else "",
+        *(f"note {n} bash -c {shlex.quote(_COLUMNS + line)}" for n, line in enumerate(commands)),
+    ]
+    options = {"hosts": scene.hosts, "rate": scene.rate, "has_mpi": scene.has_mpi}
+    lab("\n".join(lines), scene.script, timeout=850, **options)
+    for number, command in enumerate(commands):
+        code = re.search(r"# exits with (\d+)", command)
+        yield lab.log(str(number), int(code[1]) if code else 0)
+
+
+def _in_a_clone(netlab, commands):
+    for name in ("examples", "scripts"):
+        (netlab.folder / name).symlink_to(ROOT / name)
+    for command in commands:
+        ended = subprocess.run(
+            ["bash", "-c", f"exec {command} 2>&1"],
+            cwd=netlab.folder,
+            env=netlab.environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            text=True,
+            timeout=280,
+            check=False,
+        )
+        assert ended.returncode == 0, f"{command}\n{ended.stdout}"
+        yield ended.stdout
+
+
+def play(netlab, page, *, is_timed):
+    """Run the commands of a page, and return what each has printed, as the page would show it."""
+    scene, text = SCENES[page], (ROOT / page).read_text()
+    commands = [command for command, _ in commands_in(text)]
+    netlab.environment["PATH"] = f"{sys.prefix}/bin:{netlab.environment['PATH']}"
+    if scene.hosts:
+        files = dict(_FILE.findall(text))
+        printed = _on_unlike_hosts(netlab, scene, files, commands, is_timed=is_timed)
+    else:
+        printed = _in_a_clone(netlab, commands)
+    outputs = []
+    for command, output in zip(commands, printed, strict=True):
+        shown = "" if command.startswith("ls") else scene.shown
+        kept = "".join(f"{x.rstrip()}\n" for x in output.splitlines() if re.match(shown, x))
+        assert sys.prefix not in kept and str(ROOT) not in kept, kept
+        outputs.append(kept)
+    return outputs
+
+
+def with_outputs(text, outputs):
+    """Return a page in which these outputs follow its recorded commands."""
+    remaining = iter(outputs)
+
+    def filled(block):
+        commands = COMMAND.findall(block[2])
+        return block[1] + "".join(f"$ {command}\n{next(remaining)}" for command in commands)
+
+    return BLOCK.sub(filled, text)
