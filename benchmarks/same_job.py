@@ -228,6 +228,8 @@ def table(results: Path) -> None:
 def headline(results: Path) -> None:
     """Print the README's sentences."""
     found = stored(results)
+    if lacking := [run for run in PLAN if run not in found]:
+        raise click.ClickException(f"the results lack {lacking[0]}: run measure")
     alone = found["alone/1"]
 
     def speedup(job: str) -> str:
@@ -235,11 +237,11 @@ def headline(results: Path) -> None:
         return spread([whole_seconds(alone) / whole_seconds(run) for run in runs], ".1f")
 
     losses = [result["loss"] for run, result in found.items() if run.startswith("auto/")]
-    excess = max(losses) / alone["loss"] - 1
+    gap = max(abs(loss / alone["loss"] - 1) for loss in losses)
     click.echo(
         f"**Over {RATE.removesuffix('mbit')} Mbit/s, two hosts fine-tune distilgpt2 "
         f"{speedup('auto')} times as fast as one idle machine,** with the same global batch.\n"
-        f"Their loss ends at most {100 * excess:.1f} % higher. DDP's fp16 hook has "
+        f"Their final loss is within {100 * gap:.1f} % of its own. DDP's fp16 hook has "
         f"{speedup('fp16')} times that machine's speed, and plain DDP a calculated {speedup('ddp')}."
     )
 

@@ -201,8 +201,8 @@ def small_batch(results: Results) -> str:
     has_reached = all(one["reached"] is not None for pair in pairs for one in pair)
     loss = f"{spread(to_loss)} to DDP's loss" if has_reached else "a run has missed DDP's loss"
     return (
-        "The last row took turns with further runs of the row above it, in a series of "
-        f"its own. Over those, its speedup is {spread(in_samples)} in samples, and {loss}."
+        "The last row took turns with further runs of the row above it, on another day and with "
+        f"later code. Over those, its speedup is {spread(in_samples)} in samples, and {loss}."
     )
 
 

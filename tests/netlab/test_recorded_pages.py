@@ -7,22 +7,24 @@ from recorded_pages import ROOT, SCENES, commands_in, play
 from supplied_timings import STEP_VARIABLE
 
 CHOICE = r"arignote: (the gradients travel|auto hands) "
-BY_TIMING = (
-    rf"{CHOICE}|.*(of a step|'s speed:|s left$)|arignote: (brought back|this step waits|waiting)"
-    r"|[^a-zA-Z]*$"
+VARYING = (
+    rf"{CHOICE}|.*(of a step|'s speed:)|arignote: (brought back|sending|this step waits|waiting)"
+    r"|  (torch|GPUs|C compiler) |the workers connect|step \d+ ·|[^a-zA-Z]*$"
 )
-"""The lines that follow from the times of a recording. The last ones are those of a chart."""
+"""The lines that follow from the times or the machine of a recording, and those of a chart."""
+MEASURED = r"\b[0-9a-f]{64}\b|(?<![=\d])(?<!point-)\d[\d.,e-]* ?([kMG]?(B|bit/s)|[mµ]s|files?)?"
+"""A figure with its unit, unless it belongs to a setting or to a checkpoint's name."""
 
 
 def form(line):
-    """Return a line without its numbers, units and padding."""
-    return re.sub(r"\b[0-9a-f]{64}\b|\d[\d.,e-]* ?([kMG]?(B|bit/s)|[mµ]s|files?)?|\s", "", line)
+    """Return a line without its figures and its padding. A busy machine may take the tunnel."""
+    return re.sub(rf"; they connect .*|{MEASURED}|\s", "", line)
 
 
 def missing(shown, printed):
     """Return the lines of a page that a run has not printed."""
     forms = {form(line) for line in printed.splitlines()}
-    steady = (line for line in shown.splitlines() if not re.match(BY_TIMING, line))
+    steady = (line for line in shown.splitlines() if not re.match(VARYING, line))
     return [line for line in steady if form(line) not in forms]
 
 
@@ -30,6 +32,8 @@ def test_only_numbers_may_differ():
     shown = "arignote: copied 2 files to b (0.2 MB)\nepoch 1: accuracy 86.5%\n"
     assert missing(shown, "epoch 1: accuracy 9%\narignote: copied 1 file to b (31 kB)") == []
     assert missing(shown, shown.replace("copied", "sent")) == shown.splitlines()[:1]
+    for line in "set steps=28", "from checkpoint-28":
+        assert missing(line, line.replace("28", "24")) == [line]
 
 
 def test_each_recorded_page_has_its_scene_and_its_output():
@@ -55,3 +59,6 @@ def test_a_page_shows_what_its_commands_print(netlab, page):
         theirs, ours = (re.findall(r"epoch (\d+): accuracy (\S+)%", x) for x in (shown, printed))
         assert [epoch for epoch, _ in ours] == [epoch for epoch, _ in theirs]
         assert not ours or float(ours[-1][1]) > 90
+    if page.endswith("own-model.md"):
+        on_one, _, on_two = re.findall(r"weights_sha256 (\w+)", "".join(outputs))
+        assert on_one == on_two

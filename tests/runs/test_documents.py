@@ -250,8 +250,9 @@ def test_commands_in_the_pages_parse(tmp_path: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.chdir(tmp_path)
     for page in (*PAGES, *RECIPES):
         for line in command_lines(page):
-            if found := re.search(r"(?<!/)(?<!-r )\barignote ([^|>&]*)", line):
-                parsed(shlex.split(found[1]))
+            if found := re.search(r"(?<!/)\barignote ([^|>&]*)", line):
+                # `run` would take an unknown option for the script.
+                assert not parsed(shlex.split(found[1])).params.get("script", "").startswith("-")
 
 
 @pytest.fixture

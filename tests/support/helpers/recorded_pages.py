@@ -87,7 +87,7 @@ class Scene:
 
 
 SCENES = {
-    "README.md": Scene(shown=r"arignote: |\{'loss'"),
+    "README.md": Scene(),
     "docs/two-machines.md": Scene(DDP, "10mbit", shown=r"\S|  (torch|GPUs|C comp|worker)"),
     "docs/tutorial.md": Scene(hosts=0),
     "docs/troubleshooting.md": Scene(
@@ -96,7 +96,7 @@ SCENES = {
         before=f"{_TEXT_OUTSIDE}; {_alias('new', 'HostName h1', 'User unknown')}",
         shown=_WITHOUT_GAIN,
     ),
-    "docs/recipes/ddp.md": Scene(DDP, "10mbit", 0.02, shown=""),
+    "docs/recipes/ddp.md": Scene(DDP, "10mbit", 0.05, shown=""),
     "docs/recipes/trainer.md": Scene(),
     "docs/recipes/lightning.md": Scene(LIGHTNING),
     "docs/recipes/outside.md": Scene(
