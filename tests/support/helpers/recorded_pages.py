@@ -115,7 +115,10 @@ SCENES = {
     ),
     "docs/recipes/laptop.md": Scene(DDP, "1gbit", before=_alias("a", "HostName h2"), hosts=3),
     "docs/recipes/own-model.md": Scene(
-        "", "1gbit", shown="my_model|epoch|  valid|finished|weights|report|.* exchanges;", has_mpi=True
+        "",
+        "1gbit",
+        shown="my_model|epoch|  valid|finished|weights|report|.* exchanges;",
+        has_mpi=True,
     ),
 }
 
