@@ -242,7 +242,8 @@ def headline(results: Path) -> None:
         f"**Over {RATE.removesuffix('mbit')} Mbit/s, two hosts fine-tune distilgpt2 "
         f"{speedup('auto')} times as fast as one idle machine,** with the same global batch.\n"
         f"Their final loss is within {100 * gap:.1f} % of its own. DDP's fp16 hook has "
-        f"{speedup('fp16')} times that machine's speed, and plain DDP a calculated {speedup('ddp')}."
+        f"{speedup('fp16')} times that machine's speed, and plain DDP a calculated "
+        f"{speedup('ddp')}."
     )
 
 
