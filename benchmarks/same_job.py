@@ -239,8 +239,8 @@ def headline(results: Path) -> None:
     losses = [result["loss"] for run, result in found.items() if run.startswith("auto/")]
     gap = max(abs(loss / alone["loss"] - 1) for loss in losses)
     click.echo(
-        f"**Over {RATE.removesuffix('mbit')} Mbit/s, two hosts fine-tune distilgpt2 "
-        f"{speedup('auto')} times as fast as one idle machine,** with the same global batch.\n"
+        f"**On a link of {RATE.removesuffix('mbit')} Mbit/s, two hosts are {speedup('auto')} times "
+        "as fast as one idle machine** in fine-tuning distilgpt2 with the same global batch.\n"
         f"Their final loss is within {100 * gap:.1f} % of its own. DDP's fp16 hook has "
         f"{speedup('fp16')} times that machine's speed, and plain DDP a calculated "
         f"{speedup('ddp')}."
