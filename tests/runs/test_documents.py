@@ -550,7 +550,7 @@ def test_the_first_pages_are_short_and_full_of_examples() -> None:
     for page in (*first, ROOT / "docs/troubleshooting.md", *RECIPES):
         text = page.read_text()
         examples = text.count("```") // 2 + text.count("![")
-        assert examples >= 8 * len(text.split()) // 1000, page
+        assert 1000 * examples >= 8 * len(text.split()), page
 
 
 def test_settings_page_is_fresh() -> None:
