@@ -103,6 +103,12 @@ def test_after_a_hand_over_a_lack_of_memory_names_qsgd(monkeypatch):
     assert failure.describe(RuntimeError("other"), 1).likely_cause == ""
 
 
+def test_a_lack_of_memory_is_not_blamed_on_a_script_that_relies_on_its_batch_size(monkeypatch):
+    monkeypatch.setattr(failure, "likely_cause", "leave out the shares")
+    assert failure.describe(RuntimeError(FULL), 1).likely_cause == ""
+    assert failure.describe(RuntimeError("other"), 1).likely_cause == "leave out the shares"
+
+
 def test_the_global_rank_as_a_device_gets_advice():
     error = "torch.AcceleratorError: CUDA error: invalid device ordinal"
     assert "LOCAL_RANK" in for_error(error, 1, TWO, has_rule=True)

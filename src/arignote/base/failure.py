@@ -41,7 +41,8 @@ _HANGS_UNDER_QSGD = re.compile("same number of batches|call the same collectives
 _NO_MEMORY = re.compile("MemoryError|out of memory|allocate memory|ALLOC_FAILED")
 
 likely_cause = ""
-"""Set once shares have changed the batches, or a worker has left; later failures end with it."""
+"""Set once shares have changed the batches, or a worker has left; failures end with it, except
+for a lack of memory."""
 memory_cause = ""
 """Set once a rule has enlarged the shards of FSDP; a lack of memory ends with it."""
 advice = ""
@@ -101,7 +102,7 @@ def describe(error: BaseException, rank: int) -> Report:
     if expected and likely_cause and "leave out the shares" not in message:
         message += f"; {likely_cause}"
     cause = likely_cause
-    if _NO_MEMORY.search(message) and (memory_cause or advice):
+    if _NO_MEMORY.search(message):
         of_hand_over = advice and f"{advice}: qsgd needs less memory"
         cause = "; ".join(filter(None, [memory_cause, of_hand_over]))
     is_lost = LOST_LOADER.search(str(error)) or has_lost_peer(str(error))

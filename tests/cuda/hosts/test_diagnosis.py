@@ -56,3 +56,20 @@ def test_a_failure_on_b_ends_with_its_remedy_and_hides_the_stack_of_nccl(hosts, 
     (hosts.project / "fails.py").write_text(FAILS_ON_B)
     output = hosts.run(f"--rule qsgd:bits=32 fails.py {habit}", code=1)
     assert advice in output.splitlines()[-1] and "frame #" not in output, output
+
+
+STOPS_ALONE = """
+import time, torch, torch.distributed as dist
+dist.init_process_group("nccl")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8).cuda())
+for step in range(20 if dist.get_rank() else 9):
+    step == 9 and time.sleep(3)
+    model(torch.randn(4, 8).cuda()).sum().backward()
+dist.destroy_process_group()
+"""
+
+
+def test_an_early_stop_of_one_worker_is_named_after_the_error_of_nccl(hosts):
+    (hosts.project / "stops.py").write_text(STOPS_ALONE)
+    output = hosts.run("--rule qsgd:bits=8 stops.py", code=1)
+    assert "one has probably left its loop" in output.splitlines()[-1], output

@@ -26,7 +26,7 @@ def wait_for_line():
         time.sleep(0.01)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 stalls.say = say
-for step in range(10 if how == "evaluates" or rank == 0 else 9):
+for step in range(10 if how in ("evaluates", "aborts") or rank == 0 else 9):
     if step == 8:
         stalls.SPEAK_SECONDS = 6.0
     model(torch.randn(8, 4)).sum().backward()
@@ -41,6 +41,10 @@ elif how == "reduces":
     dist.all_reduce(torch.ones(()), async_op=True)
     wait_for_line()
     os._exit(1)
+elif how == "aborts":
+    collectives.stalls.begin("all_reduce" if rank else "barrier")
+    wait_for_line()
+    raise RuntimeError("NCCL communicator was aborted")
 """
 
 
@@ -113,6 +117,11 @@ def test_a_batch_too_few_is_named_although_the_workers_would_wait_on(cli):
     first, _ = said_by(cli, "reduces", code=1)
     assert first.count("number of batches") == 2 and "number of batches" in first.splitlines()[-1]
     assert re.search(r"after 10 backward .* worker 1 on b is at all_reduce .* of batches", first)
+
+
+def test_an_error_outside_our_calls_ends_with_the_cause_too(cli):
+    first, _ = said_by(cli, "aborts", code=1)
+    assert "was aborted" in first and "is at all_reduce" in first.splitlines()[-1]
 
 
 def test_a_worker_that_has_ended_early_is_named_after_the_traceback(cli):

@@ -206,19 +206,26 @@ class StallWatch:
             self.inside, self._since = "", time.monotonic()
 
     def _explain_failure(self, error: Exception) -> None:
-        """gloo only says that a connection was closed, or that a wait has timed out."""
+        """The backends only say that a connection was closed or aborted, or has timed out."""
         from arignote.base import failure
 
         is_lost = isinstance(error, LostWorkerError) or failure.has_lost_peer(str(error))
         if not control.is_qsgd(control.running_rule()):
             return
-        deadline, rank = time.monotonic() + _NOTE_SECONDS, self._workers.rank
-        while is_lost and not self._cause and time.monotonic() < deadline:
-            time.sleep(_NOTE_SECONDS / _LOOKS)
+        deadline, rank = time.monotonic() + _NOTE_SECONDS * is_lost, self._workers.rank
+        while True:
             with self._lock:
                 self._read()
-                line = parted(rank, self._positions(), self._own_calls(), self._names)
-                self._cause = self._cause or line
+                self._keep_cause(parted(rank, self._positions(), self._own_calls(), self._names))
+            if self._cause or time.monotonic() >= deadline:
+                return
+            time.sleep(_NOTE_SECONDS / _LOOKS)
+
+    def _keep_cause(self, line: str) -> None:
+        """On a GPU, the error that follows may be raised anywhere, and must end with this line."""
+        from arignote.base import failure
+
+        self._cause = self._cause or line
         failure.likely_cause = failure.likely_cause or self._cause
 
     def _watch(self) -> None:
@@ -235,7 +242,7 @@ class StallWatch:
                 calls, position = note.value
                 self._unanswered[other] = 0
                 if isinstance(position, str):
-                    self._cause = position  # That worker has said it.
+                    self._keep_cause(position)  # That worker has said it.
                 elif position is None:
                     self._notes.send([other], [calls, self._position()])
                 elif calls in (None, self._calls[-1][0]):
@@ -255,7 +262,7 @@ class StallWatch:
         if own.has_left or _another_speaks(rank, positions):
             return
         if line := parted(rank, positions, self._own_calls(), self._names):
-            self._cause = line
+            self._keep_cause(line)
             self._notes.send(self._workers.others, [None, line])
             say(line)
         # Our own backend names those for which its calls wait.
