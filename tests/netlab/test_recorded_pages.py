@@ -59,6 +59,9 @@ def test_a_page_shows_what_its_commands_print(netlab, page):
         theirs, ours = (re.findall(r"epoch (\d+): accuracy (\S+)%", x) for x in (shown, printed))
         assert [epoch for epoch, _ in ours] == [epoch for epoch, _ in theirs]
         assert not ours or float(ours[-1][1]) > 90
+    if page.endswith("accelerate.md"):
+        on_one, on_two, stopped = (re.findall(r"after (.*)", output) for output in outputs)
+        assert on_one == on_two and len(stopped) < len(on_two)
     if page.endswith("own-model.md"):
         on_one, _, on_two = re.findall(r"weights_sha256 (\w+)", "".join(outputs))
         assert on_one == on_two

@@ -24,9 +24,9 @@ _CHOICE = "gradients travel|auto hands"
 _WITHOUT_GAIN = rf"(?!.*({_CHOICE}|hosts train on|of a step|your settings))({_OWN_LINES})"
 """For a page that is not about speed."""
 
-DDP, TRAINER, LIGHTNING = (
+DDP, TRAINER, ACCELERATE, LIGHTNING = (
     (ROOT / f"examples/{name}.py").read_text()
-    for name in ("ddp_digits", "trainer_text", "lightning_digits")
+    for name in ("ddp_digits", "trainer_text", "accelerate_digits", "lightning_digits")
 )
 _DIES = """
 import os, signal, transformers
@@ -98,6 +98,7 @@ SCENES = {
     ),
     "docs/recipes/ddp.md": Scene(DDP, "10mbit", 0.05, shown=""),
     "docs/recipes/trainer.md": Scene(),
+    "docs/recipes/accelerate.md": Scene(ACCELERATE, shown="accuracy "),
     "docs/recipes/lightning.md": Scene(LIGHTNING),
     "docs/recipes/outside.md": Scene(
         files={"fixed.py": _NAMES_ITS_TEXT}, before=_TEXT_OUTSIDE, shown=_WITHOUT_GAIN
