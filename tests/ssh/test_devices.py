@@ -7,6 +7,7 @@ import pytest
 from arignote.base import failure, topology, wording
 from arignote.launch.gpu_advice import for_error
 from arignote.launch.hosts import Host
+from arignote.session.changed_batches import ChangedBatches
 from arignote.ssh import checks
 from arignote.ssh.console import Console
 from arignote.ssh.facts import collect
@@ -103,10 +104,14 @@ def test_after_a_hand_over_a_lack_of_memory_names_qsgd(monkeypatch):
     assert failure.describe(RuntimeError("other"), 1).likely_cause == ""
 
 
-def test_a_lack_of_memory_is_not_blamed_on_a_script_that_relies_on_its_batch_size(monkeypatch):
-    monkeypatch.setattr(failure, "likely_cause", "leave out the shares")
-    assert failure.describe(RuntimeError(FULL), 1).likely_cause == ""
-    assert failure.describe(RuntimeError("other"), 1).likely_cause == "leave out the shares"
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_lack_of_memory_is_blamed_on_the_shares_only_if_the_batch_has_grown(monkeypatch, rank):
+    for name in ("likely_cause", "memory_cause"):
+        monkeypatch.setattr(failure, name, "")
+    ChangedBatches("--shares 2,1", rank).note_division((8, 4))
+    cause = failure.describe(RuntimeError(FULL), rank).likely_cause
+    assert cause == "" if rank else "enlarged this worker's batch to 8 samples" in cause
+    assert "leave out the shares" in failure.describe(RuntimeError("other"), rank).likely_cause
 
 
 def test_the_global_rank_as_a_device_gets_advice():

@@ -41,10 +41,9 @@ _HANGS_UNDER_QSGD = re.compile("same number of batches|call the same collectives
 _NO_MEMORY = re.compile("MemoryError|out of memory|allocate memory|ALLOC_FAILED")
 
 likely_cause = ""
-"""Set once shares have changed the batches, or a worker has left; failures end with it, except
-for a lack of memory."""
+"""Set once shares have changed the batches, or a worker has left; later failures end with it."""
 memory_cause = ""
-"""Set once a rule has enlarged the shards of FSDP; a lack of memory ends with it."""
+"""Set once we have enlarged a batch or FSDP's shards; a lack of memory ends with this instead."""
 advice = ""
 """Set once the rule auto has handed over; it tells the user how to stay with qsgd."""
 

@@ -36,6 +36,11 @@ class ChangedBatches:
         self.own_samples = full[self._rank]
         self.has_single_sample = 1 in full
         failure.likely_cause = as_likely_cause(self._option, full)
+        if self.own_samples * len(full) > sum(full):
+            failure.memory_cause = (
+                f"{self._option} has enlarged this worker's batch to {self.own_samples} samples, "
+                "which needs more memory: lower the batch size, or make the shares more equal"
+            )
 
     def note_batch(self, full: Counts) -> None:
         """The script takes a full batch."""

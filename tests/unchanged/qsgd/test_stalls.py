@@ -45,6 +45,13 @@ elif how == "aborts":
     collectives.stalls.begin("all_reduce" if rank else "barrier")
     wait_for_line()
     raise RuntimeError("NCCL communicator was aborted")
+elif how == "cleans up":
+    try:
+        raise ValueError("the real cause")
+    finally:
+        collectives.stalls.leave(stalls.LEFT_GROUP)
+        while not collectives.stalls._cause:
+            time.sleep(0.01)
 """
 
 
@@ -122,6 +129,11 @@ def test_a_batch_too_few_is_named_although_the_workers_would_wait_on(cli):
 def test_an_error_outside_our_calls_ends_with_the_cause_too(cli):
     first, _ = said_by(cli, "aborts", code=1)
     assert "was aborted" in first and "is at all_reduce" in first.splitlines()[-1]
+
+
+def test_an_error_with_a_long_cleanup_stays_the_last_line(cli):
+    _, second = said_by(cli, "cleans up", code=1)
+    assert second.splitlines()[-1].endswith("ValueError: the real cause")
 
 
 def test_a_worker_that_has_ended_early_is_named_after_the_traceback(cli):

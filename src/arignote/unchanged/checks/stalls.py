@@ -164,6 +164,8 @@ class StallWatch:
         self._patience: dict[str, float] = defaultdict(lambda: SPEAK_SECONDS)
         self._cause = ""
         """Why the workers cannot go on, once one of them has found that."""
+        self._has_raised = False
+        """Whether this worker has left because of an error, which is then the real cause."""
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="stalls", daemon=True)
 
@@ -185,10 +187,11 @@ class StallWatch:
 
     def leave(self, name: str = ENDED) -> None:
         """Tell the others that this worker makes no further call."""
+        self._has_raised = sys.exc_info()[1] is not None
         if self._calls[-1][1] not in (LEFT_GROUP, ENDED):
             self.begin(name)
-        # An error is the real cause. MPI's waits notice an end, and it warns of unread notes.
-        if sys.exc_info()[1] is None and self._workers.uses_gloo:
+        # MPI's waits notice an end, and it warns of unread notes.
+        if not self._has_raised and self._workers.uses_gloo:
             with self._lock:
                 self._notes.send(self._workers.others, [None, self._position()])
 
@@ -226,7 +229,8 @@ class StallWatch:
         from arignote.base import failure
 
         self._cause = self._cause or line
-        failure.likely_cause = failure.likely_cause or self._cause
+        if not self._has_raised:
+            failure.likely_cause = failure.likely_cause or self._cause
 
     def _watch(self) -> None:
         while not self._is_over.wait(SPEAK_SECONDS / _LOOKS):
