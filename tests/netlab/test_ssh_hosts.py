@@ -204,7 +204,11 @@ def test_no_process_stays_and_the_files_of_the_user_are_unchanged(lab, fault, co
     assert "torch.distributed.elastic" not in lab.log("run", code)
     assert (lab.top / "after").read_text() == (lab.top / "before").read_text()
     assert {one.name: one.read_text() for one in theirs.iterdir()} == {"train.py": "theirs"}
-    assert {one.name for one in lab.project.iterdir()} == {"train.py", "notes.txt", "training-2"}
+    # A run that could not fetch b's files leaves a note for the next start.
+    is_noted = code != 130
+    expected = {"train.py", "notes.txt", "training-2", *[".arignote"] * is_noted}
+    assert {one.name for one in lab.project.iterdir()} == expected
+    assert len(list(lab.project.glob(".arignote/runs/*.json"))) == is_noted
     assert (lab.project / "notes.txt").read_text() == "mine"
 
 
