@@ -69,6 +69,23 @@ if sys.argv[1:]:
     assert site.files()["never back"] == "kept" and "same" not in site.files()
 
 
+C_ANSWERS_LAST = """
+import sys, threading
+if "--set=launch.launcher=ssh" in sys.orig_argv:
+    from arignote.ssh.files.mirror_set import MirrorSet
+    def choose(self, name, *files, real=MirrorSet._choose_files, chosen=threading.Event()):
+        name == "me@c" and chosen.wait()
+        real(self, name, *files), chosen.set()
+    MirrorSet._choose_files = choose
+"""
+
+
+def test_the_line_about_the_copy_has_the_hosts_in_the_order_of_the_command(site):
+    site.customize(C_ANSWERS_LAST)
+    _, err = site.run("", hosts="me@c,me@b")
+    assert "copied 1 file of this folder to me@c, me@b" in err and "sitecustomize" not in err
+
+
 @pytest.mark.parametrize("hosts", ["localhost,me@b", "me@b,me@c", "me@b,me@shared"])
 def test_a_restart_finds_the_checkpoint_everywhere_and_a_deleted_one_nowhere(site, hosts):
     script = """

@@ -347,7 +347,7 @@ class Folders:
                 self._ranks[name],
             )
             for copies in self._all_copies
-            for name, path in copies.paths.items()
+            for name, path in sorted(copies.paths.items())
             if (copies.original.key, name) in self._unreturned
         ]
 

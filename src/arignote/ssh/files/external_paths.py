@@ -197,7 +197,7 @@ class ExternalPaths:
         """Name what has changed behind a link, or at a named path that a host has itself."""
         for copies in self.copies:
             copies.name_changes_behind_symlinks()
-        for name in self._of.keys() & set(self._hosts.answering):
+        for name in sorted(self._of.keys() & set(self._hosts.answering)):
             with suppress(LostHostError):
                 self._name_written(name)
 

@@ -155,7 +155,8 @@ class MirrorSet:
 
     def send(self, external: str = "") -> None:
         """Send the files that `compare` has found; see `send_files` for `external`."""
-        if files := {name: some for name, some in self._files.items() if some}:
+        # The hosts answer in any order, and the line about the copy must not follow that.
+        if files := {name: some for name in self.names if (some := self._files.get(name))}:
             send_files(self._hosts, self._console, self.root, files, self.paths, external)
         self._hosts.each(
             lambda connection: connection.agent.mirrors.commit(
