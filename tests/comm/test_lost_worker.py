@@ -29,7 +29,7 @@ PROGRAM = str(Path(__file__).parents[1] / "support/worker_checks" / "lost_worker
     indirect=["mpi_cli"],
 )
 def test_missing_worker_is_named(mpi_cli: Any, how: str, size: int) -> None:
-    ended = mpi_cli("run", "-n", str(size), PROGRAM, how, code=1, timeout=40)
+    ended = mpi_cli("run", "-n", str(size), PROGRAM, how, code=1)
     (line,) = ended.err.strip().splitlines()
     here = ", ".join(str(rank) for rank in range(size) if rank != 1)
     assert line.startswith("arignote: error: worker 1 (host ")
@@ -38,7 +38,7 @@ def test_missing_worker_is_named(mpi_cli: Any, how: str, size: int) -> None:
 
 @pytest.mark.slow
 def test_worker_stopped_inside_an_exchange(mpi_cli: Any) -> None:
-    ended = mpi_cli("run", "-n", "2", PROGRAM, "stopped-in-sum", code=1, timeout=40)
+    ended = mpi_cli("run", "-n", "2", PROGRAM, "stopped-in-sum", code=1)
     (line,) = ended.err.strip().splitlines()
     assert line.startswith("arignote: error: worker 1 (host ")
     assert "did not finish the exchange of step 17 within 3 s, although all workers had" in line
@@ -79,7 +79,7 @@ def test_late_worker_is_named_while_the_others_wait(
     [("elsewhere", "a mean"), ("gathers", "the records")],
 )
 def test_call_that_only_one_worker_makes_is_named(cli: Any, how: str, place: str) -> None:
-    ended = cli("run", "-n", "3", PROGRAM, how, code=2, timeout=40)
+    ended = cli("run", "-n", "3", PROGRAM, how, code=2)
     (line,) = ended.err.strip().splitlines()
     assert line == (
         f"arignote: error: workers 0, 2 are at step 17, worker 1 is at {place}: all workers must "
@@ -91,7 +91,7 @@ def test_call_that_only_one_worker_makes_is_named(cli: Any, how: str, place: str
 
 @pytest.mark.slow
 def test_uncaught_error_is_reported_once_with_rank_host_and_traceback(cli: Any) -> None:
-    ended = cli("run", "-n", "3", PROGRAM, "raises", code=1, timeout=40)
+    ended = cli("run", "-n", "3", PROGRAM, "raises", code=1)
     assert ended.err.count("Traceback (most recent call last)") == 1
     assert ended.err.startswith("arignote: worker 1 on ")
     assert ended.err.strip().endswith("RuntimeError: a fault of the model's own")
@@ -99,7 +99,7 @@ def test_uncaught_error_is_reported_once_with_rank_host_and_traceback(cli: Any) 
 
 @pytest.mark.slow
 def test_worker_that_just_exits_ends_the_run(cli: Any) -> None:
-    ended = cli("run", "-n", "2", PROGRAM, "exits", code=7, timeout=40)
+    ended = cli("run", "-n", "2", PROGRAM, "exits", code=7)
     assert "Traceback" not in ended.err
 
 

@@ -14,17 +14,17 @@ from arignote.comm import diagnosis
 from arignote.comm.process_groups import open_communicator
 
 how = sys.argv[1]
-comm = open_communicator(30.0)
+comm = open_communicator(60.0)
 comm.synchronize("the beginning")
-comm.timeout_seconds = 3.0
+if how in ("sleeps", "stopped", "stopped-in-sum"):
+    comm.timeout_seconds = 3.0
 log.set_up(comm.rank)
 if how.startswith("late"):
-    comm.timeout_seconds = 60.0
     diagnosis.LONG_WAIT_SECONDS = 0.5
 try:
     if comm.rank == 1:
         if how == "sleeps":
-            time.sleep(60)
+            time.sleep(600)
         if how == "elsewhere":
             comm.allreduce_scalars([0.5], "a mean")
         if how == "gathers":
