@@ -28,7 +28,7 @@ from arignote.tools.views.history import read_histories
 
 ALL = [(version, name) for version in (1, 2) for name in stored.cases(version) if name != "pair"]
 # Other tests resume today's format all the time, so only the heavy checks repeat these cases.
-OF_FORMAT_3 = (3, "3-0.2.0", "3-0.3.0", "3-0.4.0", "3-0.5.0", "3-0.6.0", "3-0.7.0", "3-0.8.0")
+OF_FORMAT_3 = tuple(version for version in releases.COMMITS if str(version).startswith("3"))
 ALL += [pytest.param(v, n, marks=pytest.mark.slow) for v in OF_FORMAT_3 for n in stored.cases(3)]
 ALL += [(v, n) for v in OF_FORMAT_3[1:] for n in ("logical", "sparseloco", "best-accuracy")]
 TRICKLE = ("trickle", "two-level-trickle", "trickle-adamw", "trickle-three")
@@ -293,6 +293,22 @@ def test_the_events_of_an_own_loop_are_reported(release, call):
     assert call("report", "script", "-o", "report.html")[0] == 0
     (history,) = read_histories([Path("script")])
     assert [(e["step"], e["samples"]) for e in history.epochs] == [(6, 44), (12, 44), (18, 44)]
+
+
+@pytest.mark.parametrize("version", releases.RECORDED)
+def test_the_events_of_a_ddp_script_are_shown(release, call, version):
+    release(version)
+    events = Path("recorded/events.jsonl").read_text().splitlines()
+    *_, hosts = (event["hosts"] for event in map(json.loads, events) if event["event"] == "hosts")
+    code, out, _ = call("watch", "recorded")
+    assert code == 0 and "step 48" in out and "each host sent" in out
+    rows = [line.split() for line in out.splitlines()]
+    for name, host in zip("ab", hosts, strict=True):
+        assert [name, "1", f"{host['waiting_share']:.0%}"] in rows
+    assert call("report", "recorded")[0] == 0
+    assert "share of waiting" in Path("recorded/report.html").read_text().lower()
+    (history,) = read_histories([Path("recorded")])
+    assert history.newest["samples_done"] == 384
 
 
 def test_a_run_of_format_1_stays_on_the_cpu(release):

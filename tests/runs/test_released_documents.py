@@ -1,7 +1,8 @@
 """The commands and examples in the README and the docs of each release still work.
 
-The pages come from git. What today's pages hold word for word is left to test_documents.py,
-unless that leaves it to a cluster. What several releases share runs once.
+The pages come from git. What today's pages hold word for word is left to test_documents.py
+and the tests of the recorded pages, unless it needs other hosts. What several releases share runs
+once.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ from arignote.tools.doctor import self_test, without_ssh
 
 ROOT = Path(__file__).parents[2]
 RELEASES = ("ca5bfa8", "b4032a4", "e36254d8", "a5c4da92", "317d2b65", "1371dbc2", "7facc08c")
-RELEASES += ("e0b3fd42", "ea12dc66")
-PAGE = r"README\.md|CONTRIBUTING\.md|docs/[\w-]+\.md"
+RELEASES += ("e0b3fd42", "ea12dc66", "bd396e4a")
+PAGE = r"README\.md|CONTRIBUTING\.md|docs/(recipes/)?[\w-]+\.md"
 pytestmark = pytest.mark.slow
 
 ONLY_CHECKED = {
@@ -58,6 +59,7 @@ PLACEHOLDERS = {
     r"\b(DIR|SRC)\b": "photos",
     r"--data \.\.\.": "--data synthetic:3x32x32,10",
     r"/shared/": "shared/",
+    r"--copy ~/corpus": "--copy textfolder",
     # With a rule, the pages mean a script for DDP by this name, and otherwise an own loop.
     r"(--rule \S+) train\.py": r"\1 examples/ddp_digits.py",
     r" &$| [|>] .*": "",
@@ -91,7 +93,7 @@ def archive(release: str) -> tarfile.TarFile:
 def texts(release: str) -> dict[str, str]:
     """The pages and examples of a release, or today's if `release` is empty, by path."""
     if not release:
-        paths = [ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*.py")]
+        paths = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*.py")]
         return {str(path.relative_to(ROOT)): path.read_text() for path in paths}
     with archive(release) as tar:
         names = [name for name in tar.getnames() if name.endswith((".md", ".py"))]
@@ -230,8 +232,12 @@ def write_data(folder: Path) -> None:
     (folder / "hosts.txt").write_text("node1 slots=4\nnode2:4\n")
     torch.save({"1.weight": torch.zeros(128, 64)}, folder / "resnet18.pth")
     (folder / "bin").mkdir()
-    (folder / "bin/sbatch").write_text("#!/bin/sh\nbash -n && echo 1\n")
-    (folder / "bin/sbatch").chmod(0o755)
+    # Of the reader's own programs and scripts, only the names are checked.
+    for name, code in {"sbatch": "bash -n && echo 1", "trl": "", "axolotl": ""}.items():
+        (folder / "bin" / name).write_text(f"#!/bin/sh\n{code}\n")
+        (folder / "bin" / name).chmod(0o755)
+    for name in ("fixed.py", "evaluates.py", "run_clm.py"):
+        (folder / name).touch()
 
 
 @pytest.fixture(scope="module")
@@ -301,6 +307,7 @@ def only_check(folder: Path, monkeypatch, line: str) -> None:
         raise SystemExit(0)
 
     monkeypatch.chdir(folder)
+    monkeypatch.setenv("PATH", str(folder / "bin"), prepend=os.pathsep)
     for name in re.findall(r'"([A-Z_]+)"', line):
         monkeypatch.setenv(name, "made-up")
     monkeypatch.setattr(doctor, "examine", examine)

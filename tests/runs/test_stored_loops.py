@@ -1,10 +1,11 @@
 """What an own loop has saved since version 0.2.0; test_stored.py has the earlier releases."""
 
 import pytest
+import releases
 import stored
 from safetensors.torch import load_file
 
-LOOPS = {"3-0.2.0": 4} | {f"3-0.{minor}.0": 5 for minor in range(3, 8)}
+LOOPS = {name: 5 for name in releases.COMMITS if "-" in str(name)} | {"3-0.2.0": 4}
 """How many loops each release has saved."""
 WITH_THE_OLD_TRICKLE = """
 import os, runpy, sys
@@ -19,12 +20,13 @@ for version in {versions!r}:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(620)
 def test_an_own_loop_resumes_to_the_weights_of_each_release(cli):
     folders = [stored.unpack(version, cli.folder / version) for version in LOOPS]
     helpers = str(stored.FORMATS.parent / "support/helpers")
     script = WITH_THE_OLD_TRICKLE.format(helpers=helpers, versions=list(LOOPS))
     (cli.folder / "patched.py").write_text(script)
-    cli("run", "-n", "2", "--set", "launch.threads=1", "patched.py", "resume", timeout=220)
+    cli("run", "-n", "2", "--set", "launch.threads=1", "patched.py", "resume", timeout=600)
     for folder in folders:
         undisturbed = sorted((folder / "whole").iterdir())
         assert len(undisturbed) == LOOPS[folder.name]

@@ -22,8 +22,9 @@ def texts(folder):
     return {str(p.relative_to(folder)): p.read_text().strip() for p in paths if not p.is_dir()}
 write(f"{os.environ['HOMES']}/seen{rank}", json.dumps([texts(Path()), texts(Path(sys.argv[1]))]))
 """
-COMMITS = {"0.7.0": "c1ce300e", "0.8.0": "ea12dc66"}
+COMMITS = {"0.7.0": "c1ce300e", "0.8.0": "ea12dc66", "0.9.0": "bd396e4a"}
 SINCE_0_8 = pytest.mark.parametrize("version", list(COMMITS)[1:])
+SINCE_0_9 = pytest.mark.parametrize("version", list(COMMITS)[2:])
 SETTLED = {
     path: f"{Path(path).name} of step 2"
     for path in ("small", "fetched", "unfetched", "last/shard-here")
@@ -118,7 +119,9 @@ def run_again(site, interruption):
     assert seen == {path: (site.project / path).read_text().strip() for path in seen}
     assert not [path for path in site.project.rglob("*") if path.is_symlink()]
     assert not [*site.project.glob(".arignote/awaited-*"), *site.project.glob(".arignote/arriv*")]
-    # The copy of the outside folder has moved into its new mirror, and was not made again.
+    # A note that cannot be read would stay.
+    assert not list(site.project.glob(".arignote/runs/*"))
+    # The outside folder was not copied again. Before 0.9.0, its mirror had another name.
     copies = {path.parents[1] for path in places["mirror"].parent.glob("*/work/*")}
     assert len(copies) == 2 and copies & {places["mirror"], places["outside mirror"]} == {
         places["mirror"]
@@ -210,6 +213,18 @@ def test_the_files_that_a_release_had_in_flight_arrive(site, version, interrupti
     aside = {"both of 1", "open of step 2", "model of the user", "deleted of the user"}
     assert aside <= set(map(str.strip, kept))
     outside = stored_mirror.places(site)["outside"]
+    assert "result of step 2" in map(str.strip, texts(outside).values())
+
+
+@SINCE_0_9
+def test_the_note_of_a_release_leads_a_renamed_folder_to_its_mirrors(site, version):
+    restore(site, version, "power-cut")
+    outside = stored_mirror.places(site)["outside"]
+    site.customize(stored_mirror.WITHOUT_OUTSIDE)
+    site.project = site.project.rename(site.project.with_name("renamed"))
+    site.run("")
+    for path in ("last/shard1.pt", "model", "new/only"):
+        assert (site.project / path).read_text().strip() == f"{Path(path).name} of step 2"
     assert "result of step 2" in map(str.strip, texts(outside).values())
 
 

@@ -17,9 +17,12 @@ COMMITS = {
     "3-0.6.0": "7facc08c",
     "3-0.7.0": "e0b3fd42",
     "3-0.8.0": "ea12dc66",
+    "3-0.9.0": "bd396e4a",
 }
 """By what follows `format-` in the archive's name. 3 is format 3 as it was before its release."""
 NEWEST = list(COMMITS)[-1]
+RECORDED = list(COMMITS)[list(COMMITS).index("3-0.9.0") :]
+"""These archives have the events of a DDP script."""
 
 _MUON = {"optimizer.name": "muon", "optimizer.learning_rate": 0.01}
 _ADAMW = {
@@ -62,7 +65,7 @@ ADDED["3-0.4.0"] = ADDED["3-0.3.0"] | {
 ADDED["3-0.5.0"] = ADDED["3-0.4.0"] | {
     "trickle-bands": {"run.rule": "trickle:one_in=200,delay=2", **_ADAMW},
 }
-ADDED["3-0.8.0"] = ADDED["3-0.7.0"] = ADDED["3-0.6.0"] = ADDED["3-0.5.0"]
+ADDED["3-0.9.0"] = ADDED["3-0.8.0"] = ADDED["3-0.7.0"] = ADDED["3-0.6.0"] = ADDED["3-0.5.0"]
 
 
 def cases(release: int | str) -> dict[str, dict[str, Any]]:

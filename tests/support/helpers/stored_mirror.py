@@ -119,8 +119,9 @@ INTERRUPTIONS = {
 def places(site):
     """Return the working folder and an outside one, and their mirrors' folders on `me@b`."""
 
-    def mirror_of(folder):
-        key = hashlib.sha256(ascii([platform.node(), str(folder), "me@b"]).encode()).hexdigest()
+    def mirror_of(folder, *title):
+        words = [platform.node(), str(folder), "me@b", *title]
+        key = hashlib.sha256(ascii(words).encode()).hexdigest()
         return site.homes / f"b/.cache/arignote/mirrors/{key[:10]}-1"
 
     outside = site.project.with_name(OUTSIDE)
@@ -129,28 +130,52 @@ def places(site):
         "mirror": mirror_of(site.project),
         "outside": outside,
         "outside mirror": mirror_of(outside),
+        "outside mirror since 0.9.0": mirror_of(outside.parent, f"{OUTSIDE}/"),
     }
+
+
+def _placeholders(site, place):
+    """Return the paths that differ between sites, by their placeholders in this place's files.
+
+    Each path comes before the folders above it.
+    """
+    folders, above = places(site), site.project.parent
+    paths = {"top": folders[place], **folders, "site": above, "work": f"work/{above.name}"}
+    return {f"{{{name}}}": str(path) for name, path in paths.items()}
+
+
+def _filled(text, placeholders):
+    for placeholder, path in placeholders.items():
+        text = text.replace(placeholder, path)
+    return text
+
+
+def _portable(text, placeholders):
+    for placeholder, path in placeholders.items():
+        text = text.replace(path, placeholder)
+    return text
 
 
 def restore(site, stem):
     """Put the stored files into the site, with their modes and times."""
     stored = json.loads((RELEASES / f"{stem}.json").read_text())
     for place in stored:
-        top = places(site)[place]
+        top, placeholders = places(site)[place], _placeholders(site, place)
         top.mkdir(parents=True, exist_ok=True)
-        for name, entry in stored[place].items():
+        entries = {_filled(name, placeholders): entry for name, entry in stored[place].items()}
+        for name, entry in entries.items():
             if "link" in entry:
-                (top / name).symlink_to(entry["link"].replace("{top}", str(top)))
+                (top / name).symlink_to(_filled(entry["link"], placeholders))
                 continue
             if "base64" in entry:
                 (top / name).write_bytes(base64.b64decode(entry["base64"]))
             elif "text" in entry:
-                text = entry["text"].replace("{top}", str(top))
+                text = _filled(entry["text"], placeholders)
                 (top / name).write_text(text + " " * entry.get("spaces", 0))
             else:
                 (top / name).mkdir()
             (top / name).chmod(entry["mode"])
-        for name, entry in stored[place].items():
+        for name, entry in entries.items():
             os.utime(top / name, ns=(entry["mtime_ns"],) * 2, follow_symlinks=False)
 
 
@@ -175,18 +200,18 @@ def _site_of(clone, top):
     return site
 
 
-def _entry(path, top):
-    status = path.lstat()
+def _entry(path, placeholders):
+    status, top = path.lstat(), placeholders["{top}"].encode()
     entry = {"mtime_ns": status.st_mtime_ns, "mode": status.st_mode & 0o777}
     if path.is_symlink():
-        return entry | {"link": str(path.readlink()).replace(str(top), "{top}")}
+        return entry | {"link": _portable(str(path.readlink()), placeholders)}
     if not path.is_file():
         return entry
     try:
-        whole = path.read_text().replace(str(top), "{top}")
+        whole = _portable(path.read_text(), placeholders)
     except UnicodeDecodeError:
         # The trees hold the placeholders' targets. Their lengths count, but their folder does not.
-        content = path.read_bytes().replace(bytes(top), b"/".ljust(len(bytes(top)), b"x"))
+        content = path.read_bytes().replace(top, b"/".ljust(len(top), b"x"))
         return entry | {"base64": base64.b64encode(content).decode()}
     text = whole.rstrip(" ")
     return entry | {"text": text} | ({} if text == whole else {"spaces": len(whole) - len(text)})
@@ -214,6 +239,7 @@ def _leave_mirror(site):
             run.kill()
         while site.processes():
             time.sleep(0.1)
+    assert not (site.project / "checkpoint-2").exists(), "the kill came too late: run this again"
     assert (places(site)["mirror"] / "record.json").exists()
     return places(site)
 
@@ -252,16 +278,16 @@ def _interrupt(site, interruption, version):
 def _write(kind, leave, top):
     if (file := RELEASES / f"{kind}-{arignote.__version__}.json").exists():
         return
-    stored = {
-        place: {
-            str(path.relative_to(folder)): _entry(path, folder)
-            for path in sorted(folder.rglob("*"))
-        }
-        for place, folder in leave(_site_of(Path(arignote.__file__).parents[2], top)).items()
-        if folder.exists()
-    }
+    site, stored = _site_of(Path(arignote.__file__).parents[2], top), {}
+    for place, folder in leave(site).items():
+        if folder.exists():
+            placeholders = _placeholders(site, place)
+            stored[place] = {
+                _portable(str(path.relative_to(folder)), placeholders): _entry(path, placeholders)
+                for path in sorted(folder.rglob("*"))
+            }
     text = json.dumps(stored, indent=1)
-    assert str(top) not in text and sys.prefix not in text
+    assert top.name not in text and sys.prefix not in text
     file.write_text(f"{text}\n")
 
 
