@@ -3,6 +3,7 @@
 import json
 import os
 import platform
+import re
 import subprocess
 import sys
 from dataclasses import replace
@@ -303,10 +304,11 @@ def test_the_events_of_a_ddp_script_are_shown(release, call, version):
     code, out, _ = call("watch", "recorded")
     assert code == 0 and "step 48" in out and "each host sent" in out
     rows = [line.split() for line in out.splitlines()]
-    for name, host in zip("ab", hosts, strict=True):
-        assert [name, "1", f"{host['waiting_share']:.0%}"] in rows
     assert call("report", "recorded")[0] == 0
-    assert "share of waiting" in Path("recorded/report.html").read_text().lower()
+    cells = re.sub(r"(<[^>]*>|\s)+", " ", Path("recorded/report.html").read_text())
+    for name, host in zip("ab", hosts, strict=True):
+        row = [name, "1", f"{host['waiting_share']:.0%}"]
+        assert row in rows and f" {' '.join(row)} " in cells
     (history,) = read_histories([Path("recorded")])
     assert history.newest["samples_done"] == 384
 
