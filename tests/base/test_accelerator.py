@@ -28,7 +28,7 @@ KNOW_THE_WORD = {
     # These check the driver and its files, without torch.
     *("ssh/python/compatibility.py", "ssh/python/libraries.py"),
     *("ssh/checks.py", "ssh/facts.py", "ssh/protocol/agent.py", "ssh/host/environment.py"),
-    *("ssh/python/triton_module.py", "ssh/worker/external_uses.py"),
+    *("ssh/python/triton_module.py", "ssh/worker/outside_uses.py"),
     "unchanged/frameworks/ultralytics.py",  # it only has DDP on such devices
     "unchanged/precompile.py",  # the name in torch's version.py
     "unchanged/frameworks/accelerate.py",  # the name in torch's version.py

@@ -10,7 +10,7 @@ import pytest
 
 from arignote.ssh.disk import hub_cache, privacy
 from arignote.ssh.files.argument_paths import paths_in, rewritten
-from arignote.ssh.files.external_roots import one_root
+from arignote.ssh.files.outside_roots import one_root
 
 READ = """
 def read(path):

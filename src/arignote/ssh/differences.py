@@ -15,13 +15,13 @@ from arignote.ssh.connection import Event
 from arignote.ssh.disk import hub_cache, privacy
 from arignote.ssh.files import missing, shards
 from arignote.ssh.files.argument_paths import is_folder
-from arignote.ssh.files.external_roots import ExternalRoot, measure
+from arignote.ssh.files.outside_roots import OutsideRoot, measure
 from arignote.ssh.files.path_names import PathNames, with_tilde
 from arignote.ssh.files.unshared import HERE, MissingPath, Unshared, Use
 from arignote.ssh.host.command import is_shell_script
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
-from arignote.ssh.worker.external_uses import LISTS, READS
+from arignote.ssh.worker.outside_uses import LISTS, READS
 
 _MOST_LINES = 10
 """We name so many paths of each kind, since a data set may have thousands of folders."""
@@ -69,7 +69,7 @@ class Differences:
         here = PathNames(Path.cwd(), str(Path.cwd()), str(Path.home()), {})
         self._names, self._known = {HERE: here, **names}, list(known)
         self._commands.clear()
-        agents = {name: self._hosts.by_name[name].agent.external for name in names}
+        agents = {name: self._hosts.by_name[name].agent.outside for name in names}
         self._unshared = Unshared(agents, self._names, self._tell) if names else None
 
     def hear(self, event: Event) -> None:
@@ -153,11 +153,9 @@ class Differences:
         )
         if missed.owner != HERE:
             return whole
-        external = self._hosts.by_name[host].agent.external
+        outside = self._hosts.by_name[host].agent.outside
         for folder in whole.parents:
-            if self._is_too_broad(folder) or external.has_old_files(
-                self._names[host].usual(folder)
-            ):
+            if self._is_too_broad(folder) or outside.has_old_files(self._names[host].usual(folder)):
                 break
             # A project may have a folder `models`, with its other files beside that.
             if not _COLLECTION.fullmatch(str(folder)):
@@ -180,7 +178,7 @@ class Differences:
         )
 
     def _fits(self, folder: Path) -> bool:
-        scan = ExternalRoot([folder], folder).scan()
+        scan = OutsideRoot([folder], folder).scan()
         return (
             measure(
                 scan,

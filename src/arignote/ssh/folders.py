@@ -22,9 +22,9 @@ from arignote.ssh.disk.old_placeholders import repair
 from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.tree import Scan, Tree
 from arignote.ssh.files import checkpoints, missing, refusals, shards
-from arignote.ssh.files.external_paths import ExternalPaths
 from arignote.ssh.files.hub_copies import HubCopies
 from arignote.ssh.files.mirror_set import MirrorSet
+from arignote.ssh.files.outside_paths import OutsidePaths
 from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.files.run_notes import Noted, RunNote
 from arignote.ssh.host import command
@@ -55,7 +55,7 @@ class Folders:
         self._run = uuid.uuid4().hex
         self._copies = MirrorSet(hosts, console, Original.of_working(self.root), [], self._run)
         self._note = RunNote(self.root, self._run)
-        self._external = self._external_for([])
+        self._outside = self._outside_for([])
         self._hub = HubCopies(hosts, console, job.words, self._variables_for, self._most_gb)
         self._errors: dict[str, bytes] = {}
         """The end of what the workers of each host have printed to stderr."""
@@ -74,7 +74,7 @@ class Folders:
     @property
     def remarked(self) -> list[Path]:
         """The outside paths of which a line has said that they are missing or differ."""
-        return [*self._external.remarked, *map(Path, self._external.left_out())]
+        return [*self._outside.remarked, *map(Path, self._outside.left_out())]
 
     @property
     def unreturned(self) -> dict[str, list[str]]:
@@ -86,7 +86,7 @@ class Folders:
 
     @property
     def _all_copies(self) -> list[MirrorSet]:
-        return [copies for copies in (self._copies, *self._external.copies) if copies.names]
+        return [copies for copies in (self._copies, *self._outside.copies) if copies.names]
 
     @property
     def _remote(self) -> list[str]:
@@ -138,7 +138,7 @@ class Folders:
         self._saves = earlier.saves
         self.move_half_written(0)
         # A host that mounts the working folder may still lack the paths of `--copy`.
-        self._external = self._external_for(self._remote if self._job.copies else self.mirrored)
+        self._outside = self._outside_for(self._remote if self._job.copies else self.mirrored)
 
     def enter(self) -> None:
         """Let each new agent enter its folder."""
@@ -146,7 +146,7 @@ class Folders:
 
     def send(self, *, is_first: bool) -> None:
         """Make all mirrors equal to the user's folder, and to what it needs from outside."""
-        uncopied = [name for name in self._remote if name not in self._external.names]
+        uncopied = [name for name in self._remote if name not in self._outside.names]
         if is_first and uncopied:
             for line in missing.about_arguments(
                 self._hosts, uncopied, self.root, self._job.words[1:]
@@ -154,9 +154,9 @@ class Folders:
                 self._console.remark(line)
         repair(self.root)
         if not self.mirrored:
-            self._external.compare({})
+            self._outside.compare({})
             shards.check(self.root)
-            self._send_external(is_first=is_first)
+            self._send_outside(is_first=is_first)
             return
         if names := self._scan(is_first=is_first):
             self._recover(self._copies, names)
@@ -165,18 +165,18 @@ class Folders:
             self._scan(is_first=is_first)
         self._copies.compare(
             has_own_caches=bool(self._sharing),
-            retarget=self._external.compare,
-            lazy=self._copies.lazy if self._external.allows_lazy else (),
+            retarget=self._outside.compare,
+            lazy=self._copies.lazy if self._outside.allows_lazy else (),
         )
         shards.check(self.root)
         self._copies.send()
-        self._send_external(is_first=is_first)
+        self._send_outside(is_first=is_first)
         self._hub.send(self.mirrored)
 
     def words_for(self, name: str) -> Sequence[str]:
         """Return the script and its arguments, with the paths that hold on this host."""
-        if name in self._external.names:
-            return self._external.words_for(name, self.paths[name])
+        if name in self._outside.names:
+            return self._outside.words_for(name, self.paths[name])
         return self._job.words
 
     def begin(self, placed: Sequence[Host]) -> None:
@@ -213,7 +213,7 @@ class Folders:
                 "redirects": redirects,
             }
         originals = {self.paths[name]: WORKING} | originals if self.mirrored else originals
-        outside = self._external.setup_for(name, self.path_names().get(name))
+        outside = self._outside.setup_for(name, self.path_names().get(name))
         return (
             setup
             | self._setups[name]
@@ -305,7 +305,7 @@ class Folders:
                 self._note.save(self._noted())
         self._note_saves_on([name for name in names if name in self.mirrored])
         if is_last:
-            self._external.name_unshared_writes()
+            self._outside.name_unshared_writes()
 
     def close(self) -> None:
         """Stop following the user's folders."""
@@ -376,9 +376,9 @@ class Folders:
             for path in paths:
                 self.note_save(name, {"path": path})
 
-    def _external_for(self, names: Sequence[str]) -> ExternalPaths:
+    def _outside_for(self, names: Sequence[str]) -> OutsidePaths:
         words = self._job.words
-        external = ExternalPaths(
+        outside = OutsidePaths(
             self._hosts,
             self._console,
             self.root,
@@ -389,30 +389,30 @@ class Folders:
             self._most_gb,
             self._job.copies,
         )
-        external.allows_lazy, external.recover = not command.is_shell_script(words), self._recover
-        return external
+        outside.allows_lazy, outside.recover = not command.is_shell_script(words), self._recover
+        return outside
 
     def _mirrors_on(self, name: str) -> dict[str, str]:
         """Return a host's mirrors of outside folders, each with the user's path of that folder."""
-        return {c.paths[name]: str(c.root) for c in self._external.copies if name in c.names}
+        return {c.paths[name]: str(c.root) for c in self._outside.copies if name in c.names}
 
     def _originals(self, name: str) -> dict[str, str]:
-        return self._external.originals(name) if name in self._external.names else {}
+        return self._outside.originals(name) if name in self._outside.names else {}
 
     def _redirects(self, name: str) -> dict[str, str]:
-        if name not in self._external.names:
+        if name not in self._outside.names:
             return {}
-        return self._external.redirects(name, self.path_names()[name])
+        return self._outside.redirects(name, self.path_names()[name])
 
-    def _send_external(self, *, is_first: bool) -> None:
+    def _send_outside(self, *, is_first: bool) -> None:
         if is_first:
             self._name_left_out()
-        self._external.send()
+        self._outside.send()
         self._hosts.each(
             lambda connection: connection.agent.host.add_usual_names(
                 self._redirects(connection.name)
             ),
-            self._external.names if self._job.copies else (),
+            self._outside.names if self._job.copies else (),
         )
 
     def _variables_for(self, name: str) -> dict[str, dict[str, str]]:
@@ -420,7 +420,7 @@ class Folders:
         return {key: moved(some, str(self.root), self.paths[name]) for key, some in given.items()}
 
     def _name_left_out(self) -> None:
-        if left_out := sorted((self._copies.left_out | self._external.left_out()).items()):
+        if left_out := sorted((self._copies.left_out | self._outside.left_out()).items()):
             more = len(left_out) - _MOST_NAMED
             self._console.remark(
                 "the copy leaves out "
@@ -433,8 +433,8 @@ class Folders:
         name = connection.name
         if self._entered.get(name) is connection:
             return
-        if name in self._external.names:
-            self._external.open(connection)
+        if name in self._outside.names:
+            self._outside.open(connection)
         if name in self.mirrored:
             self._copies.open(connection)
             self.paths[name] = self._copies.paths[name]

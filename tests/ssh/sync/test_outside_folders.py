@@ -10,7 +10,7 @@ import pytest
 from arignote.ssh.disk.listing import entry_at
 from arignote.ssh.disk.privacy import why_it_stays
 from arignote.ssh.disk.tree import names_in
-from arignote.ssh.files.external_roots import ExternalScan
+from arignote.ssh.files.outside_roots import OutsideScan
 from arignote.ssh.worker.scope import Scope
 
 LARGE = "x" * 200_000
@@ -212,7 +212,7 @@ assert not any(Path("/proc/self/cwd/.arignote").glob("arriving*"))
 def test_a_token_stays_if_its_folder_is_copied_from_the_top(tmp_path, monkeypatch):
     monkeypatch.setenv("HF_HOME", str(make(tmp_path, {"token": "", "other": ""})))
     path = str(tmp_path)[1:]
-    found = dict(ExternalScan(Path("/"), Scope([path])).folders())
+    found = dict(OutsideScan(Path("/"), Scope([path])).folders())
     assert names_in(found[f"{path}/"]) == ["other"]
     assert why_it_stays(Path("/"), f"{path}/token", entry_at(tmp_path, "token"))
 

@@ -53,7 +53,7 @@ class Scan:
         left_out: the paths that the filter has left out, each with the reason.
         caches: the paths of the caches, which no listing has.
         symlinks: the targets of the links that lead outside, and were kept.
-        followed: the inodes of the links that are listed as their targets; see `ExternalScan`.
+        followed: the inodes of the links that are listed as their targets; see `OutsideScan`.
         hard_linked: some of the files that have several names.
         before_reading: is called with each folder, which lets a watch begin in time.
     """

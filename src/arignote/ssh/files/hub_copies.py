@@ -17,8 +17,8 @@ from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.listing import Type
 from arignote.ssh.disk.privacy import why_it_stays
 from arignote.ssh.files import refusals
-from arignote.ssh.files.external_roots import ExternalRoot
 from arignote.ssh.files.mirror_set import send_files
+from arignote.ssh.files.outside_roots import OutsideRoot
 from arignote.ssh.hosts import Hosts
 
 
@@ -66,7 +66,7 @@ class HubCopies:
                 if snapshot.name in (self._ids or ())
             ),
         }
-        listed = dict(ExternalRoot([root], root).scan().folders())
+        listed = dict(OutsideRoot([root], root).scan().folders())
         # A link that has stayed one leads to a blob of this entry.
         sizes = {
             path: (root / path).stat().st_size
@@ -79,7 +79,7 @@ class HubCopies:
 
         def ask(connection: AgentConnection) -> list[str] | None:
             variables = self._variables(connection.name)
-            return connection.agent.external.lacks_in_hub(
+            return connection.agent.outside.lacks_in_hub(
                 cache, entry, list(sizes), refs, **variables
             )
 
@@ -101,13 +101,13 @@ class HubCopies:
                 files[name] = wanted
         if files:
             stages = self._hosts.each(
-                lambda connection: connection.agent.external.stage_for_hub(
+                lambda connection: connection.agent.outside.stage_for_hub(
                     list(files[connection.name])
                 ),
                 files,
             )
             send_files(self._hosts, self._console, root, files, stages, title)
-            self._hosts.each(lambda connection: connection.agent.external.add_to_hub(), files)
+            self._hosts.each(lambda connection: connection.agent.outside.add_to_hub(), files)
 
     def _say(self, line: str) -> None:
         if line not in self._said:

@@ -153,11 +153,11 @@ class MirrorSet:
         for line in filter(None, self._hosts.each(prepare, self.names).values()):
             self._console.say(line)
 
-    def send(self, external: str = "") -> None:
-        """Send the files that `compare` has found; see `send_files` for `external`."""
+    def send(self, outside: str = "") -> None:
+        """Send the files that `compare` has found; see `send_files` for `outside`."""
         # The hosts answer in any order, and the line about the copy must not follow that.
         if files := {name: some for name in self.names if (some := self._files.get(name))}:
-            send_files(self._hosts, self._console, self.root, files, self.paths, external)
+            send_files(self._hosts, self._console, self.root, files, self.paths, outside)
         self._hosts.each(
             lambda connection: connection.agent.mirrors.commit(
                 self._key, self._withheld[connection.name]
@@ -193,16 +193,16 @@ def send_files(
     root: Path,
     files: Mapping[str, Mapping[str, int]],
     folders: Mapping[str, str],
-    external: str,
+    outside: str,
 ) -> None:
     """Send each host its `files` of `root`, which are given with their sizes, into its folder.
 
     Args:
-        external: the name of what we send, unless it is the working folder.
+        outside: the name of what we send, unless it is the working folder.
     """
     sizes = {name: sum(some.values()) for name, some in files.items()}
     count = quantity(len({path for some in files.values() for path in some}), "file")
-    what, way = external or f"{count} of this folder", f"to {shorten(list(files))}"
+    what, way = outside or f"{count} of this folder", f"to {shorten(list(files))}"
 
     def send(connection: AgentConnection) -> None:
         if (program := next(filter(shutil.which, connection.facts.programs), None)) is None:
@@ -211,7 +211,7 @@ def send_files(
                 f"apt install rsync` on both; {refusals.NO_COPY}"
             )
         paths, there = list(files[connection.name]), folders[connection.name]
-        upload(connection, program, paths, root, there, advance, follows_symlinks=bool(external))
+        upload(connection, program, paths, root, there, advance, follows_symlinks=bool(outside))
 
     with console.progress(f"sending {what} {way}", sum(sizes.values())) as advance:
         hosts.each(send, files)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.listing import OURS, is_plain
-from arignote.ssh.files.external_roots import nearest_folder
+from arignote.ssh.files.outside_roots import nearest_folder
 from arignote.ssh.hosts import Hosts
 
 

@@ -12,9 +12,9 @@ from arignote.ssh.disk.listing import entry_at, is_plain, is_same
 from arignote.ssh.disk.presence import examine
 from arignote.ssh.disk.tree import Tree
 from arignote.ssh.files import refusals, shards
-from arignote.ssh.files.external_roots import ExternalRoot, fingerprint
+from arignote.ssh.files.outside_roots import OutsideRoot, fingerprint
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.protocol.agent import External
+from arignote.ssh.protocol.agent import Outside
 
 _MOST_COMPARED = 64
 """Of a host's own shards, we compare the newest."""
@@ -33,12 +33,12 @@ class OwnPaths:
     """The paths that the host has as the user has written them."""
 
     @property
-    def _agent(self) -> External:
-        return self.hosts.by_name[self.name].agent.external
+    def _agent(self) -> Outside:
+        return self.hosts.by_name[self.name].agent.outside
 
-    def has_same(self, external: ExternalRoot) -> bool:
+    def has_same(self, outside: OutsideRoot) -> bool:
         """Return whether all files are equal. Two versions of some weights have the same size."""
-        here, there = [*map(str, external.paths)], [self.real[path] for path in external.paths]
+        here, there = [*map(str, outside.paths)], [self.real[path] for path in outside.paths]
 
         def is_equal(*, reads: bool) -> bool:
             ours, theirs = self.hosts.beside(
@@ -50,12 +50,12 @@ class OwnPaths:
 
         return is_equal(reads=False) or is_equal(reads=True)
 
-    def differing_shards(self, external: ExternalRoot, found: Tree) -> list[str]:
+    def differing_shards(self, outside: OutsideRoot, found: Tree) -> list[str]:
         """Return their names. Each host may have kept its own worker's, with the same sizes."""
         entries, pairs = shards.in_tree(found), {}
         newest = sorted(entries, key=lambda path: -entries[path].mtime_ns)[:_MOST_COMPARED]
-        for path in (external.root / path for path in newest):
-            top = next(filter(external.paths.__contains__, (path, *path.parents)))
+        for path in (outside.root / path for path in newest):
+            top = next(filter(outside.paths.__contains__, (path, *path.parents)))
             pairs[path] = str(self.real[top] / path.relative_to(top))
         ours, answers = self.hosts.beside(
             lambda: [examine([str(path)], 0, lists=False) for path in pairs],

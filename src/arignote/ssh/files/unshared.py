@@ -1,6 +1,6 @@
 """Name a path outside the working folder that a worker needs, and that only another host has.
 
-The workers report what they miss, list, read and write there (`worker/external_uses.py`). We then
+The workers report what they miss, list, read and write there (`worker/outside_uses.py`). We then
 ask all hosts what they have at that path. Nothing is ever copied because a host has asked for it.
 """
 
@@ -20,8 +20,8 @@ from arignote.ssh.disk import privacy
 from arignote.ssh.disk.listing import file_time_ns
 from arignote.ssh.disk.presence import Presence, counts, examine
 from arignote.ssh.files.path_names import PathNames
-from arignote.ssh.protocol.agent import External
-from arignote.ssh.worker.external_uses import LISTS, MISSES, READS, WRITES
+from arignote.ssh.protocol.agent import Outside
+from arignote.ssh.worker.outside_uses import LISTS, MISSES, READS, WRITES
 
 HERE = "this host"
 _GRACE_SECONDS = 2.0
@@ -62,7 +62,7 @@ class Unshared:
 
     def __init__(
         self,
-        agents: Mapping[str, External],
+        agents: Mapping[str, Outside],
         names: Mapping[str, PathNames],
         tell: Callable[[MissingPath], None],
     ) -> None:

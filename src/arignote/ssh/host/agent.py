@@ -39,7 +39,7 @@ class Agent:
         self._calls.servers[""] = Server[protocol.Agent](protocol.Agent, self)
         self.host, self.port, self.transfer = Machine(), ports.Port(), Receiver(channel)
         self.mirrors = Files(self._calls, self._give_up)
-        self.external = self.mirrors.external
+        self.outside = self.mirrors.outside
         self.torchrun = Torchrun(channel, self.mirrors)
 
     def serve(self) -> NoReturn:

@@ -18,7 +18,7 @@ from arignote.ssh.disk.staging import Staging
 from arignote.ssh.disk.watch import Writes
 from arignote.ssh.files.mirror import Mirror
 from arignote.ssh.files.mirror_store import adopt, open_mirror, prune, reopen_mirror
-from arignote.ssh.host.external_paths import ExternalPaths
+from arignote.ssh.host.outside_paths import OutsidePaths
 from arignote.ssh.protocol.agent import (
     Leftover,
     MirrorName,
@@ -54,7 +54,7 @@ class Files(Mirrors):
         self._mirrors: dict[str, Mirror] = {}
         self._services: dict[str, Service] = {}
         self.control_folder: Path | None = None
-        self.external = ExternalPaths()
+        self.outside = OutsidePaths()
         self._is_following = False
         self._forwarding = stub(Workers, calls.call)
 
@@ -139,7 +139,7 @@ class Files(Mirrors):
         return [str(symlink.readlink()) for symlink in self._mirrors[key].saves.iterdir()]
 
     def end_services(self) -> None:
-        self.external.close()
+        self.outside.close()
         services = dict(self._services)
         for key, service in services.items():
             self._calls.servers.pop(key, None)

@@ -89,7 +89,7 @@ class Torchrun(protocol.Torchrun):
             folder.rmdir()
             folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-", dir="/tmp"))
         self._files.control_folder = folder
-        self._files.external.started_ns = time.time_ns()
+        self._files.outside.started_ns = time.time_ns()
         (folder / REPORTS).touch()
         if files is not None:
             files = dict(files)

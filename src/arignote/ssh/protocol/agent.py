@@ -255,8 +255,8 @@ class Mirrors(Protocol):
         """Let the workers know that files fill the link."""
 
 
-class External(Protocol):
-    """The paths outside the working folder. `host/external_paths.py` answers."""
+class Outside(Protocol):
+    """The paths outside the working folder. `host/outside_paths.py` answers."""
 
     @in_turn
     def file_time(self) -> int:
@@ -360,7 +360,7 @@ class Agent(Protocol):
     def mirrors(self) -> Mirrors: ...
 
     @property
-    def external(self) -> External: ...
+    def outside(self) -> Outside: ...
 
     @property
     def torchrun(self) -> Torchrun: ...

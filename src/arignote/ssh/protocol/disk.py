@@ -35,7 +35,7 @@ class Remains(NamedTuple):
     """What a mirror has not published when its workers have ended."""
 
     incomplete: list[Change]
-    external: list[tuple[str, str]]
+    outside: list[tuple[str, str]]
     """The alias and the path of each file that was written outside the mirror."""
 
 

@@ -82,7 +82,7 @@ class FinalMerge:
             self.incomplete += [
                 self._broker.checked(disk, version) for version in answer.incomplete
             ]
-            return answer.external
+            return answer.outside
 
         names = self._session.names
         found = self._hosts.each(

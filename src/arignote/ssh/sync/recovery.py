@@ -14,7 +14,7 @@ from arignote.ssh.disk.listing import is_same
 from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.tree import Scan
 from arignote.ssh.disk.watch import Writes
-from arignote.ssh.files.external_roots import ExternalScan
+from arignote.ssh.files.outside_roots import OutsideScan
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.protocol.agent import Leftover, WriteState
 from arignote.ssh.sync.final_merge import FinalMerge
@@ -26,7 +26,7 @@ from arignote.ssh.sync.traffic import clock_ahead
 def scan_of(original: Original) -> Scan:
     """Return a listing of all that another host may have changed in a folder."""
     root, scope = original.root, original.scope
-    return Scan(root, is_filtered=False) if scope.is_whole else ExternalScan(root, scope)
+    return Scan(root, is_filtered=False) if scope.is_whole else OutsideScan(root, scope)
 
 
 def recover(hosts: Hosts, console: Console, original: Original, names: Sequence[str]) -> set[str]:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
-from arignote.ssh.worker.external_uses import LISTS
+from arignote.ssh.worker.outside_uses import LISTS
 from arignote.ssh.worker.paths import Paths
 from arignote.ssh.worker.protocol import Access
 
@@ -66,7 +66,7 @@ class Listings:
         if not (whole := self._paths.real(path)):
             return None
         if not self._paths.catch_up(whole, None, Access.LIST):
-            self._paths.external.note(LISTS, path)
+            self._paths.uses.note(LISTS, path)
         for root, original in self._paths.agent.originals.items():
             if f"{whole}/".startswith(f"{root}/"):
                 return original, f"{whole}/"[len(root) + 1 :]

@@ -15,9 +15,9 @@ from typing import Any
 
 from arignote.ssh.worker import agent_client
 from arignote.ssh.worker.agent_client import Agent
-from arignote.ssh.worker.external_uses import MISSES, READS, WRITES, ExternalUses
 from arignote.ssh.worker.mappings import Mappings
 from arignote.ssh.worker.outside import Outside
+from arignote.ssh.worker.outside_uses import MISSES, READS, WRITES, OutsideUses
 from arignote.ssh.worker.placeholders import is_placeholder
 from arignote.ssh.worker.protocol import Access
 
@@ -34,7 +34,7 @@ class Paths:
     def __init__(self, agent: Agent) -> None:
         self.agent = agent
         self.outside = Outside(agent.outside)
-        self.external = ExternalUses(agent.root, self.real, self._is_copied)
+        self.uses = OutsideUses(agent.root, self.real, self._is_copied)
         self._mappings = Mappings([f"{agent.root}/", *(one.top for one in self.outside.folders)])
         self._muted: dict[tuple[Access, str], float] = {}
         self._read: dict[tuple[str, str], set[str]] = defaultdict(set)
@@ -113,7 +113,7 @@ class Paths:
         """Wait for other hosts' changes to a path; return whether a cycle has it."""
         if (own := self.within(self.real(path, dir_fd))) is None:
             if access in (Access.LOOK, Access.READ) and dir_fd is None and not _exists(path):
-                self.external.note(MISSES, path)
+                self.uses.note(MISSES, path)
             return False
         kind = access, _top_of(own)
         is_muted = self._muted.get(kind, 0) > time.monotonic()
@@ -128,7 +128,7 @@ class Paths:
         text = os.fsdecode(path).removeprefix(f"{self.agent.root}/").removeprefix("./")
         if text.endswith(_UNCHECKED):
             return
-        self.external.note(READS, path)
+        self.uses.note(READS, path)
         if text.startswith("/"):
             found = self.outside.find(text) if self.outside.folders else None
             text = f"/{found[0]}/{found[1]}" if found else ""
@@ -149,7 +149,7 @@ class Paths:
         if isinstance(path, int) or not (whole := self.real(path, dir_fd)):
             return
         if (own := self.within(whole)) is None:
-            self.external.note(WRITES, path if dir_fd is None else whole)
+            self.uses.note(WRITES, path if dir_fd is None else whole)
             return
         self.agent.disk.before_write(own, mode)
         self.find_folder(os.path.dirname(whole))

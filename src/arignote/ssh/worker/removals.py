@@ -14,7 +14,7 @@ from functools import partial, wraps
 from typing import Any
 
 from arignote.base.internals import registry
-from arignote.ssh.worker.external_uses import WRITES
+from arignote.ssh.worker.outside_uses import WRITES
 from arignote.ssh.worker.paths import Paths
 from arignote.ssh.worker.replacing import replace
 
@@ -86,7 +86,7 @@ def _rename(paths: Paths, original: Function) -> Function:
             if not (paths.has_raced(old) and os.path.lexists(new)):
                 raise
         if not target:
-            paths.external.note(WRITES, new)
+            paths.uses.note(WRITES, new)
         if source and must_wait:
             paths.agent.disk.after_move(source)
 

@@ -1,4 +1,4 @@
-"""The mirrors of one external root: list it under a watch, and tell the workers its names."""
+"""The mirrors of one outside root: list it under a watch, and tell the workers its names."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.tree import Tree, unpacked
 from arignote.ssh.files import new_paths
 from arignote.ssh.files.argument_paths import is_folder
-from arignote.ssh.files.external_roots import ExternalRoot, Measured, measure
 from arignote.ssh.files.mirror_set import NEW, MirrorSet, name_for
+from arignote.ssh.files.outside_roots import Measured, OutsideRoot, measure
 from arignote.ssh.hosts import Hosts
 
 
-class ExternalMirrors(MirrorSet):
+class OutsideMirrors(MirrorSet):
     """They are on no host until `create`.
 
     Args:
@@ -29,7 +29,7 @@ class ExternalMirrors(MirrorSet):
         self,
         hosts: Hosts,
         console: Console,
-        external: ExternalRoot,
+        outside: OutsideRoot,
         key: str,
         run: str,
         most_gb: float,
@@ -37,18 +37,16 @@ class ExternalMirrors(MirrorSet):
         allows_lazy: bool,
     ) -> None:
         folder = (
-            external.whole
-            if external.whole in external.paths and is_folder(external.whole)
-            else None
+            outside.whole if outside.whole in outside.paths and is_folder(outside.whole) else None
         )
-        title = f"{folder.name}/" if folder else NEW if external.is_new else ""
-        original = Original(key, external.root, external.scope, Path.cwd())
+        title = f"{folder.name}/" if folder else NEW if outside.is_new else ""
+        original = Original(key, outside.root, outside.scope, Path.cwd())
         super().__init__(hosts, console, original, [], run, title, folder)
-        self.external, self._most_gb, self._allows_lazy = external, most_gb, allows_lazy
+        self.outside, self._most_gb, self._allows_lazy = outside, most_gb, allows_lazy
 
     def measure(self, *, refuses: bool = True) -> Measured:
-        """List the root, and begin to watch it; see `external_roots.measure`."""
-        scan, watch = self.external.scan(), self.watch_anew()
+        """List the root, and begin to watch it; see `outside_roots.measure`."""
+        scan, watch = self.outside.scan(), self.watch_anew()
 
         def follow(folder: str) -> None:
             # inotify would give a folder that has two names only one of them.
@@ -58,7 +56,7 @@ class ExternalMirrors(MirrorSet):
         scan.before_reading, self.listed = follow, scan
         measured = measure(scan, self._most_gb, allows_lazy=self._allows_lazy, refuses=refuses)
         # The bytes of a file that only has a similar name must not leave unless a worker opens it.
-        older = self.external.older if self._allows_lazy else []
+        older = self.outside.older if self._allows_lazy else []
         entries = unpacked(measured.tree or {}, set(map(parent_of, older)))
         self.lazy = measured.lazy | {path: entries[path] for path in older if path in entries}
         return measured
@@ -80,7 +78,7 @@ class ExternalMirrors(MirrorSet):
         self.names = names
         remote = (connection.name for connection in self._hosts.connections if connection.is_remote)
         if others := [name for name in remote if name not in names]:
-            folder = self.external.whole if is_folder(self.external.whole) else self.root
+            folder = self.outside.whole if is_folder(self.outside.whole) else self.root
             self.is_mounted = bool(new_paths.hosts_sharing(self._hosts, others, folder))
         try:
             self._hosts.each(self.open, names)
@@ -107,32 +105,32 @@ class ExternalMirrors(MirrorSet):
 
     def setup_for(self, name: str, typed: Mapping[str, str]) -> dict[str, Any]:
         """Return the arguments of `worker/outside.Folder`; `typed` adds to its `names`."""
-        external, own = self.external, self.paths.get(name, str(self.root))
+        outside, own = self.outside, self.paths.get(name, str(self.root))
         # A script may broadcast the path that its own host has for a file.
         roots = {str(self.root), *self.paths.values()} - {own}
-        paths = list(map(external.relative, external.paths))
+        paths = list(map(outside.relative, outside.paths))
         names = {str(Path(root, path)): path for root in roots for path in paths}
-        names |= self._earlier_names() if len(paths) == 1 and not external.is_new else {}
-        scope = external.scope.fields()
-        if name in self.names and external.is_new:
+        names |= self._earlier_names() if len(paths) == 1 and not outside.is_new else {}
+        scope = outside.scope.fields()
+        if name in self.names and outside.is_new:
             scope[2] = []  # These are the names of siblings.
         return {"key": self._key, "root": own, "scope": scope, "names": {**names, **typed}}
 
     def _earlier_names(self) -> dict[str, str]:
         """A script may have stored the path that a host had while ours was new, or in 0.8.0."""
-        path, found = self.external.whole, []
+        path, found = self.outside.whole, []
         for host, mirror in self.paths.items():
             for folder, title in [(path, ""), *((above, NEW) for above in path.parents)]:
                 name = name_for(folder, host, title)
                 work = Path(mirror).parents[2] / f"{name.digest}-1/work/{name.folder}"
                 found.append(str(work / path.relative_to(folder)))
-        return dict.fromkeys(found, self.external.relative(path))
+        return dict.fromkeys(found, self.outside.relative(path))
 
     def name_changes_behind_symlinks(self) -> None:
         """A worker that has read one of these files in a mirror has got an old version."""
         if not self.listed.followed:
             return
-        scan = self.external.scan()
+        scan = self.outside.scan()
         now, _ = self._hosts.beside(lambda: dict(scan.folders()))
         folders = [folder for folder, packed in self.tree.items() if now.get(folder) != packed]
         old = unpacked(self.tree, folders)

@@ -1,4 +1,4 @@
-"""An agent's answers about paths outside the working folder; see `files/external_paths.py`."""
+"""An agent's answers about paths outside the working folder; see `files/outside_paths.py`."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.listing import Listing, Type, entry_at, file_time_ns
 from arignote.ssh.disk.presence import Presence, examine
 from arignote.ssh.files.argument_paths import real_path
-from arignote.ssh.files.external_roots import fingerprint, measure, one_root
+from arignote.ssh.files.outside_roots import fingerprint, measure, one_root
 from arignote.ssh.host.environment import with_offered
-from arignote.ssh.protocol.agent import External
+from arignote.ssh.protocol.agent import Outside
 
 _SEARCH_SECONDS, _MOST_NAMED = 10.0, 1000
 _TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
 
 
-class ExternalPaths(External):
+class OutsidePaths(Outside):
     """None of these paths lies in a mirror.
 
     Attributes:

@@ -1,4 +1,4 @@
-"""An external root is a folder outside the working folder, or some of its files."""
+"""An outside root is a folder outside the working folder, or some of its files."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _COUNT_SECONDS = 10.0
 """A listing that serves no copy ends after this time."""
 
 
-class ExternalRoot:
+class OutsideRoot:
     """The files and folders at these `paths`, and the folder `root` that has them all.
 
     A root that gets mirrors lies above its paths, so that the run may create or replace those.
@@ -64,9 +64,9 @@ class ExternalRoot:
         """Return whether a path is one of ours, or lies in one."""
         return path.is_relative_to(self.root) and self.scope.covers(self.relative(path))
 
-    def scan(self) -> ExternalScan:
+    def scan(self) -> OutsideScan:
         """Return a new listing."""
-        return ExternalScan(self.root, self.scope)
+        return OutsideScan(self.root, self.scope)
 
 
 def _extending(stems: Iterable[Path]) -> list[Path]:
@@ -78,36 +78,36 @@ def _extending(stems: Iterable[Path]) -> list[Path]:
     return found
 
 
-def one_root(paths: Sequence[Path]) -> ExternalRoot:
+def one_root(paths: Sequence[Path]) -> OutsideRoot:
     """Return the smallest root with these paths, none of which lies in another."""
     is_whole = len(paths) == 1 and paths[0].is_dir()
-    return ExternalRoot(
+    return OutsideRoot(
         paths, Path(os.path.commonpath([p if is_whole else p.parent for p in paths]))
     )
 
 
-def roots_for(paths: Collection[Path]) -> list[ExternalRoot]:
+def roots_for(paths: Collection[Path]) -> list[OutsideRoot]:
     """Return one root for each folder, and one for the files of a folder; outer ones first."""
     folders = {path for path in paths if path.is_dir()}
     files = defaultdict(list)
     for path in paths:
         if path not in folders:
             files[path.parent].append(path)
-    found = [ExternalRoot([path], path.parent) for path in folders]
-    found += [ExternalRoot(some, parent) for parent, some in files.items()]
+    found = [OutsideRoot([path], path.parent) for path in folders]
+    found += [OutsideRoot(some, parent) for parent, some in files.items()]
     if len(found) > _MOST_ROOTS:
         # Each root costs several round trips, and a subset of a data set may be many links.
         outer = [path for path in paths if folders.isdisjoint(path.parents)]
-        return [ExternalRoot(outer, Path(os.path.commonpath([path.parent for path in outer])))]
-    return sorted(found, key=lambda external: external.whole)
+        return [OutsideRoot(outer, Path(os.path.commonpath([path.parent for path in outer])))]
+    return sorted(found, key=lambda outside: outside.whole)
 
 
-def roots_for_new(paths: Collection[Path]) -> list[ExternalRoot]:
+def roots_for_new(paths: Collection[Path]) -> list[OutsideRoot]:
     """Return one root for the missing paths that have the same nearest folder."""
     groups = defaultdict(list)
     for path in paths:
         groups[nearest_folder(path)].append(path)
-    return [ExternalRoot(some, root, is_new=True) for root, some in groups.items()]
+    return [OutsideRoot(some, root, is_new=True) for root, some in groups.items()]
 
 
 def nearest_folder(path: Path) -> Path:
@@ -115,7 +115,7 @@ def nearest_folder(path: Path) -> Path:
     return next(filter(is_folder, path.parents))
 
 
-class ExternalScan(Scan):
+class OutsideScan(Scan):
     """Lists a root through the filter. A symlink that leaves it stands for its target."""
 
     def __init__(self, root: Path, scope: Scope) -> None:
@@ -176,7 +176,7 @@ class ExternalScan(Scan):
 
 
 class Measured(NamedTuple):
-    """What an external root has."""
+    """What an outside root has."""
 
     amount: Amount
     tree: Tree | None
@@ -186,14 +186,14 @@ class Measured(NamedTuple):
 
 
 def measure(
-    scan: ExternalScan,
+    scan: OutsideScan,
     most_gb: float,
     *,
     allows_lazy: bool = False,
     refuses: bool = True,
     seconds: float = _COUNT_SECONDS,
 ) -> Measured:
-    """List an external root.
+    """List an outside root.
 
     Args:
         refuses: whether the tree may be too large. Otherwise the limit only decides what is lazy.
@@ -224,10 +224,10 @@ def measure(
 
 def fingerprint(paths: Sequence[str], *, reads: bool) -> str:
     """Return a digest of the files at these paths, with their contents or else their times."""
-    external = one_root([*map(Path, paths)])
-    found = dict(external.scan().folders())
+    outside = one_root([*map(Path, paths)])
+    found = dict(outside.scan().folders())
     facts = [
-        (path, digest_at((external.root / path).resolve()) if reads else entry.mtime_ns)
+        (path, digest_at((outside.root / path).resolve()) if reads else entry.mtime_ns)
         for path, entry in sorted(tree.unpacked(found, found).items())
         if entry.type == Type.FILE
     ]

@@ -40,7 +40,7 @@ _SHARED_IN_HF_HOME = re.compile(r"(metrics|evaluate|lerobot)/|hub/\w+--")
 _BURST, _MOST_FOLDERS = 32, 1000
 
 
-class ExternalUses:
+class OutsideUses:
     """The reports of one process.
 
     Args:

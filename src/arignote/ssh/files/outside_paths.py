@@ -1,4 +1,4 @@
-"""Copy external paths to the hosts that lack them, and rewrite the arguments and links to them.
+"""Copy outside paths to the hosts that lack them, and rewrite the arguments and links to them.
 
 A host that has such a path uses its own. The others get a mirror of it, to which their arguments
 and links then lead. It takes part in the same cycle as the working folder (`ssh/sync/`).
@@ -28,20 +28,20 @@ from arignote.ssh.files.argument_paths import (
     rewritten,
     speaks_of_output,
 )
-from arignote.ssh.files.external_mirrors import ExternalMirrors
-from arignote.ssh.files.external_roots import (
-    ExternalRoot,
+from arignote.ssh.files.mirror_set import MirrorSet
+from arignote.ssh.files.outside_mirrors import OutsideMirrors
+from arignote.ssh.files.outside_roots import (
     Measured,
+    OutsideRoot,
     roots_for,
     roots_for_new,
 )
-from arignote.ssh.files.mirror_set import MirrorSet
 from arignote.ssh.files.own_paths import OwnPaths
 from arignote.ssh.files.path_names import PathNames, with_tilde
 from arignote.ssh.hosts import Hosts
 
 
-class ExternalPaths:
+class OutsidePaths:
     """The outside paths of a run whose working folder `root` has mirrors on the hosts in `names`.
 
     The first start chooses them. Only the main thread calls these methods, except for `open`.
@@ -86,7 +86,7 @@ class ExternalPaths:
         """The named paths, each with the reason why it is never copied, or an empty text."""
         self._absent: set[Path] = set()
         """The named paths that this host has lacked so far."""
-        self.copies: list[ExternalMirrors] = []
+        self.copies: list[OutsideMirrors] = []
         self._keys = itertools.count(1)
 
     def open(self, connection: AgentConnection) -> None:
@@ -115,8 +115,8 @@ class ExternalPaths:
             # The run may have created its folder for checkpoints, which all hosts now need.
             appeared = [path for path in self._absent if os.access(path, os.F_OK)]
             self._absent -= set(appeared)
-            for external in roots_for(appeared):
-                self._choose_for(external)
+            for outside in roots_for(appeared):
+                self._choose_for(outside)
         known = {
             path: self._symlinks[path, to]
             for path, to in symlinks.items()
@@ -130,7 +130,7 @@ class ExternalPaths:
     def send(self) -> None:
         """Send the files that `compare` has found."""
         for copies in self.copies:
-            copies.send(with_tilde(Path(str(copies.external))))
+            copies.send(with_tilde(Path(str(copies.outside))))
 
     def left_out(self) -> dict[str, str]:
         """Return the paths that the copies lack, each with the reason."""
@@ -162,7 +162,7 @@ class ExternalPaths:
             usual: the names of paths on that host, unless it is this one.
         """
         return [
-            copies.setup_for(name, self._typed_names(name, copies.external, usual) if usual else {})
+            copies.setup_for(name, self._typed_names(name, copies.outside, usual) if usual else {})
             for copies in self.copies
             if name in copies.names or not usual
         ]
@@ -170,7 +170,7 @@ class ExternalPaths:
     def words_for(self, name: str, mirror: str) -> list[str]:
         """Return the script and its arguments for a host that works in `mirror`."""
 
-        def external(argument: Named) -> str | None:
+        def outside(argument: Named) -> str | None:
             if argument.path.is_relative_to(self._root):
                 return str(mirror / argument.path.relative_to(self._root))
             if argument.matches:
@@ -182,7 +182,7 @@ class ExternalPaths:
             own = [n for n in named if n.path in host.real and not self._in_copy(name, n.path)]
             kept = [n for n in own if word[n.start : n.end] in host.spellings]
             return rewritten(
-                word, [argument for argument in named if argument not in kept], external
+                word, [argument for argument in named if argument not in kept], outside
             )
 
         return list(map(for_word, self._words, self._named))
@@ -201,14 +201,14 @@ class ExternalPaths:
             with suppress(LostHostError):
                 self._name_written(name)
 
-    def _typed_names(self, name: str, external: ExternalRoot, usual: PathNames) -> dict[str, str]:
+    def _typed_names(self, name: str, outside: OutsideRoot, usual: PathNames) -> dict[str, str]:
         """Return what the user's names of a root's paths mean on a host."""
         home, found = self._hosts.by_name[name].facts.home, dict[str, str]()
         for text, path, _ in self._spellings():
-            if path in external.paths:
+            if path in outside.paths:
                 names = [home + text[1:]] if text.startswith("~/") else [text]
                 names += usual.from_folder(Path(text))
-                found |= dict.fromkeys(names, external.relative(path))
+                found |= dict.fromkeys(names, outside.relative(path))
         return found
 
     def _spellings(self) -> Iterator[tuple[str, Path, str]]:
@@ -239,9 +239,7 @@ class ExternalPaths:
         texts = [text for text, _ in asked]
 
         def ask(connection: AgentConnection) -> tuple[int, list[str]]:
-            return connection.agent.external.file_time(), connection.agent.external.real_paths(
-                texts
-            )
+            return connection.agent.outside.file_time(), connection.agent.outside.real_paths(texts)
 
         answers = self._hosts.each(ask, self._of)
         for name, (begun_ns, reals) in answers.items():
@@ -250,8 +248,8 @@ class ExternalPaths:
             self._of[name].spellings = {text for text, r in zip(texts, reals, strict=True) if r}
         existing = {path: why for path, why in self._paths.items() if os.access(path, os.F_OK)}
         self._absent = {p for p, why in self._paths.items() if not (why or p in existing)}
-        for external in roots_for([path for path, why in existing.items() if not why]):
-            self._choose_for(external)
+        for outside in roots_for([path for path, why in existing.items() if not why]):
+            self._choose_for(outside)
         self._choose_new()
         for path, why in existing.items():
             lacking = [name for name, host in self._of.items() if path not in host.real]
@@ -276,74 +274,74 @@ class ExternalPaths:
             and not all(self._in_copy(name, path) for name in self._of)
             and new_paths.counts(path, is_output=path in outputs, has_worker_here=has_worker_here)
         ]
-        for external in roots_for_new(paths):
-            names = self._without_copy(external)
-            sharing = new_paths.hosts_sharing(self._hosts, names, external.root)
+        for outside in roots_for_new(paths):
+            names = self._without_copy(outside)
+            sharing = new_paths.hosts_sharing(self._hosts, names, outside.root)
             if names := [name for name in names if name not in sharing]:
-                copies = self._mirrors_for(external)
+                copies = self._mirrors_for(outside)
                 self._copy(copies, names, self._hosts.beside(copies.measure)[0])
 
-    def _without_copy(self, external: ExternalRoot) -> list[str]:
-        return [n for n in self._of if not all(self._in_copy(n, path) for path in external.paths)]
+    def _without_copy(self, outside: OutsideRoot) -> list[str]:
+        return [n for n in self._of if not all(self._in_copy(n, path) for path in outside.paths)]
 
-    def _mirrors_for(self, external: ExternalRoot) -> ExternalMirrors:
+    def _mirrors_for(self, outside: OutsideRoot) -> OutsideMirrors:
         key = str(next(self._keys))
-        return ExternalMirrors(
+        return OutsideMirrors(
             self._hosts,
             self._console,
-            external,
+            outside,
             key,
             self._run,
             self._most_gb,
             allows_lazy=self.allows_lazy,
         )
 
-    def _choose_for(self, external: ExternalRoot) -> None:
+    def _choose_for(self, outside: OutsideRoot) -> None:
         """Decide for each host whether it uses its own files, gets a copy, or must do without."""
-        if not (names := self._without_copy(external)):
+        if not (names := self._without_copy(outside)):
             return
-        copies = self._mirrors_for(external)
+        copies = self._mirrors_for(outside)
 
         def ask(connection: AgentConnection) -> Amount | None:
-            paths = [self._of[connection.name].real.get(path, "") for path in external.paths]
-            return connection.agent.external.measure(paths) if all(paths) else None
+            paths = [self._of[connection.name].real.get(path, "") for path in outside.paths]
+            return connection.agent.outside.measure(paths) if all(paths) else None
 
         measured, answers = self._hosts.beside(copies.measure, ask, names)
         ours, found, _ = measured
-        lacking, is_asked = [], any(map(external.covers, self._asked.values()))
+        lacking, is_asked = [], any(map(outside.covers, self._asked.values()))
         for name, theirs in answers.items():
             # A folder without files is a mount point, or what an earlier run has created.
             if not theirs or (ours.files and not theirs.files and found is not None):
                 lacking.append(name)
             elif not (ours.is_whole and theirs.is_whole):
                 self._console.remark(
-                    f"{name} uses its own {external}, which is too large to compare"
+                    f"{name} uses its own {outside}, which is too large to compare"
                 )
-            elif is_asked and (theirs != ours or (found and not self._of[name].has_same(external))):
+            elif is_asked and (theirs != ours or (found and not self._of[name].has_same(outside))):
                 lacking.append(name)
                 self._console.remark(
-                    f"{name} has other files in {external}: Python gets yours, but compiled code "
+                    f"{name} has other files in {outside}: Python gets yours, but compiled code "
                     "would get those, so move them away"
                 )
             elif theirs != ours:
-                self.remarked += external.paths
-                own, path = self._of[name].real, external.whole
+                self.remarked += outside.paths
+                own, path = self._of[name].real, outside.whole
                 self._console.remark(
-                    f"{name} uses its own {external}, whose files differ: {theirs} there, and "
+                    f"{name} uses its own {outside}, whose files differ: {theirs} there, and "
                     f"{ours} here; if the script reads them there, make them equal with "
                     f"{refusals.rsync_command(path, name, own.get(path, ''))}, and delete the rest"
                 )
-            elif found and (differing := self._of[name].differing_shards(external, found)):
-                self.remarked += external.paths
+            elif found and (differing := self._of[name].differing_shards(outside, found)):
+                self.remarked += outside.paths
                 self._console.remark(
-                    f"{name} uses its own {external}, whose shards differ from yours "
+                    f"{name} uses its own {outside}, whose shards differ from yours "
                     f"({shorten(differing)}): move it away on {name}, so that it gets a copy"
                 )
         self._copy(copies, lacking, measured)
 
-    def _copy(self, copies: ExternalMirrors, lacking: list[str], measured: Measured) -> None:
+    def _copy(self, copies: OutsideMirrors, lacking: list[str], measured: Measured) -> None:
         """Give these hosts mirrors, or say why they get none."""
-        external, (ours, found, _) = copies.external, measured
+        outside, (ours, found, _) = copies.outside, measured
         if not lacking:
             copies.close()
             return
@@ -358,17 +356,17 @@ class ExternalPaths:
             advice = ""
         else:
             self.copies.append(copies)
-            self._absent -= external.paths.keys()
-            for name, path in itertools.product(lacking, external.paths):
+            self._absent -= outside.paths.keys()
+            for name, path in itertools.product(lacking, outside.paths):
                 self._of[name].real.pop(path, None)
             return
         copies.close()
-        if any(map(external.covers, self._asked.values())):
-            raise UserError(f"{external} cannot be copied ({why}): {advice}name less with --copy")
-        self.remarked += external.paths
-        path = external.whole
+        if any(map(outside.covers, self._asked.values())):
+            raise UserError(f"{outside} cannot be copied ({why}): {advice}name less with --copy")
+        self.remarked += outside.paths
+        path = outside.whole
         self._console.remark(
-            f"{external} is not copied ({why}), and is missing on {shorten(lacking)}: if the "
+            f"{outside} is not copied ({why}), and is missing on {shorten(lacking)}: if the "
             f"script reads it there, {advice}copy it with {self._how_to_copy(path, lacking[0])}"
         )
 
@@ -378,8 +376,8 @@ class ExternalPaths:
     def _in_copy(self, name: str, path: Path) -> str | None:
         """Return where a path is in a host's mirrors, or would be if the script created it."""
         for copies in self.copies:
-            if name in copies.names and copies.external.covers(path):
-                within = copies.external.relative(path)
+            if name in copies.names and copies.outside.covers(path):
+                within = copies.outside.relative(path)
                 folder = f"{within}/" if is_folder(path) else parent_of(within)
                 # The filter may have left out a folder on the way.
                 if folder in copies.tree or not os.path.lexists(path):
