@@ -12,11 +12,11 @@ from arignote.cli import main
 from arignote.config.settings import Launch
 from arignote.launch.hosts import Host, parse_host
 from arignote.ssh import job, login, tunnels
-from arignote.ssh.attempt import _error_in
 from arignote.ssh.cause import Failure, FailureKind, first_cause
 from arignote.ssh.checks import ask_and_check
 from arignote.ssh.console import Console
 from arignote.ssh.facts import collect
+from arignote.ssh.output import _error_in
 
 TWO = {"hosts": ["a", "b"], "workers": 2}
 

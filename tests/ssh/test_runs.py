@@ -19,8 +19,10 @@ import pytest
 from arignote.comm.relay.forwarder import LOST_RELAY_ADVICE
 from arignote.recorder.events import read_events
 from arignote.ssh.attempt import Attempt
+from arignote.ssh.connection import Event
 from arignote.ssh.console import Console
 from arignote.ssh.host.streams import Streams
+from arignote.ssh.protocol.events import Printed
 from arignote.ssh.worker.wrapper import stream_file
 
 ODD = "# a 'b' \"c\" [*]\\ é\n.txt"
@@ -379,11 +381,12 @@ def test_text_before_an_early_ctrl_d_waits_for_the_worker(tmp_path):
 def test_a_relay_that_we_have_killed_is_no_broken_tunnel(capfd):
     def report(port):
         text = f"arignote: the tunnel at port {port} has broken: {LOST_RELAY_ADVICE}\nlast words\n"
-        attempt.on_event(("b", "printed", {"rank": 0, "descriptor": 2, "text": text}))
+        attempt.on_event(Event("b", Printed(0, 2, text)))
 
-    hosts = Mock(each=lambda start: {}, ask_living=lambda *_, **__: report(2))
-    attempt = Attempt(Mock(), [], hosts, Mock(root=Path("/a"), paths={"b": "/b"}), Console())
+    hosts = Mock(ask_living=lambda *_, **__: report(2))
+    folders = Mock(root=Path("/a"), paths={"b": "/b"})
+    attempt = Attempt(Mock(placed=[], folders=folders, on_all=lambda *_: []), hosts, Console())
     report(1)
-    attempt.run(Mock(), "run", 0, [])
+    attempt.run([])
     said = capfd.readouterr().err
     assert re.findall(r"port \d|last words", said) == ["port 1", "last words", "last words"]

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import select
 import struct
 import threading
 import time
-import zlib
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import IntEnum
-from typing import IO, Any
+from typing import IO
 
 SILENT_SECONDS = 20.0
 """After this time without a byte, each side assumes that the other is lost."""
@@ -25,7 +23,7 @@ class Kind(IntEnum):
 
     BEAT = 0xF5
     EVENT = 0xF6
-    """What an agent says without being asked, in JSON."""
+    """An event of `protocol/events.py`."""
     TRANSFER = 0xF7
     """Bytes of rsync or tar; an empty frame ends them."""
     KEYBOARD = 0xF8
@@ -50,10 +48,6 @@ class Channel:
         """Send a frame. A lost peer raises no error here, but makes `frames` end."""
         with self._lock, suppress(OSError, ValueError):
             write_all(self._target, _HEADER.pack(kind, len(data)) + data)
-
-    def tell(self, name: str, /, **fields: Any) -> None:
-        """Send an event, with fields that JSON can hold."""
-        self.send(Kind.EVENT, zlib.compress(json.dumps([name, fields]).encode(), 1))
 
     def frames(self) -> Iterator[tuple[Kind, bytes]]:
         """Yield the frames, until the other side has ended or has been silent for too long."""
@@ -88,12 +82,6 @@ class Channel:
         while not self._target.closed:
             self.send(Kind.BEAT)
             time.sleep(_BEAT_SECONDS)
-
-
-def event_in(data: bytes) -> tuple[str, dict[str, Any]]:
-    """Decode an event into the name and the fields that `Channel.tell` was given."""
-    name, fields = json.loads(zlib.decompress(data))
-    return name, fields
 
 
 def write_all(target: IO[bytes], data: bytes) -> None:

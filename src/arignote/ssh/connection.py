@@ -20,8 +20,9 @@ from arignote import __version__
 from arignote.base.errors import ArignoteError, UserError
 from arignote.launch.hosts import is_here
 from arignote.ssh import login
-from arignote.ssh.channel import SILENT_SECONDS, Channel, Kind, event_in
+from arignote.ssh.channel import SILENT_SECONDS, Channel, Kind
 from arignote.ssh.protocol.agent import Agent, Facts
+from arignote.ssh.protocol.events import News, decode
 from arignote.ssh.rpc.calls import Calls, ClosedError, RemoteError, StalledError
 from arignote.ssh.rpc.interfaces import Request, Scheduling, stub
 from arignote.ssh.tracebacks import crashes_in
@@ -48,8 +49,7 @@ class Event(NamedTuple):
     """What an agent has said without being asked."""
 
     host: str
-    name: str
-    fields: dict[str, Any]
+    news: News
 
 
 Events = queue.SimpleQueue[Event]
@@ -242,7 +242,7 @@ class AgentConnection:
                 else:
                     while self._events.qsize() > _MOST_EVENTS:
                         time.sleep(0.01)
-                    self._events.put(Event(self.name, *event_in(data)))
+                    self._events.put(Event(self.name, decode(data)))
         if not self.channel.fell_silent:
             # The traceback travels on stderr, and may arrive after the end of stdout.
             self._listener.join(1.0)

@@ -45,7 +45,10 @@ from arignote.ssh.differences import Differences
 from arignote.ssh.folders import Folders
 from arignote.ssh.hosts import Hosts, StoppedError
 from arignote.ssh.job import Job
+from arignote.ssh.protocol.events import Said, Saving
+from arignote.ssh.start import Start
 from arignote.ssh.tunnels import ConnectionPlan
+from arignote.ssh.worker.reports import Command, Used
 
 _MOST_TRIES = 3
 """How often a host may be lost again during one recovery."""
@@ -208,10 +211,10 @@ class Run:
                 self._console.say(line)
         self._folders.begin(self._placed)
         self._differences.begin(self._folders.path_names(), self._folders.remarked)
-        attempt = Attempt(self._job, self._placed, self._hosts, self._folders, self._console)
-        self._attempt = attempt
+        start = Start(self._job, self._placed, self._folders, plan, self._name, restarts)
+        attempt = self._attempt = Attempt(start, self._hosts, self._console)
         try:
-            attempt.run(plan, self._name, restarts, self._asked)
+            attempt.run(self._asked)
         finally:
             self._attempt = None
         self._differences.end()
@@ -265,14 +268,15 @@ class Run:
         return not self._folders.unreturned
 
     def _on_event(self, event: Event) -> None:
-        if event.name == "saving":
-            self._folders.note_save(event.host, event.fields)
-        elif event.name == "said":
-            self._console.say(event.fields["line"])
-        elif event.name in ("used", "command"):
-            self._differences.hear(event)
-        elif self._attempt is not None:
-            self._attempt.on_event(event)
+        match event.news:
+            case Saving(path):
+                self._folders.note_save(event.host, {"path": path})
+            case Said(line):
+                self._console.say(line)
+            case Used() | Command() as report:
+                self._differences.hear(event.host, report)
+            case _ if self._attempt is not None:
+                self._attempt.on_event(event)
 
     def _advice_for(self, cause: Failure, attempt: Attempt) -> list[str]:
         lines = self._folders.missing_files(cause.host, cause.error)

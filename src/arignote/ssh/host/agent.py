@@ -24,6 +24,7 @@ from arignote.ssh.host.machine import Machine
 from arignote.ssh.host.process_tree import adopt_orphans, end_descendants
 from arignote.ssh.host.torchrun import Torchrun
 from arignote.ssh.protocol import agent as protocol
+from arignote.ssh.protocol import events
 from arignote.ssh.rpc.calls import Calls
 from arignote.ssh.rpc.interfaces import Server
 
@@ -40,7 +41,7 @@ class Agent:
         self.host, self.port, self.transfer = Machine(), ports.Port(), Receiver(channel)
         self.mirrors = Files(self._calls, self._give_up)
         self.external = self.mirrors.external
-        self.torchrun = Torchrun(channel, self.mirrors)
+        self.torchrun = Torchrun(self._tell, self.mirrors)
 
     def serve(self) -> NoReturn:
         """Run the requests in turn until the launcher is gone."""
@@ -73,10 +74,13 @@ class Agent:
                 self._calls.receive(data)
         self._exit(0)
 
+    def _tell(self, news: events.News) -> None:
+        self._channel.send(Kind.EVENT, events.encode(news))
+
     def _give_up(self, mirror: Path) -> None:
         """End the agent, so that the launcher treats this host as lost."""
         line = f"somebody has deleted {mirror} on {platform.node()}; your folder stays as it is"
-        self._channel.tell("said", line=line)
+        self._tell(events.Said(line))
         # The caller holds a lock that the clean-up needs.
         self._channel.close()
         os.kill(os.getpid(), signal.SIGTERM)

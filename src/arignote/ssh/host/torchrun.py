@@ -10,14 +10,13 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from arignote.base import control
 from arignote.base.claims import remove_claimed
-from arignote.ssh.channel import Channel
 from arignote.ssh.host import command, defaults
 from arignote.ssh.host.environment import with_offered
 from arignote.ssh.host.files import Files
@@ -26,6 +25,7 @@ from arignote.ssh.host.saves import SAVES
 from arignote.ssh.host.standby import Standby
 from arignote.ssh.host.streams import Streams
 from arignote.ssh.protocol import agent as protocol
+from arignote.ssh.protocol.events import Logged, Mark, News, Printed, Saving, build
 from arignote.ssh.worker import wrapper
 from arignote.ssh.worker.agent_client import ABOVE, OUTSIDE, SETUP
 from arignote.ssh.worker.program import PROGRAM, UNSET
@@ -42,10 +42,13 @@ class Torchrun(protocol.Torchrun):
 
     As under MPI's launchers, the workers report by creating files in a control folder. We call
     these files marks, and pass their names on to the launcher.
+
+    Args:
+        tell: sends the launcher an event.
     """
 
-    def __init__(self, channel: Channel, files: Files) -> None:
-        self._channel, self._files = channel, files
+    def __init__(self, tell: Callable[[News], None], files: Files) -> None:
+        self._tell, self._files = tell, files
         self._folder: Path | None = None
         self._streams: Streams | None = None
         self._watcher: threading.Thread | None = None
@@ -209,30 +212,28 @@ class Torchrun(protocol.Torchrun):
                 with suppress(FileNotFoundError):
                     marks |= set((folder / SAVES).iterdir()) - told
                 for rank, descriptor, data in streams.read():
-                    text = data.decode("latin-1")
-                    self._channel.tell("printed", rank=rank, descriptor=descriptor, text=text)
+                    self._tell(Printed(rank, descriptor, data.decode("latin-1")))
                 if data := log.read():
-                    self._channel.tell("logged", text=data.decode(errors="replace"))
+                    self._tell(Logged(data.decode(errors="replace")))
                 *lines, rest = (rest + reports.read()).split(b"\n")
                 for line in lines:
-                    # A full disk may have cut a line.
-                    with suppress(ValueError):
-                        event, fields = json.loads(line)
-                        self._channel.tell(event, **fields)
+                    # A full disk may have cut a line, and a command may run another release.
+                    with suppress(ValueError, KeyError, TypeError):
+                        self._tell(build(*json.loads(line)))
                 told |= marks
                 for mark in sorted(marks, key=_time_of):
                     self._tell_of(mark)
                 if code and not has_ended:
                     has_ended = True
-                    self._channel.tell("mark", mark=f"{TORCHRUN_ENDED}{code}")
+                    self._tell(Mark(f"{TORCHRUN_ENDED}{code}"))
 
     def _tell_of(self, mark: Path) -> None:
         if mark.parent.name == SAVES:
-            self._channel.tell("saving", path=str(mark.readlink()))
+            self._tell(Saving(str(mark.readlink())))
         elif mark.name == "failure.json":  # `base/failure.py` would import pydantic.
-            self._channel.tell("mark", mark=mark.name, text=mark.read_text())
+            self._tell(Mark(mark.name, mark.read_text()))
         else:
-            self._channel.tell("mark", mark=mark.name)
+            self._tell(Mark(mark.name))
 
 
 def _training_process(folder: Path) -> int | None:

@@ -11,6 +11,7 @@ from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import shorten
 from arignote.ssh.connection import Event
 from arignote.ssh.login import TAKE_COPY
+from arignote.ssh.protocol.events import Logged, Mark, Printed
 from arignote.ssh.python import installed
 
 _IGNORED = frozenset({"pip", "setuptools", "wheel", "uv", "arignote"})
@@ -56,7 +57,8 @@ class Differences:
 
     def hear(self, event: Event) -> None:
         """Notice a worker that prints or reports that an import has failed."""
-        if event.host in self._found and _FAILED_IMPORT.search(event.fields.get("text", "")):
+        text = event.news.text if isinstance(event.news, Printed | Logged | Mark) else ""
+        if event.host in self._found and _FAILED_IMPORT.search(text):
             self._failed.add(event.host)
 
     def explain(self, host: str) -> str:

@@ -13,6 +13,7 @@ from arignote.config.settings import Launch
 from arignote.launch.variables import for_other_hosts, secrets_left
 from arignote.ssh.connection import Event
 from arignote.ssh.console import Console
+from arignote.ssh.protocol.events import Mark
 from arignote.ssh.python.installed import working_modules
 from arignote.ssh.worker.program import UNSET
 
@@ -44,7 +45,9 @@ class Misses:
 
     def hear(self, event: Event) -> None:
         """Print the line if a worker has left the mark for a variable."""
-        _, is_miss, name = event.fields.get("mark", "").partition(UNSET)
+        if not isinstance(event.news, Mark):
+            return
+        _, is_miss, name = event.news.name.partition(UNSET)
         if is_miss and name in setup()["variables"] and name not in self._names:
             self._names.append(name)
             setting = shlex.quote(f"launch.environment={json.dumps(self._names)}")

@@ -20,6 +20,7 @@ from arignote.config.settings import Launch
 from arignote.ssh import login
 from arignote.ssh.connection import AgentConnection, Event, Events, LostHostError, with_advice
 from arignote.ssh.link_trial import estimate_seconds
+from arignote.ssh.protocol.events import Said
 from arignote.ssh.python import compatibility, triton_module
 from arignote.ssh.python.bundle import Bundle, receiver_source
 from arignote.ssh.python.contents import File, interpreter, version_in
@@ -260,7 +261,7 @@ class Upload:
 
     def _say(self, line: str) -> None:
         if not self._is_closed:
-            self._events.put(Event(self._name, "said", {"line": line}))
+            self._events.put(Event(self._name, Said(line)))
 
 
 def _chunks(path: str, file: File, start: int) -> Iterator[bytes]:

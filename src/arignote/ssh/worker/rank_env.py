@@ -21,7 +21,7 @@ from arignote.base.control import PLACE_VARIABLE
 from arignote.base.internals import launchers
 from arignote.base.internals.imports import after_import
 from arignote.ssh.worker import agent_client, wrapper
-from arignote.ssh.worker.reports import report
+from arignote.ssh.worker.reports import Command, report
 
 _STARTED = "ARIGNOTE_STARTED"
 _ADDRESS = ("MASTER_ADDR", "MASTER_PORT")
@@ -168,9 +168,7 @@ def _watch_groups(env: RankEnv) -> None:
                 ranks = [int(env.variables[name] or 0) for name in wrapper.PLACE if "RANK" in name]
                 # `accelerate launch` passes this option on as a variable.
                 precision = f"--mixed_precision={os.getenv('ACCELERATE_MIXED_PRECISION', 'no')}"
-                report(
-                    "command", training=earlier, ranks=ranks, words=[precision, *sys.orig_argv[1:]]
-                )
+                report(Command(earlier, ranks, [precision, *sys.orig_argv[1:]]))
 
     # torchrun's store outlives a training, and gloo would find the earlier one's addresses there.
     if earlier := len(wrapper.numbers(env.folder, wrapper.TRAINING)):

@@ -6,12 +6,30 @@ import json
 import os
 import posix
 from contextlib import suppress
+from typing import NamedTuple
 
 REPORTS = "reports.jsonl"
 """The agent creates this file in the control folder."""
 
 
-def report(event: str, **fields: object) -> None:
+class Used(NamedTuple):
+    """A worker has used a path outside the copied folders; `inode` is that of its folder."""
+
+    how: str
+    path: str
+    inode: int = 0
+
+
+class Command(NamedTuple):
+    """A command has begun the training with this number, which counts from 0."""
+
+    training: int
+    ranks: list[int]
+    """The worker's rank in the run, and then its other ranks."""
+    words: list[str]
+
+
+def report(event: Used | Command) -> None:
     """Send the launcher an event."""
     if not (folder := os.environ.get("ARIGNOTE_CONTROL")):
         return
@@ -19,6 +37,7 @@ def report(event: str, **fields: object) -> None:
         # `posix` has none of our patches, and one write keeps the lines of two workers apart.
         file = posix.open(f"{folder}/{REPORTS}", os.O_WRONLY | os.O_APPEND)
         try:
-            os.write(file, json.dumps([event, fields]).encode() + b"\n")
+            line = json.dumps([type(event).__name__.lower(), event._asdict()])
+            os.write(file, f"{line}\n".encode())
         finally:
             os.close(file)

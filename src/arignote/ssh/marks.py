@@ -1,0 +1,69 @@
+"""Read from the workers' marks who has ended, and how."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import Counter
+from dataclasses import replace
+
+from arignote.base import control
+from arignote.base.failure import FAILURE_FILE, Report
+from arignote.ssh.cause import Failure, FailureKind
+from arignote.ssh.console import Console
+from arignote.ssh.host.torchrun import TORCHRUN_ENDED
+from arignote.ssh.output import Output
+from arignote.ssh.protocol.events import Mark
+from arignote.ssh.worker.wrapper import ENDED, LAUNCHED
+
+
+class Marks:
+    """The marks of one start of the workers.
+
+    Attributes:
+        names: those of all marks so far.
+        codes: the exit code of each worker that has ended.
+    """
+
+    def __init__(self, output: Output, console: Console) -> None:
+        self._output, self._console = output, console
+        self.names: set[str] = set()
+        self.codes: dict[int, int] = {}
+        self._has_lone_launcher = False
+
+    def add(self, host: str, mark: Mark) -> Failure | None:
+        """Take note of a mark, and return the failure that it stands for, if any."""
+        self.names.add(mark.name)
+        failure = self._failure_in(host, *mark)
+        self._mention_lone_launcher()
+        return failure
+
+    def _failure_in(self, host: str, name: str, text: str) -> Failure | None:
+        if name.startswith(ENDED):
+            rank, code = map(int, name.removeprefix(ENDED).split("_"))
+            self.codes[rank] = code
+            why = self._output.error_of_worker(rank) if code > 0 else ""
+            return Failure(host, FailureKind.ENDED, code, rank, why=why) if code else None
+        if name.startswith(control.STATUS):
+            return Failure(host, FailureKind.CALLED_EXIT, int(name.removeprefix(control.STATUS)))
+        if name == FAILURE_FILE:
+            report = Report(**json.loads(text) | {"host": host})
+            failure = Failure(host, FailureKind.REPORTED, report.exit_code, report.rank, report)
+            return replace(failure, why=self._output.as_here(host, failure.error))
+        if name.startswith(TORCHRUN_ENDED):
+            code, why = int(name.removeprefix(TORCHRUN_ENDED)), self._output.error_of_torchrun(host)
+            return Failure(host, FailureKind.TORCHRUN_ENDED, code, why=why)
+        return None
+
+    def _mention_lone_launcher(self) -> None:
+        """A launcher within the command waits for all workers, also for those that have ended."""
+        launches = Counter(name.split("_")[1] for name in self.names if name.startswith(LAUNCHED))
+        ended = [rank for rank, code in self.codes.items() if not code]
+        fewest = min((launches[str(rank)] for rank in ended), default=math.inf)
+        if not self._has_lone_launcher and max(launches.values(), default=0) > fewest:
+            self._has_lone_launcher = True
+            self._console.say(
+                "some workers have ended without the last torchrun or accelerate launch of the "
+                "others, whose program will wait for them if it creates a process group: start a "
+                "program for one worker with plain python"
+            )

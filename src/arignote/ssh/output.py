@@ -1,0 +1,84 @@
+"""Show what the workers and their torchruns print, and keep its end, which may name an error."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import defaultdict
+
+from arignote.comm.relay.forwarder import LOST_RELAY_ADVICE
+from arignote.comm.relay.server import ABOUT_PORT
+from arignote.ssh.console import Console, Terminal
+from arignote.ssh.folders import Folders
+from arignote.ssh.protocol.events import Printed
+from arignote.ssh.tracebacks import crashes_in, error_in
+
+_LAST_BYTES = 1 << 15
+_LOG_CHARACTERS = 100_000
+_LOST_RELAY = re.compile(rf"arignote: .*{LOST_RELAY_ADVICE}\r?\n".encode())
+_NO_NAME = re.compile(rb"\[W[^\n]*\[c10d\] The hostname of the client socket cannot be [^\n]*\n")
+"""torch looks up the name of ::ffff:127.0.0.1 only for its log, and warns if DNS has none."""
+
+
+class Output:
+    """The output of one start of the workers.
+
+    Attributes:
+        is_stopping: whether the launcher has begun to end the processes.
+    """
+
+    def __init__(self, folders: Folders, console: Console) -> None:
+        self._folders, self._console = folders, console
+        self._is_merged = bool(Terminal.find().merged)
+        self._logs: dict[str, str] = defaultdict(str)
+        self._last_words: dict[int, bytes] = defaultdict(bytes)
+        self.is_stopping = False
+
+    def show(self, host: str, printed: Printed) -> None:
+        """Show what a worker has printed."""
+        rank, descriptor, data = printed.rank, printed.descriptor, printed.text.encode("latin-1")
+        # The console names the worker itself, unless it is worker 0.
+        data = _NO_NAME.sub(b"", data).replace(b"arignote: worker %d: " % rank, b"arignote: ")
+        if self.is_stopping:
+            # We kill the relay ourselves, and a forwarder may outlive it for a moment.
+            data = _LOST_RELAY.sub(b"", data)
+        if descriptor == 2:
+            self._folders.note_error(host, data)
+        local = data.replace(os.fsencode(self._folders.paths[host]), bytes(self._folders.root))
+        if descriptor == 2 or (rank == 0 and self._is_merged):
+            self._last_words[rank] = (self._last_words[rank] + local)[-_LAST_BYTES:]
+        # So the same traceback has the same text on all hosts.
+        self._console.printed(host, rank, descriptor, local if rank and descriptor == 2 else data)
+
+    def log(self, host: str, text: str) -> None:
+        """Keep what a torchrun has printed, and show the lines that concern the user."""
+        self._logs[host] = (self._logs[host] + text)[-_LOG_CHARACTERS:]
+        # After a crash in a thread or in the relay, torchrun may go on waiting for minutes.
+        whole_lines = self._logs[host].rpartition("\n")[0]
+        self._console.show_crashes(host, crashes_in(whole_lines).values())
+        for line in text.splitlines():
+            if line.startswith("arignote: waiting"):
+                self._console.say(f"{host} is still waiting for the other hosts' torchrun")
+            elif line.startswith(f"arignote: {ABOUT_PORT}"):
+                self._console.say(line.removeprefix("arignote: "))
+
+    def error_of_worker(self, rank: int) -> str:
+        """Return the error that a worker has printed last; empty if there is none."""
+        return error_in(self._last_words[rank].decode(errors="replace"))
+
+    def error_of_torchrun(self, host: str) -> str:
+        """Return the line that says most about the end of a host's torchrun."""
+        return _error_in(self._logs[host])
+
+    def as_here(self, host: str, text: str) -> str:
+        """Return a host's text with the working folder's path here, as all hosts would print it."""
+        return text.replace(self._folders.paths[host], str(self._folders.root))
+
+
+def _error_in(log: str) -> str:
+    # torchrun's report about killed wrappers has the first of them last.
+    if signals := re.findall(r"exitcode +: -(\d+)", log):
+        return f"the parent of a worker was killed by signal {signals[-1]}"
+    lines = [line.strip() for line in log.splitlines() if any(map(str.isalnum, line))]
+    telling = [line for line in lines if "error: " in line.lower() or "Exception: " in line]
+    return (telling or lines or [""])[-1].removeprefix("arignote: error: ")

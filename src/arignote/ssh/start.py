@@ -1,0 +1,92 @@
+"""Start torchrun on all hosts, each with its own options and variables."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+
+from arignote.base import control
+from arignote.launch.hosts import Host
+from arignote.recorder.events import OUT_VARIABLE
+from arignote.ssh.connection import AgentConnection
+from arignote.ssh.console import Terminal
+from arignote.ssh.folders import Folders
+from arignote.ssh.host import defaults
+from arignote.ssh.host.environment import INTERFACE_VARIABLES
+from arignote.ssh.hosts import Hosts
+from arignote.ssh.job import Job, moved, torchrun_options
+from arignote.ssh.python import program
+from arignote.ssh.tunnels import ConnectionPlan
+
+
+@dataclass(frozen=True)
+class Start:
+    """What the hosts need to know for one start of the workers.
+
+    Args:
+        run: the name of the run.
+        restarts: how many starts have come before.
+    """
+
+    job: Job
+    placed: Sequence[Host]
+    folders: Folders
+    plan: ConnectionPlan
+    run: str
+    restarts: int
+
+    def on_all(self, hosts: Hosts, terminal: Terminal) -> list[str]:
+        """Start the workers; return a line for each variable that a host has left out."""
+        lacking = hosts.each(lambda connection: self._on(connection, terminal))
+        return [
+            f"{name} lacks the {'interface' if variable in INTERFACE_VARIABLES else 'path'} in "
+            f"{variable}, which is left out"
+            for name, variables in lacking.items()
+            for variable in variables
+            if not self.restarts
+        ]
+
+    def _on(self, connection: AgentConnection, terminal: Terminal) -> list[str]:
+        name, is_remote = connection.name, connection.is_remote
+        index = [host.name for host in self.placed].index(name)
+        first = sum(host.slots for host in self.placed[:index])
+        variables = self._variables(connection, index)
+        address, port = self.plan.masters[name]
+        lacking = connection.agent.torchrun.start(
+            options=[
+                *torchrun_options(
+                    self.placed, index, f"[{address}]" if ":" in address else address, port
+                ),
+                f"--rdzv-conf=timeout={self.job.settings.start_timeout_seconds:.0f}",
+            ],
+            words=self.folders.words_for(name),
+            ranks=list(range(first, first + self.placed[index].slots)),
+            offered=self._moved_to(name, self.job.offered()) if is_remote else {},
+            variables=variables,
+            restarts=self.restarts,
+            terminal=asdict(terminal),
+            files=self.folders.setup_for(name),
+            program=program.setup() | {"defaults": defaults.collect()} if is_remote else None,
+        )
+        return [variable for variable in lacking if variable not in variables]
+
+    def _variables(self, connection: AgentConnection, index: int) -> dict[str, str]:
+        required = self.job.required(self.placed[index].slots, is_remote=connection.is_remote)
+        variables = self._moved_to(connection.name, required) | {
+            control.CONNECT_VARIABLE: self.plan.mode,
+            control.HOSTS_VARIABLE: json.dumps([[host.name, host.slots] for host in self.placed]),
+        }
+        if self.plan.admitted and index == 0:
+            variables[control.ADMITTED_VARIABLE] = " ".join(self.plan.admitted)
+        if self.job.settings.restarts:
+            variables[control.RESTARTABLE_VARIABLE] = self.run
+        if connection.facts.compiler_problem:
+            variables[control.NO_COMPILER_VARIABLE] = "1"
+        if OUT_VARIABLE in required:
+            # Only worker 0 uses it, and the workers would remark on a difference.
+            variables[OUT_VARIABLE] = self._moved_to(self.placed[0].name, required)[OUT_VARIABLE]
+        return variables
+
+    def _moved_to(self, host: str, variables: dict[str, str]) -> dict[str, str]:
+        return moved(variables, str(self.folders.root), self.folders.paths[host])
