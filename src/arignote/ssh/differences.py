@@ -21,7 +21,9 @@ from arignote.ssh.files.unshared import HERE, MissingPath, Unshared, Use
 from arignote.ssh.host.command import is_shell_script
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
+from arignote.ssh.protocol.events import Said
 from arignote.ssh.worker.external_uses import LISTS, READS
+from arignote.ssh.worker.reports import Command, Used
 
 _MOST_LINES = 10
 """We name so many paths of each kind, since a data set may have thousands of folders."""
@@ -72,13 +74,13 @@ class Differences:
         agents = {name: self._hosts.by_name[name].agent.external for name in names}
         self._unshared = Unshared(agents, self._names, self._tell) if names else None
 
-    def hear(self, event: Event) -> None:
+    def hear(self, host: str, report: Used | Command) -> None:
         """Take a worker's report."""
-        host = event.host if event.host in self._names else HERE
-        if event.name == "command":
-            self._compare_commands(host, **event.fields)
+        host = host if host in self._names else HERE
+        if isinstance(report, Command):
+            self._compare_commands(host, *report)
         elif self._unshared is not None:
-            self._unshared.note(Use(host, **event.fields))
+            self._unshared.note(Use(host, *report))
 
     def end(self) -> None:
         """The workers have ended."""
@@ -229,7 +231,7 @@ class Differences:
         )
 
     def _say(self, line: str) -> None:
-        self._hosts.events.put(Event("", "said", {"line": line}))
+        self._hosts.events.put(Event("", Said(line)))
 
 
 def _option(path: Path) -> str:

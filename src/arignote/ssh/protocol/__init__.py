@@ -7,5 +7,5 @@
 
 Each folder with mirrors has its own `Disk` and `Launcher`, which its key tells apart. The services
 of the user's folders run in the launcher, so there these are plain calls. An agent also sends
-events, which get no answer; see `Channel.tell`.
+events, which get no answer; see `events.py`.
 """

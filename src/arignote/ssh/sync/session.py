@@ -16,6 +16,7 @@ from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.staging import Staging
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.protocol.disk import Disk, Launcher
+from arignote.ssh.protocol.events import Said
 from arignote.ssh.rpc.interfaces import Server, stub
 from arignote.ssh.sync.broker import Broker
 from arignote.ssh.sync.endpoint import Endpoint
@@ -122,7 +123,7 @@ class Session:
 
     def _say(self, line: str) -> None:
         """Print a line from any thread."""
-        self._hosts.events.put(Event("", "said", {"line": line}))
+        self._hosts.events.put(Event("", Said(line)))
 
     def _start(self, function: Callable[[], None]) -> threading.Thread:
         def run() -> None:

@@ -13,7 +13,7 @@ from types import FrameType
 from typing import Any
 
 from arignote.base.internals.compiler import INDUCTOR_MODULE
-from arignote.ssh.worker.reports import report
+from arignote.ssh.worker.reports import Used, report
 
 MISSES, LISTS, READS, WRITES = "misses", "lists", "reads", "writes"
 _OF_LIBRARIES = re.compile(
@@ -107,7 +107,7 @@ class ExternalUses:
             inode = posix.stat(folder).st_ino
         except OSError:
             how, whole = MISSES, folder if how == WRITES else whole
-        report("used", how=how, path=whole, inode=inode)
+        report(Used(how, whole, inode))
 
 
 def _is_probing(frame: FrameType | None) -> bool:
