@@ -12,7 +12,7 @@ import psutil
 from arignote.config.settings import Launch
 from arignote.ssh.console import Console
 from arignote.ssh.hosts import Hosts
-hosts = Hosts(["b"], Launch(python="copy"), Console(), [])
+hosts = Hosts(["b"], Launch(python="copy"), Console(), [], print)
 hosts.connect([], lambda link: print("the agent runs", link.python))
 hosts.close()
 print(psutil.net_io_counters(pernic=True)["eth0"].bytes_sent, "bytes sent")

@@ -43,8 +43,8 @@ class Attempt:
         self._grace_seconds = start.job.settings.grace_seconds
         self._names = [host.name for host in start.placed]
         self._workers = sum(host.slots for host in start.placed)
-        self._keyboard, self._output = Keyboard(hosts), Output(start.folders, console)
-        self._marks = Marks(self._output, console)
+        self._keyboard, self.output = Keyboard(hosts), Output(start.folders, console)
+        self._marks = Marks(self.output, console)
         self.failures: list[Failure] = []
         self.cause: Failure | None = None
 
@@ -72,7 +72,7 @@ class Attempt:
         self._hosts.obeyed = len(asked)
         # A script's helpers, such as an upload of its curves, may finish.
         patience = self._grace_seconds if self.has_succeeded else 0
-        self._output.is_stopping = True
+        self.output.is_stopping = True
         self._hosts.ask_living(lambda agent: agent.torchrun.stop(patience))
         self._hosts.poll()
         self._console.finish(lambda host, rank: self._shows_errors_of(host, rank, bool(asked)))
@@ -81,9 +81,9 @@ class Attempt:
         """Show or record an event that an agent has sent."""
         match event.news:
             case Printed() as printed:
-                self._output.show(event.host, printed)
+                self.output.show(event.host, printed)
             case Logged(text):
-                self._output.log(event.host, text)
+                self.output.log(event.host, text)
             case Mark() as mark:
                 if failure := self._marks.add(event.host, mark):
                     self.failures.append(failure)

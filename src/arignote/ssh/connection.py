@@ -63,6 +63,8 @@ class AgentConnection:
 
     channel: Channel
     facts: Facts
+    on_transfer: Callable[[bytes], None]
+    """Gets what the far end of a transfer sends. Each transfer sets it before it begins."""
 
     def __init__(self, name: str, events: Events) -> None:
         self.name, self._events = name, events
@@ -76,7 +78,6 @@ class AgentConnection:
         """The last lines on stderr since the agent has started."""
         self.crashes: dict[str, str] = {}
         """The agent's tracebacks, as `crashes_in` returns them, once the link has closed."""
-        self.on_transfer: Callable[[bytes], None] = lambda _: None
         self.calls = Calls(lambda data: self.channel.send(Kind.CALL, data), name)
         self.agent = stub(Agent, self._call)
         self._process: subprocess.Popen[bytes] | None = None

@@ -3,41 +3,35 @@
 from __future__ import annotations
 
 import math
-import os
 import tempfile
-import time
 import uuid
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
-from arignote.base.errors import ArignoteError, UserError, shorten
+from arignote.base.errors import UserError, shorten
 from arignote.launch.hosts import Host
 from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
-from arignote.ssh.disk.backups import Aside
 from arignote.ssh.disk.listing import OURS, file_time_ns
 from arignote.ssh.disk.old_placeholders import repair
 from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.tree import Scan, Tree
-from arignote.ssh.files import checkpoints, missing, refusals, shards
+from arignote.ssh.files import missing, refusals, shards
+from arignote.ssh.files.host_paths import HostPaths
 from arignote.ssh.files.hub_copies import HubCopies
 from arignote.ssh.files.mirror_set import MirrorSet
 from arignote.ssh.files.outside_paths import OutsidePaths
-from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.files.run_notes import Noted, RunNote
-from arignote.ssh.host import command
+from arignote.ssh.files.trainer_saves import TrainerSaves
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job, moved
 from arignote.ssh.sync.interrupted import InterruptedRuns
 from arignote.ssh.sync.recovery import recover, recover_all
 from arignote.ssh.sync.sessions import Sessions
-from arignote.ssh.worker.protocol import WORKING
 
 _MOST_NAMED = 20
-_LAST_LINES = 4
-_MOST_ERROR_BYTES = 8192
 
 
 class Folders:
@@ -55,16 +49,13 @@ class Folders:
         self._run = uuid.uuid4().hex
         self._copies = MirrorSet(hosts, console, Original.of_working(self.root), [], self._run)
         self._note = RunNote(self.root, self._run)
-        self._outside = self._outside_for([])
+        self._use_outside_for([])
+        self._saves = TrainerSaves(hosts, console, self._copies)
         self._hub = HubCopies(hosts, console, job.words, self._variables_for, self._most_gb)
-        self._errors: dict[str, bytes] = {}
-        """The end of what the workers of each host have printed to stderr."""
         self._sessions: Sessions | None = None
         self._setups: dict[str, dict[str, Any]] = {}
         self._ranks: dict[str, list[int]] = {}
         self._entered: dict[str, AgentConnection] = {}
-        self._saves: set[Path] = set()
-        self._begun_at = 0.0
 
     @property
     def mirrored(self) -> Sequence[str]:
@@ -74,7 +65,7 @@ class Folders:
     @property
     def remarked(self) -> list[Path]:
         """The outside paths of which a line has said that they are missing or differ."""
-        return [*self._outside.remarked, *map(Path, self._outside.left_out())]
+        return [*self._outside.remarks.paths, *map(Path, self._outside.left_out())]
 
     @property
     def unreturned(self) -> dict[str, list[str]]:
@@ -89,21 +80,9 @@ class Folders:
         return [copies for copies in (self._copies, *self._outside.copies) if copies.names]
 
     @property
-    def _remote(self) -> list[str]:
-        return [connection.name for connection in self._hosts.connections if connection.is_remote]
-
-    def path_names(self) -> dict[str, PathNames]:
-        """Return how each other host names the user's paths."""
-        connections = self._hosts.by_name
-        return {
-            name: PathNames(
-                self.root,
-                self.paths[name],
-                connections[name].facts.home,
-                self._originals(name) | self._mirrors_on(name),
-            )
-            for name in self._remote
-        }
+    def missed(self) -> list[str]:
+        """See `Notices.missed`."""
+        return self._sessions.missed if self._sessions else []
 
     def choose(self) -> None:
         """Find the hosts that need a mirror; raise a UserError if they cannot have one."""
@@ -111,7 +90,7 @@ class Folders:
             # A folder with the same path may be another one, even if it has the same files.
             token = problem = ""
             try:
-                if any(connection.is_remote for connection in self._hosts.connections):
+                if self._hosts.remote:
                     file = tempfile.NamedTemporaryFile(dir=self.root, prefix=f"{OURS}-")  # noqa: SIM115
                     token = stack.enter_context(file).name
             except OSError as error:
@@ -135,10 +114,10 @@ class Folders:
             self._copies.names = others
         earlier = InterruptedRuns(self._hosts, self._console, self.root)
         earlier.fetch()
-        self._saves = earlier.saves
+        self._saves.begun = earlier.saves
         self.move_half_written(0)
         # A host that mounts the working folder may still lack the paths of `--copy`.
-        self._outside = self._outside_for(self._remote if self._job.copies else self.mirrored)
+        self._use_outside_for(self._hosts.remote if self._job.copies else self.mirrored)
 
     def enter(self) -> None:
         """Let each new agent enter its folder."""
@@ -146,7 +125,7 @@ class Folders:
 
     def send(self, *, is_first: bool) -> None:
         """Make all mirrors equal to the user's folder, and to what it needs from outside."""
-        uncopied = [name for name in self._remote if name not in self._outside.names]
+        uncopied = [name for name in self._hosts.remote if name not in self._outside.own]
         if is_first and uncopied:
             for line in missing.about_arguments(
                 self._hosts, uncopied, self.root, self._job.words[1:]
@@ -159,7 +138,9 @@ class Folders:
             self._send_outside(is_first=is_first)
             return
         if names := self._scan(is_first=is_first):
-            self._recover(self._copies, names)
+            recover_all(
+                self._hosts, self._console, self._copies.original, self._copies.paths_on(names)
+            )
             self._note_saves_on(names)
             self.move_half_written(0)
             self._scan(is_first=is_first)
@@ -173,18 +154,10 @@ class Folders:
         self._send_outside(is_first=is_first)
         self._hub.send(self.mirrored)
 
-    def words_for(self, name: str) -> Sequence[str]:
-        """Return the script and its arguments, with the paths that hold on this host."""
-        if name in self._outside.names:
-            return self._outside.words_for(name, self.paths[name])
-        return self._job.words
-
     def begin(self, placed: Sequence[Host]) -> None:
         """The workers are about to start on these hosts."""
         self._hosts.poll()
         self._saves.clear()
-        self._errors.clear()
-        self._begun_at = time.time()
         if not (copies := self._all_copies):
             return
         self._ranks = {host.name: [] for host in placed}
@@ -193,7 +166,7 @@ class Folders:
         self._unreturned = {(some.original.key, name) for some in copies for name in some.names}
         self._note.begun_ns, self._note.workers = file_time_ns(), sum(host.slots for host in placed)
         self._note.save(self._noted())
-        own = [path for name in self._remote for path in self._originals(name).values()]
+        own = self.host_paths.ordered()
         self._sessions = Sessions(self._hosts, copies, self._ranks, own, self._most_gb)
         self._setups = self._sessions.serve_workers(
             {name: self.paths[name] for name in self._ranks}
@@ -201,79 +174,14 @@ class Folders:
 
     def setup_for(self, name: str) -> dict[str, Any] | None:
         """Return what a host's workers need to reach their agent; None if they need none."""
-        if not self._remote:
+        if not self._hosts.remote:
             return None
-        setup = {"address": "", "root": self.paths[name], "aliases": [], "begun_ns": 0}
-        originals, redirects = self._originals(name), self._redirects(name)
-        if self._sessions is None:
-            # All hosts must list the folders that some have themselves in one order.
-            own = (path for host in self._remote for path in self._originals(host).values())
-            return setup | {
-                "originals": {path: path for path in own} | originals,
-                "redirects": redirects,
-            }
-        originals = {self.paths[name]: WORKING} | originals if self.mirrored else originals
-        outside = self._outside.setup_for(name, self.path_names().get(name))
-        return (
-            setup
-            | self._setups[name]
-            | {"originals": originals, "redirects": redirects, "outside": outside}
-        )
+        served = self._setups[name] if self._sessions else None
+        return self.host_paths.setup_for(name, served, has_cycle=bool(self.mirrored))
 
-    def note_save(self, host: str, fields: Mapping[str, Any]) -> None:
+    def note_save(self, host: str, path: str) -> None:
         """Take note of a checkpoint that the Trainer has begun."""
-        path = Path(fields["path"])
-        for copies in self._all_copies:
-            if host in copies.names and path.is_relative_to(copies.paths[host]):
-                if copies.original.scope.covers(
-                    str(within := path.relative_to(copies.paths[host]))
-                ):
-                    self._saves.add(copies.root / within)
-                return
-        if host not in self._remote or (host in self._sharing and path.is_relative_to(self.root)):
-            self._saves.add(path)
-
-    def note_error(self, host: str, data: bytes) -> None:
-        """Take note of what a worker has printed to stderr."""
-        self._errors[host] = (self._errors.get(host, b"") + data)[-_MOST_ERROR_BYTES:]
-
-    def advice_for(self, host: str, message: str) -> str:
-        """Return the advice for a worker that has failed for the lack of what we never copy."""
-        error = self._errors.get(host, b"").decode(errors="replace") + message
-        # Many programs ask git at their start, and go on without its answer.
-        last_lines = "\n".join(error.splitlines()[-_LAST_LINES:])
-        advice = host in self.mirrored and missing.about_git(host, last_lines, self.root)
-        if host in self._remote:
-            names = self.path_names()[host]
-            advice = (
-                advice
-                or missing.about_token(host, error)
-                or missing.about_datasets(host, error, names)
-            )
-        return advice or missing.about_kernels(host, error)
-
-    def missing_files(self, host: str, message: str) -> list[str]:
-        """After a worker has failed, return lines about the files that its host did not have."""
-        if self._sessions is None:
-            return []
-        error, lines = self._errors.get(host, b"").decode(errors="replace") + message, []
-        with suppress(ArignoteError):
-            lazy = (
-                self._hosts.by_name[host].agent.mirrors.placeholders()
-                if host in self._remote
-                else []
-            )
-            if paths := [path for path in lazy if Path(path).name in error]:
-                lines.append(
-                    f"{host} had not fetched {shorten(paths)} yet; if compiled code has missed "
-                    "one of these files, call os.path.exists on it first"
-                )
-        if missed := self._sessions.missed:
-            lines.append(
-                f"a worker has missed {shorten(missed)}, which another host has in a cache or as a "
-                "secret: let each host write its own, or use another name"
-            )
-        return lines
+        self._saves.note(host, Path(path), self._all_copies, self._sharing)
 
     def bring_back(self, *, has_succeeded: bool, is_last: bool) -> None:
         """Bring what the run has written on the hosts that still answer into the user's folder.
@@ -317,25 +225,7 @@ class Folders:
 
     def move_half_written(self, workers: int) -> None:
         """Move the checkpoints that the Trainer has not finished out of the script's sight."""
-        for save in sorted(self._saves):
-            is_inside = save.is_relative_to(self.root)
-            # The parts of the other hosts have not come here.
-            here = set(self._sharing) if is_inside else self._hosts.by_name.keys() - self._remote
-            copied = [copies for copies in self._all_copies if copies.original.covers(save)]
-            for copies in copied:
-                here |= {
-                    n for n in copies.names if (copies.original.key, n) not in self._unreturned
-                }
-            parts = 0 if self._hosts.by_name.keys() - here else workers
-            for path in checkpoints.half_written([save], parts, self._begun_at):
-                # We create no folder of ours in an outside folder that we copy.
-                top = self.root if is_inside or copied or self.mirrored else path.parent
-                within = path.relative_to(top if path.is_relative_to(top) else path.anchor)
-                kept = Aside(top / OURS / "aside").keep(path, str(within))
-                self._console.say(
-                    f"the Trainer has left {os.path.relpath(path)} half written; it is now in "
-                    f"{os.path.relpath(kept.parent)}"
-                )
+        self._saves.move_half_written(workers, self._all_copies, self._sharing, self._unreturned)
 
     def _noted(self) -> list[Noted]:
         return [
@@ -351,15 +241,12 @@ class Folders:
             if (copies.original.key, name) in self._unreturned
         ]
 
-    def _recover(self, copies: MirrorSet, names: list[str]) -> None:
-        paths = {name: copies.paths[name] for name in names}
-        recover_all(self._hosts, self._console, copies.original, paths)
-
     def _scan(self, *, is_first: bool) -> list[str]:
         """List the user's folder and the mirrors; return the hosts that have leftovers."""
-        self._copies.is_mounted = any(name in self._remote for name in self._sharing)
-        scan = self._copies.listed = Scan(self.root, is_filtered=True, keeps_symlinks=True)
-        scan.before_reading = self._copies.watch_anew().follow
+        self._copies.is_mounted = any(name in self._hosts.remote for name in self._sharing)
+        follow = self._copies.watch_anew().follow
+        scan = Scan(self.root, is_filtered=True, keeps_symlinks=True, before_reading=follow)
+        self._copies.listed = scan
 
         def listed() -> Tree:
             most_gb = self._most_gb if is_first else math.inf
@@ -369,40 +256,14 @@ class Folders:
         return self._copies.scan(listed)
 
     def _note_saves_on(self, names: Sequence[str]) -> None:
-        saves = self._hosts.each(
-            lambda connection: connection.agent.mirrors.begun_saves(WORKING), names
-        )
-        for name, paths in saves.items():
+        for name, paths in self._saves.ask(names).items():
             for path in paths:
-                self.note_save(name, {"path": path})
+                self.note_save(name, path)
 
-    def _outside_for(self, names: Sequence[str]) -> OutsidePaths:
-        words = self._job.words
-        outside = OutsidePaths(
-            self._hosts,
-            self._console,
-            self.root,
-            self.paths,
-            words,
-            names,
-            self._run,
-            self._most_gb,
-            self._job.copies,
-        )
-        outside.allows_lazy, outside.recover = not command.is_shell_script(words), self._recover
-        return outside
-
-    def _mirrors_on(self, name: str) -> dict[str, str]:
-        """Return a host's mirrors of outside folders, each with the user's path of that folder."""
-        return {c.paths[name]: str(c.root) for c in self._outside.copies if name in c.names}
-
-    def _originals(self, name: str) -> dict[str, str]:
-        return self._outside.originals(name) if name in self._outside.names else {}
-
-    def _redirects(self, name: str) -> dict[str, str]:
-        if name not in self._outside.names:
-            return {}
-        return self._outside.redirects(name, self.path_names()[name])
+    def _use_outside_for(self, names: Sequence[str]) -> None:
+        hosts, job = self._hosts, self._job
+        self._outside = OutsidePaths(hosts, self._console, job, self.paths, names, self._run)
+        self.host_paths = HostPaths(hosts, self.paths, self._outside)
 
     def _send_outside(self, *, is_first: bool) -> None:
         if is_first:
@@ -410,9 +271,9 @@ class Folders:
         self._outside.send()
         self._hosts.each(
             lambda connection: connection.agent.host.add_usual_names(
-                self._redirects(connection.name)
+                self.host_paths.redirects(connection.name)
             ),
-            self._outside.names if self._job.copies else (),
+            self._outside.own if self._job.copies else (),
         )
 
     def _variables_for(self, name: str) -> dict[str, dict[str, str]]:
@@ -433,7 +294,7 @@ class Folders:
         name = connection.name
         if self._entered.get(name) is connection:
             return
-        if name in self._outside.names:
+        if name in self._outside.own:
             self._outside.open(connection)
         if name in self.mirrored:
             self._copies.open(connection)

@@ -45,12 +45,17 @@ class Hosts:
     """
 
     def __init__(
-        self, names: Sequence[str], settings: Launch, console: Console, asked: list[int]
+        self,
+        names: Sequence[str],
+        settings: Launch,
+        console: Console,
+        asked: list[int],
+        on_event: Callable[[Event], None],
     ) -> None:
         self._settings, self._console, self._asked = settings, console, asked
         self.events: Events = queue.SimpleQueue()
         self.by_name = {name: AgentConnection(name, self.events) for name in names}
-        self.on_event: Callable[[Event], None] = lambda _: None
+        self._on_event = on_event
         self._pythons, self._misses = Pythons(settings, console), program.Misses(settings, console)
         self.differences = Differences()
         self.obeyed = 0
@@ -60,6 +65,11 @@ class Hosts:
     def connections(self) -> list[AgentConnection]:
         """The links to all hosts, whether open or not."""
         return list(self.by_name.values())
+
+    @property
+    def remote(self) -> list[str]:
+        """The names of the hosts that ssh leads to."""
+        return [name for name, connection in self.by_name.items() if connection.is_remote]
 
     @property
     def answering(self) -> list[str]:
@@ -181,7 +191,7 @@ class Hosts:
     def _handle(self, event: Event) -> None:
         self.differences.hear(event)
         self._misses.hear(event)
-        self.on_event(event)
+        self._on_event(event)
 
     def _show_crashes(self) -> None:
         for connection in self.connections:

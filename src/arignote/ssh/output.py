@@ -14,6 +14,7 @@ from arignote.ssh.protocol.events import Printed
 from arignote.ssh.tracebacks import crashes_in, error_in
 
 _LAST_BYTES = 1 << 15
+_ERROR_BYTES = 8192
 _LOG_CHARACTERS = 100_000
 _LOST_RELAY = re.compile(rf"arignote: .*{LOST_RELAY_ADVICE}\r?\n".encode())
 _NO_NAME = re.compile(rb"\[W[^\n]*\[c10d\] The hostname of the client socket cannot be [^\n]*\n")
@@ -32,6 +33,7 @@ class Output:
         self._is_merged = bool(Terminal.find().merged)
         self._logs: dict[str, str] = defaultdict(str)
         self._last_words: dict[int, bytes] = defaultdict(bytes)
+        self._errors: dict[str, bytes] = defaultdict(bytes)
         self.is_stopping = False
 
     def show(self, host: str, printed: Printed) -> None:
@@ -43,7 +45,7 @@ class Output:
             # We kill the relay ourselves, and a forwarder may outlive it for a moment.
             data = _LOST_RELAY.sub(b"", data)
         if descriptor == 2:
-            self._folders.note_error(host, data)
+            self._errors[host] = (self._errors[host] + data)[-_ERROR_BYTES:]
         local = data.replace(os.fsencode(self._folders.paths[host]), bytes(self._folders.root))
         if descriptor == 2 or (rank == 0 and self._is_merged):
             self._last_words[rank] = (self._last_words[rank] + local)[-_LAST_BYTES:]
@@ -65,6 +67,10 @@ class Output:
     def error_of_worker(self, rank: int) -> str:
         """Return the error that a worker has printed last; empty if there is none."""
         return error_in(self._last_words[rank].decode(errors="replace"))
+
+    def stderr_of(self, host: str) -> str:
+        """Return the end of what a host's workers have printed to stderr."""
+        return self._errors[host].decode(errors="replace")
 
     def error_of_torchrun(self, host: str) -> str:
         """Return the line that says most about the end of a host's torchrun."""

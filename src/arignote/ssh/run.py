@@ -35,6 +35,7 @@ from arignote.launch.rule_effect import check_rule_had_effect
 from arignote.launch.signals import stop_signals
 from arignote.launch.variables import about_secrets, secrets_left
 from arignote.recorder.events import OUT_VARIABLE, append_event
+from arignote.ssh.advice import Advice
 from arignote.ssh.attempt import Attempt
 from arignote.ssh.cause import Failure
 from arignote.ssh.channel import SILENT_SECONDS
@@ -77,9 +78,10 @@ class Run:
         self._job, self._asked = job, asked
         self._mode = connect_mode.mode()
         self._console = Console()
-        self._hosts = Hosts([host.name for host in job.hosts], job.settings, self._console, asked)
-        self._hosts.on_event = self._on_event
+        names = [host.name for host in job.hosts]
+        self._hosts = Hosts(names, job.settings, self._console, asked, self._on_event)
         self._folders = Folders(self._hosts, self._console, job)
+        self._advice = Advice(self._hosts, self._folders)
         self._differences = Differences(self._hosts, job)
         self._placed: tuple[Host, ...] = ()
         self._attempt: Attempt | None = None
@@ -120,7 +122,7 @@ class Run:
             # 0: the script has noticed the request, and has stopped by itself.
             return 0 if attempt.has_succeeded and is_whole else 128 + self._asked[0]
         if cause is not None:
-            raise self._error_for(cause, advice)
+            raise self._error_for(cause, advice, attempt.output.stderr_of(cause.host))
         check_rule_had_effect(
             self._job.variables,
             has_trained=control.TAKEN_OVER in self._marks,
@@ -177,7 +179,7 @@ class Run:
         job = self._job
         found = self._hosts.each(
             lambda connection: connection.agent.torchrun.can_start(
-                words=self._folders.words_for(connection.name),
+                words=self._folders.host_paths.words_for(connection.name),
                 offered=job.offered() if connection.is_remote else {},
             )
         )
@@ -210,7 +212,7 @@ class Run:
             for line in wording.starting(list(self._workers()), plan.describe()):
                 self._console.say(line)
         self._folders.begin(self._placed)
-        self._differences.begin(self._folders.path_names(), self._folders.remarked)
+        self._differences.begin(self._folders.host_paths.names(), self._folders.remarked)
         start = Start(self._job, self._placed, self._folders, plan, self._name, restarts)
         attempt = self._attempt = Attempt(start, self._hosts, self._console)
         try:
@@ -270,7 +272,7 @@ class Run:
     def _on_event(self, event: Event) -> None:
         match event.news:
             case Saving(path):
-                self._folders.note_save(event.host, {"path": path})
+                self._folders.note_save(event.host, path)
             case Said(line):
                 self._console.say(line)
             case Used() | Command() as report:
@@ -279,7 +281,9 @@ class Run:
                 self._attempt.on_event(event)
 
     def _advice_for(self, cause: Failure, attempt: Attempt) -> list[str]:
-        lines = self._folders.missing_files(cause.host, cause.error)
+        lines = self._advice.about_unfetched(
+            cause.host, attempt.output.stderr_of(cause.host) + cause.error
+        )
         if cause.report and (cause.report.likely_cause or cause.report.expected):
             return lines
         first = sum(host.slots for host in takewhile(lambda h: h.name != cause.host, self._placed))
@@ -294,11 +298,11 @@ class Run:
         )
         return [*lines, about_gpu] if about_gpu else lines
 
-    def _error_for(self, cause: Failure, advice: list[str]) -> ArignoteError:
+    def _error_for(self, cause: Failure, advice: list[str], stderr: str) -> ArignoteError:
         """Return the error of the run, which ends with the cause and its remedies."""
         error: ArignoteError
-        message = f"{cause.report.message if cause.report else ''}\n{cause.error}"
-        missed = "" if cause.may_pass else self._folders.advice_for(cause.host, message)
+        message = f"{stderr}{cause.report.message if cause.report else ''}\n{cause.error}"
+        missed = "" if cause.may_pass else self._advice.about_uncopied(cause.host, message)
         missed = missed or ("" if cause.may_pass else self._differences.advice_for(cause.host))
         missed = missed or self._hosts.differences.explain(cause.host)
         advice = [*advice, missed] if missed else advice

@@ -60,7 +60,7 @@ class Start:
                 ),
                 f"--rdzv-conf=timeout={self.job.settings.start_timeout_seconds:.0f}",
             ],
-            words=self.folders.words_for(name),
+            words=self.folders.host_paths.words_for(name),
             ranks=list(range(first, first + self.placed[index].slots)),
             offered=self._moved_to(name, self.job.offered()) if is_remote else {},
             variables=variables,

@@ -48,6 +48,7 @@ class Scan:
         is_filtered: whether to leave out secret names, and links that lead outside. What only a
             file's contents can show is left to `privacy.why_it_stays`.
         keeps_symlinks: whether to list the links that lead outside all the same.
+        before_reading: is called with each folder, which lets a watch begin in time.
 
     Attributes:
         left_out: the paths that the filter has left out, each with the reason.
@@ -55,17 +56,23 @@ class Scan:
         symlinks: the targets of the links that lead outside, and were kept.
         followed: the inodes of the links that are listed as their targets; see `OutsideScan`.
         hard_linked: some of the files that have several names.
-        before_reading: is called with each folder, which lets a watch begin in time.
     """
 
-    def __init__(self, root: Path, *, is_filtered: bool, keeps_symlinks: bool = False) -> None:
+    def __init__(
+        self,
+        root: Path,
+        *,
+        is_filtered: bool,
+        keeps_symlinks: bool = False,
+        before_reading: Callable[[str], None] | None = None,
+    ) -> None:
         self.root, self._is_filtered, self._keeps_symlinks = root, is_filtered, keeps_symlinks
         self.symlinks: dict[str, str] = {}
         self.left_out: dict[str, str] = {}
         self.caches: list[str] = []
         self.followed: dict[str, int] = {}
         self.hard_linked: set[str] = set()
-        self.before_reading: Callable[[str], None] = lambda _: None
+        self._before_reading = before_reading
 
     def folders(self) -> Iterator[tuple[str, bytes]]:
         """Yield the items of the tree, each folder before those in it."""
@@ -76,7 +83,8 @@ class Scan:
 
     def pack(self, folder: str, subfolders: list[str]) -> bytes:
         """Return one folder, and append those in it to `subfolders`."""
-        self.before_reading(folder)
+        if self._before_reading:
+            self._before_reading(folder)
         names, rows = self._read(folder)
         targets, dropped = {}, set()
         if self._is_filtered:

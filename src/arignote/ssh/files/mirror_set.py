@@ -89,6 +89,10 @@ class MirrorSet:
             former,
         )
 
+    def paths_on(self, names: Collection[str]) -> dict[str, str]:
+        """Return where these hosts have their mirrors."""
+        return {name: self.paths[name] for name in names}
+
     def watch_anew(self) -> Writes:
         """Begin to note the changes. Each folder must be watched before it is listed."""
         self.close()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,7 @@ from arignote.ssh.files.argument_paths import is_folder
 from arignote.ssh.files.mirror_set import NEW, MirrorSet, name_for
 from arignote.ssh.files.outside_roots import Measured, OutsideRoot, measure
 from arignote.ssh.hosts import Hosts
+from arignote.ssh.sync.recovery import recover_all
 
 
 class OutsideMirrors(MirrorSet):
@@ -46,14 +47,14 @@ class OutsideMirrors(MirrorSet):
 
     def measure(self, *, refuses: bool = True) -> Measured:
         """List the root, and begin to watch it; see `outside_roots.measure`."""
-        scan, watch = self.outside.scan(), self.watch_anew()
+        watch = self.watch_anew()
 
         def follow(folder: str) -> None:
             # inotify would give a folder that has two names only one of them.
             if not scan.is_behind_symlink(folder[:-1]):
                 watch.follow(folder)
 
-        scan.before_reading, self.listed = follow, scan
+        scan = self.listed = self.outside.scan(follow)
         measured = measure(scan, self._most_gb, allows_lazy=self._allows_lazy, refuses=refuses)
         # The bytes of a file that only has a similar name must not leave unless a worker opens it.
         older = self.outside.older if self._allows_lazy else []
@@ -61,23 +62,15 @@ class OutsideMirrors(MirrorSet):
         self.lazy = measured.lazy | {path: entries[path] for path in older if path in entries}
         return measured
 
-    def create(
-        self,
-        names: list[str],
-        found: Tree,
-        folders: Mapping[str, str],
-        recover: Callable[[MirrorSet, list[str]], None],
-    ) -> str:
+    def create(self, names: list[str], found: Tree, folders: Mapping[str, str]) -> str:
         """Prepare mirrors on these hosts; return the problem, such as a full disk, if any.
 
         Args:
             found: the tree of `measure`.
             folders: the working folder of each host.
-            recover: fetches what an earlier run has left in the mirrors on some hosts.
         """
         self.names = names
-        remote = (connection.name for connection in self._hosts.connections if connection.is_remote)
-        if others := [name for name in remote if name not in names]:
+        if others := [name for name in self._hosts.remote if name not in names]:
             folder = self.outside.whole if is_folder(self.outside.whole) else self.root
             self.is_mounted = bool(new_paths.hosts_sharing(self._hosts, others, folder))
         try:
@@ -86,7 +79,7 @@ class OutsideMirrors(MirrorSet):
         except UserError as error:
             return str(error)
         if left:
-            recover(self, left)
+            recover_all(self._hosts, self._console, self.original, self.paths_on(left))
         try:
             self.prepare(folders, lists=bool(left) or self.is_mounted)
         except UserError as error:

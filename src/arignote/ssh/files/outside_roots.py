@@ -7,7 +7,7 @@ import os
 import stat
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -64,9 +64,9 @@ class OutsideRoot:
         """Return whether a path is one of ours, or lies in one."""
         return path.is_relative_to(self.root) and self.scope.covers(self.relative(path))
 
-    def scan(self) -> OutsideScan:
+    def scan(self, before_reading: Callable[[str], None] | None = None) -> OutsideScan:
         """Return a new listing."""
-        return OutsideScan(self.root, self.scope)
+        return OutsideScan(self.root, self.scope, before_reading)
 
 
 def _extending(stems: Iterable[Path]) -> list[Path]:
@@ -118,8 +118,10 @@ def nearest_folder(path: Path) -> Path:
 class OutsideScan(Scan):
     """Lists a root through the filter. A symlink that leaves it stands for its target."""
 
-    def __init__(self, root: Path, scope: Scope) -> None:
-        super().__init__(root, is_filtered=True)
+    def __init__(
+        self, root: Path, scope: Scope, before_reading: Callable[[str], None] | None = None
+    ) -> None:
+        super().__init__(root, is_filtered=True, before_reading=before_reading)
         self._scope = scope
 
     def is_behind_symlink(self, path: str) -> bool:

@@ -183,10 +183,11 @@ class Files(Mirrors):
 
     def _begin(self, key: str, scanner: Scanner, disk: int, ahead: float) -> Service:
         mirror = self._mirrors[key]
-        endpoint = Endpoint(scanner, disk, Journal(mirror.journal), mirror.targets)
+        endpoint = Endpoint(scanner, None, disk, Journal(mirror.journal), mirror.targets)
         endpoint.clock.ahead_seconds = ahead
-        service = Service(endpoint, Staging(mirror.awaited), Aside(mirror.held), "own")
+        service = Service(
+            endpoint, Staging(mirror.awaited), Aside(mirror.held), "own", mirror.unfinished
+        )
         service.launcher = stub(Launcher, partial(self._calls.call, key=key))
-        service.on_returned = partial(mirror.unfinished.unlink, missing_ok=True)
         self._services[key], self._calls.servers[key] = service, Server[Disk](Disk, service)
         return service

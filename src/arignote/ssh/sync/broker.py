@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, Move, Problem, Report
 from arignote.ssh.disk.listing import ancestors, is_plain, parent_of
 from arignote.ssh.sync.endpoint import Endpoint
+from arignote.ssh.sync.notices import Notices
 from arignote.ssh.sync.reconcile import Outcome, decide, precedes
 from arignote.ssh.sync.unknown import TOO_MUCH, UnknownFiles
 
@@ -47,6 +48,8 @@ class Broker:
     Args:
         home: the user's folder, whose lock `changed` shares.
         ranks: the lowest rank on each disk.
+        is_lost: returns whether the connection to a disk has ended.
+        most_bytes: the limit for the files of unknown origin.
 
     Attributes:
         tasks: for each disk, the paths whose heads it lacks.
@@ -56,27 +59,29 @@ class Broker:
         paths: the latest path of each content id.
         lazy_bytes: for each folder, the size of the checkpoints that the run has saved in it.
         waiters: how many requests of workers are waiting for files.
-        on_resent: is called with a disk that has lost one of the user's files, and gets it again.
-        is_lost: returns whether the connection to a disk has ended.
     """
 
-    def __init__(self, home: Endpoint, ranks: Sequence[int]) -> None:
-        self.home, self._ranks = home, ranks
+    def __init__(
+        self,
+        home: Endpoint,
+        ranks: Sequence[int],
+        notices: Notices,
+        is_lost: Callable[[int], bool],
+        most_bytes: float,
+    ) -> None:
+        self.home, self._ranks, self._notices, self.is_lost = home, ranks, notices, is_lost
         self.changed = threading.Condition(home.lock)
         self.heads: dict[str, Change] = {}
         self.tasks: list[dict[str, Task]] = [{} for _ in ranks]
         self.seen = [0] * len(ranks)
         self.losers: dict[tuple[int, str], Change] = {}
         self.refused: set[str] = set()
-        self.unknown = UnknownFiles()
+        self.unknown = UnknownFiles(most_bytes, notices.deferred)
         self.paths: dict[str, str] = {}
         self.lazy_bytes: Counter[str] = Counter()
         self.numbers = itertools.count(1)
         self.waiters = 0
         self.why_closed = ""
-        self.on_resent: Callable[[int], None] = lambda _: None
-        self.is_lost: Callable[[int], bool] = lambda _: False
-        self.on_lost_edit: Callable[[Change], None] = lambda _: None
         self._moves: dict[str, tuple[int, Move]] = {}
         self._orphans: set[str] = set()
         """The losers that a deletion has overtaken."""
@@ -156,7 +161,7 @@ class Broker:
         if version.entry and version.content_id != FOLDER:
             self.losers[version.disk, version.path] = version
             if version.is_edit:
-                self.on_lost_edit(version)
+                self._notices.lost_edit(version)
 
     def kept(self) -> list[str]:
         """Return the content ids whose bytes no disk may delete, since they may be only there."""
@@ -186,7 +191,7 @@ class Broker:
         head = self.heads.get(path, Change(path)) if disk == HOME else self.head(path)
         if change.is_unannounced and head.entry and not _is_of_run(head):
             self.assign(disk, path)
-            self.on_resent(disk)
+            self._notices.resent(disk)
             return
         # A host that changes a path again has given up its own earlier version.
         if not change.is_unannounced:

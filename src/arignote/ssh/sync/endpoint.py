@@ -39,6 +39,7 @@ class Endpoint:
     version before, whose bytes it can no longer give to anybody.
 
     Args:
+        on_report: is called as soon as `take_report` has something; None if somebody polls that.
         disk: the number of this disk.
         journal: that of a mirror; the user's folder has none.
         targets: the folder into which a mirror's placeholders lead.
@@ -56,12 +57,12 @@ class Endpoint:
         read: the content id that a worker has last read at each path.
         overwritten: for each path, the time of the file before the present one.
         deleted_in: for each folder, the time of the last deletion anywhere below it.
-        on_report: is called as soon as `take_report` has something.
     """
 
     def __init__(
         self,
         scanner: Scanner,
+        on_report: Callable[[], None] | None,
         disk: int = HOME,
         journal: Journal | None = None,
         targets: Path | None = None,
@@ -85,7 +86,7 @@ class Endpoint:
         self.read: dict[str, str] = {}
         self.overwritten: dict[str, int] = {}
         self.deleted_in: dict[str, float] = {}
-        self.on_report: Callable[[], None] = lambda: None
+        self._on_report = on_report
         self._versions: dict[str, Change] = {}
         self._changes: dict[str, Change] = {}
         self._moves: list[Move] = []
@@ -168,8 +169,8 @@ class Endpoint:
         self._closed += [path for path in self.blocked if not self.is_open(path)]
         self.blocked.difference_update(self._closed)
         self.save_journal()
-        if self._changes or self._moves or self._closed:
-            self.on_report()
+        if self._on_report and (self._changes or self._moves or self._closed):
+            self._on_report()
 
     def is_idle(self) -> bool:
         """Return whether there is nothing to record or to report, as at most barriers."""

@@ -134,8 +134,10 @@ class FinalMerge:
             return
         writers = shorten(sorted({self._session.names[version.disk] for version in files}))
         title = f"fetching {quantity(len(files), 'file')} from {writers}"
-        with self._console.progress(title, sum(v.size for v in files)) as self._session.count:
+        with self._console.progress(title, sum(v.size for v in files)) as count:
+            self._session.counters.append(count)
             yield
+            self._session.counters.remove(count)
 
     def _differs(self, version: Change) -> bool:
         """Return whether a mirror's version is worth keeping beside that of the user's folder."""

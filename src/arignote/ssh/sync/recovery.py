@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 
@@ -18,6 +19,7 @@ from arignote.ssh.files.outside_roots import OutsideScan
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.protocol.agent import Leftover, WriteState
 from arignote.ssh.sync.final_merge import FinalMerge
+from arignote.ssh.sync.requests import OfRun
 from arignote.ssh.sync.scanner import Scanner
 from arignote.ssh.sync.session import Session
 from arignote.ssh.sync.traffic import clock_ahead
@@ -46,7 +48,8 @@ def recover(hosts: Hosts, console: Console, original: Original, names: Sequence[
     tree, found = hosts.beside(lambda: dict(scan.folders()), ask, names)
     scanner = Scanner(Writes(root, why_unwatched="no worker runs"), tree, scope, scan.followed)
     ranks = {"localhost": [], **{name: [rank] for rank, name in enumerate(names, 1)}}
-    with closing(Session(hosts, original, scanner, ranks)) as session:
+    without_workers = OfRun(lambda _, __, names: names, math.inf)
+    with closing(Session(hosts, original, scanner, ranks, {}, without_workers)) as session:
         merge = FinalMerge(session, hosts, console)
         for disk, name in enumerate(names, 1):
             with session.broker.changed:

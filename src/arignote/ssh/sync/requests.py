@@ -22,10 +22,26 @@ from arignote.ssh.sync.contents import Contents
 from arignote.ssh.sync.flow import Flow
 from arignote.ssh.sync.logs import Logs
 from arignote.ssh.sync.notices import Notices
+from arignote.ssh.sync.traffic import Traffic
 from arignote.ssh.sync.waits import LONG_SECONDS, STUCK_SECONDS, Waits
 from arignote.ssh.worker.protocol import Access
 
 _LOCKED_SECONDS = 60.0
+
+
+@dataclass
+class OfRun:
+    """What the cycles of all folders have in common.
+
+    Attributes:
+        order: see `Launcher.order`.
+        most_bytes: the limit for each folder's files of unknown origin.
+        cycles: a barrier waits for all of them at once.
+    """
+
+    order: Callable[[str, str, list[str]], list[str]]
+    most_bytes: float
+    cycles: list[Cycle] = field(default_factory=list)
 
 
 @dataclass
@@ -34,11 +50,8 @@ class Cycle:
 
     Attributes:
         contents: those of the user's folder.
-        of_run: the cycles of all folders, for which a barrier waits at once.
-        scans: whether a barrier must look at all of the user's files.
         flows: by their source and target.
-        order: see `Launcher.order`.
-        backlog_seconds: how long a worker may have to wait for files.
+        scans: whether a barrier must look at all of the user's files.
         owners: for each lock file, the disk on which it was last taken, and when.
     """
 
@@ -47,12 +60,11 @@ class Cycle:
     logs: Logs
     notices: Notices
     waits: Waits
-    order: Callable[[str, str, list[str]], list[str]] = lambda _, __, names: names
-    of_run: list[Cycle] = field(default_factory=list)
+    disks: list[Disk]
+    flows: dict[tuple[int, int], Flow]
+    traffic: Traffic
+    run: OfRun
     scans: bool = False
-    disks: list[Disk] = field(default_factory=list)
-    flows: dict[tuple[int, int], Flow] = field(default_factory=dict)
-    backlog_seconds: Callable[[], float] = float
     owners: dict[str, tuple[int, float]] = field(default_factory=dict)
     locking: threading.Lock = field(default_factory=threading.Lock)
 
@@ -93,22 +105,22 @@ class Requests(Launcher):
         if why_unwatched:
             self._notices.unwatched(self._disk, why_unwatched)
         seconds = 0.0
-        for cycle in self._cycle.of_run:
+        for cycle in self._cycle.run.cycles:
             if cycle.scans or not cycle.is_idle():
                 return None
-            seconds = max(seconds, cycle.backlog_seconds())
+            seconds = max(seconds, cycle.traffic.backlog_seconds())
         return seconds
 
     def barrier(self) -> float:
         # Each worker asks after torch's own barrier, and all wait for the same files. So none of
         # them waits for another in a collective meanwhile.
-        for cycle in self._cycle.of_run:
+        for cycle in self._cycle.run.cycles:
             if not cycle.is_idle():
                 cycle.waits.wait(range(len(cycle.disks)), lambda _: True)
         return self.backlog_seconds()
 
     def backlog_seconds(self) -> float:
-        return max(cycle.backlog_seconds() for cycle in self._cycle.of_run)
+        return max(cycle.traffic.backlog_seconds() for cycle in self._cycle.run.cycles)
 
     def catch_up(self, path: str, access: Access) -> bool:
         broker, disk, folder = self._broker, self._disk, path and f"{path}/"
@@ -192,7 +204,7 @@ class Requests(Launcher):
         return True
 
     def order(self, original: str, folder: str, names: list[str]) -> list[str]:
-        return self._cycle.order(original, folder, names)
+        return self._cycle.run.order(original, folder, names)
 
     def _holds(self, owner: int, path: str) -> bool:
         with suppress(OSError):

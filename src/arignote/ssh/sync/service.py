@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
+from pathlib import Path
 
 from arignote.ssh.disk.backups import Aside
 from arignote.ssh.disk.changes import Change, Problem, Why
@@ -28,14 +29,23 @@ _CLOSE_SECONDS = 2.0
 class Service(Disk):
     """Any thread may call these methods.
 
+    Args:
+        unfinished: a mirror's mark, which goes when the user's folder has all of its files.
+
     Attributes:
-        on_returned: is called when the user's folder has all of this mirror's files.
         open_at_barrier: the files that were still being written at the last barrier.
     """
 
     launcher: Launcher
 
-    def __init__(self, endpoint: Endpoint, staging: Staging, aside: Aside, label: str) -> None:
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        staging: Staging,
+        aside: Aside,
+        label: str,
+        unfinished: Path | None,
+    ) -> None:
         self.endpoint, self.contents = endpoint, Contents(endpoint, staging)
         self.transition = Transition(endpoint, self.contents, aside, label)
         self.absolute = AbsoluteWrites(endpoint.root, staging)
@@ -44,7 +54,7 @@ class Service(Disk):
         """The logs with lines that are only in the launcher's memory."""
         self._publishing = threading.Lock()
         self._is_over = threading.Event()
-        self.on_returned: Callable[[], None] = lambda: None
+        self._unfinished = unfinished
 
     def offer(self, versions: Sequence[Change]) -> list[Offer]:
         return self.contents.offer(versions)
@@ -219,5 +229,5 @@ class Service(Disk):
                     endpoint.note_synced(version)
             self.transition.release(left)
             endpoint.save_journal()
-        if not left:
-            self.on_returned()
+        if self._unfinished and not left:
+            self._unfinished.unlink(missing_ok=True)

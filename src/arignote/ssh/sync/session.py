@@ -23,7 +23,7 @@ from arignote.ssh.sync.endpoint import Endpoint
 from arignote.ssh.sync.flow import Flow
 from arignote.ssh.sync.logs import Logs
 from arignote.ssh.sync.notices import Notices
-from arignote.ssh.sync.requests import Cycle, Requests
+from arignote.ssh.sync.requests import Cycle, OfRun, Requests
 from arignote.ssh.sync.scanner import Scanner
 from arignote.ssh.sync.service import Service
 from arignote.ssh.sync.traffic import Traffic
@@ -36,57 +36,70 @@ class Session:
     Args:
         scanner: follows the user's folder.
         ranks: the workers of each disk by its name, beginning with the user's folder.
+        lazy: the checkpoints of the user's folder.
 
     Attributes:
-        count: is called with the number of bytes that have travelled.
+        counters: each is called with the number of bytes that have travelled.
     """
 
     def __init__(
-        self, hosts: Hosts, original: Original, scanner: Scanner, ranks: Mapping[str, Sequence[int]]
+        self,
+        hosts: Hosts,
+        original: Original,
+        scanner: Scanner,
+        ranks: Mapping[str, Sequence[int]],
+        lazy: Listing,
+        run: OfRun,
     ) -> None:
         self._hosts, self.original, self.ranks, self.names = hosts, original, ranks, list(ranks)
-        self.root, home, ours = original.root, Endpoint(scanner), original.working / OURS
+        self.root, ours = original.root, original.working / OURS
+        home: Endpoint = Endpoint(scanner, lambda: self.broker.submit(HOME, home.take_report()))
         staging = Staging(ours, original.other_file_system())
-        self.service = Service(home, staging, Aside(ours / "aside"), self.label_of(HOME))
+        self.service = Service(home, staging, Aside(ours / "aside"), self.label_of(HOME), None)
         calls = {disk: hosts.by_name[name].calls for disk, name in enumerate(ranks) if disk != HOME}
         lowest = [min(some, default=-1) for some in ranks.values()]
-        self.broker = Broker(home, lowest)
-        self.broker.is_lost = lambda disk: disk != HOME and bool(calls[disk].why_closed)
-        home.on_report = lambda: self.broker.submit(HOME, home.take_report())
-        self.logs = Logs(self.broker, self.service.transition)
         first = lowest.index(0) if 0 in lowest else HOME
         self.notices = Notices(self.names, first, original.prefix, self._say)
-        self.broker.unknown.on_deferred = self.notices.deferred
-        self.broker.on_lost_edit = self.notices.lost_edit
-        self.broker.on_resent = self.notices.resent
+
+        def is_lost(disk: int) -> bool:
+            return disk != HOME and bool(calls[disk].why_closed)
+
+        self.broker: Broker = Broker(home, lowest, self.notices, is_lost, run.most_bytes)
+        self.logs = Logs(self.broker, self.service.transition)
         self._waits = Waits(self.broker, self.logs, self.notices)
-        self.cycle = Cycle(self.broker, self.service.contents, self.logs, self.notices, self._waits)
-        self.cycle.of_run.append(self.cycle)
-        self.disks, self.flows = self.cycle.disks, self.cycle.flows
-        self.count: Callable[[int], None] = lambda _: None
-        self._inbound: list[threading.Thread] = []
-        self.disks.append(self.service)
+        mirrors = (stub(Disk, partial(its.call, key=original.key)) for its in calls.values())
+        self.disks: list[Disk] = [self.service, *mirrors]
+        ways = [ends for disk in calls for ends in ((disk, HOME), (HOME, disk))]
+        self.flows = {ends: Flow(self.broker, self.disks, *ends, self._count) for ends in ways}
+        agents = [connection.agent.mirrors for connection in hosts.connections]
+        self._traffic = Traffic(self.broker, self.disks, agents, self.flows.values(), lazy)
+        self.counters: list[Callable[[int], None]] = [self._traffic.count]
+        self.cycle = Cycle(
+            self.broker,
+            self.service.contents,
+            self.logs,
+            self.notices,
+            self._waits,
+            self.disks,
+            self.flows,
+            self._traffic,
+            run,
+        )
+        run.cycles.append(self.cycle)
         self.service.launcher = Requests(self.cycle, HOME)
         for disk, its in calls.items():
-            self.disks.append(stub(Disk, partial(its.call, key=original.key)))
             its.servers[original.key] = Server[Launcher](Launcher, Requests(self.cycle, disk))
-            for ends in ((disk, HOME), (HOME, disk)):
-                flow = Flow(self.broker, self.disks, *ends, lambda size: self.count(size))
-                self.flows[ends] = flow
-            self._inbound.append(self._start(self.flows[disk, HOME].run))
+        self._inbound = [self._start(self.flows[disk, HOME].run) for disk in calls]
 
     def label_of(self, disk: int) -> str:
         """Return the folder in `aside` for the files of a disk."""
         return f"{label_of(self.names[disk])}{self.original.prefix}".rstrip("/")
 
-    def follow(self, lazy: Listing) -> None:
-        """Let changes flow in both directions; `lazy` has the checkpoints of the user's folder."""
+    def follow(self) -> None:
+        """Let changes flow in both directions."""
         for disk in range(HOME + 1, len(self.disks)):
             self._start(self.flows[HOME, disk].run)
-        agents = [connection.agent.mirrors for connection in self._hosts.connections]
-        traffic = Traffic(self.broker, self.disks, agents, self.flows.values(), lazy)
-        self.count, self.cycle.backlog_seconds = traffic.count, traffic.backlog_seconds
-        self._start(traffic.run)
+        self._start(self._traffic.run)
         # What the user has changed during the first copy must be there before a worker starts.
         self.service.publish([""] if self.broker.home.watch.why_unwatched else [])
         # The first barrier reports a file that cannot arrive.
@@ -120,6 +133,10 @@ class Session:
         """End the flows, and remove what was on its way."""
         self.broker.close("the workers of this run have ended")
         self.service.close()
+
+    def _count(self, size: int) -> None:
+        for count in self.counters:
+            count(size)
 
     def _say(self, line: str) -> None:
         """Print a line from any thread."""

@@ -18,6 +18,7 @@ from arignote.ssh.sync.final_merge import FinalMerge
 from arignote.ssh.sync.for_workers import ForWorkers
 from arignote.ssh.sync.listener import WorkerSocket
 from arignote.ssh.sync.listing_order import Orders
+from arignote.ssh.sync.requests import OfRun
 from arignote.ssh.sync.router import Router
 from arignote.ssh.sync.scanner import Scanner
 from arignote.ssh.sync.session import Session
@@ -44,15 +45,15 @@ class Sessions:
     ) -> None:
         self._hosts, self._copies, self._ranks = hosts, copies, ranks
         self._begun_ns, self._orders = file_time_ns(), Orders()
+        self._of_run = OfRun(self._order, 1e9 * most_gb)
         self._sessions = {some.original.key: self._session_for(some) for some in copies}
         self._listed = {path: (Path(path), Scope()) for path in own}
         """The folders whose order a host may ask for."""
         self._listed |= {key: (s.root, s.original.scope) for key, s in self._sessions.items()}
-        cycles, workers = [session.cycle for session in self._sessions.values()], {}
-        for key, session in self._sessions.items():
-            session.cycle.of_run, session.cycle.order = cycles, self._order
-            session.broker.unknown.most_bytes = 1e9 * most_gb
-            workers[key] = ForWorkers(session.service, session.ranks[session.names[HOME]], key)
+        workers = {
+            key: ForWorkers(session.service, session.ranks[session.names[HOME]], key)
+            for key, session in self._sessions.items()
+        }
         router = Router(next(iter(workers.values())), workers)
         self._listener = WorkerSocket(Server[Workers](Workers, router))
 
@@ -132,15 +133,15 @@ class Sessions:
         }
         assert copies.watch is not None
         scanner = Scanner(copies.watch, copies.tree, copies.original.scope, copies.listed.followed)
-        session = Session(self._hosts, copies.original, scanner, ranks)
+        session = Session(self._hosts, copies.original, scanner, ranks, copies.lazy, self._of_run)
         session.broker.home.hard_linked.update(copies.listed.hard_linked)
         # The workers of a host that mounts an outside folder tell us of no barrier.
         session.cycle.scans = copies.is_mounted and not is_working
         return session
 
     def _follow(self) -> None:
-        for copies in self._copies:
-            self._sessions[copies.original.key].follow(copies.lazy)
+        for session in self._sessions.values():
+            session.follow()
 
     def _order(self, original: str, folder: str, names: list[str]) -> list[str]:
         if original not in self._listed or (folder and not is_plain(folder[:-1])):

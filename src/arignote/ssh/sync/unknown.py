@@ -7,7 +7,6 @@ mirror then gets a placeholder in place of its old version, and nobody waits for
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Callable
 
@@ -26,14 +25,13 @@ def is_unknown(head: Change) -> bool:
 class UnknownFiles:
     """Callers hold the broker's lock.
 
-    Attributes:
+    Args:
         most_bytes: the limit for all of them.
         on_deferred: is called with a disk, a path and the reason.
     """
 
-    def __init__(self) -> None:
-        self.most_bytes = math.inf
-        self.on_deferred: Callable[[int, str, str], None] = lambda *_: None
+    def __init__(self, most_bytes: float, on_deferred: Callable[[int, str, str], None]) -> None:
+        self._most_bytes, self._on_deferred = most_bytes, on_deferred
         self._sizes: dict[str, int] = {}
         self._bytes = 0
         self._deferred: dict[str, set[int]] = defaultdict(set)
@@ -51,7 +49,7 @@ class UnknownFiles:
             return True
         if before in self._deferred:
             self._deferred[head.path] |= self._deferred[before]
-        if before is None and self._bytes + size > self.most_bytes:
+        if before is None and self._bytes + size > self._most_bytes:
             return False
         self._sizes[head.path] = size
         self._bytes += size
@@ -61,7 +59,7 @@ class UnknownFiles:
         """Defer a path until a worker writes it, or it is removed."""
         if disk not in self._deferred[path]:
             self._deferred[path].add(disk)
-            self.on_deferred(disk, path, why)
+            self._on_deferred(disk, path, why)
 
     def is_deferred(self, disk: int, path: str) -> bool:
         """Return whether a disk only gets a placeholder."""

@@ -1,0 +1,117 @@
+"""Translate the user's paths for each host: in its arguments, and in its workers' setup."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from arignote.ssh.files.argument_paths import Named, is_folder, rewritten
+from arignote.ssh.files.outside_paths import OutsidePaths
+from arignote.ssh.files.outside_roots import OutsideRoot
+from arignote.ssh.files.path_names import PathNames
+from arignote.ssh.hosts import Hosts
+from arignote.ssh.worker.protocol import WORKING
+
+
+class HostPaths:
+    """The answers hold once `outside` has chosen its paths.
+
+    Args:
+        folders: the working folder of each host.
+    """
+
+    def __init__(self, hosts: Hosts, folders: Mapping[str, str], outside: OutsidePaths) -> None:
+        self._hosts, self._folders, self._outside = hosts, folders, outside
+        self._named, self._root = outside.named, outside.named.root
+
+    def names(self) -> dict[str, PathNames]:
+        """Return how each other host names the user's paths."""
+        return {name: self._names_on(name) for name in self._hosts.remote}
+
+    def words_for(self, name: str) -> Sequence[str]:
+        """Return the script and its arguments, with the paths that hold on a host."""
+        outside = self._outside
+        if name not in outside.own:
+            return self._named.words
+
+        def location(argument: Named) -> str | None:
+            if argument.path.is_relative_to(self._root):
+                return str(self._folders[name] / argument.path.relative_to(self._root))
+            if argument.matches:
+                there = outside.there(name, argument.matches[0])
+                return there and str(Path(there).parent)
+            return outside.there(name, argument.path)
+
+        def for_word(word: str, named: list[Named]) -> str:
+            host = outside.own[name]
+            own = [n for n in named if n.path in host.real and not outside.in_copy(name, n.path)]
+            kept = [n for n in own if word[n.start : n.end] in host.spellings]
+            return rewritten(word, [one for one in named if one not in kept], location)
+
+        return list(map(for_word, self._named.words, self._named.arguments))
+
+    def redirects(self, name: str) -> dict[str, str]:
+        """Return where a host has each path of `--copy`, by all its usual names there."""
+        if name not in self._outside.own:
+            return {}
+        names, found = self._names_on(name), {}
+        for path, real in self._named.asked.items():
+            usual, there = [*names.usual(path), *names.usual(real)], self._outside.there(name, real)
+            if real.is_relative_to(self._root):
+                # A link leads into the working folder, which the host has anyway.
+                usual, there = names.usual(path), str(names.folder / real.relative_to(self._root))
+            for text in usual:
+                is_inside = any(map(Path(text).is_relative_to, (names.folder, self._root)))
+                # A name beside the mirror must not hide the mirror itself.
+                if there and text != there and not (is_inside or names.folder.is_relative_to(text)):
+                    found[text] = there
+        return found
+
+    def ordered(self) -> list[str]:
+        """Return the user's folders that some host has itself. All must list them in one order."""
+        return [path for name in self._outside.own for path in self._originals(name).values()]
+
+    def setup_for(
+        self, name: str, served: Mapping[str, Any] | None, *, has_cycle: bool
+    ) -> dict[str, Any]:
+        """Return the arguments of `agent_client.Agent` for a host's workers.
+
+        Args:
+            served: those of `Sessions.serve_workers`, if any folder has mirrors.
+            has_cycle: whether the working folder has mirrors.
+        """
+        root, originals = self._folders[name], self._originals(name)
+        setup = {"root": root, "redirects": self.redirects(name)}
+        if served is None:
+            originals = {path: path for path in self.ordered()} | originals
+            return {**setup, "originals": originals, "address": "", "aliases": [], "begun_ns": 0}
+        is_remote = name in self._hosts.remote
+        outside = [
+            copies.setup_for(name, self._typed_names(name, copies.outside) if is_remote else {})
+            for copies in self._outside.copies
+            if name in copies.names or not is_remote
+        ]
+        originals = {root: WORKING} | originals if has_cycle else originals
+        return {**setup, **served, "originals": originals, "outside": outside}
+
+    def _names_on(self, name: str) -> PathNames:
+        mirrors = {c.paths[name]: str(c.root) for c in self._outside.copies if name in c.names}
+        home = self._hosts.by_name[name].facts.home
+        return PathNames(self._root, self._folders[name], home, self._originals(name) | mirrors)
+
+    def _originals(self, name: str) -> dict[str, str]:
+        """Return a host's own folders, each with the user's path of it."""
+        real = self._outside.own[name].real if name in self._outside.own else {}
+        own = (path for path in real if not self._outside.why_never[path] and is_folder(path))
+        return {real[path]: str(path) for path in own}
+
+    def _typed_names(self, name: str, outside: OutsideRoot) -> dict[str, str]:
+        """Return what the user's names of a root's paths mean on a host."""
+        home, usual, found = self._hosts.by_name[name].facts.home, self._names_on(name), {}
+        for text, path, *_ in self._named.spellings():
+            if path in outside.paths:
+                names = [home + text[1:]] if text.startswith("~/") else [text]
+                for typed in (*names, *usual.from_folder(Path(text))):
+                    found[typed] = outside.relative(path)
+        return found

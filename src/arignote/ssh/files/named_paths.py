@@ -1,0 +1,67 @@
+"""The paths that a command names: in its arguments, with `--copy`, and by links in its folder."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from arignote.ssh.disk import privacy
+from arignote.ssh.disk.listing import is_log, parent_of
+from arignote.ssh.files.argument_paths import paths_in, real_path
+from arignote.ssh.files.path_names import with_tilde
+
+
+class Spelling(NamedTuple):
+    """One mention of a path."""
+
+    text: str
+    """The path as it is written, but absolute."""
+    path: Path
+    """Its form without links."""
+    option: str = ""
+    """The text that precedes it in the command, or the name of its link."""
+
+
+class NamedPaths:
+    """Those of a command with these `words` in the working folder `root`.
+
+    Attributes:
+        arguments: the paths in each word.
+        asked: the paths of `--copy`, each with its form without links.
+        symlinks: where each link, with its target as written, led at the first start.
+    """
+
+    def __init__(self, root: Path, words: Sequence[str], asked: Sequence[Path]) -> None:
+        self.root, self.words = root, words
+        self.arguments = [list(paths_in(word, root)) for word in words]
+        # A script needs the modules beside it, so one that lies outside is not copied alone.
+        self.arguments[0] = [one for one in self.arguments[0] if one.path.is_relative_to(root)]
+        self.asked = {path: real_path(path, root) for path in asked}
+        self.symlinks: dict[tuple[str, str], Path] = {}
+
+    def add_symlinks(self, symlinks: Mapping[str, str]) -> None:
+        """Take the working folder's links that lead outside, with their targets."""
+        for path, target in symlinks.items():
+            real = Path(os.path.realpath(self.root / path))
+            # wandb links to its logs, and no script reads them.
+            if not (is_log(path) or privacy.why_never(real) == privacy.HOME):
+                self.symlinks[path, target] = real
+
+    def spellings(self) -> Iterator[Spelling]:
+        """Yield all mentions of paths. A pattern stands for the paths that it matches."""
+        for typed, real in self.asked.items():
+            yield Spelling(with_tilde(typed), real)
+        for (path, target), real in self.symlinks.items():
+            yield Spelling(os.path.normpath(self.root / parent_of(path) / target), real, path)
+        for before, word, named in zip(["", *self.words], self.words, self.arguments, strict=False):
+            for argument in named:
+                text = self._absolute(word[argument.start : argument.end] or "/")
+                if argument.matches and not privacy.why_never(argument.path):
+                    yield from (Spelling(f"{text}/{path.name}", path) for path in argument.matches)
+                else:
+                    yield Spelling(text, argument.path, f"{before} {word[: argument.start]}")
+
+    def _absolute(self, text: str) -> str:
+        return text if text.startswith(("/", "~")) else os.path.normpath(self.root / text)

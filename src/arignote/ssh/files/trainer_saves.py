@@ -1,0 +1,87 @@
+"""The checkpoints that the Trainer has begun in a run. Those that it has not finished go aside."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+from arignote.ssh.console import Console
+from arignote.ssh.disk.backups import Aside
+from arignote.ssh.disk.listing import OURS
+from arignote.ssh.files import checkpoints
+from arignote.ssh.files.mirror_set import MirrorSet
+from arignote.ssh.hosts import Hosts
+from arignote.ssh.worker.protocol import WORKING
+
+
+class TrainerSaves:
+    """Those of a run whose working folder has the mirrors `working`.
+
+    Attributes:
+        begun: the user's paths of the checkpoints.
+    """
+
+    def __init__(self, hosts: Hosts, console: Console, working: MirrorSet) -> None:
+        self._hosts, self._console, self._working = hosts, console, working
+        self.begun: set[Path] = set()
+        self._started_at = 0.0
+
+    def clear(self) -> None:
+        """The workers are about to start."""
+        self.begun.clear()
+        self._started_at = time.time()
+
+    def note(
+        self, host: str, path: Path, mirrors: Sequence[MirrorSet], sharing: Collection[str]
+    ) -> None:
+        """Take note of a checkpoint by its path on a host.
+
+        Args:
+            sharing: the hosts that use the working folder itself.
+        """
+        for copies in mirrors:
+            if host in copies.names and path.is_relative_to(copies.paths[host]):
+                within = path.relative_to(copies.paths[host])
+                if copies.original.scope.covers(str(within)):
+                    self.begun.add(copies.root / within)
+                return
+        is_shared = host in sharing and path.is_relative_to(self._working.root)
+        if is_shared or host not in self._hosts.remote:
+            self.begun.add(path)
+
+    def ask(self, names: Collection[str]) -> dict[str, list[str]]:
+        """Return the checkpoints of which these hosts' mirrors have a note."""
+        return self._hosts.each(lambda one: one.agent.mirrors.begun_saves(WORKING), names)
+
+    def move_half_written(
+        self,
+        workers: int,
+        mirrors: Sequence[MirrorSet],
+        sharing: Collection[str],
+        unreturned: Collection[tuple[str, str]],
+    ) -> None:
+        """Move the unfinished checkpoints out of the script's sight.
+
+        Args:
+            unreturned: the key and the host of each mirror whose files have not come back.
+        """
+        root, hosts = self._working.root, set(self._hosts.by_name)
+        for save in sorted(self.begun):
+            is_inside = save.is_relative_to(root)
+            # The parts of the other hosts have not come here.
+            here = set(sharing) if is_inside else hosts.difference(self._hosts.remote)
+            copied = [copies for copies in mirrors if copies.original.covers(save)]
+            for copies in copied:
+                here |= {n for n in copies.names if (copies.original.key, n) not in unreturned}
+            parts = 0 if hosts - here else workers
+            for path in checkpoints.half_written([save], parts, self._started_at):
+                # We create no folder of ours in an outside folder that we copy.
+                top = root if is_inside or copied or self._working.names else path.parent
+                within = path.relative_to(top if path.is_relative_to(top) else path.anchor)
+                kept = Aside(top / OURS / "aside").keep(path, str(within))
+                self._console.say(
+                    f"the Trainer has left {os.path.relpath(path)} half written; it is now in "
+                    f"{os.path.relpath(kept.parent)}"
+                )
