@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import tempfile
+import threading
 import uuid
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
@@ -53,6 +54,8 @@ class Folders:
         self._saves = TrainerSaves(hosts, console, self._copies)
         self._hub = HubCopies(hosts, console, job.words, self._variables_for, self._most_gb)
         self._sessions: Sessions | None = None
+        self.has_missed = threading.Event()
+        """See `OfRun`."""
         self._setups: dict[str, dict[str, Any]] = {}
         self._ranks: dict[str, list[int]] = {}
         self._entered: dict[str, AgentConnection] = {}
@@ -158,6 +161,8 @@ class Folders:
         """The workers are about to start on these hosts."""
         self._hosts.poll()
         self._saves.clear()
+        if self._outside.remarks.has_refused:
+            self.has_missed.set()
         if not (copies := self._all_copies):
             return
         self._ranks = {host.name: [] for host in placed}
@@ -167,7 +172,9 @@ class Folders:
         self._note.begun_ns, self._note.workers = file_time_ns(), sum(host.slots for host in placed)
         self._note.save(self._noted())
         own = self.host_paths.ordered()
-        self._sessions = Sessions(self._hosts, copies, self._ranks, own, self._most_gb)
+        self._sessions = Sessions(
+            self._hosts, self._console, copies, self._ranks, own, self._most_gb, self.has_missed
+        )
         self._setups = self._sessions.serve_workers(
             {name: self.paths[name] for name in self._ranks}
         )
@@ -192,7 +199,7 @@ class Folders:
         if self._sessions is not None:
             with closing(self._sessions) as sessions:
                 self._sessions = None
-                self._unreturned -= sessions.merge(self._console, has_succeeded=has_succeeded)
+                self._unreturned -= sessions.merge(has_succeeded=has_succeeded)
             self._note.save(self._noted())
         connections = self._hosts.by_name
         with_mirrors = {name for copies in self._all_copies for name in copies.names}

@@ -96,11 +96,11 @@ class Job:
             raise UserError(
                 "got --copy, but launch.copy_gb=0 allows no copy: leave one of them out"
             )
-        if not os.access(path, os.R_OK):
-            raise UserError(
-                f"--copy {path} is missing or cannot be read here: check the path, or create the "
-                "folder if it is for results"
-            )
+        # A folder for results need not exist yet.
+        nearest = next(filter(os.path.lexists, (path, *path.parents)))
+        may_create = nearest.is_dir() and os.access(nearest, os.W_OK)
+        if not (os.access(path, os.R_OK) if nearest == path else may_create):
+            raise UserError(f"--copy {path} can neither be read nor created here: check the path")
         if why := privacy.why_never(path):
             raise UserError(
                 f"--copy {path} is refused ({why}): move what other hosts may see of it "

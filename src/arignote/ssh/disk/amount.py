@@ -22,3 +22,13 @@ class Amount(NamedTuple):
         """Return the least `launch.copy_gb` that lets so much be copied."""
         by_number = self.files / FILES_PER_GB
         return max(self.size / 1e9, by_number if by_number > 1 else 0)
+
+
+class Listed(NamedTuple):
+    """What a host has, as far as it knows without reading. The keys name the folders with files."""
+
+    amount: Amount
+    sizes: dict[str, str]
+    """A hash of each folder's names and sizes."""
+    identity: str
+    """It is only equal on two hosts if they share these files."""

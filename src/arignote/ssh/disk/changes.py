@@ -45,6 +45,8 @@ class Change(NamedTuple):
     disk: int = HOME
     time: float = 0.0
     """When it was made, by the user's clock."""
+    placed_at: float = 0.0
+    """If it has come with a whole folder, when that was put into its place."""
     barriers: int = 0
     """How many barriers all workers of the host had entered by then."""
     by_worker: bool = False

@@ -136,7 +136,7 @@ def stays_inside(path: str, target: str) -> bool:
 
 def stays_in_scope(path: str, target: str, scope: Scope) -> bool:
     """Return whether a link at `path` leads to what we copy anyway."""
-    return stays_inside(path, target) and scope.covers(os.path.normpath(parent_of(path) + target))
+    return stays_inside(path, target) and scope.has(os.path.normpath(parent_of(path) + target))
 
 
 def has_only_folders_above(root: Path, path: str) -> bool:

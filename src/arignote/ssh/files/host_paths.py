@@ -88,7 +88,11 @@ class HostPaths:
             return {**setup, "originals": originals, "address": "", "aliases": [], "begun_ns": 0}
         is_remote = name in self._hosts.remote
         outside = [
-            copies.setup_for(name, self._typed_names(name, copies.outside) if is_remote else {})
+            copies.setup_for(
+                name,
+                self._as_siblings(copies.outside)
+                | (self._typed_names(name, copies.outside) if is_remote else {}),
+            )
             for copies in self._outside.copies
             if name in copies.names or not is_remote
         ]
@@ -105,6 +109,16 @@ class HostPaths:
         real = self._outside.own[name].real if name in self._outside.own else {}
         own = (path for path in real if not self._outside.why_never[path] and is_folder(path))
         return {real[path]: str(path) for path in own}
+
+    def _as_siblings(self, outside: OutsideRoot) -> dict[str, str]:
+        """Return the names that a script gets for a root's paths by adding a suffix to others."""
+        return {
+            f"{mirror}/{sibling}": outside.relative(other.root / sibling)
+            for other in self._outside.copies
+            for sibling in other.outside.scope.fields()[2]
+            for mirror in other.paths.values()
+            if other.root / sibling in outside.paths
+        }
 
     def _typed_names(self, name: str, outside: OutsideRoot) -> dict[str, str]:
         """Return what the user's names of a root's paths mean on a host."""

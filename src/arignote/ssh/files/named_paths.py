@@ -22,6 +22,8 @@ class Spelling(NamedTuple):
     """Its form without links."""
     option: str = ""
     """The text that precedes it in the command, or the name of its link."""
+    is_stem: bool = False
+    """Whether a script that adds a suffix to this text names a sibling of `path`."""
 
 
 class NamedPaths:
@@ -52,7 +54,7 @@ class NamedPaths:
     def spellings(self) -> Iterator[Spelling]:
         """Yield all mentions of paths. A pattern stands for the paths that it matches."""
         for typed, real in self.asked.items():
-            yield Spelling(with_tilde(typed), real)
+            yield Spelling(with_tilde(typed), real, is_stem=_is_stem(str(typed), real))
         for (path, target), real in self.symlinks.items():
             yield Spelling(os.path.normpath(self.root / parent_of(path) / target), real, path)
         for before, word, named in zip(["", *self.words], self.words, self.arguments, strict=False):
@@ -61,7 +63,13 @@ class NamedPaths:
                 if argument.matches and not privacy.why_never(argument.path):
                     yield from (Spelling(f"{text}/{path.name}", path) for path in argument.matches)
                 else:
-                    yield Spelling(text, argument.path, f"{before} {word[: argument.start]}")
+                    option = f"{before} {word[: argument.start]}"
+                    yield Spelling(text, argument.path, option, _is_stem(text, argument.path))
 
     def _absolute(self, text: str) -> str:
         return text if text.startswith(("/", "~")) else os.path.normpath(self.root / text)
+
+
+def _is_stem(text: str, path: Path) -> bool:
+    """The siblings of a link are not those of its target."""
+    return real_path(Path(text).parent, Path()) / Path(text).name == path

@@ -37,6 +37,8 @@ def counts(path: Path, *, is_output: bool, has_worker_here: bool) -> bool:
 
 def hosts_sharing(hosts: Hosts, names: Collection[str], folder: Path) -> set[str]:
     """Return those hosts that share a folder with this one, if we may write to it."""
+    if not names:
+        return set()
     with suppress(OSError), tempfile.NamedTemporaryFile(dir=folder, prefix=f"{OURS}-") as file:
         sees = hosts.each(lambda connection: connection.agent.host.exists(file.name), names)
         return {name for name in sees if sees[name]}

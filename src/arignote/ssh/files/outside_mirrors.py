@@ -8,7 +8,7 @@ from typing import Any
 
 from arignote.base.errors import UserError, shorten
 from arignote.ssh.console import Console
-from arignote.ssh.disk.listing import changed, is_log, parent_of
+from arignote.ssh.disk.listing import changed, is_log
 from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.tree import Tree, unpacked
 from arignote.ssh.files import new_paths
@@ -56,10 +56,7 @@ class OutsideMirrors(MirrorSet):
 
         scan = self.listed = self.outside.scan(follow)
         measured = measure(scan, self._most_gb, allows_lazy=self._allows_lazy, refuses=refuses)
-        # The bytes of a file that only has a similar name must not leave unless a worker opens it.
-        older = self.outside.older if self._allows_lazy else []
-        entries = unpacked(measured.tree or {}, set(map(parent_of, older)))
-        self.lazy = measured.lazy | {path: entries[path] for path in older if path in entries}
+        self.lazy = measured.lazy
         return measured
 
     def create(self, names: list[str], found: Tree, folders: Mapping[str, str]) -> str:
@@ -105,8 +102,6 @@ class OutsideMirrors(MirrorSet):
         names = {str(Path(root, path)): path for root in roots for path in paths}
         names |= self._earlier_names() if len(paths) == 1 and not outside.is_new else {}
         scope = outside.scope.fields()
-        if name in self.names and outside.is_new:
-            scope[2] = []  # These are the names of siblings.
         return {"key": self._key, "root": own, "scope": scope, "names": {**names, **typed}}
 
     def _earlier_names(self) -> dict[str, str]:

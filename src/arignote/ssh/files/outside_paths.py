@@ -10,19 +10,20 @@ import itertools
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from arignote.base.errors import UserError
 from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.disk import privacy
-from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.listing import parent_of
 from arignote.ssh.files import new_paths, refusals
 from arignote.ssh.files.argument_paths import (
     is_folder,
     speaks_of_output,
 )
+from arignote.ssh.files.fingerprint import has_files
 from arignote.ssh.files.named_paths import NamedPaths
 from arignote.ssh.files.outside_mirrors import OutsideMirrors
 from arignote.ssh.files.outside_remarks import OutsideRemarks
@@ -74,6 +75,11 @@ class OutsidePaths:
         self._has_chosen = False
         self._absent: set[Path] = set()
         """The named paths that this host has lacked so far."""
+        self._outputs: set[Path] = set()
+        """The named paths whose options speak of output."""
+        self._stems: set[Path] = set()
+        self._apart: list[Path] = []
+        """These two are the arguments `stems` and `others` of each `OutsideRoot`."""
         self._keys = itertools.count(1)
 
     def open(self, connection: AgentConnection) -> None:
@@ -94,7 +100,7 @@ class OutsidePaths:
             # The run may have created its folder for checkpoints, which all hosts now need.
             appeared = [path for path in self._absent if os.access(path, os.F_OK)]
             self._absent -= set(appeared)
-            for outside in roots_for(appeared):
+            for outside in roots_for(appeared, self._stems, self._apart):
                 self._choose_for(outside)
         known = {
             path: self.named.symlinks[path, to]
@@ -126,7 +132,8 @@ class OutsidePaths:
                 within = copies.outside.relative(path)
                 folder = f"{within}/" if is_folder(path) else parent_of(within)
                 # The filter may have left out a folder on the way.
-                if folder in copies.tree or not os.path.lexists(path):
+                is_listed = folder in copies.tree or copies.outside.scope.sibling_of(within)
+                if is_listed or not os.path.lexists(path):
                     return str(Path(copies.paths[name], within))
         return None
 
@@ -144,8 +151,12 @@ class OutsidePaths:
                 self._name_written(name)
 
     def _choose(self) -> None:
-        spellings = self.named.spellings() if self.own else ()
-        named = {one.text: one.path for one in spellings if not one.path.is_relative_to(self._root)}
+        spellings = [
+            one for one in self.named.spellings() if not one.path.is_relative_to(self._root)
+        ]
+        named = {one.text: one.path for one in spellings if self.own}
+        self._outputs = {one.path for one in spellings if speaks_of_output(one.option)}
+        self._stems = {one.path for one in spellings if one.is_stem}
         self.why_never = {path: privacy.why_never(path) for path in named.values()}
         if not named:
             return
@@ -163,34 +174,53 @@ class OutsidePaths:
             self.own[name].spellings = {text for text, r in zip(texts, reals, strict=True) if r}
         existing = {path: why for path, why in self.why_never.items() if os.access(path, os.F_OK)}
         self._absent = {p for p, why in self.why_never.items() if not (why or p in existing)}
-        for outside in roots_for([path for path, why in existing.items() if not why]):
+        new = self._new_paths()
+        had = (path for host in self.own.values() for path in host.real)
+        self._apart = [*existing, *new, *had]
+        copied = [path for path, why in existing.items() if not why]
+        for outside in roots_for(copied, self._stems, self._apart):
             self._choose_for(outside)
-        self._choose_new()
+        self._choose_new(new)
         for path, why in existing.items():
             lacking = [name for name, host in self.own.items() if path not in host.real]
             if why and lacking and (why != privacy.SYSTEM or is_folder(path)):
                 self.remarks.never_copied(path, why, lacking)
 
-    def _choose_new(self) -> None:
-        """Give the hosts mirrors for the named paths that the run may be about to create."""
+    def _new_paths(self) -> list[Path]:
+        """Return the missing paths that the run may be about to create."""
         has_worker_here = len(self._hosts.remote) < len(self._hosts.by_name)
-        outputs = {one.path for one in self.named.spellings() if speaks_of_output(one.option)}
-        patterns = {
-            p for named in self.named.arguments for argument in named for p in argument.matches
-        }
-        paths = [
-            path
-            for path in sorted(self._absent - patterns)
-            if not any(path in host.real for host in self.own.values())
-            and not all(self.in_copy(name, path) for name in self.own)
-            and new_paths.counts(path, is_output=path in outputs, has_worker_here=has_worker_here)
-        ]
-        for outside in roots_for_new(paths):
+        patterns = {p for named in self.named.arguments for one in named for p in one.matches}
+        found = []
+        for path in sorted(self._absent - patterns):
+            is_output = path in self._outputs
+            having = [
+                name
+                for name, host in self.own.items()
+                if path in host.real and (not is_output or host.has_files([path]))
+            ]
+            if path in self.named.asked.values():
+                self.remarks.not_yet(path)
+                found.append(path)
+            elif having:
+                self.remarks.only_there(path, having)
+            elif new_paths.counts(path, is_output=is_output, has_worker_here=has_worker_here):
+                found.append(path)
+        return found
+
+    def _choose_new(self, paths: Sequence[Path]) -> None:
+        """Give the hosts mirrors for these missing paths."""
+        paths = [path for path in paths if not all(self.in_copy(name, path) for name in self.own)]
+        for outside in roots_for_new(paths, self._stems, self._apart):
             names = self._without_copy(outside)
             sharing = new_paths.hosts_sharing(self._hosts, names, outside.root)
             if names := [name for name in names if name not in sharing]:
+                for name in (name for name in names if self.own[name].has_files(outside.paths)):
+                    self.remarks.hidden(name, outside)
                 copies = self._mirrors_for(outside)
                 self._copy(copies, names, self._hosts.beside(copies.measure)[0])
+
+    def _is_asked(self, outside: OutsideRoot) -> bool:
+        return any(map(outside.covers, self.named.asked.values()))
 
     def _without_copy(self, outside: OutsideRoot) -> list[str]:
         return [n for n in self.own if not all(self.in_copy(n, path) for path in outside.paths)]
@@ -209,32 +239,43 @@ class OutsidePaths:
 
     def _choose_for(self, outside: OutsideRoot) -> None:
         """Decide for each host whether it uses its own files, gets a copy, or must do without."""
-        if not (names := self._without_copy(outside)):
-            return
-        copies = self._mirrors_for(outside)
-
-        def ask(connection: AgentConnection) -> Amount | None:
-            paths = [self.own[connection.name].real.get(path, "") for path in outside.paths]
-            return connection.agent.outside.measure(paths) if all(paths) else None
-
-        measured, answers = self._hosts.beside(copies.measure, ask, names)
-        ours, found, _ = measured
-        lacking, is_asked = [], any(map(outside.covers, self.named.asked.values()))
-        for name, theirs in answers.items():
-            # A folder without files is a mount point, or what an earlier run has created.
-            if not theirs or (ours.files and not theirs.files and found is not None):
-                lacking.append(name)
-            elif not (ours.is_whole and theirs.is_whole):
+        lacking, equal = [], []
+        for name in self._without_copy(outside):
+            host = self.own[name]
+            if not (host.has_all(outside.paths) and host.has_files(outside.paths)):
+                lacking += [name] if self._needs_copy_of_empty(name, outside) else []
+                continue
+            compared = host.compare(list(outside.paths), self._most_gb)
+            if not compared.is_whole:
                 self.remarks.not_compared(name, outside)
-            elif is_asked and (theirs != ours or (found and not self.own[name].has_same(outside))):
-                lacking.append(name)
+            elif compared.path and self._is_asked(outside):
                 self.remarks.hidden(name, outside)
-            elif theirs != ours:
-                there = self.own[name].real.get(outside.whole, "")
-                self.remarks.differing(name, outside, theirs, ours, there)
-            elif found and (differing := self.own[name].differing_shards(outside, found)):
-                self.remarks.differing_shards(name, outside, differing)
-        self._copy(copies, lacking, measured)
+                lacking.append(name)
+            elif compared.path:
+                self.remarks.differing(name, outside, compared, self._most_gb)
+            elif self._is_asked(outside) and not self._shares(name, outside, compared.is_shared):
+                equal.append(name)
+        if lacking or equal:
+            measured, _ = self._hosts.beside((copies := self._mirrors_for(outside)).measure)
+            # Above the limit, equal files serve instead of a copy.
+            wanted = {*lacking, *(equal if measured.tree is not None else ())}
+            self._copy(copies, [name for name in self.own if name in wanted], measured)
+
+    def _needs_copy_of_empty(self, name: str, outside: OutsideRoot) -> bool:
+        """A folder without files is a mount point, or what an earlier run has created."""
+        if not self.own[name].has_all(outside.paths):
+            return True
+        if self._hosts.beside(partial(has_files, [*map(str, outside.paths)]))[0]:
+            return True
+        is_for_results = self._is_asked(outside) or not self._outputs.isdisjoint(outside.paths)
+        return is_for_results and not self._shares(name, outside)
+
+    def _shares(self, name: str, outside: OutsideRoot, has_same_inodes: bool = False) -> bool:
+        """Return whether a host uses the user's own files. Only a new file proves that."""
+        folder = outside.whole if is_folder(outside.whole) else outside.root
+        if not os.access(folder, os.W_OK):
+            return has_same_inodes
+        return bool(new_paths.hosts_sharing(self._hosts, [name], folder))
 
     def _copy(self, copies: OutsideMirrors, lacking: list[str], measured: Measured) -> None:
         """Give these hosts mirrors, or say why they get none."""
@@ -254,12 +295,13 @@ class OutsidePaths:
         else:
             self.copies.append(copies)
             self._absent -= outside.paths.keys()
-            for name, path in itertools.product(lacking, outside.paths):
-                self.own[name].real.pop(path, None)
+            for name in lacking:
+                self.own[name].give_way(outside.paths)
             return
         copies.close()
-        if any(map(outside.covers, self.named.asked.values())):
+        if self._is_asked(outside):
             raise UserError(f"{outside} cannot be copied ({why}): {advice}name less with --copy")
+        self.remarks.too_large |= dict.fromkeys(outside.paths, gb) if found is None else {}
         self.remarks.not_copied(outside, why, advice, lacking)
 
     def _name_written(self, name: str) -> None:
@@ -270,6 +312,8 @@ class OutsidePaths:
             for path, why in self.why_never.items()
             if not (why or self.in_copy(name, path))
         }
+        # Compiled code still finds the host's own folder under the usual name of a copy.
+        paths |= {there: path for path, there in host.hidden.items()}
         for word, named in zip(self.named.words, self.named.arguments, strict=True):
             for argument in named:
                 if str(argument.path) in paths and not self.there(name, argument.path):

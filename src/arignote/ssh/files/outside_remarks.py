@@ -8,10 +8,12 @@ from pathlib import Path
 from arignote.base.errors import shorten
 from arignote.ssh.console import Console
 from arignote.ssh.disk import privacy
-from arignote.ssh.disk.amount import Amount
-from arignote.ssh.files import missing, refusals
+from arignote.ssh.files import missing
 from arignote.ssh.files.outside_roots import OutsideRoot
+from arignote.ssh.files.own_paths import Compared
+from arignote.ssh.files.path_names import with_tilde
 from arignote.ssh.hosts import Hosts
+from arignote.ssh.remedy import Remedy
 
 
 class OutsideRemarks:
@@ -19,11 +21,15 @@ class OutsideRemarks:
 
     Attributes:
         paths: those of which a line has said that they are missing or differ.
+        too_large: for those of them that a higher limit would bring, that limit.
+        has_refused: whether a line has said that a host does not get a path.
     """
 
     def __init__(self, hosts: Hosts, console: Console) -> None:
         self._hosts, self._remark = hosts, console.remark
         self.paths: list[Path] = []
+        self.too_large: dict[Path, float] = {}
+        self.has_refused = False
 
     def never_copied(self, path: Path, why: str, lacking: Sequence[str]) -> None:
         """Name a path that no limit would let us copy."""
@@ -50,28 +56,33 @@ class OutsideRemarks:
         )
 
     def differing(
-        self, name: str, outside: OutsideRoot, theirs: Amount, ours: Amount, there: str
+        self, name: str, outside: OutsideRoot, compared: Compared, most_gb: float
     ) -> None:
-        """Say that a host's own files differ."""
+        """Name one of a host's own files that differs."""
         self.paths += outside.paths
+        gb = compared.ours.needs_gb()
+        options = Remedy([compared.path or outside.whole], copy_gb=gb if gb > most_gb else 0)
         self._remark(
-            f"{name} uses its own {outside}, whose files differ: {theirs} there, and "
-            f"{ours} here; if the script reads them there, make them equal with "
-            f"{refusals.rsync_command(outside.whole, name, there)}, and delete the rest"
+            f"{name} uses its own {outside}, whose files differ from yours "
+            f"({compared.difference}): to give it yours, add {options}"
         )
 
-    def differing_shards(self, name: str, outside: OutsideRoot, shards: Sequence[str]) -> None:
-        """Say that a host's own shards differ."""
-        self.paths += outside.paths
+    def only_there(self, path: Path, names: Sequence[str]) -> None:
+        """Say that the results at a path will not come here."""
+        self._remark(f"only {shorten(names)} has {path}, and uses its own: this host lacks it")
+
+    def not_yet(self, path: Path) -> None:
+        """The path of `--copy` may be mistyped."""
         self._remark(
-            f"{name} uses its own {outside}, whose shards differ from yours "
-            f"({shorten(shards)}): move it away on {name}, so that it gets a copy"
+            f"--copy {with_tilde(path)} does not exist yet, so the hosts share what the run "
+            "writes there"
         )
 
     def _rsync(self, path: Path, lacking: Sequence[str]) -> str:
         return f"copy it with {missing.how_to_copy(path, self._hosts.by_name[lacking[0]])}"
 
     def _lacks(self, what: str, why: str, lacking: Sequence[str], advice: str) -> None:
+        self.has_refused = True
         self._remark(
             f"{what} is not copied ({why}), and is missing on {shorten(lacking)}: if the script "
             f"reads it there, {advice}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import stat
 import time
@@ -15,14 +14,14 @@ from typing import NamedTuple
 from arignote.ssh.disk import privacy, tree
 from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.lazy import lazy_in
-from arignote.ssh.disk.listing import Listing, Type, parent_of, stays_in_scope, target_of
-from arignote.ssh.disk.staging import digest_at
+from arignote.ssh.disk.listing import Listing, parent_of, stays_in_scope, target_of
 from arignote.ssh.disk.tree import Scan, Tree
 from arignote.ssh.files.argument_paths import is_folder
+from arignote.ssh.files.mirror_store import mirrors_folder
 from arignote.ssh.worker.scope import Scope, upward
 
 _MOST_ROOTS = 16
-_COUNT_SECONDS = 10.0
+COUNT_SECONDS = 10.0
 """A listing that serves no copy ends after this time."""
 
 
@@ -32,19 +31,32 @@ class OutsideRoot:
     A root that gets mirrors lies above its paths, so that the run may create or replace those.
 
     Args:
-        is_new: whether the paths do not exist yet. The names that extend them then count too.
+        is_new: whether the paths do not exist yet.
+        stems: the paths to which a script may add a suffix.
+        others: the named paths that are none of this root's siblings, whatever they are called.
     """
 
-    def __init__(self, paths: Iterable[Path], root: Path, *, is_new: bool = False) -> None:
+    def __init__(
+        self,
+        paths: Iterable[Path],
+        root: Path,
+        stems: Collection[Path] = (),
+        others: Iterable[Path] = (),
+        *,
+        is_new: bool = False,
+    ) -> None:
         self.paths, self.root, self.is_new = dict.fromkeys(paths), root, is_new
         named, working = list(map(self.relative, self.paths)), Path.cwd()
-        extending = _extending(self.paths) if is_new else []
-        excluded = [p for p in extending if p.is_symlink() or p.is_dir() or privacy.why_never(p)]
-        self.older = [self.relative(path) for path in extending if path not in excluded]
-        """These files extend a name, and may be an earlier run's, or the user's private ones."""
+        extended = [self.relative(path) for path in self.paths if path in stems]
+        sibling_of = Scope(named, extended).sibling_of
+        below = (self.relative(p) for p in (others if extended else ()) if p.is_relative_to(root))
+        excluded = list(filter(sibling_of, below))
         # The working folder has a cycle of its own.
-        excluded += [working] if any(map(self.paths.__contains__, working.parents)) else []
-        self.scope = Scope(named, named if is_new else (), map(self.relative, excluded))
+        if any(map(self.paths.__contains__, working.parents)):
+            excluded.append(self.relative(working))
+        elif working.is_relative_to(root):
+            excluded += filter(None, [sibling_of(self.relative(working))])
+        self.scope = Scope(named, extended, excluded)
 
     def __str__(self) -> str:
         if len(self.paths) == 1:
@@ -65,17 +77,8 @@ class OutsideRoot:
         return path.is_relative_to(self.root) and self.scope.covers(self.relative(path))
 
     def scan(self, before_reading: Callable[[str], None] | None = None) -> OutsideScan:
-        """Return a new listing."""
-        return OutsideScan(self.root, self.scope, before_reading)
-
-
-def _extending(stems: Iterable[Path]) -> list[Path]:
-    """Return what is there already, and begins with one of these names."""
-    found: list[Path] = []
-    for stem in stems:
-        with suppress(OSError):
-            found += (path for path in stem.parent.iterdir() if path.name.startswith(stem.name))
-    return found
+        """Return a new listing, which has no sibling."""
+        return OutsideScan(self.root, self.scope.without_siblings(), before_reading)
 
 
 def one_root(paths: Sequence[Path]) -> OutsideRoot:
@@ -86,28 +89,34 @@ def one_root(paths: Sequence[Path]) -> OutsideRoot:
     )
 
 
-def roots_for(paths: Collection[Path]) -> list[OutsideRoot]:
+def roots_for(
+    paths: Collection[Path], stems: Collection[Path], others: Collection[Path]
+) -> list[OutsideRoot]:
     """Return one root for each folder, and one for the files of a folder; outer ones first."""
     folders = {path for path in paths if path.is_dir()}
     files = defaultdict(list)
     for path in paths:
         if path not in folders:
             files[path.parent].append(path)
-    found = [OutsideRoot([path], path.parent) for path in folders]
-    found += [OutsideRoot(some, parent) for parent, some in files.items()]
-    if len(found) > _MOST_ROOTS:
+    groups = [([path], path.parent) for path in folders]
+    groups += [(some, parent) for parent, some in files.items()]
+    if len(groups) > _MOST_ROOTS:
         # Each root costs several round trips, and a subset of a data set may be many links.
         outer = [path for path in paths if folders.isdisjoint(path.parents)]
-        return [OutsideRoot(outer, Path(os.path.commonpath([path.parent for path in outer])))]
+        root = Path(os.path.commonpath([path.parent for path in outer]))
+        return [OutsideRoot(outer, root, stems, others)]
+    found = [OutsideRoot(some, root, stems, others) for some, root in groups]
     return sorted(found, key=lambda outside: outside.whole)
 
 
-def roots_for_new(paths: Collection[Path]) -> list[OutsideRoot]:
+def roots_for_new(
+    paths: Collection[Path], stems: Collection[Path], others: Collection[Path]
+) -> list[OutsideRoot]:
     """Return one root for the missing paths that have the same nearest folder."""
     groups = defaultdict(list)
     for path in paths:
         groups[nearest_folder(path)].append(path)
-    return [OutsideRoot(some, root, is_new=True) for root, some in groups.items()]
+    return [OutsideRoot(some, root, stems, others, is_new=True) for root, some in groups.items()]
 
 
 def nearest_folder(path: Path) -> Path:
@@ -149,7 +158,12 @@ class OutsideScan(Scan):
             with suppress(OSError):
                 symlink = self.root / folder / name
                 real = Path(os.path.realpath(symlink, strict=True))
-                if why := privacy.why_never(real):
+                if real.is_relative_to(mirrors_folder()) and not self.root.is_relative_to(
+                    mirrors_folder()
+                ):
+                    # It serves another run's `--copy`, and goes when that run ends.
+                    del rows[name]
+                elif why := privacy.why_never(real):
                     self.left_out[folder + name] = why
                     del rows[name]
                 elif self._must_follow(folder + name, real):
@@ -193,7 +207,7 @@ def measure(
     *,
     allows_lazy: bool = False,
     refuses: bool = True,
-    seconds: float = _COUNT_SECONDS,
+    seconds: float = COUNT_SECONDS,
 ) -> Measured:
     """List an outside root.
 
@@ -222,15 +236,3 @@ def measure(
         if refuses and amount._replace(size=amount.size - lazy_bytes).needs_gb() > most_gb:
             found = None
     return Measured(amount, found, lazy)
-
-
-def fingerprint(paths: Sequence[str], *, reads: bool) -> str:
-    """Return a digest of the files at these paths, with their contents or else their times."""
-    outside = one_root([*map(Path, paths)])
-    found = dict(outside.scan().folders())
-    facts = [
-        (path, digest_at((outside.root / path).resolve()) if reads else entry.mtime_ns)
-        for path, entry in sorted(tree.unpacked(found, found).items())
-        if entry.type == Type.FILE
-    ]
-    return hashlib.sha256(ascii(facts).encode()).hexdigest()

@@ -2,22 +2,33 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple, TypeVar
 
 from arignote.base.errors import shorten
+from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.listing import entry_at, is_plain, is_same
-from arignote.ssh.disk.presence import examine
-from arignote.ssh.disk.tree import Tree
-from arignote.ssh.files import refusals, shards
-from arignote.ssh.files.outside_roots import OutsideRoot, fingerprint
+from arignote.ssh.files import refusals
+from arignote.ssh.files.fingerprint import Fingerprint
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.protocol.agent import Outside
 
-_MOST_COMPARED = 64
-"""Of a host's own shards, we compare the newest."""
+T = TypeVar("T")
+
+
+class Compared(NamedTuple):
+    """How a host's own files relate to the user's."""
+
+    ours: Amount
+    is_whole: bool
+    """Whether both hosts have had the time to list all."""
+    is_shared: bool = False
+    path: Path | None = None
+    """The named path that differs, if any."""
+    difference: str = ""
 
 
 @dataclass
@@ -29,6 +40,8 @@ class OwnPaths:
     begun_ns: int = 0
     real: dict[Path, str] = field(default_factory=dict)
     """For each of the user's paths, its form without links there."""
+    hidden: dict[Path, str] = field(default_factory=dict)
+    """The same for the paths in whose place the host has got a copy."""
     spellings: set[str] = field(default_factory=set)
     """The paths that the host has as the user has written them."""
 
@@ -36,36 +49,42 @@ class OwnPaths:
     def _agent(self) -> Outside:
         return self.hosts.by_name[self.name].agent.outside
 
-    def has_same(self, outside: OutsideRoot) -> bool:
-        """Return whether all files are equal. Two versions of some weights have the same size."""
-        here, there = [*map(str, outside.paths)], [self.real[path] for path in outside.paths]
+    def has_all(self, paths: Iterable[Path]) -> bool:
+        """Return whether the host has something at each of these paths."""
+        return all(map(self.real.__contains__, paths))
 
-        def is_equal(*, reads: bool) -> bool:
-            ours, theirs = self.hosts.beside(
-                partial(fingerprint, here, reads=reads),
-                lambda _: self._agent.fingerprint(there, reads=reads),
-                [self.name],
-            )
-            return ours == theirs[self.name]
+    def has_files(self, paths: Iterable[Path]) -> bool:
+        """Return whether the host has any file at these paths."""
+        there = [self.real[path] for path in paths if path in self.real]
+        return bool(there) and self.hosts.beside(partial(self._agent.has_files, there))[0]
 
-        return is_equal(reads=False) or is_equal(reads=True)
+    def give_way(self, paths: Iterable[Path]) -> None:
+        """The host gets a copy of these paths."""
+        self.hidden |= {path: self.real.pop(path) for path in paths if path in self.real}
 
-    def differing_shards(self, outside: OutsideRoot, found: Tree) -> list[str]:
-        """Return their names. Each host may have kept its own worker's, with the same sizes."""
-        entries, pairs = shards.in_tree(found), {}
-        newest = sorted(entries, key=lambda path: -entries[path].mtime_ns)[:_MOST_COMPARED]
-        for path in (outside.root / path for path in newest):
-            top = next(filter(outside.paths.__contains__, (path, *path.parents)))
-            pairs[path] = str(self.real[top] / path.relative_to(top))
-        ours, answers = self.hosts.beside(
-            lambda: [examine([str(path)], 0, lists=False) for path in pairs],
-            lambda _: self._agent.examine([([path], False) for path in pairs.values()]),
-            [self.name] if pairs else [],
-        )
-        compared = zip(pairs, ours, answers.get(self.name, ()), strict=True)
-        return [
-            p.name for p, one, other in compared if one and one.version != (other and other.version)
-        ]
+    def compare(self, paths: Sequence[Path], most_gb: float) -> Compared:
+        """Compare the names and the sizes at these paths, and then the contents."""
+        own, agent = Fingerprint([*map(str, paths)], most_gb), self._agent
+        there = [self.real[path] for path in paths]
+        ours, theirs = self._both(own.listed, partial(agent.listed, there, most_gb))
+        found = Compared(ours.amount, ours.amount.is_whole and theirs.amount.is_whole)
+        if not found.is_whole or ours.identity == theirs.identity:
+            return found._replace(is_shared=found.is_whole)
+        files: tuple[Mapping[str, object], Mapping[str, object]]
+        if key := _first_difference(ours.sizes, theirs.sizes):
+            files = self._both(partial(own.sizes_in, key), partial(agent.sizes_in, key))
+        elif key := _first_difference(*self._both(own.contents, agent.contents)):
+            files = self._both(partial(own.contents_in, key), partial(agent.contents_in, key))
+        else:
+            return found
+        name, (index, _, folder) = _first_difference(*files), key.partition("/")
+        how = "is missing there" if name not in files[1] else "has other contents"
+        how = "is only there" if name not in files[0] else how
+        return found._replace(path=paths[int(index)], difference=f"{folder}{name} {how}")
+
+    def _both(self, here: Callable[[], T], there: Callable[[], T]) -> tuple[T, T]:
+        ours, theirs = self.hosts.beside(here, lambda _: there(), [self.name])
+        return ours, theirs[self.name]
 
     def about_writes(self, paths: Mapping[str, Path]) -> list[str]:
         """Return a line for each of these paths, given with ours, where the host has written."""
@@ -86,3 +105,7 @@ class OwnPaths:
                     f"come back: get it with {command}"
                 )
         return lines
+
+
+def _first_difference(ours: Mapping[str, object], theirs: Mapping[str, object]) -> str:
+    return min((key for key in {*ours, *theirs} if ours.get(key) != theirs.get(key)), default="")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import shlex
 from pathlib import Path
@@ -15,6 +14,7 @@ from arignote.ssh.disk.listing import Listing
 from arignote.ssh.disk.privacy import HOME
 from arignote.ssh.disk.tree import Scan, Tree, totals
 from arignote.ssh.files.argument_paths import is_folder
+from arignote.ssh.remedy import Remedy
 
 NO_COPY = "to run in the same path on all hosts without a copy, add --set launch.copy_gb=0"
 
@@ -30,7 +30,7 @@ def check_folder(root: Path, host: str) -> None:
 
 def allow(gb: float) -> str:
     """Return the advice that lets so many gigabytes be copied."""
-    return f"add --set launch.copy_gb={math.floor(gb) + 1}"
+    return f"add {Remedy(copy_gb=gb)}"
 
 
 def rsync_command(path: Path, host: str, there: str = "", *, is_back: bool = False) -> str:

@@ -40,6 +40,7 @@ from arignote.ssh.sync.scanner import Scanner
 from arignote.ssh.sync.service import Service
 from arignote.ssh.sync.tails import Tails
 from arignote.ssh.worker.protocol import WORKING, FolderRequests, Workers
+from arignote.ssh.worker.scope import Scope
 
 
 class Files(Mirrors):
@@ -98,10 +99,14 @@ class Files(Mirrors):
         self._at_rest(key).commit(withheld)
 
     def follow(
-        self, disks: dict[str, int], ahead: float, ranks: Sequence[int], aliases: dict[str, int]
+        self,
+        disks: dict[str, tuple[int, list[list[str]]]],
+        ahead: float,
+        ranks: Sequence[int],
+        aliases: dict[str, int],
     ) -> tuple[str, str]:
         workers, sentinels = {}, ""
-        for key, disk in disks.items():
+        for key, (disk, scope) in disks.items():
             mirror = self._mirrors[key]
             if not sentinels:
                 # By now, this run has locked all the mirrors that it needs.
@@ -109,7 +114,7 @@ class Files(Mirrors):
                 sentinels = str(mirror.awaited / "sentinels")
             service = self._follow(key, disk, ahead, Path(sentinels))
             service.absolute.add(aliases if key == WORKING else {})
-            workers[key] = ForWorkers(service, ranks, key, mirror.theirs)
+            workers[key] = ForWorkers(service, ranks, key, Scope(*scope), mirror.theirs, None)
             threading.Thread(target=service.follow, daemon=True).start()
         # Without a mirror of the working folder, this host mounts it, and the launcher serves it.
         first: FolderRequests = workers.get(WORKING) or self._forwarding

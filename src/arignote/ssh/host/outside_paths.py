@@ -11,11 +11,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from arignote.ssh.disk import hub_cache, tree
-from arignote.ssh.disk.amount import Amount
+from arignote.ssh.disk.amount import Listed
 from arignote.ssh.disk.listing import Listing, Type, entry_at, file_time_ns
 from arignote.ssh.disk.presence import Presence, examine
 from arignote.ssh.files.argument_paths import real_path
-from arignote.ssh.files.outside_roots import fingerprint, measure, one_root
+from arignote.ssh.files.fingerprint import Fingerprint, has_files
+from arignote.ssh.files.mirror_store import mirrors_folder
 from arignote.ssh.host.environment import with_offered
 from arignote.ssh.protocol.agent import Outside
 
@@ -30,6 +31,8 @@ class OutsidePaths(Outside):
         started_ns: when the workers have last started.
     """
 
+    _fingerprint: Fingerprint
+
     def __init__(self) -> None:
         self.started_ns = 0
         self._entry = Path()
@@ -42,11 +45,21 @@ class OutsidePaths(Outside):
     def real_paths(self, paths: list[str]) -> list[str]:
         return list(map(_real, paths))
 
-    def measure(self, paths: list[str]) -> Amount:
-        return measure(one_root([*map(Path, paths)]).scan(), 0).amount
+    def has_files(self, paths: list[str]) -> bool:
+        return has_files(paths)
 
-    def fingerprint(self, paths: list[str], *, reads: bool) -> str:
-        return fingerprint(paths, reads=reads)
+    def listed(self, paths: list[str], most_gb: float) -> Listed:
+        self._fingerprint = Fingerprint(paths, most_gb)
+        return self._fingerprint.listed()
+
+    def contents(self) -> dict[str, str]:
+        return self._fingerprint.contents()
+
+    def sizes_in(self, key: str) -> dict[str, int]:
+        return self._fingerprint.sizes_in(key)
+
+    def contents_in(self, key: str) -> dict[str, str]:
+        return self._fingerprint.contents_in(key)
 
     def written_at(self, paths: list[str], since_ns: int) -> dict[str, Listing]:
         return _written_at(paths, since_ns)
@@ -113,7 +126,10 @@ def _real(path: str) -> str:
     """Return a path without links; it is empty if this host lacks the path."""
     whole = os.path.expanduser(path)  # noqa: PTH111
     is_there = os.path.lexists(whole) and os.access(whole, os.F_OK)
-    return str(real_path(whole, Path.cwd())) if is_there else ""
+    # A link into a mirror serves another run's `--copy`, and goes when that run ends.
+    is_borrowed = Path(os.path.realpath(whole)).is_relative_to(mirrors_folder())
+    is_borrowed &= not Path(os.path.abspath(whole)).is_relative_to(mirrors_folder())  # noqa: PTH100
+    return str(real_path(whole, Path.cwd())) if is_there and not is_borrowed else ""
 
 
 def _written_at(paths: list[str], since_ns: int) -> dict[str, Listing]:

@@ -54,10 +54,15 @@ class UsualNames:
         if not os.path.lexists(name):
             self._note(name, str(target))
             name.symlink_to(target)
-        elif name.is_dir() and target.is_dir() and not name.samefile(target):
+        elif (
+            name.is_dir() and target.is_dir() and not (name.samefile(target) or _is_in_mirror(name))
+        ):
             # A run that has failed for the lack of the files has often made their folder.
-            for child in target.iterdir():
-                self._symlink(name / child.name, child)
+            with os.scandir(target) as entries:
+                own = set(os.listdir(name))  # noqa: PTH208
+                children = [one.name for one in entries if one.name not in own or one.is_dir()]
+            for child in children:
+                self._symlink(name / child, target / child)
 
     def _note(self, name: Path, target: str) -> None:
         if self._record is None:
@@ -65,3 +70,8 @@ class UsualNames:
             self._record = os.fdopen(tempfile.mkstemp(prefix=_PREFIX, dir=cache)[0], "w", 1)
             fcntl.flock(self._record, fcntl.LOCK_EX)
         self._record.write(json.dumps([str(name), target]) + "\n")
+
+
+def _is_in_mirror(name: Path) -> bool:
+    """Return whether a link of another run leads there."""
+    return name.is_symlink() and name.resolve().is_relative_to(mirrors_folder())

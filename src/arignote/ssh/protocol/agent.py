@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
-from arignote.ssh.disk.amount import Amount
+from arignote.ssh.disk.amount import Listed
 from arignote.ssh.disk.changes import Change
 from arignote.ssh.disk.listing import Entry, Listing
 from arignote.ssh.disk.presence import Presence
@@ -227,12 +227,17 @@ class Mirrors(Protocol):
 
     @in_turn
     def follow(
-        self, disks: dict[str, int], ahead: float, ranks: Sequence[int], aliases: dict[str, int]
+        self,
+        disks: dict[str, tuple[int, list[list[str]]]],
+        ahead: float,
+        ranks: Sequence[int],
+        aliases: dict[str, int],
     ) -> tuple[str, str]:
         """Serve the workers; return the address of their socket, and their sentinels' folder.
 
         Args:
-            disks: for the key of each mirror here, its number among that folder's disks.
+            disks: for the key of each mirror here, its number among that folder's disks, and
+                the arguments of that folder's `Scope`.
         """
 
     @in_turn
@@ -267,12 +272,24 @@ class Outside(Protocol):
         """Return the paths without symlinks; one that this host lacks is empty."""
 
     @in_turn
-    def measure(self, paths: list[str]) -> Amount:
-        """Return how much this host has at these paths."""
+    def has_files(self, paths: list[str]) -> bool:
+        """Return whether this host has any file at these paths."""
 
     @in_turn
-    def fingerprint(self, paths: list[str], *, reads: bool) -> str:
-        """Return a digest of the files at these paths, with their contents or else their times."""
+    def listed(self, paths: list[str], most_gb: float) -> Listed:
+        """Begin a `Fingerprint` of these paths. It answers this request and the next three."""
+
+    @in_turn
+    def contents(self) -> dict[str, str]:
+        """Return a hash of each folder's contents."""
+
+    @in_turn
+    def sizes_in(self, key: str) -> dict[str, int]:
+        """Return the size of each file in a folder."""
+
+    @in_turn
+    def contents_in(self, key: str) -> dict[str, str]:
+        """Return the hash of each file in a folder."""
 
     @in_turn
     def written_at(self, paths: list[str], since_ns: int) -> dict[str, Listing]:

@@ -110,6 +110,9 @@ class Launcher(Protocol):
     def catch_up(self, path: str, access: Access) -> bool:
         """Wait for what the others have done to a path; return whether there was anything."""
 
+    def claim(self, path: str) -> list[str]:
+        """A worker is about to write in a sibling; return the paths that count as named by that."""
+
     def flush(self, path: str | None) -> None:
         """Wait until all disks agree on a path; without one, until all files are at home."""
 

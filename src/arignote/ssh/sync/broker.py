@@ -76,7 +76,7 @@ class Broker:
         self.seen = [0] * len(ranks)
         self.losers: dict[tuple[int, str], Change] = {}
         self.refused: set[str] = set()
-        self.unknown = UnknownFiles(most_bytes, notices.deferred)
+        self.unknown = UnknownFiles(most_bytes, notices.deferred, home.scanner.scope)
         self.paths: dict[str, str] = {}
         self.lazy_bytes: Counter[str] = Counter()
         self.numbers = itertools.count(1)

@@ -119,7 +119,7 @@ class Endpoint:
         path, entry, scope = change.path, change.entry, self.scanner.scope
         if scope.is_whole:
             return True
-        if not (scope.covers(path) if entry and entry.type != Type.FOLDER else scope.reaches(path)):
+        if not (scope.has(path) if entry and entry.type != Type.FOLDER else scope.reaches(path)):
             return False
         # The next start would copy what such a link leads to.
         if self._leaves_scope(path, entry) or self.scanner.is_behind_symlink(path):
@@ -152,10 +152,16 @@ class Endpoint:
         unannounced = self._unannounced(found, moves)
         if self.deletions and self.deletions.is_over:
             return
+        placed = self._new_folders(found)
         for path, entry in sorted(found.items()):
             source = None if identity(entry) == olds[path] else renamed.get(identity(entry))
             if path not in self.unsettled:
                 self._record(path, entry, source, may_be_open=path in snapshots)
+            if placed and entry and path in self._changes:
+                placed_at = max(
+                    (placed.get(folder, 0.0) for folder in ancestors(path)), default=0.0
+                )
+                self._changes[path] = self._changes[path]._replace(placed_at=placed_at)
         for path in unannounced.difference(self.unsettled):
             self._changes[path] = self._changes[path]._replace(is_unannounced=True)
         for folder in {parent_of(path)[:-1] for path in found} - {""}:
@@ -239,6 +245,15 @@ class Endpoint:
             return identity(old) in renamed
 
         return self.deletions.settle([p for p in found if not (found[p] or is_renamed(p))])
+
+    def _new_folders(self, found: dict[str, Entry | None]) -> dict[str, float]:
+        """Return when each new folder has last changed. A rename leaves its files' ctimes old."""
+        placed = {}
+        for folder in {folder for path in found if found[path] for folder in ancestors(path)}:
+            old, new = self.scanner.get(folder), entry_at(self.root, folder)
+            if new and not (old and old.inode == new.inode):
+                placed[folder] = new.ctime_ns / 1e9 - self.clock.ahead_seconds
+        return placed
 
     def _record(
         self, path: str, entry: Entry | None, source: Change | None, *, may_be_open: bool

@@ -42,6 +42,7 @@ class _Reason(Enum):
     CONFLICT = "two hosts, or a host and you, have written {}; the other version is in {}"
     DELETED = "another host has deleted {}; your version is in {}"
     REPLACED = "an interrupted run has overwritten {}; the version before is in {}"
+    MISSED = "the run has overwritten {}, and has missed a file; the version before is in {}"
     SYMLINK = "a link from another host leads out of this folder: {}; it is now in {}"
     REFUSED = (
         "another host has written {}, which is no named path, or is read-only here; it is in {}"
@@ -88,6 +89,12 @@ class FinalMerge:
         found = self._hosts.each(
             lambda connection: finish(names.index(connection.name, 1)), names[1:]
         )
+        with self._broker.changed:
+            refused = (
+                v for v in self._broker.losers.values() if v.content_id in self._broker.refused
+            )
+            if not all(is_log(one.path) or is_of_each_host(one.path) for one in refused):
+                self._session.cycle.run.has_missed.set()
         for name, files in found.items():
             if files := [(alias, path) for alias, path in files if is_plain(path)]:
                 alias, path = files[0]
@@ -207,13 +214,21 @@ class FinalMerge:
     def _sort_displaced(self, has_succeeded: bool) -> None:
         """Keep those displaced files of the user's folder that somebody may miss."""
         transition, root = self._service.transition, self._session.root
+        has_missed, unseen = (
+            self._session.cycle.run.has_missed.is_set(),
+            self._session.siblings.unseen,
+        )
         transition.release({loser.content_id for loser in self._broker.losers.values()})
         for key, (location, old) in list(self._service.contents.displaced.items()):
             if not os.path.lexists(location):
                 continue
             if not os.path.lexists(root / old.path):
                 self._kept[_Reason.DELETED].add(old.path)
-            elif (key.startswith(START) and has_succeeded) or _are_equal(location, root / old.path):
+            elif _are_equal(location, root / old.path):
+                transition.delete_displaced(key)
+            elif key.startswith(START) and has_succeeded and (has_missed or key in unseen):
+                self._kept[_Reason.MISSED].add(old.path)
+            elif key.startswith(START) and has_succeeded:
                 # A run that succeeds has meant to overwrite what it found. After a failure, the
                 # older file may be the last good one.
                 transition.delete_displaced(key)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Sequence
@@ -11,11 +12,12 @@ from contextlib import suppress
 
 from arignote.ssh.disk.changes import FOLDER, HOME, Change
 from arignote.ssh.disk.lazy import LARGE_BYTES
-from arignote.ssh.disk.listing import ancestors, is_cache, is_plain
+from arignote.ssh.disk.listing import ancestors, is_cache, is_log, is_plain
 from arignote.ssh.disk.tree import Tree, names_in
 from arignote.ssh.sync.listing_order import in_order
 from arignote.ssh.sync.service import Service
 from arignote.ssh.worker.protocol import Access, FolderRequests
+from arignote.ssh.worker.scope import Scope, upward
 
 _BURST = 32
 _SHARE = 0.01
@@ -47,14 +49,26 @@ class ForWorkers(FolderRequests):
     Args:
         ranks: the workers that use this disk.
         key: that of the folder.
+        scope: the part of the folder that we may share.
         theirs: in a mirror, the launcher's tree.
+        has_missed: in the user's folder, see `OfRun`.
     """
 
     def __init__(
-        self, service: Service, ranks: Sequence[int], key: str, theirs: Tree | None = None
+        self,
+        service: Service,
+        ranks: Sequence[int],
+        key: str,
+        scope: Scope,
+        theirs: Tree | None,
+        has_missed: threading.Event | None,
     ) -> None:
         self._service, self._endpoint, self._ranks = service, service.endpoint, set(ranks)
         self._launcher, self._key, self._theirs = service.launcher, key, theirs
+        self._scope, self._has_missed = scope, has_missed
+        self._asked: set[str] = set()
+        """The paths in siblings for which the launcher has been asked. It then follows them."""
+        self._claimed: set[str] = set()
         self._entered: Counter[int] = Counter()
         self._budgets: dict[tuple[Access, str], _Budget] = defaultdict(_Budget)
 
@@ -101,7 +115,7 @@ class ForWorkers(FolderRequests):
         Args:
             insists: whether to ask even if the budget is spent.
         """
-        endpoint = self._endpoint
+        endpoint, insists = self._endpoint, insists or self._may_be_hidden(path, access)
         # A read that would succeed without us must not spend the budget of those that have failed.
         budget = self._budgets[access, path.rpartition("/")[0].split("/")[0]]
         access = Access.READ if access is Access.CHECK else access
@@ -126,10 +140,18 @@ class ForWorkers(FolderRequests):
             budget.spend(time.monotonic() - begun)
         return may_ask
 
+    def claim(self, path: str) -> None:
+        if self._is_unclaimed(path) and is_plain(path):
+            self._service.publish()
+            self._claimed.update(self._launcher.claim(path))
+
     def before_write(self, path: str, mode: str) -> None:
         """Prepare for an `open` in this mode."""
         if not is_plain(path):
             return
+        self.claim(path)
+        if "a" not in mode:
+            self._spare(path)
         endpoint, keeps = self._endpoint, "w" not in mode and "x" not in mode
         with endpoint.lock:
             self._withdraw(path)
@@ -167,6 +189,11 @@ class ForWorkers(FolderRequests):
         endpoint = self._endpoint
         if not is_plain(path):
             return False
+        if target:
+            self.claim(target)
+            self._spare(target)
+        if self._may_be_hidden(path, Access.MOVE):
+            self.catch_up(path, Access.MOVE)
         with endpoint.lock:
             # A host that saves under a temporary name and then renames the file pays nothing.
             is_temporary = endpoint.modes.pop(path, "")[:1] in ("w", "x") and target
@@ -209,6 +236,24 @@ class ForWorkers(FolderRequests):
 
     def note_absolute(self, alias: str, folder: str) -> None:
         self._service.absolute.note(alias, folder)
+
+    def _spare(self, path: str) -> None:
+        if self._has_missed and self._has_missed.is_set() and is_plain(path) and not is_log(path):
+            self._service.transition.spare(path)
+
+    def _is_unclaimed(self, path: str) -> bool:
+        is_sibling = bool(self._scope.sibling_of(path))
+        return is_sibling and self._claimed.isdisjoint(upward(path))
+
+    def _may_be_hidden(self, path: str, access: Access) -> bool:
+        """Return whether the launcher may have something here that it only shows on request."""
+        if self._endpoint.disk == HOME:
+            return False
+        if not self._is_unclaimed(path):
+            return access is Access.LIST and not self._scope.covers(path)
+        is_new = path not in self._asked
+        self._asked.add(path)
+        return is_new or access in (Access.LIST, Access.MOVE)
 
     def _publish_all(self, mapped: list[str]) -> None:
         service, endpoint = self._service, self._endpoint
@@ -255,25 +300,26 @@ class ForWorkers(FolderRequests):
             barriers = [arrived.pop(other, -1) for other in (path, *below)]
             return max(barriers) >= self._endpoint.barriers
 
-    def fetch(self, path: str, waits: bool) -> None:
+    def fetch(self, path: str, waits: bool, for_program: bool = False) -> None:
         """Replace the placeholders at or below a path; all of them for an empty one.
 
         Args:
             waits: whether to wait for a file that is being written again.
+            for_program: whether the worker starts a program, and has not asked for the path itself.
         """
+        endpoint, start = self._endpoint, path and f"{path}/"
+
+        def is_wanted(lazy: str) -> bool:
+            is_guess = not path or (for_program and self._scope.sibling_of(lazy))
+            return not (is_guess and endpoint.version_at(lazy).is_deferred)
 
         def awaited() -> list[str]:
-            with self._endpoint.lock:
-                self._endpoint.refresh()
-                if path in self._endpoint.lazy:
-                    return [path]
-                start = path and f"{path}/"
-                below = (p for p in self._endpoint.lazy if f"{p}/".startswith(start))
-                return sorted(
-                    p for p in below if path or not self._endpoint.version_at(p).is_deferred
-                )
+            with endpoint.lock:
+                endpoint.refresh()
+                below = (p for p in endpoint.lazy if f"{p}/".startswith(start))
+                return sorted(filter(is_wanted, [path] if path in endpoint.lazy else below))
 
-        for lazy in awaited() if self._endpoint.lazy else ():
+        for lazy in awaited() if endpoint.lazy else ():
             self._service.publish()
             if problem := self._launcher.fetch(lazy, waits):
                 raise OSError(errno.EIO, f"{lazy} cannot be fetched from your folder: {problem}")

@@ -75,6 +75,14 @@ class Notices:
         if self._deferred <= _MOST_DEFERRED:
             self.once(disk, f"only gets {self.prefix}{path} if a worker's Python opens it ({why})")
 
+    def not_copied(self, disk: int, path: str, why: str, advice: str) -> None:
+        """Name a sibling that a worker uses, and that its host does not get."""
+        self.once(disk, f"does not get {self.prefix}{path} ({why}){advice and f': {advice}'}")
+
+    def name_of(self, disk: int) -> str:
+        """Return the name of a disk's host."""
+        return self._names[disk]
+
     def fetching(self, disk: int, version: Change) -> None:
         """Name a large checkpoint for which a worker waits."""
         if version.size >= _ANNOUNCED_BYTES:

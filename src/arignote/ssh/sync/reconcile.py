@@ -80,4 +80,5 @@ def precedes(version: Change, move: Move) -> bool:
     so this is for the user and other programs. A deletion makes a loser of the version: for all
     we know, it is the second half of the user's `mv` to another disk.
     """
-    return version.by_worker and version.time < move.time - _CLOCK_ERROR_SECONDS
+    made_at = max(version.time, version.placed_at)
+    return version.by_worker and made_at < move.time - _CLOCK_ERROR_SECONDS

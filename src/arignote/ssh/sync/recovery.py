@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 
@@ -43,12 +44,12 @@ def recover(hosts: Hosts, console: Console, original: Original, names: Sequence[
             original.key, 1 + names.index(connection.name), ahead
         )
 
-    root, scope = original.root, original.scope
-    scan = scan_of(original)
+    root, scope = original.root, original.scope.without_siblings()
+    scan = scan_of(original._replace(scope=scope))
     tree, found = hosts.beside(lambda: dict(scan.folders()), ask, names)
     scanner = Scanner(Writes(root, why_unwatched="no worker runs"), tree, scope, scan.followed)
     ranks = {"localhost": [], **{name: [rank] for rank, name in enumerate(names, 1)}}
-    without_workers = OfRun(lambda _, __, names: names, math.inf)
+    without_workers = OfRun(lambda _, __, names: names, math.inf, threading.Event())
     with closing(Session(hosts, original, scanner, ranks, {}, without_workers)) as session:
         merge = FinalMerge(session, hosts, console)
         for disk, name in enumerate(names, 1):
@@ -79,6 +80,7 @@ def _submit(
     broker, changes, paths = session.broker, [], []
     for change, (_, state, bases, folder) in leftovers:
         version = broker.checked(disk, change)
+        session.siblings.show(version.path)
         now = broker.home.version_at(version.path)
         paths.append(session.original.prefix + version.path)
         # The user may have edited the file since, or have deleted its folder to begin anew.

@@ -22,6 +22,7 @@ from arignote.ssh.sync.contents import Contents
 from arignote.ssh.sync.flow import Flow
 from arignote.ssh.sync.logs import Logs
 from arignote.ssh.sync.notices import Notices
+from arignote.ssh.sync.siblings import Siblings
 from arignote.ssh.sync.traffic import Traffic
 from arignote.ssh.sync.waits import LONG_SECONDS, STUCK_SECONDS, Waits
 from arignote.ssh.worker.protocol import Access
@@ -35,12 +36,15 @@ class OfRun:
 
     Attributes:
         order: see `Launcher.order`.
-        most_bytes: the limit for each folder's files of unknown origin.
+        most_gb: the limit for each folder's files of unknown origin, and for each sibling.
+        has_missed: is set once a line has named a file that a worker has missed, or that we have
+            refused. The workers may then have begun anew, so we keep what they overwrite.
         cycles: a barrier waits for all of them at once.
     """
 
     order: Callable[[str, str, list[str]], list[str]]
-    most_bytes: float
+    most_gb: float
+    has_missed: threading.Event
     cycles: list[Cycle] = field(default_factory=list)
 
 
@@ -60,6 +64,7 @@ class Cycle:
     logs: Logs
     notices: Notices
     waits: Waits
+    siblings: Siblings
     disks: list[Disk]
     flows: dict[tuple[int, int], Flow]
     traffic: Traffic
@@ -91,12 +96,16 @@ class Requests(Launcher):
 
     def publish(self, report: Report | None, count: int, lines: Sequence[Lines]) -> list[str]:
         broker, logs, disk = self._broker, self._cycle.logs, self._disk
+        siblings = self._cycle.siblings
         with broker.changed:
             if broker.why_closed:
                 raise OSError(errno.EIO, broker.why_closed)
             broker.home.refresh()
+            if report and disk != HOME:
+                report = report._replace(changes=[*map(siblings.take, report.changes)])
             broker.submit(disk, report)
             for some in lines:
+                siblings.show(some.version.path)
                 logs.add(some._replace(version=broker.checked(disk, some.version)))
             broker.seen[disk] = count
             return list(logs.waiting)
@@ -124,13 +133,12 @@ class Requests(Launcher):
 
     def catch_up(self, path: str, access: Access) -> bool:
         broker, disk, folder = self._broker, self._disk, path and f"{path}/"
-        if (
-            path.startswith("/")
-            or ".." in path.split("/")
-            or not broker.home.scanner.scope.reaches(path)
-        ):
+        if path.startswith("/") or ".." in path.split("/"):
             return False
-        before = broker.heads.get(path)
+        before, siblings = broker.heads.get(path), self._cycle.siblings
+        shown = siblings.answer(disk, path, access) if disk != HOME else set()
+        if not (broker.home.scanner.scope.reaches(path) or siblings.may_arrive(path)):
+            return False
 
         def look(other: Disk) -> bool:
             with suppress(OSError):
@@ -138,7 +146,7 @@ class Requests(Launcher):
             return False
 
         def matters(other: str) -> bool:
-            if folder.startswith(f"{other}/"):
+            if folder.startswith(f"{other}/") or other in shown:
                 return True
             if access is Access.MOVE:
                 return other.startswith(folder)
@@ -160,6 +168,12 @@ class Requests(Launcher):
                     self._notices.missed[self._notices.prefix + path] = None
         return has_waited or broker.heads.get(path) is not before
 
+    def claim(self, path: str) -> list[str]:
+        claimed = self._cycle.siblings.claim(path)
+        # The write must know the version that it replaces.
+        self._wait([self._disk], lambda other: f"{path}/".startswith(f"{other}/"))
+        return claimed
+
     def flush(self, path: str | None) -> None:
         if path is None:
             self._wait([HOME], lambda _: True)
@@ -177,6 +191,8 @@ class Requests(Launcher):
                 break
             with self._fetching[path], self._cycle.waits.waiting():
                 problem = self._deliver(version, seen)
+            if not problem:
+                self._cycle.siblings.note_sent(disk, version)
             waited = time.monotonic() - begun
             if problem not in (Why.STALE, Why.LATER) or waited > STUCK_SECONDS:
                 return "" if problem == Why.OPEN else with_advice(str(problem))

@@ -42,6 +42,10 @@ class Router(Workers):
         workers, path = self._route(path)
         return workers.catch_up(path, access, insists)
 
+    def claim(self, path: str) -> None:
+        workers, path = self._route(path)
+        workers.claim(path)
+
     def before_write(self, path: str, mode: str) -> None:
         workers, path = self._route(path)
         workers.before_write(path, mode)
@@ -67,11 +71,11 @@ class Router(Workers):
         workers, path = self._route(path)
         return workers.has_raced(path, or_below)
 
-    def fetch(self, path: str, waits: bool) -> None:
+    def fetch(self, path: str, waits: bool, for_program: bool = False) -> None:
         for other in () if path else self._others:
-            other.fetch("", waits)
+            other.fetch("", waits, for_program)
         workers, path = self._route(path)
-        workers.fetch(path, waits)
+        workers.fetch(path, waits, for_program)
 
     def order(self, original: str, folder: str, names: list[str]) -> list[str]:
         return self._by_key.get(original, self._first).order(original, folder, names)

@@ -95,6 +95,11 @@ class Scanner:
             found |= {path: entry_at(self.root, path) or found[path] for path in fresh}
         return found
 
+    def discover(self, paths: Iterable[str]) -> Listing:
+        """Return the entries that we lack at these paths, which the scope has just got."""
+        found = sorted(self._look_at(paths, {}).items())
+        return {path: entry for path, entry in found if entry and self.get(path) is None}
+
     def names_of(self, inode: int) -> list[str]:
         """Return the known paths of a file that has several names."""
         number = inode.to_bytes(8, "little")
@@ -140,7 +145,7 @@ class Scanner:
             is_folder = new is not None and new.type == Type.FOLDER
             if is_folder and state_of(f"{path}/") is None:
                 continue
-            if new and not (is_folder or self.scope.covers(path)):
+            if new and not (is_folder or self.scope.has(path)):
                 continue
             if new is None and above and not is_gone(self.root / path):
                 continue

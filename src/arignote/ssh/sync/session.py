@@ -26,6 +26,7 @@ from arignote.ssh.sync.notices import Notices
 from arignote.ssh.sync.requests import Cycle, OfRun, Requests
 from arignote.ssh.sync.scanner import Scanner
 from arignote.ssh.sync.service import Service
+from arignote.ssh.sync.siblings import Siblings
 from arignote.ssh.sync.traffic import Traffic
 from arignote.ssh.sync.waits import Waits
 
@@ -64,9 +65,10 @@ class Session:
         def is_lost(disk: int) -> bool:
             return disk != HOME and bool(calls[disk].why_closed)
 
-        self.broker: Broker = Broker(home, lowest, self.notices, is_lost, run.most_bytes)
+        self.broker: Broker = Broker(home, lowest, self.notices, is_lost, 1e9 * run.most_gb)
         self.logs = Logs(self.broker, self.service.transition)
         self._waits = Waits(self.broker, self.logs, self.notices)
+        self.siblings = Siblings(self.broker, original, self.notices, run.most_gb, run.has_missed)
         mirrors = (stub(Disk, partial(its.call, key=original.key)) for its in calls.values())
         self.disks: list[Disk] = [self.service, *mirrors]
         ways = [ends for disk in calls for ends in ((disk, HOME), (HOME, disk))]
@@ -80,6 +82,7 @@ class Session:
             self.logs,
             self.notices,
             self._waits,
+            self.siblings,
             self.disks,
             self.flows,
             self._traffic,

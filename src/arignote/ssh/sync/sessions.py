@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -33,25 +34,36 @@ class Sessions:
     Args:
         ranks: the workers of each host.
         own: the user's paths of the folders that some host has itself.
+        has_missed: see `OfRun`.
     """
 
     def __init__(
         self,
         hosts: Hosts,
+        console: Console,
         copies: Sequence[MirrorSet],
         ranks: Mapping[str, Sequence[int]],
         own: Collection[str],
         most_gb: float,
+        has_missed: threading.Event,
     ) -> None:
         self._hosts, self._copies, self._ranks = hosts, copies, ranks
+        self._console = console
         self._begun_ns, self._orders = file_time_ns(), Orders()
-        self._of_run = OfRun(self._order, 1e9 * most_gb)
+        self._of_run = OfRun(self._order, most_gb, has_missed)
         self._sessions = {some.original.key: self._session_for(some) for some in copies}
         self._listed = {path: (Path(path), Scope()) for path in own}
         """The folders whose order a host may ask for."""
         self._listed |= {key: (s.root, s.original.scope) for key, s in self._sessions.items()}
         workers = {
-            key: ForWorkers(session.service, session.ranks[session.names[HOME]], key)
+            key: ForWorkers(
+                session.service,
+                session.ranks[session.names[HOME]],
+                key,
+                session.original.scope,
+                None,
+                has_missed,
+            )
             for key, session in self._sessions.items()
         }
         router = Router(next(iter(workers.values())), workers)
@@ -88,8 +100,11 @@ class Sessions:
                 "begun_ns": self._begun_ns,
                 "aliases": [alias for alias in inodes if alias != paths[name]],
             }
-            mirrored = (some.original.key for some in self._copies if name in some.names)
-            disks = {key: self._sessions[key].names.index(name, 1) for key in mirrored}
+            disks = {
+                key: (session.names.index(name, 1), session.original.scope.fields())
+                for key, session in self._sessions.items()
+                if name in session.names[1:]
+            }
             with suppress(LostHostError):
                 if connection.is_remote:
                     if WORKING not in disks:
@@ -105,18 +120,22 @@ class Sessions:
         self._hosts.beside(self._follow)
         return setups
 
-    def merge(self, console: Console, *, has_succeeded: bool) -> set[tuple[str, str]]:
+    def merge(self, *, has_succeeded: bool) -> set[tuple[str, str]]:
         """Let the last files arrive; return the key and the host of each mirror that is done."""
-        merges = {key: FinalMerge(one, self._hosts, console) for key, one in self._sessions.items()}
+        merges = {
+            key: FinalMerge(one, self._hosts, self._console) for key, one in self._sessions.items()
+        }
         for merge in merges.values():
             merge.hear_mirrors(has_succeeded=has_succeeded)
         done = {key: merge.run(has_succeeded=has_succeeded) for key, merge in merges.items()}
         return {(key, name) for key, names in done.items() for name in names}
 
     def close(self) -> None:
-        """End all sessions."""
+        """End all sessions, and name the user's files that have left as siblings."""
         for session in self._sessions.values():
             session.close()
+            for line in session.siblings.lines():
+                self._console.say(line)
         self._listener.close()
 
     def _session_for(self, copies: MirrorSet) -> Session:
@@ -132,7 +151,8 @@ class Sessions:
             **{name: self._ranks[name] for name in copies.names},
         }
         assert copies.watch is not None
-        scanner = Scanner(copies.watch, copies.tree, copies.original.scope, copies.listed.followed)
+        scope = copies.original.scope.without_siblings()
+        scanner = Scanner(copies.watch, copies.tree, scope, copies.listed.followed)
         session = Session(self._hosts, copies.original, scanner, ranks, copies.lazy, self._of_run)
         session.broker.home.hard_linked.update(copies.listed.hard_linked)
         # The workers of a host that mounts an outside folder tell us of no barrier.

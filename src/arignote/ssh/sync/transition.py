@@ -99,6 +99,22 @@ class Transition:
         location.unlink(missing_ok=True)
         remove_empty_folders(location.parent)
 
+    def spare(self, path: str) -> None:
+        """Copy a file from before the run aside, since a worker here is about to replace it."""
+        with self._endpoint.lock:
+            old = self._endpoint.current(path)
+        key = old.content_id
+        if old.is_file and key.startswith(START) and key not in self._contents.displaced:
+            copy = self._staging.new_path()
+            try:
+                shutil.copy2(self._root / path, copy)
+                with self._endpoint.lock:
+                    location = self.aside.keep(copy, f"{self._label}/{path}")
+                    self._contents.displaced[key] = location, old
+            except OSError:
+                # The worker's own file needs the room more.
+                copy.unlink(missing_ok=True)
+
     def make_parents(self, path: str) -> bool:
         """Create the folders above a path; return False if a link, a file or a cache is there."""
         if not has_only_folders_above(self._root, path):

@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable
 
 from arignote.ssh.disk.changes import HOME, START, Change
+from arignote.ssh.worker.scope import Scope
 
 REWRITTEN = "it changes faster than it travels"
 TOO_MUCH = "the new files of other programs exceed launch.copy_gb"
@@ -28,9 +29,13 @@ class UnknownFiles:
     Args:
         most_bytes: the limit for all of them.
         on_deferred: is called with a disk, a path and the reason.
+        scope: what it has but does not cover is always deferred; see `siblings.py`.
     """
 
-    def __init__(self, most_bytes: float, on_deferred: Callable[[int, str, str], None]) -> None:
+    def __init__(
+        self, most_bytes: float, on_deferred: Callable[[int, str, str], None], scope: Scope
+    ) -> None:
+        self._scope = scope
         self._most_bytes, self._on_deferred = most_bytes, on_deferred
         self._sizes: dict[str, int] = {}
         self._bytes = 0
@@ -44,7 +49,7 @@ class UnknownFiles:
         """
         size = head.size if before is None else self._sizes.get(before, 0)
         self._bytes -= self._sizes.pop(head.path, 0)
-        if not is_unknown(head):
+        if not (is_unknown(head) and self._scope.covers(head.path)):
             self._deferred.pop(head.path, None)
             return True
         if before in self._deferred:
@@ -56,11 +61,12 @@ class UnknownFiles:
         return True
 
     def defer(self, disk: int, path: str, why: str) -> None:
-        """Defer a path until a worker writes it, or it is removed."""
+        """Defer a path until a worker writes it, or it is removed. No reason means no line."""
         if disk not in self._deferred[path]:
             self._deferred[path].add(disk)
-            self._on_deferred(disk, path, why)
+            if why:
+                self._on_deferred(disk, path, why)
 
     def is_deferred(self, disk: int, path: str) -> bool:
         """Return whether a disk only gets a placeholder."""
-        return disk in self._deferred.get(path, ())
+        return disk in self._deferred.get(path, ()) or not self._scope.covers(path)

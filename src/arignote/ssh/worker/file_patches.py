@@ -36,7 +36,7 @@ _NOT_FOUND = FileNotFoundError, PermissionError
 _ARRIVAL_NS = 1_000_000
 _MOST_TRIES = 5
 """A newer checkpoint may take the place of one that has just been fetched."""
-_ON_CONTENTS = ("chmod", "chown", "utime", "truncate", "link", "getxattr", "setxattr", "listxattr")
+_ON_CONTENTS = ("chmod", "chown", "utime", "truncate", "getxattr", "setxattr", "listxattr")
 
 
 @cache
@@ -53,7 +53,9 @@ def install() -> None:
         "access": _access,
         "mkdir": _mkdir,
         **dict.fromkeys(filter(vars(os).__contains__, _ON_CONTENTS), _after_fetching),
-        **dict.fromkeys(("chdir", "readlink", "statvfs", "symlink"), _located),
+        **dict.fromkeys(("chdir", "readlink", "statvfs"), _located),
+        "symlink": partial(_linking, _located),
+        "link": partial(_linking, _after_fetching),
     }
     for name, wrapper in wrappers.items():
         replace(os, name, partial(wrapper, paths()))
@@ -180,7 +182,7 @@ def _as_written(paths: Paths, path: Any, dir_fd: int | None, status: os.stat_res
 
 def _mkdir(paths: Paths, original: Function) -> Function:
     def mkdir(path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
-        ours = paths.located(path)
+        paths.claim(ours := paths.located(path), dir_fd)
         try:
             original(ours, mode, dir_fd=dir_fd)
         except (FileNotFoundError, FileExistsError):
@@ -212,6 +214,18 @@ def _located(paths: Paths, original: Function) -> Function:
         return original(*map(paths.located, arguments), **options)
 
     return call
+
+
+def _linking(
+    wrap: Callable[[Paths, Function], Function], paths: Paths, original: Function
+) -> Function:
+    wrapped = wrap(paths, original)
+
+    def link(src: Any, dst: Any, *arguments: Any, **options: Any) -> Any:
+        paths.claim(paths.located(dst), options.get("dir_fd", options.get("dst_dir_fd")))
+        return wrapped(src, dst, *arguments, **options)
+
+    return link
 
 
 def _after_fetching(paths: Paths, original: Function) -> Function:

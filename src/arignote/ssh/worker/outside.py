@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import posix
-from collections.abc import Iterable
 from typing import Any
 
 from arignote.ssh.worker.scope import Scope, upward
@@ -22,11 +21,12 @@ class Folder:
 
     def __init__(self, key: str, root: str, scope: list[list[str]], names: dict[str, str]) -> None:
         self.key, self.top, self.scope = key, f"{root.rstrip('/')}/", Scope(*scope)
-        self._names, self._is_new = names, bool(scope[1])
+        self.names, stems = names, set(scope[1])
+        self._stems = [name for name, path in names.items() if path in stems]
         self._above: dict[str, str] = {}
-        """The same for the folders on the way to a path that the run has yet to create."""
-        for name, path in names.items() if self._is_new else ():
-            self._above |= zip(list(upward(name))[1:], list(upward(path))[1:], strict=False)
+        """The same for the folders on the way to a path beside which the run may write."""
+        for name in self._stems:
+            self._above |= zip(list(upward(name))[1:], list(upward(names[name]))[1:], strict=False)
 
     def path_of(self, whole: str) -> str | None:
         """Return a real path relative to this folder; None unless it is ours or on the way."""
@@ -35,15 +35,16 @@ class Folder:
 
     def located(self, whole: str) -> str:
         """Return this host's path for another name of one of ours, or an empty text."""
-        if self._is_new:
-            names: Iterable[str] = filter(whole.startswith, self._names)
-        else:
-            names = filter(self._names.__contains__, upward(whole))
-        for name in names:
+        exact = filter(self.names.__contains__, upward(whole))
+        for name in (*exact, *filter(whole.startswith, self._stems)):
             longer = name + whole[len(name) :].partition("/")[0]
             is_own = longer != name and posix.access(longer, os.F_OK)
-            if self.scope.covers(path := self._names[name] + whole[len(name) :]) and not is_own:
+            if self.scope.covers(path := self.names[name] + whole[len(name) :]) and not is_own:
                 return self.top + path
+        return ""
+
+    def above(self, whole: str) -> str:
+        """Like `located`, for a folder above ours that this user can neither find nor create."""
         # `makedirs` would try to create the home folder of another user.
         return self.top + self._above[whole] if whole in self._above and _is_denied(whole) else ""
 
@@ -53,8 +54,11 @@ class Outside:
 
     def __init__(self, setups: list[dict[str, Any]]) -> None:
         self.folders = [Folder(**setup) for setup in setups]
-        # Only in a mirror are all paths under their final names.
         self._mirrors = tuple(f.top for f in self.folders if "/mirrors/" in f.top)
+        names = (name for folder in self.folders for name in folder.names)
+        self._beside = tuple(name for name in names if name.startswith(self._mirrors))
+        """In a mirror, only these siblings have other names: each has a mirror of its own."""
+        self._scopes = {folder.key: folder.scope for folder in self.folders}
 
     def find(self, whole: str) -> tuple[str, str] | None:
         """Return the key of the folder that has a real path, and the path in it."""
@@ -66,10 +70,25 @@ class Outside:
 
     def located(self, text: str) -> str:
         """Return this host's path for another host's name of a path, or an empty text."""
-        if ".." not in text and (text[:1] != "/" or text.startswith(self._mirrors)):
+        is_final = text.startswith(self._mirrors) and not text.startswith(self._beside)
+        if ".." not in text and (text[:1] != "/" or is_final):
             return ""
         whole = os.path.abspath(text)
         return next(filter(None, (folder.located(whole) for folder in self.folders)), "")
+
+    def above(self, text: str) -> str:
+        """See `Folder.above`."""
+        if ".." not in text and (text[:1] != "/" or text.startswith(self._mirrors)):
+            return ""
+        whole = os.path.abspath(text)
+        return next(filter(None, (folder.above(whole) for folder in self.folders)), "")
+
+    def is_beside(self, own: str) -> bool:
+        """Return whether a path of `Paths.within` is in a sibling, or is a folder with siblings."""
+        if not own.startswith("/"):
+            return False
+        _, key, path = own.split("/", 2)
+        return bool(self._scopes[key].sibling_of(path)) or not self._scopes[key].covers(path)
 
 
 def _is_denied(path: str) -> bool:

@@ -9,7 +9,8 @@ import stat
 import threading
 import time
 from collections import defaultdict
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 
@@ -38,6 +39,7 @@ class Paths:
         self._mappings = Mappings([f"{agent.root}/", *(one.top for one in self.outside.folders)])
         self._muted: dict[tuple[Access, str], float] = {}
         self._read: dict[tuple[str, str], set[str]] = defaultdict(set)
+        self._thread = threading.local()
         self._noted: set[tuple[str, str]] = set()
         self.is_worker = os.getenv("ARIGNOTE_STARTED") == str(os.getpid())
         os.register_at_fork(after_in_child=lambda: setattr(self, "is_worker", False))
@@ -58,8 +60,7 @@ class Paths:
         if not has_names or not isinstance(path, str | bytes | os.PathLike):
             return path
         text = path if type(path) is str else os.fsdecode(path)
-        copy = self.outside.located(text) if self.outside.folders else ""
-        if copy := copy or (self._in_copy(text) if self.agent.redirects else ""):
+        if copy := self._in_mirror(text):
             return os.fsencode(copy) if isinstance(path, bytes) else copy
         if not text.startswith(aliases) or text.startswith(f"{root}/"):
             return path
@@ -105,18 +106,42 @@ class Paths:
     def fetch(self, path: Any, dir_fd: int | None = None, *, waits: bool = True) -> bool:
         """Fetch the file at `path` if it has a placeholder; return whether it had."""
         if self.placeholder_at(path, dir_fd) and (own := self.within(self.real(path, dir_fd))):
-            self.agent.disk.fetch(own, waits)
+            if not self._must_not_ask(own):
+                self.agent.disk.fetch(own, waits)
             return True
         return False
 
+    @contextmanager
+    def for_program(self) -> Iterator[None]:
+        """We look at the words of another program. That must not pass for a worker's request."""
+        self._thread.is_for_program = True
+        try:
+            yield
+        finally:
+            self._thread.is_for_program = False
+
+    def claim(self, path: Any, dir_fd: int | None) -> None:
+        """Prepare for the creation of a folder or a link."""
+        if self.outside.folders:
+            own = self.within(self.real(path, dir_fd, follows=False))
+            if own and self.outside.is_beside(own):
+                self.agent.disk.claim(own)
+
     def catch_up(self, path: Any, dir_fd: int | None, access: Access) -> bool:
         """Wait for other hosts' changes to a path; return whether a cycle has it."""
-        if (own := self.within(self.real(path, dir_fd))) is None:
+        if (own := self.within(whole := self.real(path, dir_fd))) is None:
+            # The top of an outside folder is no path of ours, but it has the siblings.
+            top = access is Access.LIST and self.outside.folders and self.outside.find(whole)
+            if top and not self._must_not_ask(f"/{top[0]}/"):
+                self.agent.disk.catch_up(f"/{top[0]}/", access)
             if access in (Access.LOOK, Access.READ) and dir_fd is None and not _exists(path):
                 self.uses.note(MISSES, path)
             return False
+        if self._must_not_ask(own):
+            return True
         kind = access, _top_of(own)
-        is_muted = self._muted.get(kind, 0) > time.monotonic()
+        # A sibling does not arrive by itself.
+        is_muted = self._muted.get(kind, 0) > time.monotonic() and not self.outside.is_beside(own)
         if not (is_muted or self.agent.disk.catch_up(own, access)):
             self._muted[kind] = time.monotonic() + _MUTED_SECONDS
         return True
@@ -184,6 +209,16 @@ class Paths:
                     )
             if found:
                 self.agent.disk.note_fork(os.getpid(), found)
+
+    def _in_mirror(self, text: str) -> str:
+        """Return where this host has an outside path under another name, or an empty text."""
+        outside = self.outside
+        copy = outside.located(text) if outside.folders else ""
+        copy = copy or (self._in_copy(text) if self.agent.redirects else "")
+        return copy or (outside.above(text) if outside.folders else "")
+
+    def _must_not_ask(self, own: str) -> bool:
+        return getattr(self._thread, "is_for_program", False) and self.outside.is_beside(own)
 
     def _in_copy(self, text: str) -> str:
         """Return where this host has a path of `--copy`, or an empty text."""

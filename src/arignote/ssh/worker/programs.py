@@ -65,11 +65,12 @@ def _starting(original: Function, command_of: Callable[..., tuple[list[Any], Any
         if paths().agent.has_copies:
             try:
                 words, folder = command_of(*arguments, **options)
-                wanted = set(_wanted([*map(os.fsdecode, words)], os.fsdecode(folder or ".")))
+                with paths().for_program():
+                    wanted = set(_wanted([*map(os.fsdecode, words)], os.fsdecode(folder or ".")))
             except (TypeError, ValueError, LookupError):
                 wanted = {""}
             for path in [""] if "" in wanted else sorted(wanted):
-                paths().agent.disk.fetch(path, waits=False)
+                paths().agent.disk.fetch(path, waits=False, for_program=True)
         return original(*arguments, **options)
 
     return start

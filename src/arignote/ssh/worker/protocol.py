@@ -43,6 +43,9 @@ class FolderRequests(Protocol):
     def catch_up(self, path: str, access: Access, insists: bool = False) -> bool:
         """Wait for what any host has done to a path so far; return False if we have not asked."""
 
+    def claim(self, path: str) -> None:
+        """Prepare for the creation of a folder or a link that may be, or lie in, a sibling."""
+
     def before_write(self, path: str, mode: str) -> None:
         """Prepare for an `open` in this mode."""
 
@@ -58,7 +61,7 @@ class FolderRequests(Protocol):
     def has_raced(self, path: str, or_below: bool) -> bool:
         """Return whether another host has changed a path since the last barrier."""
 
-    def fetch(self, path: str, waits: bool) -> None:
+    def fetch(self, path: str, waits: bool, for_program: bool = False) -> None:
         """Replace the placeholders at or below a path; all of them for an empty one."""
 
     def order(self, original: str, folder: str, names: list[str]) -> list[str]:

@@ -10,16 +10,19 @@ from contextlib import suppress
 class Scope:
     """Paths that are relative to a folder, with all that lies below them.
 
+    A *sibling* is a path whose name extends a named one, as `model.pt` does `model`. It may be the
+    script's or the user's, so `sync/siblings.py` decides when it is shared.
+
     Args:
         named: these paths. An empty one stands for the whole folder.
-        stems: those of them whose names may be extended, as `model` is by `model.pt`.
+        stems: those of them whose siblings we cover too.
         excluded: the exceptions.
 
     >>> scope = Scope(["runs/a"], ["runs/a"], ["runs/a-old"])
     >>> [scope.covers(path) for path in ("runs/a/x", "runs/a.pt", "runs/a-old/x", "runs/b", "runs")]
     [True, True, False, False, False]
-    >>> scope.reaches("runs")
-    True
+    >>> scope.reaches("runs"), scope.sibling_of("runs/a_logs/x"), scope.sibling_of("runs/a/x")
+    (True, 'runs/a_logs', '')
     """
 
     def __init__(
@@ -29,10 +32,21 @@ class Scope:
         self.is_whole = "" in self._named and not self._excluded
         self._above: dict[str, dict[str, None]] = {}
         """For each folder on the way to the named paths, the names that lead on."""
+        self._single: set[str] = set()
         for path in self._named:
-            for part in filter(None, upward(path)):
-                folder, _, name = part.rpartition("/")
-                self._above.setdefault(folder, {})[name] = None
+            self._lead_to(path)
+
+    def without_siblings(self) -> Scope:
+        """Return a new scope with the named paths alone."""
+        return Scope(self._named, (), self._excluded)
+
+    def add(self, path: str, *, or_below: bool) -> None:
+        """Let the scope have one more path. Unless it is with all below it, we do not cover it."""
+        if or_below:
+            self._named[path] = None
+        else:
+            self._single.add(path)
+        self._lead_to(path)
 
     def fields(self) -> list[list[str]]:
         """Return the arguments for an equal scope."""
@@ -49,9 +63,22 @@ class Scope:
                 return True
         return False
 
+    def has(self, path: str) -> bool:
+        """Return whether another host may know of a file or a link."""
+        return path in self._single or self.covers(path)
+
     def reaches(self, path: str) -> bool:
-        """Return whether a path is ours, or is a folder on the way to ours."""
-        return path in self._above or self.covers(path)
+        """Return whether we have a path, or it is a folder on the way to ours."""
+        return path in self._above or self.has(path)
+
+    def sibling_of(self, path: str) -> str:
+        """Return the sibling that a path is or lies in; otherwise an empty text."""
+        if not path.startswith(self._stems):
+            return ""
+        parts = list(upward(path))
+        if any(part in self._named or part in self._excluded for part in parts):
+            return ""
+        return next(filter(self._extends, reversed(parts)), "")
 
     def names_in(self, root: os.PathLike[str], folder: str) -> list[str]:
         """Return the names that may be ours in a folder which is only on the way."""
@@ -66,6 +93,11 @@ class Scope:
         """Return the names of the exceptions in a folder."""
         pairs = (path.rpartition("/") for path in self._excluded)
         return [name for parent, slash, name in pairs if parent + slash == folder]
+
+    def _lead_to(self, path: str) -> None:
+        for part in filter(None, upward(path)):
+            folder, _, name = part.rpartition("/")
+            self._above.setdefault(folder, {})[name] = None
 
     def _extends(self, path: str) -> bool:
         for stem in self._stems if path.startswith(self._stems) else ():

@@ -1,0 +1,175 @@
+"""Sum up a host's files at some paths, so that two hosts can find one that differs.
+
+Each host keeps the hashes in `~/.cache/arignote/hashes`, and reads a file again only if `lstat` has
+changed. Above the limit, it reads the same share of each large file. Of too many files, it reads
+those with the rarest suffixes, which are the labels and the indexes.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import xxhash
+
+from arignote.ssh.disk import tree
+from arignote.ssh.disk.amount import FILES_PER_GB, Amount, Listed
+from arignote.ssh.disk.listing import Entry, Listing, Type
+from arignote.ssh.files.mirror_store import mirrors_folder
+from arignote.ssh.files.outside_roots import COUNT_SECONDS, one_root
+
+_PIECES, _CHUNK_BYTES = 16, 1 << 20
+_UNUSED_SECONDS = 30 * 86400
+
+
+class _Folder(NamedTuple):
+    root: Path
+    path: str
+    packed: bytes
+
+    def files(self) -> Listing:
+        entries = tree.unpacked({"": self.packed}, [""])
+        return {name: entry for name, entry in entries.items() if entry.type == Type.FILE}
+
+
+class Fingerprint:
+    """A folder's key is the index of one of the `paths`, a slash, and its path below that."""
+
+    def __init__(self, paths: Sequence[str], most_gb: float) -> None:
+        self._paths, self._most_bytes = paths, 1e9 * most_gb
+        self._most_files = max(1.0, most_gb) * FILES_PER_GB
+        self._file = mirrors_folder().with_name("hashes") / f"{_hash(paths)}.json"
+        self._folders: dict[str, _Folder] = {}
+        self._sizes: list[int] = []
+        self._records: dict[str, dict[str, Any]] = {}
+
+    def listed(self) -> Listed:
+        """List the paths. Call this first."""
+        deadline = time.monotonic() + COUNT_SECONDS
+        for key, folder in _folders_at(self._paths):
+            if len(self._sizes) > self._most_files and time.monotonic() > deadline:
+                return Listed(Amount(len(self._sizes), sum(self._sizes), is_whole=False), {}, "")
+            if sizes := tree.sizes_of_files(folder.packed):
+                self._folders[key] = folder
+                self._sizes += sizes
+        old = self._load()
+        for key, folder in self._folders.items():
+            record = self._records[key] = old.get(key, {})
+            if record.get("stat") != (digest := tree.digest(folder.packed)):
+                record |= {"stat": digest, "sizes": _hash(sorted(self.sizes_in(key).items()))}
+                record["plan"] = None
+        hashes = {key: record["sizes"] for key, record in self._records.items()}
+        identity = _hash(sorted(record["stat"] for record in self._records.values()))
+        return Listed(Amount(len(self._sizes), sum(self._sizes), is_whole=True), hashes, identity)
+
+    def contents(self) -> dict[str, str]:
+        """Return a hash of each folder's contents. Hosts with equal sizes read the same parts."""
+        plan, has_changed = self._plan(), False
+        for key, record in self._records.items():
+            if record["plan"] != plan:
+                has_changed, folder = True, self._folders[key]
+                old = json.loads(record.get("files", "{}"))
+                files = {
+                    name: _hashed(folder.root / folder.path / name, entry, plan[0], old.get(name))
+                    for name, entry in folder.files().items()
+                    if plan[1] is None or Path(name).suffix in plan[1]
+                }
+                # As a text, they cost the next start almost no time.
+                record |= {"plan": plan, "files": json.dumps(files)}
+                record["contents"] = _hash(sorted(self.contents_in(key).items()))
+        self._save(has_changed)
+        return {key: record["contents"] for key, record in self._records.items()}
+
+    def sizes_in(self, key: str) -> dict[str, int]:
+        """Return the size of each file in a folder."""
+        files = self._folders[key].files() if key in self._folders else {}
+        return {name: entry.size for name, entry in files.items()}
+
+    def contents_in(self, key: str) -> dict[str, str]:
+        """Return the hash of each file in a folder that `contents` has read."""
+        return {name: pair[1] for name, pair in json.loads(self._records[key]["files"]).items()}
+
+    def _plan(self) -> list[Any]:
+        """Return how many bytes we read of a file at most, and the suffixes; None means all."""
+        sizes, suffixes = self._sizes, None
+        if len(sizes) > self._most_files:
+            folders = map(self.sizes_in, self._folders)
+            files = [(Path(n).suffix, size) for some in folders for n, size in some.items()]
+            suffixes, left = [], self._most_files
+            for count, suffix in sorted((n, s) for s, n in Counter(s for s, _ in files).items()):
+                suffixes += [suffix] if (left := left - count) >= 0 else []
+            sizes = [size for suffix, size in files if suffix in suffixes]
+        return [share_of(sizes, self._most_bytes), suffixes]
+
+    def _load(self) -> dict[str, dict[str, Any]]:
+        with suppress(OSError, ValueError, TypeError):
+            return dict(json.loads(self._file.read_bytes()))
+        return {}
+
+    def _save(self, has_changed: bool) -> None:
+        # Without room, or with a read-only home, the next start reads the files again.
+        with suppress(OSError):
+            if has_changed:
+                self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                (new := self._file.with_suffix(f".{os.getpid()}")).write_text(
+                    json.dumps(self._records)
+                )
+                new.replace(self._file)
+            self._file.touch()
+            for file in self._file.parent.iterdir():
+                if time.time() - file.stat().st_mtime > _UNUSED_SECONDS:
+                    file.unlink()
+
+
+def has_files(paths: Sequence[str]) -> bool:
+    """Return whether any file lies at these paths."""
+    return any(tree.sizes_of_files(folder.packed) for _, folder in _folders_at(paths))
+
+
+def share_of(sizes: Sequence[int], most_bytes: float) -> int | None:
+    """Return how much of each file we may read; None if all fit.
+
+    It is a power of two, so that a new file seldom changes it.
+
+    >>> share_of([10, 20], 30), share_of([10, 1000, 5000], 300)
+    (None, 128)
+    """
+    if sum(sizes) <= most_bytes:
+        return None
+    for index, size in enumerate(sorted(sizes)):
+        if size > (share := most_bytes / (len(sizes) - index)):
+            break
+        most_bytes -= size
+    return 1 << int(math.log2(share)) if share >= 1 else 0
+
+
+def _folders_at(paths: Sequence[str]) -> Iterator[tuple[str, _Folder]]:
+    for index, path in enumerate(paths):
+        outside = one_root([Path(path)])
+        for folder, packed in outside.scan().folders():
+            yield f"{index}/{folder}", _Folder(outside.root, folder, packed)
+
+
+def _hashed(file: Path, entry: Entry, most_bytes: int | None, old: list[str] | None) -> list[str]:
+    """Return a hash of what `lstat` says and how much we read, and one of the bytes."""
+    size = entry.size if most_bytes is None else min(entry.size, most_bytes)
+    if (known := _hash([*entry, size])) == (old and old[0]):
+        return old or []
+    piece = _CHUNK_BYTES if size == entry.size else size // _PIECES
+    spread = [(entry.size - piece) * number // (_PIECES - 1) for number in range(_PIECES)]
+    hasher = xxhash.xxh3_64()
+    with suppress(OSError), file.open("rb", 0) as opened:
+        for start in range(0, size, piece) if size == entry.size else spread:
+            hasher.update(os.pread(opened.fileno(), min(piece, size), start))
+    return [known, hasher.hexdigest()]
+
+
+def _hash(value: object) -> str:
+    return xxhash.xxh3_64_hexdigest(json.dumps(value).encode())

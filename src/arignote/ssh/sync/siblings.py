@@ -1,0 +1,214 @@
+"""Share the siblings of a named path, such as `run_state.json` beside `run`, as the workers ask.
+
+Scripts add suffixes to their output's path, but `run notes.txt` may be the user's private file. So
+the launcher's scanner begins without any sibling, whether or not the path exists, and only learns:
+
+    a worker's Python writes in one     it counts as named from then on (`claim`)
+    another host looks for a path       that host gets a placeholder (`answer`), and may fetch it
+    another host has written a path     it comes back (`take`)
+
+A file that the scanner learns of counts as having been there since the start.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+
+from arignote.base.errors import quantity
+from arignote.ssh.disk import privacy
+from arignote.ssh.disk.changes import HOME, Change
+from arignote.ssh.disk.listing import (
+    Type,
+    entry_at,
+    has_only_folders_above,
+    is_plain,
+    parent_of,
+    stays_in_scope,
+)
+from arignote.ssh.disk.original import Original
+from arignote.ssh.files.outside_roots import OutsideScan, measure
+from arignote.ssh.files.path_names import with_tilde
+from arignote.ssh.sync.broker import Broker
+from arignote.ssh.sync.notices import Notices
+from arignote.ssh.worker.protocol import Access
+from arignote.ssh.worker.scope import Scope, upward
+
+_MOST_SYMLINKS = 8
+_MOST_IN_FOLDER, _MOST_NAMED = 3, 20
+
+
+class Siblings:
+    """Those of one folder. Any thread may call these methods.
+
+    Attributes:
+        unseen: the content ids of the user's files that a host has replaced without knowing them.
+    """
+
+    def __init__(
+        self,
+        broker: Broker,
+        original: Original,
+        notices: Notices,
+        most_gb: float,
+        has_missed: threading.Event,
+    ) -> None:
+        self._broker, self._home, self._notices = broker, broker.home, notices
+        self._root, self._all, self._known = (
+            original.root,
+            original.scope,
+            broker.home.scanner.scope,
+        )
+        self._most_gb, self._has_missed = most_gb, has_missed
+        self._mirrors = range(HOME + 1, len(broker.tasks))
+        self._fits: dict[str, bool] = {}
+        self._sent: dict[int, set[str]] = defaultdict(set)
+        self.unseen: set[str] = set()
+
+    def may_arrive(self, path: str) -> bool:
+        """Return whether a path that a worker here has missed may be on its way from a mirror."""
+        return self._all.covers(path) and not os.path.lexists(self._root / path)
+
+    def answer(self, disk: int, path: str, access: Access) -> set[str]:
+        """A worker on a mirror needs a path; return those of which the mirrors now learn."""
+        if not self._all.reaches(path) or self._known.covers(path):
+            return set()
+        if self._all.sibling_of(path) and (why := self._why_never(path)):
+            is_link = why == privacy.LEADS_OUTSIDE
+            sibling = self._all.sibling_of(path)
+            self._refuse(disk, sibling, why, "name its target with --copy" if is_link else "")
+            return set()
+        paths = [path, *self._below(path, access)]
+        return {shown for one in paths for shown in self.show(one)}
+
+    def show(self, path: str, symlinks: int = _MOST_SYMLINKS) -> list[str]:
+        """Give the mirrors the name of one path; return the paths that are new to them."""
+        if not self._is_hidden(path) or self._known.has(path):
+            return []
+        with self._broker.changed:
+            parts = [p for p in upward(path) if self._all.sibling_of(p) and not self._known.has(p)]
+            found = []
+            for part in parts:
+                self._known.add(part, or_below=False)
+            for part in self._targets(path) if symlinks else ():
+                found += self.show(part, symlinks - 1)
+            return found + self._discover(parts)
+
+    def take(self, change: Change) -> Change:
+        """Return a mirror's change as the broker must see it. Compiled code claims nothing."""
+        if change.entry and change.path in self.show(change.path):
+            old = self._home.version_at(change.path)
+            if old.is_file:
+                # On one disk, the write would have replaced that file.
+                self.unseen.add(old.content_id)
+                return change._replace(base=old.content_id, has_read_base=True)
+        return change
+
+    def claim(self, path: str) -> list[str]:
+        """A worker is about to write a path; return it, or its sibling, if that counts as named."""
+        sibling = self._all.sibling_of(path)
+        if not is_plain(path) or not sibling or self._why_never(path):
+            return []
+        named = [one for one in dict.fromkeys([sibling, path]) if self._is_small(one)][:1]
+        with self._broker.changed:
+            self.show(path)
+            for top in (one for one in named if not self._known.covers(one)):
+                self._home.refresh()
+                shown = [p for p in self._broker.heads if p.startswith(f"{top}/")]
+                # The old version of the file is about to go.
+                for disk in self._mirrors if self._home.version_at(path).is_file else ():
+                    self._broker.unknown.defer(disk, path, "")
+                self._known.add(top, or_below=True)
+                self._assign(shown)
+                for version in map(self._home.version_at, [*shown, *self._discover([top])]):
+                    for disk in (
+                        self._mirrors if version.path != path and not version.is_lazy else ()
+                    ):
+                        self.note_sent(disk, version)
+        return named
+
+    def note_sent(self, disk: int, version: Change) -> None:
+        """A mirror gets the bytes of a version."""
+        is_users = version.is_file and not (version.by_worker or version.is_private)
+        if is_users and self._all.sibling_of(version.path):
+            self._sent[disk].add(version.path)
+
+    def lines(self) -> Iterator[str]:
+        """Yield a line for each host that has got files which no worker of this run has written."""
+        while self._sent:
+            disk, paths = self._sent.popitem()
+            groups, names = defaultdict(list), []
+            for path in sorted(paths):
+                groups[self._all.sibling_of(path)].append(with_tilde(self._root / path))
+            for sibling, some in groups.items():
+                whole = f"{quantity(len(some), 'file')} of {with_tilde(self._root / sibling)}"
+                names += some if len(some) <= _MOST_IN_FOLDER else [whole]
+            more = f" and {len(names) - _MOST_NAMED:,} more" if len(names) > _MOST_NAMED else ""
+            yield (
+                f"{self._notices.name_of(disk)} has also got {', '.join(names[:_MOST_NAMED])}"
+                f"{more}, which the script has used beside a named path"
+            )
+
+    def _is_hidden(self, path: str) -> bool:
+        is_sibling = self._all.sibling_of(path) and not self._known.covers(path)
+        return bool(is_sibling and is_plain(path) and not self._why_never(path))
+
+    def _why_never(self, path: str) -> str:
+        sibling = self._all.sibling_of(path)
+        if self._known.has(sibling) or not (entry := entry_at(self._root, sibling)):
+            return ""
+        if entry.type == Type.SYMLINK and not stays_in_scope(sibling, entry.target, self._all):
+            return privacy.LEADS_OUTSIDE
+        return privacy.why_never(self._root / sibling)
+
+    def _below(self, path: str, access: Access) -> Iterator[str]:
+        """Yield the paths in a folder that a listing, or a removal, must know."""
+        is_moved = access is Access.MOVE and bool(self._all.sibling_of(path))
+        folder = path and f"{path}/"
+        if (is_moved or access is Access.LIST) and has_only_folders_above(self._root, folder):
+            for name in self._all.names_in(self._root, folder):
+                yield folder + name
+                if is_moved and self._is_hidden(folder + name):
+                    yield from self._below(folder + name, access)
+
+    def _targets(self, path: str) -> Iterator[str]:
+        """Yield where the links on the way to a path lead, since the worker will follow them."""
+        for part in filter(self._all.sibling_of, upward(path)):
+            if (entry := entry_at(self._root, part)) and entry.type == Type.SYMLINK:
+                yield os.path.normpath(parent_of(part) + entry.target + path[len(part) :])
+
+    def _is_small(self, path: str) -> bool:
+        """Return whether a path may count as named; say so once if it may not."""
+        if path not in self._fits:
+            scan = OutsideScan(self._root, Scope([path]))
+            is_folder = (entry := entry_at(self._root, path)) and entry.type == Type.FOLDER
+            measured = is_folder and measure(scan, self._most_gb, allows_lazy=True, seconds=0)
+            self._fits[path] = not measured or measured.tree is not None
+            for disk in () if self._fits[path] else self._mirrors:
+                self._notices.deferred(disk, f"{path}/*", "that folder exceeds launch.copy_gb")
+        return self._fits[path]
+
+    def _discover(self, paths: Collection[str]) -> list[str]:
+        home, found = self._home, self._home.scanner.discover(paths)
+        unfinished = [
+            p for p, entry in found.items() if entry.type == Type.FILE and home.is_open(p)
+        ]
+        for path in unfinished:
+            del found[path]
+        for path, entry in found.items():
+            home.scanner.set(path, entry)
+        self._assign(found)
+        home.refresh(unfinished)
+        return list(found)
+
+    def _assign(self, paths: Collection[str]) -> None:
+        for path in paths:
+            for disk in self._mirrors:
+                self._broker.assign(disk, path)
+        self._broker.changed.notify_all()
+
+    def _refuse(self, disk: int, path: str, why: str, advice: str) -> None:
+        self._has_missed.set()
+        self._notices.not_copied(disk, path, why, advice)
