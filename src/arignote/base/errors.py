@@ -21,6 +21,9 @@ import difflib
 import sys
 from collections.abc import Iterable, Sequence
 
+_LONGEST = 1500
+"""The middle of an error with more characters is left out."""
+
 
 class ArignoteError(RuntimeError):
     """Base of all errors that are reported to the user in one line, without a traceback.
@@ -110,6 +113,16 @@ def shorten(names: Sequence[str]) -> str:
     """Return names for a message, such as `h1, h2, h3 and 4 more`."""
     more = f" and {len(names) - 3} more" if len(names) > 4 else ""
     return ", ".join(names[:3] if more else names) + more
+
+
+def as_last_line(message: str) -> str:
+    """Return an error as one line, whatever it quotes. A worker's traceback stays as it is."""
+    if message.startswith("arignote:"):
+        return message
+    escaped = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in message)
+    if len(escaped) > _LONGEST:
+        escaped = f"{escaped[: _LONGEST // 2]} ... {escaped[-_LONGEST // 2 :]}"
+    return f"arignote: error: {escaped}"
 
 
 def failed(message: str) -> ArignoteError:

@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from arignote import __version__
-from arignote.base.errors import ArignoteError, UserError, require_linux
+from arignote.base.errors import ArignoteError, UserError, as_last_line, require_linux
 from arignote.cli.bench import bench
 from arignote.cli.chaos import chaos
 from arignote.cli.compare import compare
@@ -28,8 +28,6 @@ from arignote.cli.sections import SectionedGroup
 from arignote.cli.submit import submit
 from arignote.cli.train import resize, train
 
-_LONGEST = 1500
-"""Characters of an error message; the middle of longer ones is left out."""
 _ON_ANY_SYSTEM = ("completion", "plot", "report")
 _NO_ARGUMENTS: Any = getattr(click.exceptions, "NoArgsIsHelpError", ())
 """Raised since click 8.2; before, click prints the help itself."""
@@ -126,11 +124,5 @@ def _require_folder() -> None:
 
 
 def _complain(message: str, code: int) -> int:
-    """Print an error on one line, whatever it quotes; a worker's traceback unchanged."""
-    if not message.startswith("arignote:"):
-        escaped = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in message)
-        if len(escaped) > _LONGEST:
-            escaped = f"{escaped[: _LONGEST // 2]} ... {escaped[-_LONGEST // 2 :]}"
-        message = f"arignote: error: {escaped}"
-    click.echo(message, err=True)
+    click.echo(as_last_line(message), err=True)
     return code

@@ -89,6 +89,8 @@ def _after_step(*_: object) -> None:
     if torch.compiler.is_compiling() or of_process.needs_wrapper:
         return
     of_process.steps += 1
+    if of_process.steps == 1:
+        control.mark(control.STEPPED)
     _had_other_group = _had_other_group or _other_group() is not None
     # A script that calls Arignote itself may have a rule with rare exchanges.
     if _has_looked or _has_joined or "ARIGNOTE_JOINED" in os.environ:

@@ -2,13 +2,26 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from arignote.base.errors import ArignoteError, shorten
+from arignote.launch.variables import is_secret
+from arignote.ssh.cause import Failure
+from arignote.ssh.console import size_text
+from arignote.ssh.differences import Differences, measure_path
+from arignote.ssh.disk.amount import Amount
 from arignote.ssh.files import missing
+from arignote.ssh.files.outside_roots import COUNT_SECONDS
+from arignote.ssh.files.path_names import with_tilde
 from arignote.ssh.folders import Folders
 from arignote.ssh.hosts import Hosts
+from arignote.ssh.job import Job
+from arignote.ssh.question import Lack
+from arignote.ssh.remedy import Remedy
 
 _LAST_LINES = 4
 
@@ -16,8 +29,8 @@ _LAST_LINES = 4
 class Advice:
     """In all methods, `error` is the end of what a host's workers have printed or reported."""
 
-    def __init__(self, hosts: Hosts, folders: Folders) -> None:
-        self._hosts, self._folders = hosts, folders
+    def __init__(self, hosts: Hosts, job: Job, folders: Folders, differences: Differences) -> None:
+        self._hosts, self._job, self._folders, self._differences = hosts, job, folders, differences
 
     def about_unfetched(self, host: str, error: str) -> list[str]:
         """Return lines about files of the copied folders. They are only known until the merge."""
@@ -37,17 +50,84 @@ class Advice:
             )
         return lines
 
-    def about_uncopied(self, host: str, error: str) -> str:
-        """Return the advice for a worker that has failed for the lack of what we never copy."""
+    def last_lines(self, cause: Failure, error: str) -> tuple[list[str], Lack | None]:
+        """Return the advice that ends a failed run, and the lack for which it has options."""
+        host, about_packages = cause.host, self._hosts.differences.explain(cause.host)
+        if cause.may_pass or host not in self._hosts.remote:
+            about_kernels = "" if cause.may_pass else missing.about_kernels(host, error)
+            return [*filter(None, [about_kernels or about_packages])], None
+        models = self._folders.unsent_models(host) if missing.is_of_download(error) else {}
+        if not models and (line := self._about_uncopied(host, error)):
+            return [line], None
+        # Programs look for much that they can do without. It matters if the worker here went on.
+        may_matter = not (cause.is_common and len(self._hosts.remote) < len(self._hosts.by_name))
+        variables = self._variables(host) if may_matter and not about_packages else []
+        has_looked = may_matter and host in self._differences.without_git & {
+            *self._folders.mirrored
+        }
+        lines = [missing.about_search_for_git(host, self._folders.root) if has_looked else ""]
+        lack = self._lack(host, error, models, variables)
+        if lack is None:
+            lines.append(about_packages)
+        elif models:
+            lines.append(f"{host} cannot download {shorten([*models])}: add {lack.remedy}")
+        else:
+            what = shorten(variables) if variables else "files of yours"
+            lines.append(f"{host} has missed {what}: add {lack.remedy}")
+        return [*filter(None, lines)], lack
+
+    def _lack(
+        self, host: str, error: str, models: Mapping[str, Amount], variables: Sequence[str]
+    ) -> Lack | None:
+        settings, missed = self._job.settings, self._differences.missed[host]
+        copies = {*self._differences.advised[host], *self._paths_in(host, variables)}
+        copies = {path for path in copies if copies.isdisjoint(path.parents)} - {*self._job.copies}
+        too_large = [
+            path
+            for path in self._folders.too_large
+            if str(path) in error or any(one.is_relative_to(path) for one in missed)
+        ]
+        things, most_gb = list(variables), 0.0
+        for path in (*sorted(copies), *too_large):
+            amount, tree, _ = self._hosts.beside(
+                partial(measure_path, path, self._job, COUNT_SECONDS)
+            )[0]
+            most_gb = max(most_gb, amount.enough_gb() if tree is None else 0)
+            most_gb = max(most_gb, self._folders.too_large.get(path, 0))
+            more = "" if amount.is_whole else "more than "
+            things.append(f"{with_tilde(path)} ({more}{size_text(amount.size)})")
+        for title, amount in models.items():
+            most_gb = max(most_gb, amount.enough_gb())
+            things.append(f"{title} ({size_text(amount.size)})")
+        environment = [*settings.environment, *variables] if variables else []
+        remedy = Remedy(sorted(copies), environment, most_gb)
+        return Lack(host, things, remedy) if remedy else None
+
+    def _variables(self, host: str) -> list[str]:
+        missed = self._hosts.misses.by_host[host]
+        return [name for name in missed if not is_secret(name, os.environ[name])]
+
+    def _paths_in(self, host: str, variables: Sequence[str]) -> Iterator[Path]:
+        """Yield the paths that these variables name, and of which the host has no file."""
+        root, agent = self._folders.root, self._hosts.by_name[host].agent.outside
+        for value in (os.environ[name] for name in variables if self._job.settings.copy_gb):
+            path = Path(os.path.abspath(os.path.expanduser(value)))  # noqa: PTH100, PTH111
+            is_outside = os.access(path, os.R_OK) and not path.resolve().is_relative_to(root)
+            is_copied = self._folders.host_paths.in_mirror(host, path.resolve())
+            if is_outside and not is_copied and self._differences.may_advise(path):
+                with suppress(ArignoteError):
+                    if not agent.has_files([*filter(None, agent.real_paths([str(path)]))]):
+                        yield path
+
+    def _about_uncopied(self, host: str, error: str) -> str:
+        """Return the advice for a worker whose error names what we never copy."""
         folders = self._folders
         # Many programs ask git at their start, and go on without its answer.
         last_lines = "\n".join(error.splitlines()[-_LAST_LINES:])
         advice = host in folders.mirrored and missing.about_git(host, last_lines, folders.root)
-        if host in self._hosts.remote:
-            names = folders.host_paths.names()[host]
-            advice = (
-                advice
-                or missing.about_token(host, error)
-                or missing.about_datasets(host, error, names)
-            )
-        return advice or missing.about_kernels(host, error)
+        return (
+            advice
+            or missing.about_token(host, error)
+            or missing.about_datasets(host, error, folders.host_paths.names()[host])
+            or missing.about_kernels(host, error)
+        )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
+import threading
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import zip_longest
@@ -14,15 +14,16 @@ from arignote.base.errors import shorten
 from arignote.ssh.connection import Event
 from arignote.ssh.disk import hub_cache, privacy
 from arignote.ssh.files import missing, shards
-from arignote.ssh.files.argument_paths import is_folder
-from arignote.ssh.files.outside_roots import OutsideRoot, measure
+from arignote.ssh.files.argument_paths import is_folder, real_path
+from arignote.ssh.files.outside_roots import Measured, measure, one_root
 from arignote.ssh.files.path_names import PathNames, with_tilde
 from arignote.ssh.files.unshared import HERE, MissingPath, Unshared, Use
 from arignote.ssh.host.command import is_shell_script
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
 from arignote.ssh.protocol.events import Said
-from arignote.ssh.worker.outside_uses import LISTS, READS
+from arignote.ssh.remedy import Remedy
+from arignote.ssh.worker.outside_uses import GIT, LISTS, READS
 from arignote.ssh.worker.reports import Command, Used
 
 _MOST_LINES = 10
@@ -47,16 +48,24 @@ _COLLECTION = re.compile(r".*/((\w+_)?datasets|models)", re.IGNORECASE)
 
 
 class Differences:
-    """Hears the workers' reports. It outlasts a restart, so that no line is said twice."""
+    """Hears the workers' reports. It outlasts a restart, so that no line is said twice.
 
-    def __init__(self, hosts: Hosts, job: Job) -> None:
-        self._hosts, self._job = hosts, job
+    Args:
+        has_missed: we set it when a line names a path that a worker has missed.
+    """
+
+    def __init__(self, hosts: Hosts, job: Job, has_missed: threading.Event) -> None:
+        self._hosts, self._job, self._has_missed = hosts, job, has_missed
+        self.without_git: set[str] = set()
+        """The hosts on which a worker has looked for `.git` in vain."""
+        self.missed: dict[str, set[Path]] = defaultdict(set)
+        """The paths that each host has missed although a line at the start had named them."""
         self._names: dict[str, PathNames] = {}
         self._unshared: Unshared | None = None
         self._named: dict[bool, list[Path]] = {True: [], False: []}
         """The paths that a line has named, by whether the run has written them."""
         self._known: list[Path] = []
-        self._advised: dict[str, list[Path]] = defaultdict(list)
+        self.advised: dict[str, list[Path]] = defaultdict(list)
         """The paths of `--copy` that each host needs."""
         self._commands: dict[tuple[int, int], tuple[list[str], list[int]]] = {}
         self._has_named_command = False
@@ -79,6 +88,8 @@ class Differences:
         host = host if host in self._names else HERE
         if isinstance(report, Command):
             self._compare_commands(host, *report)
+        elif report.how == GIT:
+            self.without_git.add(host)
         elif self._unshared is not None:
             self._unshared.note(Use(host, *report))
 
@@ -102,29 +113,21 @@ class Differences:
         for use in writes:
             here = self._names[use.host].here(use.path)
             is_result = shards.may_be_shard(here.name) and ".cache" not in Path(use.path).parts
-            if is_result and not os.path.lexists(here) and self._may_advise(here.parent):
+            if is_result and not os.path.lexists(here) and self.may_advise(here.parent):
                 self._say(
                     f"{use.host} has saved {use.path} on its own disk, where it stays: to get such "
-                    f"files here, add {_option(here.parent)}"
+                    f"files here, add {Remedy([here.parent])}"
                 )
                 break
         self._hosts.poll()
-
-    def advice_for(self, host: str) -> str:
-        """Return the options that give a failed worker all that it has missed on a host."""
-        paths = self._advised[host]
-        outer = sorted(path for path in paths if not any(map(paths.__contains__, path.parents)))
-        return (
-            f"{host} has missed files of yours: add {' '.join(map(_option, outer))}"
-            if outer
-            else ""
-        )
 
     def _tell(self, missed: MissingPath) -> None:
         host, path, named = missed.use.host, missed.path, self._named[missed.is_new]
         # Workers that meet in a folder leave their locks there, and a copy would not help them.
         is_written = missed.is_new or path.suffix == ".lock"
         covered = named if is_written else [*named, *self._known]
+        self._has_missed.set()
+        self.missed[host].update(filter(path.is_relative_to, self._known))
         if len(named) > _MOST_LINES or any(map(path.is_relative_to, covered)):
             return
         shown, folder = with_tilde(path), path.parent if self._may_copy(path.parent) else path
@@ -140,7 +143,7 @@ class Differences:
             )
         elif missed.owner != HERE:
             self._say(
-                f"{host} lacks {shown}, which {missed.owner} has: fetch it, or remove it there"
+                f"{host} lacks {shown}, which {missed.owner} has: fetch it, or move it away there"
             )
         else:
             self._say(f"{host} lacks {shown}, which {HERE} has: {self._remedy(missed, whole)}")
@@ -150,7 +153,7 @@ class Differences:
         host = missed.use.host
         whole = (
             missed.path.parent
-            if missed.use.how == LISTS and self._may_advise(missed.path.parent)
+            if missed.use.how == LISTS and self.may_advise(missed.path.parent)
             else missed.path
         )
         if missed.owner != HERE:
@@ -161,12 +164,13 @@ class Differences:
                 break
             # A project may have a folder `models`, with its other files beside that.
             if not _COLLECTION.fullmatch(str(folder)):
-                if not self._fits(folder):
+                if measure_path(folder, self._job, 0).tree is None:
                     break
                 whole = folder
         return whole
 
-    def _may_advise(self, folder: Path) -> bool:
+    def may_advise(self, folder: Path) -> bool:
+        """Return whether we would name a path for `--copy`."""
         return not (self._is_too_broad(folder) or _COLLECTION.fullmatch(str(folder)))
 
     def _is_too_broad(self, folder: Path) -> bool:
@@ -179,18 +183,6 @@ class Differences:
             folder.name in _PERSONAL or has_cache or is_of_library or not self._may_copy(folder)
         )
 
-    def _fits(self, folder: Path) -> bool:
-        scan = OutsideRoot([folder], folder).scan()
-        return (
-            measure(
-                scan,
-                self._job.settings.copy_gb,
-                allows_lazy=not is_shell_script(self._job.words),
-                seconds=0,
-            ).tree
-            is not None
-        )
-
     def _may_copy(self, folder: Path) -> bool:
         return not (privacy.why_never(folder) or Path.cwd().is_relative_to(folder))
 
@@ -201,8 +193,8 @@ class Differences:
             return f"copy it with {missing.how_to_copy(missed.path, connection, there)}"
         if is_folder(whole) and self._is_too_broad(whole):
             return "name the part of it that the program needs with --copy"
-        self._advised[missed.use.host].append(whole)
-        return f"add {_option(whole)}"
+        self.advised[missed.use.host].append(whole)
+        return f"add {Remedy([whole])}"
 
     def _compare_commands(
         self, host: str, training: int, ranks: list[int], words: list[str]
@@ -232,9 +224,13 @@ class Differences:
         self._hosts.events.put(Event("", Said(line)))
 
 
-def _option(path: Path) -> str:
-    short = with_tilde(path)
-    return f"--copy {f'~/{shlex.quote(short[2:])}' if short[0] == '~' else shlex.quote(short)}"
+def measure_path(path: Path, job: Job, seconds: float) -> Measured:
+    """Return what `--copy` would find at a path; see `outside_roots.measure`."""
+    scan, allows_lazy = (
+        one_root([real_path(path, Path.cwd())]).scan(),
+        not is_shell_script(job.words),
+    )
+    return measure(scan, job.settings.copy_gb, allows_lazy=allows_lazy, seconds=seconds)
 
 
 def differing_argument(

@@ -6,7 +6,7 @@ import math
 import tempfile
 import threading
 import uuid
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ from arignote.base.errors import UserError, shorten
 from arignote.launch.hosts import Host
 from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
+from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.listing import OURS, file_time_ns
 from arignote.ssh.disk.old_placeholders import repair
 from arignote.ssh.disk.original import Original
@@ -27,7 +28,7 @@ from arignote.ssh.files.outside_paths import OutsidePaths
 from arignote.ssh.files.run_notes import Noted, RunNote
 from arignote.ssh.files.trainer_saves import TrainerSaves
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.job import Job, moved
+from arignote.ssh.job import Job
 from arignote.ssh.sync.interrupted import InterruptedRuns
 from arignote.ssh.sync.recovery import recover, recover_all
 from arignote.ssh.sync.sessions import Sessions
@@ -86,6 +87,15 @@ class Folders:
     def missed(self) -> list[str]:
         """See `Notices.missed`."""
         return self._sessions.missed if self._sessions else []
+
+    @property
+    def too_large(self) -> Mapping[Path, float]:
+        """See `OutsideRemarks`."""
+        return self._outside.remarks.too_large
+
+    def unsent_models(self, name: str) -> Mapping[str, Amount]:
+        """Return the named entries of the Hugging Face cache that were too large for a host."""
+        return self._hub.unsent[name]
 
     def choose(self) -> None:
         """Find the hosts that need a mirror; raise a UserError if they cannot have one."""
@@ -278,14 +288,15 @@ class Folders:
         self._outside.send()
         self._hosts.each(
             lambda connection: connection.agent.host.add_usual_names(
-                self.host_paths.redirects(connection.name)
+                self.host_paths.redirects(connection.name),
+                only_existing=not self._outside.allows_lazy,
             ),
             self._outside.own if self._job.copies else (),
         )
 
     def _variables_for(self, name: str) -> dict[str, dict[str, str]]:
         given = {"offered": self._job.offered(), "variables": self._job.required(1, is_remote=True)}
-        return {key: moved(some, str(self.root), self.paths[name]) for key, some in given.items()}
+        return {key: self.host_paths.variables_for(name, some) for key, some in given.items()}
 
     def _name_left_out(self) -> None:
         if left_out := sorted((self._copies.left_out | self._outside.left_out()).items()):

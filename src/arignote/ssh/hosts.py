@@ -56,7 +56,7 @@ class Hosts:
         self.events: Events = queue.SimpleQueue()
         self.by_name = {name: AgentConnection(name, self.events) for name in names}
         self._on_event = on_event
-        self._pythons, self._misses = Pythons(settings, console), program.Misses(settings, console)
+        self._pythons, self.misses = Pythons(settings, console), program.Misses(settings, console)
         self.differences = Differences()
         self.obeyed = 0
         """How many of the signals in `asked` have been dealt with."""
@@ -190,7 +190,7 @@ class Hosts:
 
     def _handle(self, event: Event) -> None:
         self.differences.hear(event)
-        self._misses.hear(event)
+        self.misses.hear(event)
         self._on_event(event)
 
     def _show_crashes(self) -> None:

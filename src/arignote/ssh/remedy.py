@@ -36,6 +36,14 @@ class Remedy(NamedTuple):
             options.append(f"--set launch.copy_gb={self.limit_gb}")
         return " ".join(options)
 
+    def followed_by(self, later: Remedy) -> Remedy:
+        """Return the options of both."""
+        return Remedy(
+            [*self.copies, *later.copies],
+            later.environment or self.environment,
+            max(self.copy_gb, later.copy_gb),
+        )
+
     @property
     def limit_gb(self) -> int:
         """The value for `launch.copy_gb`."""

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import time
 import uuid
 from collections.abc import Iterator
@@ -26,7 +27,14 @@ from itertools import takewhile
 from pathlib import Path
 
 from arignote.base import control, weight_marks, wording
-from arignote.base.errors import ArignoteError, UserError, WorkerError, failed, shorten
+from arignote.base.errors import (
+    ArignoteError,
+    UserError,
+    WorkerError,
+    as_last_line,
+    failed,
+    shorten,
+)
 from arignote.base.failure import ERROR_PREFIX
 from arignote.comm import connect_mode
 from arignote.launch import gpu_advice
@@ -35,6 +43,7 @@ from arignote.launch.rule_effect import check_rule_had_effect
 from arignote.launch.signals import stop_signals
 from arignote.launch.variables import about_secrets, secrets_left
 from arignote.recorder.events import OUT_VARIABLE, append_event
+from arignote.ssh import question
 from arignote.ssh.advice import Advice
 from arignote.ssh.attempt import Attempt
 from arignote.ssh.cause import Failure
@@ -47,6 +56,7 @@ from arignote.ssh.folders import Folders
 from arignote.ssh.hosts import Hosts, StoppedError
 from arignote.ssh.job import Job
 from arignote.ssh.protocol.events import Said, Saving
+from arignote.ssh.remedy import Remedy
 from arignote.ssh.start import Start
 from arignote.ssh.tunnels import ConnectionPlan
 from arignote.ssh.worker.reports import Command, Used
@@ -64,11 +74,27 @@ def run_over_ssh(job: Job, asked: list[int]) -> int:
     Raises:
         ArignoteError: the run cannot start, or has failed.
     """
-    with stop_signals(asked), closing(Run(job, asked)) as run:
-        try:
-            return run.run()
-        except StoppedError:
-            return 128 + asked[0]
+    added = Remedy()
+    with stop_signals(asked):
+        while True:
+            run = Run(job, asked)
+            try:
+                with closing(run):
+                    return run.run()
+            except StoppedError:
+                return 128 + asked[0]
+            except ArignoteError as error:
+                if run.lack is None or asked or not question.can_ask():
+                    raise
+                sys.stderr.write(f"{as_last_line(str(error))}\n")
+                if not question.agrees(run.lack.question(), asked):
+                    return error.exit_code
+            job, added = (
+                question.with_remedy(job, run.lack.remedy),
+                added.followed_by(run.lack.remedy),
+            )
+            job.check()
+            sys.stderr.write(f"arignote: next time, write `arignote run {added} ...`\n")
 
 
 class Run:
@@ -81,8 +107,10 @@ class Run:
         names = [host.name for host in job.hosts]
         self._hosts = Hosts(names, job.settings, self._console, asked, self._on_event)
         self._folders = Folders(self._hosts, self._console, job)
-        self._advice = Advice(self._hosts, self._folders)
-        self._differences = Differences(self._hosts, job)
+        self._differences = Differences(self._hosts, job, self._folders.has_missed)
+        self._advice = Advice(self._hosts, job, self._folders, self._differences)
+        self.lack: question.Lack | None = None
+        """What has made the run fail before its first step, if we know the options that help."""
         self._placed: tuple[Host, ...] = ()
         self._attempt: Attempt | None = None
         self._marks: set[str] = set()
@@ -302,10 +330,9 @@ class Run:
         """Return the error of the run, which ends with the cause and its remedies."""
         error: ArignoteError
         message = f"{stderr}{cause.report.message if cause.report else ''}\n{cause.error}"
-        missed = "" if cause.may_pass else self._advice.about_uncopied(cause.host, message)
-        missed = missed or ("" if cause.may_pass else self._differences.advice_for(cause.host))
-        missed = missed or self._hosts.differences.explain(cause.host)
-        advice = [*advice, missed] if missed else advice
+        lines, lack = self._advice.last_lines(cause, message)
+        self.lack = None if control.STEPPED in self._marks else lack
+        advice = [*advice, *lines]
         if cause.report is not None and not cause.report.expected:
             text = cause.report.text()
             if cause.is_common:

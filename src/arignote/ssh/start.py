@@ -15,7 +15,7 @@ from arignote.ssh.folders import Folders
 from arignote.ssh.host import defaults
 from arignote.ssh.host.environment import INTERFACE_VARIABLES
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.job import Job, moved, torchrun_options
+from arignote.ssh.job import Job, torchrun_options
 from arignote.ssh.python import program
 from arignote.ssh.tunnels import ConnectionPlan
 
@@ -89,4 +89,4 @@ class Start:
         return variables
 
     def _moved_to(self, host: str, variables: dict[str, str]) -> dict[str, str]:
-        return moved(variables, str(self.folders.root), self.folders.paths[host])
+        return self.folders.host_paths.variables_for(host, variables)

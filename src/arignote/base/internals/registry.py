@@ -66,7 +66,8 @@ REASONS: dict[str, dict[str, str]] = {
     },
     "Over ssh, all hosts see your folder": {
         "builtins": "open",
-        "io": "FileIO",
+        "io": "FileIO open_code",
+        "SourceFileLoader": "__init__",
         "os": "open stat lstat access mkdir listdir scandir remove unlink rmdir rename replace "
         "chdir chmod chown utime truncate *link *xattr statvfs system execv* posix_spawn*",
         "shutil": "rmtree",

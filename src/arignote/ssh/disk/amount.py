@@ -23,6 +23,10 @@ class Amount(NamedTuple):
         by_number = self.files / FILES_PER_GB
         return max(self.size / 1e9, by_number if by_number > 1 else 0)
 
+    def enough_gb(self) -> float:
+        """Like `needs_gb`, but with room for what was not counted."""
+        return self.needs_gb() * (1 if self.is_whole else 10)
+
 
 class Listed(NamedTuple):
     """What a host has, as far as it knows without reading. The keys name the folders with files."""

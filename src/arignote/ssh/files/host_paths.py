@@ -6,11 +6,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from arignote.ssh.files.argument_paths import Named, is_folder, rewritten
+from arignote.ssh.disk.privacy import why_never
+from arignote.ssh.files.argument_paths import Named, is_folder, paths_in, rewritten
 from arignote.ssh.files.outside_paths import OutsidePaths
 from arignote.ssh.files.outside_roots import OutsideRoot
 from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.hosts import Hosts
+from arignote.ssh.job import moved
 from arignote.ssh.worker.protocol import WORKING
 
 
@@ -50,6 +52,20 @@ class HostPaths:
             return rewritten(word, [one for one in named if one not in kept], location)
 
         return list(map(for_word, self._named.words, self._named.arguments))
+
+    def variables_for(self, name: str, variables: Mapping[str, str]) -> dict[str, str]:
+        """Return variables with the paths that hold on a host. They name no path by themselves."""
+        found = moved(variables, str(self._root), self._folders[name])
+        if any(name in copies.names for copies in self._outside.copies):
+            for key, value in found.items():
+                named = list(paths_in(value, self._root))
+                found[key] = rewritten(value, named, lambda one: self.in_mirror(name, one.path))
+        return found
+
+    def in_mirror(self, name: str, path: Path) -> str | None:
+        """Return where a host has its copy of a path that lies in a named one."""
+        is_named = any(path.is_relative_to(named) for named in self._outside.why_never)
+        return self._outside.in_copy(name, path) if is_named and not why_never(path) else None
 
     def redirects(self, name: str) -> dict[str, str]:
         """Return where a host has each path of `--copy`, by all its usual names there."""

@@ -6,6 +6,7 @@ They go where a download would put them, so a gated model loads there without a 
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -42,6 +43,8 @@ class HubCopies:
         self._words, self._most_gb = words, most_gb
         self._ids: set[str] | None = None
         self._said: set[str] = set()
+        self.unsent: dict[str, dict[str, Amount]] = defaultdict(dict)
+        """For each host, the entries that it lacks, and that exceed the limit."""
 
     def send(self, names: Sequence[str]) -> None:
         """Give these hosts the files that they lack."""
@@ -89,10 +92,11 @@ class HubCopies:
             amount = Amount(len(wanted), sum(wanted.values()), is_whole=True)
             if lacking is None:
                 self._say(
-                    f"{name} has another version of {title}, and uses that: delete {entry} in "
+                    f"{name} has another version of {title}, and uses that: move {entry} out of "
                     "its Hugging Face cache to have this host's sent"
                 )
             elif amount.needs_gb() > self._most_gb:
+                self.unsent[name][title] = amount
                 self._say(
                     f"{name} lacks {title} ({amount.size / 1e9:.3g} GB), and must download it: to "
                     f"have it sent from this host, {refusals.allow(amount.needs_gb())}"

@@ -96,7 +96,7 @@ class Mirror:
         self.work = self.root / "work" / folder
         self.saves, self.journal = self.root / "saves", self.root / "journal"
         if self.work.resolve() != self.work:
-            raise UserError(f"{self.work} must not lead elsewhere: remove that link")
+            raise UserError(f"{self.work} must not lead elsewhere: move that link away")
         self.theirs: Tree = {}
         self.ours: Tree = {}
         self._last_run = ""

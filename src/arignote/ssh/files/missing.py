@@ -21,6 +21,10 @@ _NO_GIT = re.compile(
     r"[Nn]ot a git repository|InvalidGitRepository|Command '(\['|)git\b|['/]\.git\b"
 )
 _NO_TABLE = re.compile(r"FileNotFoundError[^\n/]*(/[^\n'\"]+\.arrow)")
+_SHARED_CACHE = "HF_DATASETS_CACHE=$PWD/datasets-cache"
+_NO_DOWNLOAD = re.compile(
+    r"huggingface\.co|huggingface_hub|hf_hub_download|HF_HUB_OFFLINE|LocalEntryNotFound|gated repo"
+)
 _NO_TOKEN = re.compile(r"401 (Client Error|Unauthorized)|GatedRepoError|private repository")
 
 
@@ -55,10 +59,28 @@ def _exists(path: str, connection: AgentConnection) -> bool:
 
 def about_git(host: str, error: str, root: Path) -> str:
     """Return the advice if a worker in a mirror has failed because it lacks `.git`."""
-    has_git = any(os.path.lexists(folder / ".git") for folder in (root, *root.parents))
-    if not (has_git and _NO_GIT.search(error)):
+    if not (_has_git(root) and _NO_GIT.search(error)):
         return ""
     return f".git is not copied to {host}: ask git before our command, and pass on the answer"
+
+
+def about_search_for_git(host: str, root: Path) -> str:
+    """Return the advice if a worker in a mirror has looked for `.git`, and has failed later."""
+    if not _has_git(root):
+        return ""
+    return (
+        f"a worker has looked for .git, which is not copied to {host}: if the script finds its "
+        "folder or its commit by that, give it those in another way"
+    )
+
+
+def _has_git(root: Path) -> bool:
+    return any(os.path.lexists(folder / ".git") for folder in (root, *root.parents))
+
+
+def is_of_download(error: str) -> bool:
+    """Return whether a worker may have failed to get something from the Hugging Face Hub."""
+    return _NO_DOWNLOAD.search(error) is not None
 
 
 def about_token(host: str, error: str) -> str:
@@ -73,13 +95,17 @@ def about_token(host: str, error: str) -> str:
 
 def about_datasets(host: str, error: str, names: PathNames) -> str:
     """Return the advice if a worker has failed to map a table in the cache of `datasets`."""
-    cache = hub_cache.folders(os.environ)["datasets"]
+    caches = hub_cache.folders(os.environ)
     for text in _NO_TABLE.findall(error):
-        if Path(os.path.realpath(names.here(text))).is_relative_to(cache):
-            return (
-                f"{host} has its own cache of `datasets`, which lacks {Path(text).name}: to share "
-                "one, put HF_DATASETS_CACHE=$PWD/datasets-cache before our command"
-            )
+        table = Path(os.path.realpath(names.here(text)))
+        if table.is_relative_to(caches["datasets"]):
+            name = table.relative_to(caches["datasets"]).parts[0]
+            # The folder for local data is named after its path, which differs between the hosts.
+            is_of_hub = "___" in name or (caches["hub"] / f"datasets--{name}").exists()
+            lacks = f"{host} lacks {table.name} in its cache of `datasets`"
+            if is_of_hub and not table.is_relative_to(Path.cwd()):
+                return f"{lacks}: to share that cache, put {_SHARED_CACHE} before our command"
+            return f"{lacks}: let each host prepare the data, or run in a folder that all share"
     return ""
 
 

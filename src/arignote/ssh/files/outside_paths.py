@@ -285,7 +285,7 @@ class OutsidePaths:
             return
         if found is None:
             size = f"{ours.size / 1e9:.3g} GB in {ours.files:,} files"
-            gb = ours.needs_gb() * (1 if ours.is_whole else 10)
+            gb = ours.enough_gb()
             why, advice = (
                 f"{'' if ours.is_whole else 'more than '}{size}",
                 f"{refusals.allow(gb)}, or ",

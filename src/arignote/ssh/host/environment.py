@@ -10,6 +10,7 @@ from pathlib import Path
 from arignote.base.network import interface_addresses
 from arignote.base.topology import torch_build
 from arignote.launch import c_compiler
+from arignote.ssh.files.mirror_store import mirrors_folder
 from arignote.ssh.python.relocated import pointed_at_copy
 
 INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
@@ -57,7 +58,8 @@ def with_offered(
 def _suits_this_host(name: str, value: str) -> bool:
     if name in INTERFACE_VARIABLES:
         return not value or _has_interfaces(name, value)
-    return not value.startswith("/") or _exists(value) or Path(value).is_relative_to(Path.cwd())
+    is_copied = any(map(Path(value).is_relative_to, (Path.cwd(), mirrors_folder())))
+    return not value.startswith("/") or _exists(value) or is_copied
 
 
 def _has_interfaces(name: str, value: str) -> bool:

@@ -36,5 +36,6 @@ class Machine(Host):
     def inode(self) -> int:
         return Path.cwd().stat().st_ino
 
-    def add_usual_names(self, targets: dict[str, str]) -> None:
-        self.usual_names.add(targets)
+    def add_usual_names(self, targets: dict[str, str], *, only_existing: bool) -> None:
+        wanted = (name for name in targets if os.path.lexists(targets[name]) or not only_existing)
+        self.usual_names.add({name: targets[name] for name in wanted})

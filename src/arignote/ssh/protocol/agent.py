@@ -150,8 +150,12 @@ class Host(Protocol):
         """Return the inode of the current folder."""
 
     @in_turn
-    def add_usual_names(self, targets: dict[str, str]) -> None:
-        """Let these names lead to their targets, for as long as the agent lives."""
+    def add_usual_names(self, targets: dict[str, str], *, only_existing: bool) -> None:
+        """Let these names lead to their targets, for as long as the agent lives.
+
+        Args:
+            only_existing: for a shell script, whose `mkdir` fails at a link that leads nowhere.
+        """
 
 
 class Port(Protocol):

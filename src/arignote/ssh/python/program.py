@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
-import shlex
+from collections import defaultdict
 from functools import cache
 from typing import Any
 
@@ -15,6 +14,7 @@ from arignote.ssh.connection import Event
 from arignote.ssh.console import Console
 from arignote.ssh.protocol.events import Mark
 from arignote.ssh.python.installed import working_modules
+from arignote.ssh.remedy import Remedy
 from arignote.ssh.worker.program import UNSET
 
 _OF_EACH_HOST = re.compile(
@@ -42,18 +42,21 @@ class Misses:
 
     def __init__(self, settings: Launch, console: Console) -> None:
         self._console, self._names = console, list(settings.environment)
+        self.by_host: dict[str, dict[str, None]] = defaultdict(dict)
 
     def hear(self, event: Event) -> None:
         """Print the line if a worker has left the mark for a variable."""
         if not isinstance(event.news, Mark):
             return
         _, is_miss, name = event.news.name.partition(UNSET)
-        if is_miss and name in setup()["variables"] and name not in self._names:
+        if not (is_miss and name in setup()["variables"]):
+            return
+        self.by_host[event.host][name] = None
+        if name not in self._names:
             self._names.append(name)
-            setting = shlex.quote(f"launch.environment={json.dumps(self._names)}")
             self._console.say(
                 f"the program reads {name}, which is set here but not on {event.host}; to send "
-                f"it, add --set {setting}"
+                f"it, add {Remedy(environment=self._names)}"
             )
 
 

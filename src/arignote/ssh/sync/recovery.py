@@ -68,7 +68,7 @@ def recover_all(
     if left := sorted(paths.keys() - recover(hosts, console, original, list(paths))):
         raise UserError(
             f"an interrupted run has left files in {left[0]}:{paths[left[0]]} that cannot come "
-            "back: copy or delete them yourself, and start again"
+            "back: move them away yourself, and start again"
         )
     console.summarize("brought back")
 

@@ -18,7 +18,7 @@ from functools import cache, partial
 from typing import Any
 
 from arignote.base.internals import registry
-from arignote.ssh.worker import programs, removals, sentinels
+from arignote.ssh.worker import imports, programs, removals, sentinels
 from arignote.ssh.worker.listings import Listings
 from arignote.ssh.worker.locks import shared_flock
 from arignote.ssh.worker.paths import Paths, paths
@@ -66,6 +66,8 @@ def install() -> None:
     replace(fcntl, "flock", partial(shared_flock, paths()))
     removals.install(paths())
     programs.install()
+    replace(io, "open_code", partial(_located, paths()))
+    imports.install(paths())
 
 
 def _open(paths: Paths, original: Function) -> Function:

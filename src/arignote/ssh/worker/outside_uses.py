@@ -16,6 +16,8 @@ from arignote.base.internals.compiler import INDUCTOR_MODULE
 from arignote.ssh.worker.reports import Used, report
 
 MISSES, LISTS, READS, WRITES = "misses", "lists", "reads", "writes"
+GIT = "git"
+"""The program has looked for `.git` in the working folder, or above it."""
 _OF_LIBRARIES = re.compile(
     r"^/(dev(?!/shm/)|proc|sys|run(?!/media/)|etc|s?bin|lib(32|64)?|opt/(rocm|cuda)[^/]*"
     r"|usr(?!/src/|/(local/)?share/[^/]*data))/"
@@ -80,6 +82,11 @@ class OutsideUses:
             whole, is_in_hub = _HUB_ENTRY.subn(r"\1", whole)
             if how == MISSES or not is_in_hub:
                 self._report(how, whole)
+
+    def note_git(self) -> None:
+        """The program has missed a `.git`, by which it may find its own folder."""
+        if self._has_turn(GIT, "", _BURST) and not _is_probing(sys._getframe()):
+            report(Used(GIT, ".git"))
 
     def _has_turn(self, how: str, folder: str, burst: int) -> bool:
         """A loader uses a path for each sample, so after a burst we take one in a second."""

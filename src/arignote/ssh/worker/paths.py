@@ -129,7 +129,11 @@ class Paths:
 
     def catch_up(self, path: Any, dir_fd: int | None, access: Access) -> bool:
         """Wait for other hosts' changes to a path; return whether a cycle has it."""
-        if (own := self.within(whole := self.real(path, dir_fd))) is None:
+        whole = self.real(path, dir_fd)
+        above, git, _ = f"{whole}/".partition("/.git/")
+        if git and f"{self.agent.root}/".startswith(f"{above}/") and not _exists(f"{above}/.git"):
+            self.uses.note_git()
+        if (own := self.within(whole)) is None:
             # The top of an outside folder is no path of ours, but it has the siblings.
             top = access is Access.LIST and self.outside.folders and self.outside.find(whole)
             if top and not self._must_not_ask(f"/{top[0]}/"):

@@ -51,7 +51,9 @@ def note_training() -> None:
 def note_step() -> None:
     """An optimizer makes a step."""
     of_process.steps += 1
-    if of_process.steps == _STEPS:
+    if of_process.steps == 1:
+        control.mark(control.STEPPED)
+    elif of_process.steps == _STEPS:
         _warn()
 
 

@@ -1,0 +1,44 @@
+"""Let imports follow the user's names of a copied folder, as in `sys.path.append("/home/me/job")`.
+
+Python's import system calls none of the functions that `file_patches.py` replaces.
+"""
+
+from __future__ import annotations
+
+import os
+import posix
+import sys
+from contextlib import suppress
+from importlib.machinery import SourceFileLoader
+from typing import Any
+
+from arignote.base.internals import registry
+from arignote.ssh.worker.paths import Paths
+
+
+def install(paths: Paths) -> None:
+    """Add a path hook, and replace the constructor of the loader for single files."""
+    # This host's own environment may lie in an old clone of the working folder.
+    own, initialize = (f"{sys.prefix}/", f"{sys.base_prefix}/"), SourceFileLoader.__init__
+
+    def located(path: Any) -> Any:
+        if not isinstance(path, str) or path.startswith(own):
+            return path
+        ours = paths.located(path)
+        return ours if ours is not path and posix.access(ours, os.F_OK) else path
+
+    def find_importer(path: str) -> Any:
+        if (ours := located(path)) is not path:
+            for hook in (hook for hook in sys.path_hooks if hook is not find_importer):
+                with suppress(ImportError):
+                    return hook(ours)
+        raise ImportError(path)
+
+    def initialize_located(self: SourceFileLoader, fullname: str, path: str) -> None:
+        initialize(self, fullname, located(path))
+
+    sys.path_hooks.insert(0, find_importer)
+    # A .pth file may have named such a folder before we were installed.
+    for path in [path for path in sys.path_importer_cache if located(path) is not path]:
+        del sys.path_importer_cache[path]
+    registry.replace(SourceFileLoader, "__init__", initialize_located)
