@@ -49,6 +49,15 @@ if os.path.exists(os.path.expanduser("~/own-disk")):
     lacking = lambda path: "/only here" in os.path.abspath(path) and "/mirrors/" not in str(path)
     os.path.lexists = lambda path: not lacking(path) and seen(path)
 """
+OWN_HOMES = """
+import pathlib
+if os.environ["HOME"].endswith("/b"):
+    def stat(path, real=pathlib.Path.stat, **options):
+        is_hidden = "/homes/shared/" in str(path)
+        return real(pathlib.Path("/proc/none") if is_hidden else path, **options)
+    pathlib.Path.stat = stat
+    os.path.lexists = lambda path, real=os.path.lexists: "/homes/shared/" not in str(path) and real(path)
+"""  # noqa: E501
 TORCH = """
 import os
 IMPORTED_IN = os.getcwd()
@@ -194,3 +203,16 @@ def disk(site):
     site.customize(ONLY_HERE)
     (folder := site.project.parent / "only here").mkdir()
     return folder
+
+
+@pytest.fixture
+def homes(site):
+    """Hide this host's home from `b`; return a function that gives a host files in its home."""
+    site.customize(OWN_HOMES)
+
+    def fill(host, *paths):
+        for path in (site.homes / host / path for path in paths):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(host)
+
+    return fill

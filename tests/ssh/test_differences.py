@@ -12,28 +12,6 @@ from arignote.ssh.host import defaults
 from arignote.ssh.host.usual_names import UsualNames
 from arignote.ssh.sync.final_merge import describes_model
 
-OWN_HOMES = """
-import pathlib
-if os.environ["HOME"].endswith("/b"):
-    def stat(path, real=pathlib.Path.stat, **options):
-        is_hidden = "/homes/shared/" in str(path)
-        return real(pathlib.Path("/proc/none") if is_hidden else path, **options)
-    pathlib.Path.stat = stat
-    os.path.lexists = lambda path, real=os.path.lexists: "/homes/shared/" not in str(path) and real(path)
-"""  # noqa: E501
-
-
-@pytest.fixture
-def homes(site):
-    site.customize(OWN_HOMES)
-
-    def fill(host, *paths):
-        for path in (site.homes / host / path for path in paths):
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(host)
-
-    return fill
-
 
 def warnings_in(err):
     lines = (line.removeprefix("arignote: ") for line in err.splitlines())
@@ -87,13 +65,15 @@ def test_a_shard_that_stays_in_another_hosts_home_is_named(site, homes):
     assert "b/out/shard1.pt on its own disk" in line and line.endswith("add --copy ~/out")
 
 
-def test_a_table_in_the_cache_of_datasets_gets_advice(site):
+@pytest.mark.parametrize(("name", "can_share"), [("a___pairs", True), ("json", False)])
+def test_a_table_in_the_cache_of_datasets_gets_advice_that_works(site, name, can_share):
     script = """
-table = Path.home() / ".cache/huggingface/datasets/pairs/cache-1.arrow"
+table = Path.home() / f".cache/huggingface/datasets/{sys.argv[1]}/default-7/cache-1.arrow"
 if rank:
     raise FileNotFoundError(2, f"Failed to open local file '{table}'. Detail: No such file")
 """
-    assert "HF_DATASETS_CACHE=$PWD/" in site.run(script, code=1)[1].splitlines()[-1]
+    line = site.run(script, arguments=[name], code=1)[1].splitlines()[-1]
+    assert "lacks cache-1.arrow" in line and ("HF_DATASETS_CACHE=$PWD/" in line) == can_share
 
 
 def test_only_what_a_worker_needs_of_another_host_is_named(site, homes):
@@ -161,7 +141,7 @@ rank and write("../runs/predictions")
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        (["--copy=nothing"], "is missing"),
+        (["--copy=~/data/below"], "can neither be read nor created"),
         (["--copy=~"], "we copy no home folder"),
         (["--copy=~/.ssh"], "looks secret"),
         (["--copy=~/data", "--set=launch.copy_gb=0"], "leave one of them out"),

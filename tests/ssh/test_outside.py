@@ -133,7 +133,7 @@ write(f"seen{rank}", str([name for name in os.listdir(data) if name != "0"]))
 rank and write(f"{data}/index", "of b")
 """
     _, err = site.run(script, arguments=["~/data"])
-    assert "whose files differ: 19 files with 19 bytes there, and 20 files with 20 bytes" in err
+    assert "differ from yours (0 is missing there): to give it yours, add --copy " in err
     assert f"me@b has written index in its own {theirs}" in err and "this folder to me@b" in err
     assert site.files()["seen0"] == site.files()["seen1"]
 

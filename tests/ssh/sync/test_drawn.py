@@ -1,5 +1,6 @@
 """Drawn programs and their user see what they see on one disk, and a fault costs no file."""
 
+import hashlib
 import json
 import os
 import random
@@ -8,6 +9,7 @@ import subprocess
 import time
 from collections import Counter
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import drawn_files
 import drawn_user
@@ -37,6 +39,16 @@ for name in sys.argv[1:]:
     rounds = Rounds(os.environ["HOMES"], name)
     train(name, name, rounds, rank, barrier, in_place=Path.home().name == "b")
 """
+BESIDE = """
+import json
+from drawn_files import Rounds, run_worker
+name, program = json.loads(Path(f"{os.environ['HOMES']}/program.json").read_text())
+def barrier_after_shell():
+    # Neither a variable nor a pattern in a shell's line is a request for a file.
+    os.system(f": $HOME '{sys.argv[2]}'*"), os.system(f": '{sys.argv[2]}'*"), barrier()
+run_worker(Path(sys.argv[2]).parent, program, Rounds(os.environ["HOMES"], name), rank, barrier_after_shell)
+"""  # noqa: E501
+SIBLINGS = ("run", "run", "run.pt", "run_state.json", "run-last", "run notes", "run2", "run.é")
 WORKERS = {
     "localhost,me@b": 2,
     "localhost,me@b,me@c": 3,
@@ -51,14 +63,15 @@ def names_for(hosts, count):
     return [f"p{SEED}-{list(WORKERS).index(hosts)}-{number}" for number in range(max(count, 1))]
 
 
-def prepare(site, names, ranks, outside=None):
+def prepare(site, names, ranks, outside=None, has_depot=False):
     """Every second program's folder is a link into `outside`, where it has a sibling."""
-    drawn = {name: draw_program(name, ranks) for name in names}
+    drawn = {name: draw_program(name, ranks, has_depot=has_depot) for name in names}
     for number, name in enumerate(names):
         if outside and number % 2:
             (site.project / name).symlink_to(outside / name)
             (outside / name).mkdir(), (outside / f"{name}-SIBLING").write_text("SIBLING")
         fill(site.project / name, name)
+        drawn_files.depot_of(site.project / name).mkdir()
     (site.project / "programs.json").write_text(json.dumps(drawn))
     return drawn
 
@@ -122,7 +135,11 @@ def test_the_workers_and_the_user_see_what_they_see_on_one_disk(site, disk, host
     # A host that shares the working folder would need `--copy` for the outside ones.
     outside = None if "shared" in hosts else disk
     drawn = prepare(
-        site, names_for(hosts, 2 * EXAMPLES // 3), [*range(WORKERS[hosts]), USER], outside
+        site,
+        names_for(hosts, 2 * EXAMPLES // 3),
+        [*range(WORKERS[hosts]), USER],
+        outside,
+        has_depot=True,
     )
     with running(site, PROGRAMS, hosts=hosts) as (run, rounds):
         for name, (program, _) in drawn.items():
@@ -138,6 +155,75 @@ def test_the_workers_and_the_user_see_what_they_see_on_one_disk(site, disk, host
         assert state(site.project / name) == final, f"{name}\n{history(program)}"
     # The next run finds nothing that was left behind, and shows all workers the same files.
     assert "interrupted run" not in site.run(FINAL_STATES, hosts=hosts)[1]
+
+
+def may_leave(model, program, far):
+    """Run a program in one folder; yield for each round the hashes that `far` ranks may get."""
+    named, allowed = {"run"}, set()
+    for steps in program:
+        versions = set(state(model).items())
+        for rank, _, (operation, path, *rest) in steps:
+            if rank in far and operation in ("read", "copy"):
+                asked = (p for p in state(model).items() if Path(p[0]).is_relative_to(path))
+                allowed |= {digest for _, digest in asked}
+            drawn_files.perform(model, operation, path, *rest)
+            versions |= state(model).items()
+            if rank != USER and operation not in ("read", "list", "remove"):
+                named.add(Path(rest[0] if operation in ("rename", "copy") else path).parts[0])
+        allowed |= {digest for path, digest in versions if Path(path).parts[0] in named}
+        yield set(allowed)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "far"),
+    [
+        ("localhost,me@b", [1]),
+        ("me@b,localhost", [0]),
+        pytest.param("me@b,me@c,localhost", [0, 1], marks=pytest.mark.slow),
+    ],
+)
+@pytest.mark.parametrize("seed", range(SEED, SEED + max(EXAMPLES // 12, 1)))
+def test_every_run_shares_what_the_script_uses_beside_its_path_and_no_more(
+    site, disk, hosts, far, seed
+):
+    """The first run creates `run`. The user has files whose names begin like it, and edits them."""
+    for number, name in enumerate(("run notes", "run2", "run.é", "run of mine", "run_private")):
+        fill(disk / name, f"{seed} {name}") if number % 2 else (disk / name).write_text(name)
+    shutil.copytree(disk, model := site.homes / "model")
+    ranks, allowed, checked = [*range(hosts.count(",") + 1), USER], set(), set()
+    for name in (f"run {number} of {hosts} {seed}" for number in range(3)):
+        program, final = draw_program(name, ranks, 5, start=model, top_names=SIBLINGS)
+        (site.homes / "program.json").write_text(json.dumps([name, program]))
+        rounds_allowed = list(may_leave(model, program, far))
+        with running(site, BESIDE, hosts=hosts, arguments=["--out", f"{disk}/run"]) as (
+            run,
+            rounds,
+        ):
+            for number in range(len(program)):
+                rounds(name).wait_for(number)
+                drawn_files.run_round(disk, program, number, USER)
+                rounds(name).let_end(number)
+                rounds(name).wait_for(number + 1)
+                # The workers may be in the next round by now.
+                allowed |= rounds_allowed[min(number + 1, len(program) - 1)]
+                assert not outside_files_on(site.homes / "b") - allowed, history(program)
+        assert run.returncode == 0, (site.homes / "run.log").read_text()
+        assert state(disk) == final, history(program)
+        assert not outside_files_on(site.homes / "b") - allowed, history(program)
+        checked |= set(final.values()) - allowed
+    assert checked, "all files were allowed to leave"
+
+
+def outside_files_on(home):
+    found = set()
+    for folder, _, names in os.walk(home / ".cache/arignote/mirrors"):
+        for path in (Path(folder, name) for name in names if "/work/only here" in folder):
+            with suppress(OSError):
+                data = path.read_bytes()
+                # A file that a worker is just writing is no version yet.
+                if data[-16:] == hashlib.md5(data[:-16]).digest() or data.startswith(b"run"):
+                    found.add(hashlib.md5(data).hexdigest())
+    return found
 
 
 @pytest.mark.parametrize(

@@ -196,3 +196,21 @@ if rank:
     assert site.files() == {**mine, "results": "mine, new", "compiled": "new"}
     assert (own_path / "results").read_text() == "old clone"
     assert "me@b has written notes in" in err and "rsync -a" in err
+
+
+def test_an_import_by_the_absolute_path_takes_the_copy(site):
+    # Each host has its own `.cache`. On b, the one under the absolute path stands for an old clone.
+    script = f"""
+import runpy
+from importlib import util
+top = {str(site.project)!r}
+rank or (write("lib/.cache/inside.py", "X = 'old clone'"), barrier())
+rank and (barrier(), write("lib/.cache/inside.py", "X = 'copy'"))
+sys.path.append(f"{{top}}/lib/.cache")
+import inside
+spec = util.spec_from_file_location("other", f"{{top}}/lib/.cache/inside.py")
+spec.loader.exec_module(other := util.module_from_spec(spec))
+found = inside.X, other.X, runpy.run_path(f"{{top}}/lib/.cache/inside.py")["X"]
+assert set(found) == {{"copy" if rank else "old clone"}}, found
+"""
+    site.run(script)

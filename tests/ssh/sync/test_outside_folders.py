@@ -43,7 +43,7 @@ assert not [name for name in os.listdir(f"/proc/self/root{out}") if name.startsw
 """
     _, err = site.run(script, arguments=[f"{disk}/out", f"{disk}/one"])
     assert site.files(disk) == {
-        **dict.fromkeys(("out/old", "out/latest", "one"), "of b"),
+        **dict.fromkeys(("out/old", "out/latest", "one", "one.index"), "of b"),
         "out/new/0": "0",
         "out/new/1": "1",
         "far/x": "",
@@ -51,8 +51,9 @@ assert not [name for name in os.listdir(f"/proc/self/root{out}") if name.startsw
     }
     assert not os.path.lexists(disk / "out/planted")
     kept = {path.name for path in site.project.glob(".arignote/aside/**/*") if not path.is_dir()}
-    assert kept == {"gone", "y", "one.index", "PRIVATE", "planted"}
+    assert kept == {"gone", "y", "PRIVATE", "planted", "old", "one"}
     assert f"has deleted {disk}/out/gone" in err and "which is no named path" in err
+    assert f"has overwritten {disk}/one, {disk}/out/old" in err or err.count("overwritten") == 2
 
 
 @pytest.mark.parametrize("hosts", ["localhost,me@b", "me@b,localhost"])
@@ -140,6 +141,19 @@ assert os.listdir(out) == ["second"]
     assert b"PRIVATE" not in site.traces_on()
 
 
+def test_a_folder_survives_its_move_into_a_place_that_another_host_has_cleared(site, disk):
+    make(disk, {"out/last/old": "mine"})
+    script = """
+last = Path(sys.argv[1], "last")
+write(f"saving{rank}/deep/shard", str(rank)), time.sleep(0.3), barrier()
+rank or (shutil.rmtree(last), last.mkdir())
+barrier(), shutil.move(f"saving{rank}", last / str(rank)), barrier()
+assert len(list(last.glob("*/deep/shard"))) == 2
+"""
+    site.run(script, arguments=[f"{disk}/out"])
+    assert site.files(disk) == {"out/last/0/deep/shard": "0", "out/last/1/deep/shard": "1"}
+
+
 @pytest.mark.parametrize(("gb", "is_there"), [(2, True), (0.0001, False)])
 def test_checkpoints_are_only_lazy_beyond_the_limit(site, disk, gb, is_there):
     make(disk, {"out/1.pt": LARGE, "out/2.pt": LARGE, "out/state.json": "{}"})
@@ -222,7 +236,7 @@ def test_a_host_with_other_shards_of_the_same_size_is_named(site):
         make(site.homes / host, {"results/shard_0.pt": "same", "results/shard_1.pt": host[0]})
     _, err = site.run("", arguments=["~/results"])
     assert re.search(
-        r"me@b uses its own .*results, whose shards differ from yours \(shard_1.pt\)", err
+        r"me@b uses its own .*results, whose files differ from yours \(shard_1.pt has", err
     ), err
 
 

@@ -80,6 +80,11 @@ def fill(top, seed):
         Path(top, path).write_bytes(contents(f"{seed} {path}", draw.choice(SIZES)))
 
 
+def depot_of(top):
+    """Return a folder beside `top`. If that is a link, the two lie in different roots."""
+    return Path(f"{top}-depot")
+
+
 def state(top):
     """Return the hash of each file, and None for each folder."""
     return {
@@ -105,6 +110,10 @@ def perform(top, operation, *arguments):
         path.replace(Path(top, arguments[1]))
     elif operation == "copy":
         (shutil.copytree if path.is_dir() else shutil.copy)(path, Path(top, arguments[1]))
+    elif operation == "move out":
+        path.rename(depot_of(top) / arguments[1])
+    elif operation == "move in":
+        (depot_of(top) / arguments[1]).rename(path)
     elif operation == "remove":
         shutil.rmtree(path) if path.is_dir() else path.unlink()
     elif operation == "read":
@@ -115,17 +124,27 @@ def perform(top, operation, *arguments):
     return None
 
 
-def draw_program(seed, ranks, rounds=8):
-    """Return the rounds and the final state. A step is a rank, what it must see, and its call."""
-    draw, program = random.Random(seed), []
-    with TemporaryDirectory() as top:
-        fill(top, seed)
+def draw_program(seed, ranks, rounds=8, *, start=None, top_names=NAMES, has_depot=False):
+    """Return the rounds and the final state. A step is a rank, what it must see, and its call.
+
+    Args:
+        start: a folder with the first state, instead of that of `fill`.
+        top_names: those that new paths may have in the top folder.
+        has_depot: whether folders also move to `depot_of` the top, and back.
+    """
+    draw, program, removed = random.Random(seed), [], []
+    with TemporaryDirectory() as folder:
+        depot_of(top := Path(folder, "top")).mkdir()
+        shutil.copytree(start, top) if start else fill(top, seed)
         for _ in range(rounds):
             program.append([])
             claims = []
             for _ in range(draw.randint(2, 14)):
-                rank, call = draw.choice(ranks), _draw_call(draw, top)
-                touched = call[1:3] if call[0] in ("rename", "copy") else call[1:2]
+                rank, call = draw.choice(ranks), _draw_call(draw, top, top_names)
+                if has_depot and draw.random() < 0.25:
+                    call = _draw_move(draw, top, removed) or call
+                has_two = call[0] in ("rename", "copy", "move out", "move in")
+                touched = call[1:3] if has_two else call[1:2]
                 changes = call[0] not in ("read", "list")
                 is_race = any(
                     other != rank and (changes or writes) and _overlap(path, claimed)
@@ -134,6 +153,7 @@ def draw_program(seed, ranks, rounds=8):
                 )
                 if not is_race:
                     program[-1].append([rank, perform(top, *call), call])
+                    removed += call[1:2] if call[0] in ("remove", "rename", "move out") else []
                     claims += [(rank, path, changes) for path in touched]
         return program, state(top)
 
@@ -141,14 +161,14 @@ def draw_program(seed, ranks, rounds=8):
 def run_worker(top, program, rounds, rank, barrier):
     """Run one worker's part, and check what it sees."""
     for number in rounds.of_worker(len(program), rank, barrier):
-        _run_round(top, program, number, rank)
+        run_round(top, program, number, rank)
 
 
 def run_user(top, program, rounds):
     """Run the user's part, and check what it sees."""
     for number in range(len(program)):
         rounds.wait_for(number)
-        _run_round(top, program, number, USER)
+        run_round(top, program, number, USER)
         rounds.let_end(number)
 
 
@@ -162,7 +182,8 @@ def history(program):
     )
 
 
-def _run_round(top, program, number, rank):
+def run_round(top, program, number, rank):
+    """Run the steps that one rank has in a round."""
     for _, expected, call in (step for step in program[number] if step[0] == rank):
         try:
             seen = perform(top, *call)
@@ -174,11 +195,22 @@ def _run_round(top, program, number, rank):
         )
 
 
-def _draw_call(draw, top):
+def _draw_move(draw, top, removed):
+    """A folder comes back to a place that was cleared after its files had been written."""
+    folders = [str(path.relative_to(top)) for path in sorted(top.rglob("*")) if path.is_dir()]
+    steps = [["move out", folder, f"depot {draw.randrange(10**6)}"] for folder in folders]
+    free = [path for path in removed if (top / path).parent.is_dir() and not (top / path).exists()]
+    if free and (stored := sorted(os.listdir(depot_of(top)))):
+        steps = [*steps[:1], *(["move in", path, draw.choice(stored)] for path in free)]
+    return steps and draw.choice(steps)
+
+
+def _draw_call(draw, top, top_names):
     found = {str(path.relative_to(top)): path.is_file() for path in sorted(Path(top).rglob("*"))}
     files = [path for path in found if found[path]]
     folders = ["."] + [path for path in found if not found[path]]
-    free = os.path.normpath(f"{draw.choice(folders)}/{draw.choice(NAMES)}")
+    folder = draw.choice(folders)
+    free = os.path.normpath(f"{folder}/{draw.choice(top_names if folder == '.' else NAMES)}")
     data = draw.randrange(10**6), draw.choice(SIZES)
     steps = [["list", draw.choice(folders)]]
     if free not in folders:

@@ -110,7 +110,8 @@ class Fingerprint:
 
     def _load(self) -> dict[str, dict[str, Any]]:
         with suppress(OSError, ValueError, TypeError):
-            return dict(json.loads(self._file.read_bytes()))
+            records = dict(json.loads(self._file.read_bytes()))
+            return {key: dict(record) for key, record in records.items()}
         return {}
 
     def _save(self, has_changed: bool) -> None:

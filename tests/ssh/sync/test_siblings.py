@@ -1,0 +1,138 @@
+"""A name that extends a named path is shared as the workers use it, in every run alike."""
+
+import pytest
+
+WORDS = "--out", "{}/run"
+
+
+def make(root, files):
+    for path, text in files.items():
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).write_text(text)
+
+
+def run(site, disk, script, *options, more=(), **given):
+    arguments = [word.format(disk) for word in (*WORDS, *more)]
+    return site.run(f"out = sys.argv[2]\n{script}", *options, arguments=arguments, **given)[1]
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_not_even_a_name_leaves_unless_another_host_asks(site, disk, exists):
+    make(disk, {"run PRIVATE.xlsx": "PRIVATE", "run_PRIVATE/x": "PRIVATE"})
+    make(disk, {"run/old": ""} if exists else {})
+    script = """
+import glob, posix
+if not rank:
+    [Path(path).read_bytes() for path in glob.glob(f"{out} *")]
+    # The user's editor has none of our patches.
+    for path in (*glob.glob(f"{out} *"), f"{out}.{'private'.upper()}"):
+        os.write(file := posix.open(path, os.O_WRONLY | os.O_CREAT), b"private".upper()), os.close(file)
+barrier(), os.system(f": $HOME; : '{out}'*"), write(f"{out}/{rank}"), barrier()
+"""  # noqa: E501
+    err = run(site, disk, script)
+    assert b"PRIVATE" not in site.traces_on() and "has also got" not in err
+    assert {"run/0", "run/1"} <= site.files(disk).keys()
+
+
+def test_a_listing_sends_names_and_a_read_sends_one_file_which_a_line_names(site, disk):
+    make(disk, {"run/a": "", "run_val/1": "asked", "run_val/2": "PRIVATE", "run.txt": "PRIVATE"})
+    make(disk, {"running": "", "run.env": ""})
+    script = """
+import glob
+if rank:
+    assert sorted(Path(path).name for path in glob.glob(f"{out}*")) == ["run", "run.txt", "run_val"]
+    assert sorted(os.listdir(f"{out}_val")) == ["1", "2"] and os.path.getsize(f"{out}.txt") == 7
+    os.system(f": '{out}.txt' '{out}_val'"), os.system(": $HOME")
+    assert Path(f"{out}_val/1").read_text() == "asked"
+"""
+    err = run(site, disk, script)
+    assert (
+        b"PRIVATE" not in site.traces_on() and f"me@b has also got {disk}/run_val/1, which" in err
+    )
+
+
+def test_a_search_for_the_newest_checkpoint_is_never_cut_short(site, disk):
+    make(disk, {"run/a": "", "run_3.pt": "weights"})
+    script = "assert next(n for n in range(200, 0, -1) if os.path.exists(f'{out}_{n}.pt')) == 3"
+    run(site, disk, script)
+
+
+def test_later_runs_go_on_from_the_files_beside_the_folder(site, disk):
+    script = """
+state, log = Path(f"{out}_state"), Path(f"{out}.log")
+if not rank:
+    step = int(state.read_text()) if state.exists() else 0
+    if os.path.isdir(f"{out}-last"):
+        shutil.rmtree(f"{out}-before", ignore_errors=True), os.rename(f"{out}-last", f"{out}-before")
+    write(f"{out}-last/weights", str(step + 1)), write(f"{out}/any"), write(state, str(step + 1))
+    with log.open("a") as file:
+        print(step, file=file)
+    os.path.lexists(f"{out}-best") or os.symlink("run-last", f"{out}-best")
+    assert Path(f"{out}-best/weights").read_text() == str(step + 1)
+"""  # noqa: E501
+    for _ in range(3):
+        err = run(site, disk, script, hosts="me@b,localhost")
+    assert site.files(disk) == {
+        "run/any": "",
+        "run_state": "3",
+        "run-last/weights": "3",
+        "run-before/weights": "2",
+        "run.log": "0\n1\n2\n",
+    }
+    assert "two hosts" not in err and "overwritten" not in err
+
+
+@pytest.mark.parametrize(("gb", "is_whole"), [(2, True), (0.0001, False)])
+def test_a_folder_into_which_a_worker_writes_counts_as_named_within_the_limit(
+    site, disk, gb, is_whole
+):
+    make(disk, {"run_data/old": "x" * 200_000})
+    script = f"""
+import posix
+rank or write(f"{{out}}_data/new", "new")
+barrier()
+assert posix.access(f"{{out}}_data/new", os.R_OK)
+assert posix.access(f"{{out}}_data/old", os.R_OK) == ({is_whole} or not rank)
+assert len(Path(f"{{out}}_data/old").read_text()) == 200_000
+"""
+    err = run(site, disk, script, f"--set=launch.copy_gb={gb}")
+    assert f"has also got {disk}/run_data/old" in err
+    assert ("exceeds launch.copy_gb" in err) != is_whole
+
+
+def test_what_compiled_code_writes_comes_back_and_the_unseen_file_is_kept(site, disk):
+    make(disk, {"run/a": "", "run.h5": "mine", "run_plots/PRIVATE": "PRIVATE"})
+    script = """
+rank and os.system(f"echo new > '{out}.h5'; {sys.executable} -SIc 'import os, sys; os.mkdir(sys.argv[1])' '{out}_plots'; echo new > '{out}_plots/1'")
+"""  # noqa: E501
+    err = run(site, disk, script)
+    assert site.files(disk)["run.h5"] == site.files(disk)["run_plots/1"] == "new\n"
+    assert "mine" in site.files().values() and f"has overwritten {disk}/run.h5" in err
+    assert b"PRIVATE" not in site.traces_on()
+
+
+def test_a_named_sibling_and_the_working_folder_keep_their_own_cycles(site, disk):
+    make(disk, {"run/a": "", "run_best": "1"})
+    site.project = site.project.rename(disk / "run_code")
+    script = f"""
+rank and (write(f"{{out}}_best", "2"), write("{disk}/run_code/of b"))
+barrier()
+assert Path(sys.argv[4]).read_text() == "2" and os.path.exists("of b")
+"""
+    run(site, disk, script, more=["--resume", "{}/run_best"])
+    assert site.files() == {"of b": ""} and len(list(site.homes.rglob("of b"))) == 1
+
+
+def test_the_siblings_of_a_link_are_not_those_of_its_target(site, disk):
+    make(disk, {"real/a": "", "real_state": "PRIVATE"})
+    (disk / "run").symlink_to("real")
+    run(site, disk, "assert not os.path.exists(f'{out}_state')")
+    assert b"PRIVATE" not in site.traces_on()
+
+
+def test_a_sibling_that_is_never_copied_gets_a_line(site, disk):
+    make(disk, {"run/a": "", "far/x": "PRIVATE", "run_token": "PRIVATE"})
+    (disk / "run_val").symlink_to("far")
+    err = run(site, disk, "os.path.exists(f'{out}_val/x'), os.path.exists(f'{out}_token')")
+    assert f"me@b does not get {disk}/run_val (leads outside): name its target with --copy" in err
+    assert "run_token (looks secret)" in err and b"PRIVATE" not in site.traces_on()

@@ -1,0 +1,183 @@
+"""The last line of a failed run has the options that help, and one key adds them."""
+
+import os
+import pty
+import select
+import subprocess
+import sys
+import termios
+import time
+from contextlib import contextmanager
+from fcntl import ioctl
+
+import pytest
+
+READS = "print('read', rank, (Path.home() / 'corpus/a').read_text())"
+QUESTION = "me@b lacks ~/corpus (6 B). Copy it and start again? [y/N] "
+
+
+@contextmanager
+def at_terminal(site, script, *options, typed_before=b"", is_foreground=True, **given):
+    """Yield the run, a function that returns its output up to a text or the end, and the keys."""
+    keys, terminal = pty.openpty()
+    os.write(keys, typed_before)
+
+    def take_terminal():
+        os.setsid()
+        if is_foreground:
+            ioctl(0, termios.TIOCSCTTY)
+
+    def shown(until="\0"):
+        text, deadline = "", time.monotonic() + 300
+        while until not in text and select.select([keys], [], [], deadline - time.monotonic())[0]:
+            try:
+                text += os.read(keys, 4096).decode().replace("\r", "")
+            except OSError:
+                break
+        return text
+
+    streams = dict.fromkeys(("stdin", "stdout", "stderr"), terminal)
+    with site.start(script, *options, **streams, preexec_fn=take_terminal, **given) as run:
+        os.close(terminal)
+        try:
+            yield run, shown, keys
+            run.wait(60)
+        finally:
+            run.kill(), os.close(keys)
+
+
+def test_a_yes_starts_again_with_the_copy(site, homes):
+    homes("shared", "corpus/a")
+    with at_terminal(site, READS) as (run, shown, keys):
+        assert shown("[y/N] ").endswith(f"add --copy ~/corpus\narignote: {QUESTION}")
+        assert not list((site.homes / "b").rglob("a"))
+        os.write(keys, b"y\n")
+        rest = shown()
+    assert run.returncode == 0 and "read 1 shared" in rest
+    assert "next time, write `arignote run --copy ~/corpus ...`" in rest
+
+
+@pytest.mark.parametrize("answer", [b"\n", b"no\n", b"\x04", b"\x03", b""])
+def test_all_else_is_a_no(site, homes, answer):
+    homes("shared", "corpus/a")
+    if not answer:
+        site.customize("""
+import sys
+if "run" in sys.orig_argv:
+    import arignote.ssh.question
+    arignote.ssh.question._ANSWER_SECONDS = 0.5
+""")
+    # The launcher passes typed text on to worker 0, until a Ctrl-D.
+    with at_terminal(site, READS, typed_before=b"\x04y\n") as (run, shown, keys):
+        text = shown("[y/N] ")
+        answer and os.write(keys, answer)
+        text += shown()
+    assert run.returncode == 1 and text.count(QUESTION) == text.count("missed files of yours") == 1
+    assert not list((site.homes / "b").rglob("a"))
+
+
+@pytest.mark.parametrize("has_stepped", [True, False], ids=["after a step", "no foreground"])
+def test_nobody_is_asked(site, homes, has_stepped):
+    homes("shared", "corpus/a")
+    script = "write(f\"{os.environ['ARIGNOTE_CONTROL']}/stepped\")\n" * has_stepped + READS
+    with at_terminal(site, script, is_foreground=has_stepped) as (run, shown, _):
+        assert shown().endswith("add --copy ~/corpus\n")
+    assert run.returncode == 1
+
+
+def test_the_first_step_leaves_its_mark(tmp_path):
+    script = """
+import os, torch
+from arignote.session.alone import watch
+watch(1)
+optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
+assert not os.path.exists("stepped")
+optimizer.step()
+assert os.path.exists("stepped")
+"""
+    environment = os.environ | {"ARIGNOTE_CONTROL": str(tmp_path)}
+    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=environment, check=True)
+
+
+def test_a_variable_comes_with_its_folder_and_a_secret_is_never_offered(site, disk):
+    (disk / "scans").mkdir(), (disk / "scans/a").write_text("voxels")
+    site.environment |= {"SCANS": str(disk / "scans"), "MY_TOKEN": "abc"}
+    script = """
+os.getenv("MY_TOKEN")
+assert ("/mirrors/" in os.environ["SCANS"]) == bool(rank)
+assert Path(os.environ["SCANS"], "a").read_text() == "voxels"
+"""
+    options = f"""--set 'launch.environment=["SCANS"]' --copy '{disk}/scans'"""
+    with at_terminal(site, script) as (run, shown, keys):
+        *_, line, question = shown("[y/N] ").splitlines()
+        os.write(keys, b"Y\n")
+        rest = shown()
+    assert line.endswith(f"me@b has missed SCANS: add {options}")
+    assert f"Add {options} and start again?" in question and run.returncode == 0, rest
+
+
+def test_a_sent_variable_names_no_path_but_follows_one_that_is_named(site, disk):
+    for name in ("named", "other"):
+        (disk / name).mkdir(), (disk / name / "a").write_text(name.upper())
+    site.environment |= {"A": f"{disk}/named/a:{disk}/other", "WANDB_DIR": f"{disk}/named/new"}
+    script = f"""
+assert os.environ["A"] == f"{{sys.argv[1]}}/a:{disk}/other"
+assert os.environ["WANDB_DIR"] == f"{{sys.argv[1]}}/new"
+"""
+    site.run(script, '--set=launch.environment=["A"]', arguments=[f"{disk}/named"])
+    assert b"OTHER" not in site.traces_on()
+
+
+@pytest.mark.parametrize(
+    "error",
+    ["huggingface_hub.errors.GatedRepoError: 401 Client Error", "no connection to huggingface.co"],
+)
+def test_a_model_that_cannot_be_downloaded_gets_the_limit_that_is_enough(site, error):
+    entry = site.homes / "shared/.cache/huggingface/hub/models--a--large"
+    for path, text in {
+        "refs/main": "a" * 40,
+        f"snapshots/{'a' * 40}/weights": "x" * 20_000,
+    }.items():
+        (entry / path).parent.mkdir(parents=True), (entry / path).write_text(text)
+    script = f"""
+if not (Path.home() / ".cache/huggingface/hub/models--a--large").exists():
+    raise OSError({error!r})
+"""
+    with at_terminal(
+        site, script, "--set=launch.copy_gb=0.00001", arguments=["a/large"]
+    ) as started:
+        run, shown, keys = started
+        *_, line, question = shown("[y/N] ").splitlines()
+        os.write(keys, b"y\n")
+        rest = shown()
+    assert line.endswith("me@b cannot download the model a/large: add --set launch.copy_gb=1")
+    assert "(20.0 kB). Add --set launch.copy_gb=1 and" in question and run.returncode == 0, rest
+
+
+@pytest.mark.parametrize("looks", [True, False])
+def test_a_worker_that_has_looked_for_git_gets_the_line_about_it(site, looks):
+    (site.project / ".git").mkdir()
+    script = f"{looks} and Path('.git').exists()\nrank and next(iter([]))"
+    assert (".git, which is not copied to me@b" in site.run(script, code=1)[1]) == looks
+
+
+@pytest.mark.parametrize("misses", [True, False])
+def test_a_run_that_has_missed_a_file_keeps_what_it_overwrites(site, homes, misses):
+    homes("shared", "state")
+    for name in "01":
+        (site.project / name).write_text(f"good weights {name}")
+    script = f"""
+{misses} and (Path.home() / "state").exists()
+while not Path(os.environ["HOMES"], "told").exists():
+    time.sleep(0.05)
+write(str(rank), "begun anew")
+"""
+    with site.start(script) as run:
+        try:
+            assert not misses or any("me@b lacks ~/state" in line for line in run.stderr)
+        finally:
+            (site.homes / "told").touch()
+        _, err = run.communicate()
+    kept = {text for path, text in site.files().items() if path.startswith("aside/")}
+    assert kept == ({"good weights 0", "good weights 1"} if misses else set())
+    assert run.returncode == 0 and ("has overwritten 0, 1" in err) == misses

@@ -1,0 +1,117 @@
+"""A host uses the outside path that it has itself, unless `--copy` or an output says otherwise."""
+
+import os
+
+import pytest
+
+from arignote.ssh.files.fingerprint import Fingerprint
+
+SHARES = """
+results = Path(sys.argv[2] if sys.argv[2:] else "~/results").expanduser()
+write(results / f"of{rank}", str(rank)), barrier()
+assert (results / f"of{1 - rank}").read_text() == str(1 - rank)
+"""
+
+
+def make(root, files):
+    for path, text in files.items():
+        (root / path).parent.mkdir(parents=True, exist_ok=True)
+        (root / path).write_text(text)
+        os.utime(root / path, (1, 1))
+    return root
+
+
+def test_a_line_names_the_file_whose_contents_differ_and_its_advice_works(site, homes):
+    for host in ("shared", "b"):
+        make(site.homes / host, {"pets/a.jpg": "same", "pets/train/labels": host[0]})
+    script = "print(rank, Path(sys.argv[1], 'train/labels').expanduser().read_text())"
+    out, err = site.run(script, arguments=["~/pets"])
+    assert "(train/labels has other contents): to give it yours, add --copy ~/pets\n" in err
+    assert "1 b" in out and "delete" not in err
+    assert "1 s" in site.run(script, "--copy=~/pets", arguments=["~/pets"])[0]
+
+
+@pytest.mark.parametrize("state", ["equal", "empty", "missing", "only on b"])
+def test_copy_shares_a_folder_whatever_it_has(site, homes, state):
+    for host in {"equal": ("shared", "b"), "only on b": ("b",)}.get(state, ()):
+        make(site.homes / host, {"results/old": "same"})
+    for host in ("shared", "b") if state == "empty" else ():
+        (site.homes / host / "results").mkdir()
+    _, err = site.run(SHARES, "--copy=~/results")
+    assert {"of0", "of1"} <= site.files(site.homes / "shared/results").keys()
+    assert ("--copy ~/results does not exist yet" in err) == (state in ("missing", "only on b"))
+    assert ("has other files in" in err) == (state == "only on b")
+    assert not list((site.homes / "b").glob("results/of*"))
+
+
+def test_equal_files_above_the_limit_serve_instead_of_a_copy(site, homes):
+    for host in ("shared", "b"):
+        make(site.homes / host, {"data/large": "x" * 200_000})
+    script = "assert '/mirrors/' not in os.path.realpath(Path.home() / 'data')"
+    site.run(script, "--copy=~/data", "--set=launch.copy_gb=0.0001")
+
+
+@pytest.mark.parametrize("here", [True, False], ids=["on both", "on b"])
+@pytest.mark.parametrize(("option", "is_shared"), [("--output_dir", True), ("--data", False)])
+def test_an_empty_folder_for_output_counts_as_missing(site, homes, here, option, is_shared):
+    for host in ("b", "shared")[: 1 + here]:
+        (site.homes / host / "results").mkdir()
+    script = SHARES if is_shared else "assert '/mirrors/' not in sys.argv[2]"
+    _, err = site.run(script, arguments=[option, "~/results"])
+    assert ("only me@b has" in err) == (not (here or is_shared))
+
+
+def test_the_link_of_another_run_is_no_folder_of_the_host(site, homes):
+    make(
+        site.homes, {"shared/corpus/a": "text", "b/.cache/arignote/mirrors/other/corpus/a": "text"}
+    )
+    make(site.homes, {"shared/parts/a": "text"}), (site.homes / "b/parts").mkdir()
+    other = site.homes / "b/.cache/arignote/mirrors/other/corpus"
+    (site.homes / "b/corpus").symlink_to(other), (site.homes / "b/parts/a").symlink_to(other / "a")
+    script = "assert not rank or all('/work/' in word for word in sys.argv[1:])"
+    site.run(script, arguments=["~/corpus", "~/parts"])
+
+
+@pytest.fixture
+def reads(tmp_path, monkeypatch):
+    """The sizes of all pieces that are read."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    sizes, pread = [], os.pread
+    monkeypatch.setattr(os, "pread", lambda *a: sizes.append(len(data := pread(*a))) or data)
+    return sizes
+
+
+def contents(folder, gb):
+    (fingerprint := Fingerprint([str(folder)], gb)).listed()
+    return fingerprint.contents()
+
+
+def test_a_file_is_only_read_again_after_a_change(tmp_path, reads):
+    data = make(tmp_path / "data", {"a": "1" * 10, "b": "2" * 100, "c/d": "3" * 1000})
+    first = contents(data, 1)
+    assert sum(reads) == 1110 and contents(data, 1) == first and sum(reads) == 1110
+    (data / "a").unlink(), make(data, {"a": "4" * 10})
+    second = contents(data, 1)
+    assert sum(reads) == 1120 and [key for key in first if first[key] != second[key]] == ["0/"]
+
+
+@pytest.mark.parametrize("damage", ["", "[1", "[1]", '{"0/": 7}', '{"0/": {"stat": 1}}'])
+def test_damaged_hashes_are_made_anew(tmp_path, reads, damage):
+    first = contents(data := make(tmp_path / "data", {"a": "1"}), 1)
+    (file,) = tmp_path.glob("cache/arignote/hashes/*")
+    file.write_text(damage)
+    assert contents(data, 1) == first
+
+
+@pytest.mark.parametrize("changed", [{"labels": "1"}, {"shard": "y" * 90_000}])
+def test_above_the_limit_small_files_and_parts_of_large_ones_are_read(tmp_path, reads, changed):
+    files = {"labels": "0", "shard": "x" * 90_000, "other": "x" * 70_000}
+    first = contents(make(tmp_path / "here", files), 1e-5)
+    assert 0 < sum(reads) <= 10_000 and contents(make(tmp_path / "equal", files), 1e-5) == first
+    assert contents(make(tmp_path / "there", files | changed), 1e-5) != first
+
+
+def test_of_too_many_files_those_with_rare_suffixes_are_read(tmp_path, reads, monkeypatch):
+    monkeypatch.setattr("arignote.ssh.files.fingerprint.FILES_PER_GB", 5)
+    contents(make(tmp_path / "data", {f"{n}.jpg": "image" for n in range(9)} | {"a.csv": "0"}), 1)
+    assert reads == [1]
