@@ -56,6 +56,10 @@ if os.environ["HOME"].endswith("/b"):
         is_hidden = "/homes/shared/" in str(path)
         return real(pathlib.Path("/proc/none") if is_hidden else path, **options)
     pathlib.Path.stat = stat
+    def symlink_to(path, target, real=pathlib.Path.symlink_to):
+        is_hidden = str(path).startswith(f"{os.environ['HOMES']}/shared/")
+        real(pathlib.Path("/proc/none") if is_hidden else path, target)
+    pathlib.Path.symlink_to = symlink_to
     os.path.lexists = lambda path, real=os.path.lexists: "/homes/shared/" not in str(path) and real(path)
 """  # noqa: E501
 TORCH = """

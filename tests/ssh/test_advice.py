@@ -101,9 +101,9 @@ assert os.path.exists("stepped")
 
 def test_a_variable_comes_with_its_folder_and_a_secret_is_never_offered(site, disk):
     (disk / "scans").mkdir(), (disk / "scans/a").write_text("voxels")
-    site.environment |= {"SCANS": str(disk / "scans"), "MY_TOKEN": "abc"}
+    site.environment |= {"SCANS": str(disk / "scans"), "MY_TOKEN": "abc", "KEY_FILE": str(disk)}
     script = """
-os.getenv("MY_TOKEN")
+os.getenv("MY_TOKEN"), os.getenv("KEY_FILE")
 assert ("/mirrors/" in os.environ["SCANS"]) == bool(rank)
 assert Path(os.environ["SCANS"], "a").read_text() == "voxels"
 """

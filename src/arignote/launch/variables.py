@@ -50,7 +50,12 @@ def is_secret(name: str, value: str) -> bool:
     if _SECRET_VALUE.search(value):
         return True
     is_setting = name.endswith(_PLACES) or value.lower() in _SWITCHES
-    return not is_setting and _SECRET_NAME.search(name) is not None
+    return not is_setting and names_secret(name)
+
+
+def names_secret(name: str) -> bool:
+    """Return whether a variable's name speaks of a secret, or of the file that has one."""
+    return _SECRET_NAME.search(name) is not None
 
 
 def for_other_hosts(environment: Mapping[str, str], asked: Collection[str]) -> dict[str, str]:

@@ -9,10 +9,11 @@ from functools import partial
 from pathlib import Path
 
 from arignote.base.errors import ArignoteError, shorten
-from arignote.launch.variables import is_secret
+from arignote.launch.variables import is_secret, names_secret
 from arignote.ssh.cause import Failure
 from arignote.ssh.console import size_text
 from arignote.ssh.differences import Differences, measure_path
+from arignote.ssh.disk import hub_cache
 from arignote.ssh.disk.amount import Amount
 from arignote.ssh.files import missing
 from arignote.ssh.files.outside_roots import COUNT_SECONDS
@@ -56,7 +57,9 @@ class Advice:
         if cause.may_pass or host not in self._hosts.remote:
             about_kernels = "" if cause.may_pass else missing.about_kernels(host, error)
             return [*filter(None, [about_kernels or about_packages])], None
-        models = self._folders.unsent_models(host) if missing.is_of_download(error) else {}
+        # Earlier output may mention the Hub, although the download has worked.
+        is_download = missing.is_of_download(cause.report.message if cause.report else cause.error)
+        models = self._folders.unsent_models(host) if is_download else {}
         if not models and (line := self._about_uncopied(host, error)):
             return [line], None
         # Programs look for much that they can do without. It matters if the worker here went on.
@@ -81,6 +84,9 @@ class Advice:
     ) -> Lack | None:
         settings, missed = self._job.settings, self._differences.missed[host]
         copies = {*self._differences.advised[host], *self._paths_in(host, variables)}
+        # A higher limit brings the model by itself.
+        hub = hub_cache.folders(os.environ)["hub"]
+        copies = {path for path in copies if not (models and path.resolve().is_relative_to(hub))}
         copies = {path for path in copies if copies.isdisjoint(path.parents)} - {*self._job.copies}
         too_large = [
             path
@@ -105,7 +111,9 @@ class Advice:
 
     def _variables(self, host: str) -> list[str]:
         missed = self._hosts.misses.by_host[host]
-        return [name for name in missed if not is_secret(name, os.environ[name])]
+        return [
+            name for name in missed if not (is_secret(name, os.environ[name]) or names_secret(name))
+        ]
 
     def _paths_in(self, host: str, variables: Sequence[str]) -> Iterator[Path]:
         """Yield the paths that these variables name, and of which the host has no file."""

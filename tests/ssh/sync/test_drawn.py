@@ -194,6 +194,8 @@ def test_every_run_shares_what_the_script_uses_beside_its_path_and_no_more(
     for name in (f"run {number} of {hosts} {seed}" for number in range(3)):
         program, final = draw_program(name, ranks, 5, start=model, top_names=SIBLINGS)
         (site.homes / "program.json").write_text(json.dumps([name, program]))
+        for mark in site.homes.glob("barrier*"):
+            mark.unlink()
         rounds_allowed = list(may_leave(model, program, far))
         with running(site, BESIDE, hosts=hosts, arguments=["--out", f"{disk}/run"]) as (
             run,

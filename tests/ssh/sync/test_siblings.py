@@ -43,18 +43,35 @@ if rank:
     assert sorted(Path(path).name for path in glob.glob(f"{out}*")) == ["run", "run.txt", "run_val"]
     assert sorted(os.listdir(f"{out}_val")) == ["1", "2"] and os.path.getsize(f"{out}.txt") == 7
     os.system(f": '{out}.txt' '{out}_val'"), os.system(": $HOME")
+    assert all(path.is_file() for path in Path(f"{out}_val").iterdir())
     assert Path(f"{out}_val/1").read_text() == "asked"
 """
     err = run(site, disk, script)
-    assert (
-        b"PRIVATE" not in site.traces_on() and f"me@b has also got {disk}/run_val/1, which" in err
-    )
+    assert b"PRIVATE" not in site.traces_on() and f"me@b has also got {disk}/run_val/1\n" in err
+
+
+def test_opening_or_renaming_the_users_files_here_sends_nothing(site, disk):
+    make(disk, {"run_meta/index.db": "", "run_meta/x": "PRIVATE", "run_old/x": "PRIVATE"})
+    script = """
+import sqlite3
+if not rank:
+    sqlite3.connect(f"{out}_meta/index.db").execute("select 1"), open(f"{out}_meta/x", "r+").close()
+    os.rename(f"{out}_old", f"{out}_older")
+barrier()
+"""
+    run(site, disk, script)
+    assert b"PRIVATE" not in site.traces_on()
 
 
 def test_a_search_for_the_newest_checkpoint_is_never_cut_short(site, disk):
     make(disk, {"run/a": "", "run_3.pt": "weights"})
-    script = "assert next(n for n in range(200, 0, -1) if os.path.exists(f'{out}_{n}.pt')) == 3"
-    run(site, disk, script)
+    script = """
+import posix
+barrier()
+assert next(n for n in range(200, 0, -1) if os.path.isfile(f"{out}_{n}.pt")) == 3
+assert posix.access(f"{out}_3.pt", os.R_OK)
+"""
+    run(site, disk, script, hosts="localhost,me@b:2")
 
 
 def test_later_runs_go_on_from_the_files_beside_the_folder(site, disk):

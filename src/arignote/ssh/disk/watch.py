@@ -83,10 +83,15 @@ class _Inotify:
                 for watch, mask, cookie, name in _parse(os.read(self._handle, _BUFFER_BYTES)):
                     if mask & _IGNORED:
                         self._folders.pop(watch, None)
-                    else:
-                        self._note(
-                            mask, cookie, self._folders.get(watch, "") + name if name else ""
-                        )
+                    elif mask & _OVERFLOW or watch in self._folders:
+                        path = self._folders[watch] + name if name else ""
+                        if mask & _MOVED_FROM and mask & _IS_FOLDER:
+                            self._forget(f"{path}/")
+                        self._note(mask, cookie, path)
+
+    def _forget(self, folder: str) -> None:
+        """A watch follows its folder, whose later events must not appear under the old name."""
+        self._folders = {w: f for w, f in self._folders.items() if not f.startswith(folder)}
 
     def _note(self, mask: int, cookie: int, path: str) -> None:
         raise NotImplementedError

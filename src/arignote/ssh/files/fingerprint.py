@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import platform
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -45,7 +46,9 @@ class Fingerprint:
     def __init__(self, paths: Sequence[str], most_gb: float) -> None:
         self._paths, self._most_bytes = paths, 1e9 * most_gb
         self._most_files = max(1.0, most_gb) * FILES_PER_GB
-        self._file = mirrors_folder().with_name("hashes") / f"{_hash(paths)}.json"
+        self._file = (
+            mirrors_folder().with_name("hashes") / f"{_hash([platform.node(), *paths])}.json"
+        )
         self._folders: dict[str, _Folder] = {}
         self._sizes: list[int] = []
         self._records: dict[str, dict[str, Any]] = {}

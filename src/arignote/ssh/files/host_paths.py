@@ -131,7 +131,7 @@ class HostPaths:
         return {
             f"{mirror}/{sibling}": outside.relative(other.root / sibling)
             for other in self._outside.copies
-            for sibling in other.outside.scope.fields()[2]
+            for sibling in other.outside.scope.excluded
             for mirror in other.paths.values()
             if other.root / sibling in outside.paths
         }

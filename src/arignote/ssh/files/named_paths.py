@@ -27,7 +27,7 @@ class Spelling(NamedTuple):
 
 
 class NamedPaths:
-    """Those of a command with these `words` in the working folder `root`.
+    """The paths of a command with these `words` in the working folder `root`.
 
     Attributes:
         arguments: the paths in each word.

@@ -17,7 +17,7 @@ from arignote.ssh.remedy import Remedy
 
 
 class OutsideRemarks:
-    """Each method has one line.
+    """The lines of one run. They appear when its workers start.
 
     Attributes:
         paths: those of which a line has said that they are missing or differ.
@@ -69,7 +69,9 @@ class OutsideRemarks:
 
     def only_there(self, path: Path, names: Sequence[str]) -> None:
         """Say that the results at a path will not come here."""
-        self._remark(f"only {shorten(names)} has {path}, and uses its own: this host lacks it")
+        self._remark(
+            f"only {shorten(names)} has {path}, so what the script writes there does not come here"
+        )
 
     def not_yet(self, path: Path) -> None:
         """The path of `--copy` may be mistyped."""

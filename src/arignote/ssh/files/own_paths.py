@@ -33,7 +33,7 @@ class Compared(NamedTuple):
 
 @dataclass
 class OwnPaths:
-    """Those of the host with this `name`."""
+    """The own paths of the host with this `name`."""
 
     hosts: Hosts
     name: str

@@ -17,7 +17,7 @@ from arignote.ssh.worker.protocol import WORKING
 
 
 class TrainerSaves:
-    """Those of a run whose working folder has the mirrors `working`.
+    """The saves of a run whose working folder has the mirrors `working`.
 
     Attributes:
         begun: the user's paths of the checkpoints.

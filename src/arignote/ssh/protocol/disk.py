@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from enum import Enum, auto
 from typing import NamedTuple, Protocol
 
 from arignote.ssh.disk.changes import Change, Lines, Problem, Report
@@ -10,6 +11,16 @@ from arignote.ssh.disk.listing import Entry
 from arignote.ssh.disk.staging import Piece
 from arignote.ssh.rpc.interfaces import quick
 from arignote.ssh.worker.protocol import Access
+
+
+class Claim(Enum):
+    """Whether a worker's write lets a sibling count as named; see `sync/siblings.py`."""
+
+    WRITES = auto()
+    IF_NEW = auto()
+    """It may only read a file that exists."""
+    NONE = auto()
+    """It only gives the user's files another name."""
 
 
 class Offer(NamedTuple):
@@ -110,7 +121,7 @@ class Launcher(Protocol):
     def catch_up(self, path: str, access: Access) -> bool:
         """Wait for what the others have done to a path; return whether there was anything."""
 
-    def claim(self, path: str) -> list[str]:
+    def claim(self, path: str, claim: Claim) -> list[str]:
         """A worker is about to write in a sibling; return the paths that count as named by that."""
 
     def flush(self, path: str | None) -> None:

@@ -42,7 +42,7 @@ class _Reason(Enum):
     CONFLICT = "two hosts, or a host and you, have written {}; the other version is in {}"
     DELETED = "another host has deleted {}; your version is in {}"
     REPLACED = "an interrupted run has overwritten {}; the version before is in {}"
-    MISSED = "the run has overwritten {}, and has missed a file; the version before is in {}"
+    MISSED = "the run has overwritten {}, and may have begun anew; the version before is in {}"
     SYMLINK = "a link from another host leads out of this folder: {}; it is now in {}"
     REFUSED = (
         "another host has written {}, which is no named path, or is read-only here; it is in {}"
@@ -89,12 +89,6 @@ class FinalMerge:
         found = self._hosts.each(
             lambda connection: finish(names.index(connection.name, 1)), names[1:]
         )
-        with self._broker.changed:
-            refused = (
-                v for v in self._broker.losers.values() if v.content_id in self._broker.refused
-            )
-            if not all(is_log(one.path) or is_of_each_host(one.path) for one in refused):
-                self._session.cycle.run.has_missed.set()
         for name, files in found.items():
             if files := [(alias, path) for alias, path in files if is_plain(path)]:
                 alias, path = files[0]

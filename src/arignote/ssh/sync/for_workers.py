@@ -12,11 +12,12 @@ from contextlib import suppress
 
 from arignote.ssh.disk.changes import FOLDER, HOME, Change
 from arignote.ssh.disk.lazy import LARGE_BYTES
-from arignote.ssh.disk.listing import ancestors, is_cache, is_log, is_plain
+from arignote.ssh.disk.listing import Type, ancestors, entry_at, is_cache, is_log, is_plain
 from arignote.ssh.disk.tree import Tree, names_in
+from arignote.ssh.protocol.disk import Claim
 from arignote.ssh.sync.listing_order import in_order
 from arignote.ssh.sync.service import Service
-from arignote.ssh.worker.protocol import Access, FolderRequests
+from arignote.ssh.worker.protocol import Access, FolderRequests, Need
 from arignote.ssh.worker.scope import Scope, upward
 
 _BURST = 32
@@ -129,6 +130,9 @@ class ForWorkers(FolderRequests):
             if path in endpoint.unsettled:
                 self._service.settle_deletions()
             is_in_vain = not (self._launcher.catch_up(path, access) or insists)
+            # Until the answer is here, a second worker must insist too.
+            if self._scope.sibling_of(path):
+                self._asked.add(path)
         if access is Access.READ:
             with endpoint.lock:
                 version = endpoint.version_at(path)
@@ -141,16 +145,15 @@ class ForWorkers(FolderRequests):
         return may_ask
 
     def claim(self, path: str) -> None:
-        if self._is_unclaimed(path) and is_plain(path):
-            self._service.publish()
-            self._claimed.update(self._launcher.claim(path))
+        self._claim(path, Claim.WRITES)
 
     def before_write(self, path: str, mode: str) -> None:
         """Prepare for an `open` in this mode."""
         if not is_plain(path):
             return
-        self.claim(path)
-        if "a" not in mode:
+        # SQLite and memory maps open a file for writing even if they only read it.
+        self._claim(path, Claim.WRITES if "w" in mode or "a" in mode else Claim.IF_NEW)
+        if "w" in mode:
             self._spare(path)
         endpoint, keeps = self._endpoint, "w" not in mode and "x" not in mode
         with endpoint.lock:
@@ -189,11 +192,11 @@ class ForWorkers(FolderRequests):
         endpoint = self._endpoint
         if not is_plain(path):
             return False
-        if target:
-            self.claim(target)
-            self._spare(target)
         if self._may_be_hidden(path, Access.MOVE):
             self.catch_up(path, Access.MOVE)
+        if target:
+            self._claim(target, Claim.NONE if self._is_users_sibling(path) else Claim.WRITES)
+            self._spare(target)
         with endpoint.lock:
             # A host that saves under a temporary name and then renames the file pays nothing.
             is_temporary = endpoint.modes.pop(path, "")[:1] in ("w", "x") and target
@@ -237,6 +240,21 @@ class ForWorkers(FolderRequests):
     def note_absolute(self, alias: str, folder: str) -> None:
         self._service.absolute.note(alias, folder)
 
+    def _claim(self, path: str, claim: Claim) -> None:
+        if self._is_unclaimed(path) and is_plain(path):
+            self._service.publish()
+            self._claimed.update(self._launcher.claim(path, claim))
+
+    def _is_users_sibling(self, path: str) -> bool:
+        """Return whether a path lies in a sibling, and the run has not written it."""
+        entry = entry_at(self._endpoint.root, path)
+        is_old = (
+            entry is None
+            or entry.type == Type.SYMLINK
+            or entry.mtime_ns < self._endpoint.clock.begun_ns
+        )
+        return is_old and self._is_unclaimed(path)
+
     def _spare(self, path: str) -> None:
         if self._has_missed and self._has_missed.is_set() and is_plain(path) and not is_log(path):
             self._service.transition.spare(path)
@@ -251,9 +269,7 @@ class ForWorkers(FolderRequests):
             return False
         if not self._is_unclaimed(path):
             return access is Access.LIST and not self._scope.covers(path)
-        is_new = path not in self._asked
-        self._asked.add(path)
-        return is_new or access in (Access.LIST, Access.MOVE)
+        return path not in self._asked or access in (Access.LIST, Access.MOVE)
 
     def _publish_all(self, mapped: list[str]) -> None:
         service, endpoint = self._service, self._endpoint
@@ -300,17 +316,17 @@ class ForWorkers(FolderRequests):
             barriers = [arrived.pop(other, -1) for other in (path, *below)]
             return max(barriers) >= self._endpoint.barriers
 
-    def fetch(self, path: str, waits: bool, for_program: bool = False) -> None:
+    def fetch(self, path: str, waits: bool, need: Need = Need.ASKED) -> None:
         """Replace the placeholders at or below a path; all of them for an empty one.
 
         Args:
             waits: whether to wait for a file that is being written again.
-            for_program: whether the worker starts a program, and has not asked for the path itself.
         """
         endpoint, start = self._endpoint, path and f"{path}/"
 
         def is_wanted(lazy: str) -> bool:
-            is_guess = not path or (for_program and self._scope.sibling_of(lazy))
+            is_meant = need is Need.ASKED or (need is Need.CHECKED and lazy in self._asked)
+            is_guess = not path or (self._scope.sibling_of(lazy) and not is_meant)
             return not (is_guess and endpoint.version_at(lazy).is_deferred)
 
         def awaited() -> list[str]:

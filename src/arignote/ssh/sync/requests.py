@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import threading
 import time
 from collections import defaultdict
@@ -14,9 +15,9 @@ from dataclasses import dataclass, field
 from arignote.ssh.connection import with_advice
 from arignote.ssh.disk.changes import HOME, Change, Lines, Problem, Report, Why
 from arignote.ssh.disk.journal import ABSENT
-from arignote.ssh.disk.listing import is_log, is_plain, parent_of
+from arignote.ssh.disk.listing import is_log, is_of_each_host, is_plain, parent_of
 from arignote.ssh.disk.privacy import why_it_stays
-from arignote.ssh.protocol.disk import Disk, Launcher
+from arignote.ssh.protocol.disk import Claim, Disk, Launcher
 from arignote.ssh.sync.broker import Broker
 from arignote.ssh.sync.contents import Contents
 from arignote.ssh.sync.flow import Flow
@@ -104,6 +105,11 @@ class Requests(Launcher):
             if report and disk != HOME:
                 report = report._replace(changes=[*map(siblings.take, report.changes)])
             broker.submit(disk, report)
+            refused = (
+                (c.path for c in report.changes if c.content_id in broker.refused) if report else ()
+            )
+            if not all(is_log(path) or is_of_each_host(path) for path in refused):
+                self._cycle.run.has_missed.set()
             for some in lines:
                 siblings.show(some.version.path)
                 logs.add(some._replace(version=broker.checked(disk, some.version)))
@@ -168,10 +174,16 @@ class Requests(Launcher):
                     self._notices.missed[self._notices.prefix + path] = None
         return has_waited or broker.heads.get(path) is not before
 
-    def claim(self, path: str) -> list[str]:
-        claimed = self._cycle.siblings.claim(path)
-        # The write must know the version that it replaces.
-        self._wait([self._disk], lambda other: f"{path}/".startswith(f"{other}/"))
+    def claim(self, path: str, claim: Claim) -> list[str]:
+        siblings, claimed = self._cycle.siblings, []
+        is_new = not os.path.lexists(self._broker.home.root / path)
+        if claim is Claim.WRITES or (claim is Claim.IF_NEW and is_new):
+            claimed = siblings.claim(path)
+        elif self._disk != HOME:
+            siblings.show(path)
+        # The write must know the version that it replaces, and later lookups no longer insist.
+        below = tuple(f"{top}/" for top in claimed)
+        self._wait([self._disk], lambda p: f"{path}/".startswith(f"{p}/") or p.startswith(below))
         return claimed
 
     def flush(self, path: str | None) -> None:

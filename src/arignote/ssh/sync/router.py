@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from arignote.ssh.disk.writers import note_fork
 from arignote.ssh.sync.for_workers import ForWorkers
-from arignote.ssh.worker.protocol import WORKING, Access, FolderRequests, Workers
+from arignote.ssh.worker.protocol import WORKING, Access, FolderRequests, Need, Workers
 
 
 class Router(Workers):
@@ -71,11 +71,11 @@ class Router(Workers):
         workers, path = self._route(path)
         return workers.has_raced(path, or_below)
 
-    def fetch(self, path: str, waits: bool, for_program: bool = False) -> None:
+    def fetch(self, path: str, waits: bool, need: Need = Need.ASKED) -> None:
         for other in () if path else self._others:
-            other.fetch("", waits, for_program)
+            other.fetch("", waits, need)
         workers, path = self._route(path)
-        workers.fetch(path, waits, for_program)
+        workers.fetch(path, waits, need)
 
     def order(self, original: str, folder: str, names: list[str]) -> list[str]:
         return self._by_key.get(original, self._first).order(original, folder, names)

@@ -41,7 +41,7 @@ _MOST_IN_FOLDER, _MOST_NAMED = 3, 20
 
 
 class Siblings:
-    """Those of one folder. Any thread may call these methods.
+    """The siblings in one folder. Any thread may call these methods.
 
     Attributes:
         unseen: the content ids of the user's files that a host has replaced without knowing them.
@@ -75,10 +75,10 @@ class Siblings:
         """A worker on a mirror needs a path; return those of which the mirrors now learn."""
         if not self._all.reaches(path) or self._known.covers(path):
             return set()
-        if self._all.sibling_of(path) and (why := self._why_never(path)):
-            is_link = why == privacy.LEADS_OUTSIDE
-            sibling = self._all.sibling_of(path)
-            self._refuse(disk, sibling, why, "name its target with --copy" if is_link else "")
+        if (sibling := self._all.sibling_of(path)) and (why := self._why_never(path)):
+            advice = "name its target with --copy" if why == privacy.LEADS_OUTSIDE else ""
+            self._notices.not_copied(disk, sibling, why, advice)
+            self._has_missed.set()
             return set()
         paths = [path, *self._below(path, access)]
         return {shown for one in paths for shown in self.show(one)}
@@ -146,10 +146,8 @@ class Siblings:
                 whole = f"{quantity(len(some), 'file')} of {with_tilde(self._root / sibling)}"
                 names += some if len(some) <= _MOST_IN_FOLDER else [whole]
             more = f" and {len(names) - _MOST_NAMED:,} more" if len(names) > _MOST_NAMED else ""
-            yield (
-                f"{self._notices.name_of(disk)} has also got {', '.join(names[:_MOST_NAMED])}"
-                f"{more}, which the script has used beside a named path"
-            )
+            host, shown = self._notices.name_of(disk), ", ".join(names[:_MOST_NAMED])
+            yield f"beside the named paths, {host} has also got {shown}{more}"
 
     def _is_hidden(self, path: str) -> bool:
         is_sibling = self._all.sibling_of(path) and not self._known.covers(path)
@@ -208,7 +206,3 @@ class Siblings:
             for disk in self._mirrors:
                 self._broker.assign(disk, path)
         self._broker.changed.notify_all()
-
-    def _refuse(self, disk: int, path: str, why: str, advice: str) -> None:
-        self._has_missed.set()
-        self._notices.not_copied(disk, path, why, advice)

@@ -23,7 +23,7 @@ from arignote.ssh.worker.listings import Listings
 from arignote.ssh.worker.locks import shared_flock
 from arignote.ssh.worker.paths import Paths, paths
 from arignote.ssh.worker.placeholders import is_placeholder
-from arignote.ssh.worker.protocol import Access
+from arignote.ssh.worker.protocol import Access, Need
 from arignote.ssh.worker.replacing import imitation, replace
 from arignote.ssh.worker.status import status_of, with_ctime
 
@@ -128,7 +128,8 @@ def _stat(paths: Paths, original: Function) -> Function:
         if not _BEFORE_READING.isdisjoint(names):
             # `exists` would turn an error into False. The read that follows reports it.
             with suppress(OSError):
-                paths.fetch(path, dir_fd, waits=False)
+                need = Need.ASKED if "exists" in names else Need.CHECKED
+                paths.fetch(path, dir_fd, waits=False, need=need)
         if target := paths.placeholder_at(path, dir_fd):
             status = status_of(target, original(path, dir_fd=dir_fd, follow_symlinks=False))
             return _as_written(paths, path, dir_fd, status)
@@ -163,7 +164,7 @@ def _access(paths: Paths, original: Function) -> Function:
         if original(path := paths.located(path), mode, **options):
             return True
         paths.catch_up(path, options.get("dir_fd"), Access.LOOK)
-        paths.fetch(path, options.get("dir_fd"), waits=False)
+        paths.fetch(path, options.get("dir_fd"), waits=False, need=Need.CHECKED)
         return bool(original(path, mode, **options))
 
     return access
@@ -213,7 +214,10 @@ def _mkdir(paths: Paths, original: Function) -> Function:
 def _located(paths: Paths, original: Function) -> Function:
     def call(*arguments: Any, **options: Any) -> Any:
         options = {name: paths.located(value) for name, value in options.items()}
-        return original(*map(paths.located, arguments), **options)
+        arguments = tuple(map(paths.located, arguments))
+        if arguments:
+            paths.find_sibling(arguments[0], options.get("dir_fd"))
+        return original(*arguments, **options)
 
     return call
 
@@ -235,7 +239,9 @@ def _after_fetching(paths: Paths, original: Function) -> Function:
 
     def call(*arguments: Any, **options: Any) -> Any:
         path = arguments[0] if arguments else options.get("path", options.get("src"))
-        paths.fetch(paths.located(path), options.get("dir_fd", options.get("src_dir_fd")))
+        path, dir_fd = paths.located(path), options.get("dir_fd", options.get("src_dir_fd"))
+        paths.find_sibling(path, dir_fd)
+        paths.fetch(path, dir_fd)
         return located(*arguments, **options)
 
     return call

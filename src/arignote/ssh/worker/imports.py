@@ -19,7 +19,7 @@ from arignote.ssh.worker.paths import Paths
 def install(paths: Paths) -> None:
     """Add a path hook, and replace the constructor of the loader for single files."""
     # This host's own environment may lie in an old clone of the working folder.
-    own, initialize = (f"{sys.prefix}/", f"{sys.base_prefix}/"), SourceFileLoader.__init__
+    own, initialize = (f"{sys.prefix}/lib", f"{sys.base_prefix}/lib"), SourceFileLoader.__init__
 
     def located(path: Any) -> Any:
         if not isinstance(path, str) or path.startswith(own):

@@ -20,7 +20,7 @@ from arignote.ssh.worker.mappings import Mappings
 from arignote.ssh.worker.outside import Outside
 from arignote.ssh.worker.outside_uses import MISSES, READS, WRITES, OutsideUses
 from arignote.ssh.worker.placeholders import is_placeholder
-from arignote.ssh.worker.protocol import Access
+from arignote.ssh.worker.protocol import Access, Need
 
 _MOST_SYMLINKS = 40
 _MUTED_SECONDS = 0.1
@@ -103,11 +103,13 @@ class Paths:
         target = _target(path, dir_fd) and _target(self.real(path, dir_fd))
         return target if is_placeholder(target) else ""
 
-    def fetch(self, path: Any, dir_fd: int | None = None, *, waits: bool = True) -> bool:
+    def fetch(
+        self, path: Any, dir_fd: int | None = None, *, waits: bool = True, need: Need = Need.ASKED
+    ) -> bool:
         """Fetch the file at `path` if it has a placeholder; return whether it had."""
         if self.placeholder_at(path, dir_fd) and (own := self.within(self.real(path, dir_fd))):
             if not self._must_not_ask(own):
-                self.agent.disk.fetch(own, waits)
+                self.agent.disk.fetch(own, waits, need)
             return True
         return False
 
@@ -120,12 +122,15 @@ class Paths:
         finally:
             self._thread.is_for_program = False
 
+    def find_sibling(self, path: Any, dir_fd: int | None) -> None:
+        """Ask for a missing path beside a named one, which does not arrive by itself."""
+        if self._beside(path, dir_fd) and not _is_there(self.real(path, dir_fd, follows=False)):
+            self.catch_up(path, dir_fd, Access.LOOK)
+
     def claim(self, path: Any, dir_fd: int | None) -> None:
         """Prepare for the creation of a folder or a link."""
-        if self.outside.folders:
-            own = self.within(self.real(path, dir_fd, follows=False))
-            if own and self.outside.is_beside(own):
-                self.agent.disk.claim(own)
+        if own := self._beside(path, dir_fd):
+            self.agent.disk.claim(own)
 
     def catch_up(self, path: Any, dir_fd: int | None, access: Access) -> bool:
         """Wait for other hosts' changes to a path; return whether a cycle has it."""
@@ -221,6 +226,10 @@ class Paths:
         copy = copy or (self._in_copy(text) if self.agent.redirects else "")
         return copy or (outside.above(text) if outside.folders else "")
 
+    def _beside(self, path: Any, dir_fd: int | None) -> str:
+        own = self.outside.folders and self.within(self.real(path, dir_fd, follows=False))
+        return own if own and self.outside.is_beside(own) else ""
+
     def _must_not_ask(self, own: str) -> bool:
         return getattr(self._thread, "is_for_program", False) and self.outside.is_beside(own)
 
@@ -265,6 +274,10 @@ def _target(path: Any, dir_fd: int | None = None) -> str:
 
 def _exists(path: Any) -> bool:
     return isinstance(path, int) or posix.access(path, os.F_OK)
+
+
+def _is_there(whole: str) -> bool:
+    return posix.access(whole, os.F_OK, follow_symlinks=False)
 
 
 def _is_folder(path: str) -> bool:

@@ -19,6 +19,7 @@ from typing import Any
 
 from arignote.base.internals import registry
 from arignote.ssh.worker.paths import paths
+from arignote.ssh.worker.protocol import Need
 from arignote.ssh.worker.replacing import replace
 
 Function = Callable[..., Any]
@@ -70,7 +71,7 @@ def _starting(original: Function, command_of: Callable[..., tuple[list[Any], Any
             except (TypeError, ValueError, LookupError):
                 wanted = {""}
             for path in [""] if "" in wanted else sorted(wanted):
-                paths().agent.disk.fetch(path, waits=False, for_program=True)
+                paths().agent.disk.fetch(path, waits=False, need=Need.PROGRAM)
         return original(*arguments, **options)
 
     return start

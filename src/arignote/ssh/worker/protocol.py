@@ -28,6 +28,17 @@ class Access(Enum):
     """It needs all that lies below the path too."""
 
 
+class Need(Enum):
+    """Why a worker's host may need a file's bytes."""
+
+    ASKED = auto()
+    """The worker opens the file, or calls `exists` on it."""
+    CHECKED = auto()
+    """It calls `isfile` or `access`, which it may do with each name of a listing."""
+    PROGRAM = auto()
+    """It starts a program that may read the file."""
+
+
 class FolderRequests(Protocol):
     """The requests that the service of one folder can answer."""
 
@@ -61,7 +72,7 @@ class FolderRequests(Protocol):
     def has_raced(self, path: str, or_below: bool) -> bool:
         """Return whether another host has changed a path since the last barrier."""
 
-    def fetch(self, path: str, waits: bool, for_program: bool = False) -> None:
+    def fetch(self, path: str, waits: bool, need: Need = Need.ASKED) -> None:
         """Replace the placeholders at or below a path; all of them for an empty one."""
 
     def order(self, original: str, folder: str, names: list[str]) -> list[str]:

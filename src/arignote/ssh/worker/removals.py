@@ -79,6 +79,8 @@ def _rename(paths: Paths, original: Function) -> Function:
         new = paths.real(dst, folders.get("dst_dir_fd"), follows=False)
         source, target = paths.within(old), paths.within(new) or ""
         must_wait = source and paths.agent.disk.before_removal(source, target, or_below=True)
+        if target and not source:
+            paths.agent.disk.before_write(target, "wb")
         paths.find_folder(os.path.dirname(new))
         try:
             original(src, dst, **folders)

@@ -41,7 +41,7 @@ class Scope:
         return Scope(self._named, (), self._excluded)
 
     def add(self, path: str, *, or_below: bool) -> None:
-        """Let the scope have one more path. Unless it is with all below it, we do not cover it."""
+        """Add a path with all below it, which `covers` then accepts, or alone, for `has`."""
         if or_below:
             self._named[path] = None
         else:
@@ -88,6 +88,11 @@ class Scope:
                 listed = os.listdir(os.path.join(root, folder))
                 return [name for name in listed if self.reaches(folder + name)]
         return list(names)
+
+    @property
+    def excluded(self) -> frozenset[str]:
+        """The exceptions."""
+        return frozenset(self._excluded)
 
     def excluded_in(self, folder: str) -> list[str]:
         """Return the names of the exceptions in a folder."""
