@@ -159,8 +159,26 @@ def test_the_daemons_get_their_network():
     one, routed = (tuple(map(IPv4Interface, ("10.0.0.1/24", f"10.{n}.0.2/24"))) for n in (0, 1))
     argv = launched_with(HostSetup(daemons=one), OpenMPI()).argv
     assert argv[:2] == ["env", "PRTE_MCA_prte_if_include=10.0.0.0/24"]
-    assert launched_with(HostSetup(daemons=routed), OpenMPI()).argv[0] == "run"
+    assert "if_include" not in " ".join(launched_with(HostSetup(daemons=routed), OpenMPI()).argv)
     assert "-localhost 10.0.0.1" in " ".join(launched_with(HostSetup(daemons=routed), MPICH()).argv)
+
+
+@pytest.mark.parametrize(
+    ("chosen", "left_out"),
+    [
+        ({}, []),
+        ({"OMPI_MCA_btl_tcp_disable_family": "4"}, ["btl_tcp_disable_family"]),
+        ({"PRTE_MCA_prte_launch_agent": "mine"}, ["launch_agent"]),
+        ({"PMIX_MCA_pif": "posix_ipv4"}, ["PMIX_MCA_pif", "launch_agent"]),
+    ],
+)
+def test_open_mpi_keeps_to_ipv4_unless_the_user_has_set_that(chosen, left_out):
+    lines = host_probe.chosen_interfaces(["/nowhere/bin/mpirun"], chosen)
+    setup = choose(MadeUp(**WIFI_AND_CABLE), chosen=lines)
+    command = " ".join(launched_with(setup, OpenMPI()).argv)
+    names = "btl_tcp_disable_family", "PMIX_MCA_pif", "launch_agent", "btl_tcp_if_include"
+    assert [name for name in names if name not in command] == left_out
+    assert "family" not in str(choose(MadeUp(**WIFI_AND_CABLE), mpi=host_setup.MPICH).variables)
 
 
 def test_a_worker_gets_what_is_meant_for_its_host_unless_it_is_set(tmp_path):

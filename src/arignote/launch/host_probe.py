@@ -30,8 +30,9 @@ from arignote.base.files import user_path
 
 _CHOICE = re.compile(
     r"_if_(in|ex)clude|UCX_NET_DEVICES|_IFACE|INTERFACE_HOSTNAME|(^|\s)-+(iface|localhost)\b"
+    r"|_disable_(ipv._)?family|(\b|_)pif\b|launch.agent"
 )
-"""The names of the settings by which a user chooses an interface."""
+"""The names of the settings by which a user chooses an interface, or that we set to avoid IPv6."""
 CONNECT_SECONDS = 3.5
 """Linux repeats a lost request to connect after 1 s and after 3 s."""
 _FILES = (
@@ -64,7 +65,7 @@ def chosen_interfaces(command: Sequence[str], environment: Mapping[str, str]) ->
 
 
 def _interfaces() -> Iterator[dict[str, Any]]:
-    """Yield each IPv4 address that may lead to other hosts. Open MPI uses no others by default."""
+    """Yield each IPv4 address that may lead to other hosts."""
     idle, with_speed = network.idle_interfaces(), network.interfaces_with_speed()
     for name, entries in psutil.net_if_addrs().items():
         for entry in entries:

@@ -1,8 +1,9 @@
 """Fit an MPI job to its hosts: the interfaces that join them, and a current folder that each has.
 
 By itself, Open MPI uses every interface, and waits forever if one leads nowhere, as Docker's bridge
-does. MPICH's daemons look up the launcher's host by a name that other hosts may not know, and
-they end if their host lacks the current folder, as with another user's name.
+does. It also prefers an interface's IPv6 address, which we have not tried. MPICH's daemons look up
+the launcher's host by a name that other hosts may not know, and they end if their host lacks the
+current folder, as with another user's name.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ MPICH = Mpi(
     "UCX_NET_DEVICES|(FI_TCP|FI_SOCKETS|HYDRA|NETWORK)_IFACE|INTERFACE_HOSTNAME|-iface",
     "HYDRA_IFACE|-iface|-localhost",
 )
+_FAMILY = "btl_tcp_disable_family"
 _MOST_STEPS = 32
 _OF_FOLDER = {"-wd", "--wd", "-wdir", "--wdir"}
 _ENTER = (
@@ -66,6 +68,8 @@ class HostSetup:
     """The workers' current folder on each host; empty if all have the launcher's."""
     daemons: tuple[IPv4Interface, ...] = ()
     """The addresses at which the daemons of MPI's launcher meet; its own comes first."""
+    chosen: str = ""
+    """The names of the user's own settings for MPI's network."""
     problem: str = ""
     """Why the hosts do not reach each other, and what to do."""
     doubt: str = ""
@@ -75,7 +79,9 @@ class HostSetup:
         """Return what starts the same job with this setup."""
         if launched.job is None:
             return launched
-        job = replace(launched.job, daemons=self.daemons, lacks_folder=bool(self.folders))
+        job = replace(
+            launched.job, daemons=self.daemons, chosen=self.chosen, lacks_folder=bool(self.folders)
+        )
         if self.variables or self.folders:
             by_host = json.dumps(self.folders), json.dumps(self.variables)
             job = replace(
@@ -146,23 +152,29 @@ def _choose(probes: Probes, names: Sequence[str], chosen: Sequence[str], mpi: Mp
         pairs = zip(everyone, of_daemons, strict=True)
         launcher_first = sorted(pairs, key=lambda pair: pair[0].node != platform.node())
         daemons = tuple(interface.address for _, interface in launcher_first)
+    own = "\n".join(line.partition("=")[0] for line in chosen)
     return HostSetup(
-        variables=_variables(hosts, between, mpi) if between and not for_workers else {},
+        variables=_variables(hosts, between, mpi, own) if between and not for_workers else {},
         daemons=daemons,
+        chosen=own,
         problem=problem and f"{problem}; MPI needs all ports open in both directions, without NAT",
         doubt=_doubt([*for_workers, *for_daemons], between),
     )
 
 
-def _variables(hosts: Sequence[Probed], between: Candidate, mpi: Mpi) -> dict[str, dict[str, str]]:
+def _variables(
+    hosts: Sequence[Probed], between: Candidate, mpi: Mpi, chosen: str
+) -> dict[str, dict[str, str]]:
     names = [*mpi.variables, "GLOO_SOCKET_IFNAME"]
     # It would keep UCX from using a card.
     if any(host.has_card for host in hosts) or not all(one.suits_ucx for one in between):
         names = [name for name in names if not name.startswith("UCX")]
     # Other hosts may not know the name by which ssh knows the first.
-    master = {"MASTER_ADDR": str(between[0].address.ip)}
+    common = {"MASTER_ADDR": str(between[0].address.ip)}
+    if mpi is OPEN_MPI and _FAMILY not in chosen:
+        common[f"OMPI_MCA_{_FAMILY}"] = "6"
     return {
-        host.node: dict.fromkeys(names, interface.name) | master
+        host.node: dict.fromkeys(names, interface.name) | common
         for host, interface in zip(hosts, between, strict=True)
     }
 

@@ -40,6 +40,8 @@ class Job:
     """All variables that the program itself is started with."""
     daemons: tuple[IPv4Interface, ...] = ()
     """The addresses at which the program and its daemons meet, its own first; empty: any."""
+    chosen: str = ""
+    """The names of the user's own settings for MPI's network, on any host."""
     lacks_folder: bool = False
     """Whether a host lacks the current folder, so that `command` enters one itself."""
 

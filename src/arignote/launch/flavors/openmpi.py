@@ -43,6 +43,15 @@ _SHARED_CORES = {"mpi_yield_when_idle": "1"}
 """If workers share cores, one that waits in MPI must yield."""
 _DAEMONS_NETWORK = ("PRTE_MCA_prte_if_include", "OMPI_MCA_oob_tcp_if_include")
 """These are for versions 5 and 4, which have no argument in common."""
+_NO_IPV6 = "PMIX_MCA_pif=^linux_ipv6"
+_ONLY_IPV4 = {
+    # Version 5 knows an interface by its first address, and finds IPv6 first. It lists them before
+    # it reads its arguments, so the daemons on other hosts need the variable too.
+    _NO_IPV6: "pif|ipv4_family",
+    f"PRTE_MCA_prte_launch_agent=env {_NO_IPV6} prted": "pif|ipv4_family|launch.agent",
+    "OMPI_MCA_oob_tcp_disable_ipv6_family=1": "ipv._family",
+}
+"""The variables for the daemons, each with a pattern for the user's settings that rule it out."""
 
 
 class OpenMPI(Flavor):
@@ -108,13 +117,14 @@ class OpenMPI(Flavor):
 
 
 def _for_daemons(job: Job) -> list[str]:
-    """Return the start of a command that keeps the daemons on their subnet, if they have one."""
-    # Of several subnets, each host would warn about those that it lacks.
-    subnets = {address.network for address in job.daemons}
-    if len(subnets) != 1:
+    """Return the start of a command that keeps the daemons on IPv4, and on their only subnet."""
+    if not job.daemons:
         return []
-    (subnet,) = subnets
-    return ["env", *(f"{name}={subnet}" for name in _DAEMONS_NETWORK)]
+    # Of several subnets, each host would warn about those that it lacks.
+    subnet, *others = {address.network for address in job.daemons}
+    variables = [] if others else [f"{name}={subnet}" for name in _DAEMONS_NETWORK]
+    variables += [one for one, users in _ONLY_IPV4.items() if not re.search(users, job.chosen)]
+    return ["env", *variables]
 
 
 def parameters(job: Job, *, by_mpirun: bool) -> dict[str, str]:
