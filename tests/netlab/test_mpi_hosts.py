@@ -104,6 +104,20 @@ def test_an_own_model_downloads_once_on_each_disk_and_outlives_a_kill(mpi_lab, m
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mpi", MPIS)
+def test_a_barrier_after_the_download_leaves_one_download_on_each_disk(mpi_lab, mpi):
+    barrier = "__import__('mpi4py.MPI').MPI.COMM_WORLD.Barrier(); pairs = ["
+    mpi_lab(
+        f"""ssh b 'mkdir -p "my project"; cat > "my project/train.py"' < train.py
+        note run {ARIGNOTE} train train.py:Net --hosts localhost:2,b:2 --steps 2 --out run""",
+        DOWNLOADS.replace("pairs = [", barrier),
+        mpi=mpi,
+    )
+    downloads = re.findall(r"worker (\d) downloads on (\w+)", mpi_lab.log("run"))
+    assert downloads == [("0", "h0"), ("2", "h1")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mpi", MPIS)
 @pytest.mark.parametrize("rule", ["", "--rule bsp"], ids=["plain", "bsp"])
 def test_a_script_trains(mpi_lab, mpi, rule):
     run = f"{ARIGNOTE} run --hosts b,localhost --set launch.launcher=mpirun {rule} train.py"
@@ -121,6 +135,24 @@ def test_a_firewall_is_named_by_the_run_and_by_doctor(mpi_lab, mpi):
         f"error: MPI has not connected the hosts, because {cause}", mpi_lab.log("run", 2)
     )
     assert re.search(f"advice: {cause}", mpi_lab.log("doctor", 1))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mpi", [*MPIS, "mpich-ofi"])
+@pytest.mark.parametrize("both", [False, True], ids=["on_one_host", "behind_a_firewall"])
+def test_mpi_keeps_to_the_tried_addresses_beside_ipv6(mpi_lab, mpi, both):
+    lines = "$ON h0 ip address add fd00:77::1/64 dev eth0 nodad\n"
+    if both:
+        wall = """"nft 'table ip6 wall { chain in { type filter hook input priority 0
+            iifname != lo meta l4proto tcp drop; }; }'"\n"""
+        lines += "$ON h1 ip address add fd00:77::2/64 dev enp3s0 nodad\n"
+        lines += f"$ON h0 {wall}$ON h1 {wall}"
+    mpi, _, netmod = mpi.partition("-")
+    lines += f"export MPIR_CVAR_CH4_NETMOD={netmod}\n" if netmod else ""
+    forwarded = """--set 'launch.environment=["MPIR_CVAR_CH4_NETMOD"]'""" if netmod else ""
+    mpi_lab(f"{lines}note run {SHORT} {forwarded}", mpi=mpi)
+    said = mpi_lab.log("run")
+    assert "finished" in said and "WARN" not in said
 
 
 @pytest.mark.slow
