@@ -124,12 +124,16 @@ class Communicator(ABC):
     """Returns the duration of a step; a wait of many steps is reported as long."""
     long_wait_seconds: float = 0.0
     """If it is not 0, a wait is reported as long after this time, instead of the usual one."""
+    long_wait_advice: str = ""
+    """What follows the report of a long wait."""
     nap_seconds: float = 0.0
     """The least pause between two polls, for a thread that shares its core with a computation."""
     yield_when_idle: bool = False
     """Whether waits yield the core immediately, for a thread that runs beside a computing one."""
     thread_multiple: bool = True
     """Whether several threads may call MPI at once (MPI_THREAD_MULTIPLE)."""
+    can_knock: bool = False
+    """Whether it has `knock`."""
     link_rate: LinkRate | None = None
     """The rate between the hosts, once `find_link_rate` has found it."""
 
@@ -270,6 +274,10 @@ class Communicator(ABC):
         Between two workers, messages with the same tag arrive in the order they were sent.
         Tags are below 32768.
         """
+
+    def knock(self, to: int, tag: int) -> Request:
+        """Send an empty message, which is only done once the receiver's MPI has matched it."""
+        raise NotImplementedError
 
     @abstractmethod
     def receive(self, buffer: torch.Tensor, source: int, tag: int) -> Request:

@@ -52,7 +52,8 @@ class Diagnosing(Communicator):
         late = missing & set(peers) or missing or set(peers)
         since = time.strftime("%H:%M:%S", time.localtime(time.time() - waited))
         if late:
-            logger.warning(f"waiting for {self._names(late)} at {what} since {since}")
+            line = f"waiting for {self._names(late)} at {what} since {since}"
+            logger.warning("; ".join(filter(None, [line, self.long_wait_advice])))
         else:
             logger.warning(
                 f"waiting since {since}, though all workers respond: {self._places(here)}"

@@ -94,6 +94,8 @@ def _library() -> str:
 class MPICommunicator(Diagnosing):
     """The workers of an MPI communicator, of which it uses duplicates."""
 
+    can_knock = True
+
     def __init__(self, comm: Any, timeout_seconds: float) -> None:
         from mpi4py import MPI
 
@@ -184,6 +186,10 @@ class MPICommunicator(Diagnosing):
     def send(self, buffer: torch.Tensor, to: int, tag: int) -> Request:
         requests = [self._comm.Isend(one, to, tag) for one in self._buffers(buffer)]
         return _Message(requests, to, buffer)
+
+    def knock(self, to: int, tag: int) -> Request:
+        nothing = torch.empty(0)
+        return _Message([self._comm.Issend(_bytes(nothing), to, tag)], to, nothing)
 
     def receive(self, buffer: torch.Tensor, source: int, tag: int) -> Request:
         requests = [self._comm.Irecv(one, source, tag) for one in self._buffers(buffer)]

@@ -23,10 +23,13 @@ def own_run_folder(folder: Path) -> Path:
 
 
 @contextmanager
-def reading_own_files(comm: Communicator, what: str) -> Iterator[None]:
+def reading_own_files(comm: Communicator, what: str, *, alone: bool = False) -> Iterator[None]:
     """Raise another host's error about its files on all workers, with that host; collective.
 
     If only that worker ended, MPICH might crash the others, and the launcher would restart them.
+
+    Args:
+        alone: raise it only here, because the others may be waiting for this worker elsewhere.
     """
     problem = ""
     try:
@@ -36,6 +39,8 @@ def reading_own_files(comm: Communicator, what: str) -> Iterator[None]:
             raise
         host = comm.peers[comm.rank].host
         problem = f"on host {host}, which needs its own copy of each file, in {Path.cwd()}: {error}"
+        if alone:
+            raise UserError(problem) from None
     for line in filter(None, comm.allgather_object(problem, what)):
         raise UserError(line)
 
