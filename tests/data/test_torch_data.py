@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 
 import numpy as np
 import pytest
@@ -195,11 +196,15 @@ class Endless:
 class ByEpoch:
     """It draws with a generator of its own, from the epoch's number."""
 
+    def __init__(self, weights):
+        self._chances = np.divide(weights, sum(weights))
+
     def set_epoch(self, epoch):
         self.epoch = epoch
 
     def __iter__(self):
-        return iter(np.random.default_rng(getattr(self, "epoch", 0)).integers(20, size=20))
+        generator = np.random.default_rng(getattr(self, "epoch", 0))
+        return iter(generator.choice(20, size=20, p=self._chances))
 
 
 def distributed(**attributes):
@@ -236,6 +241,11 @@ def test_a_loader_stands_for_the_samples_that_it_selects(options, samples, caplo
     assert samples_of(**options) == list(samples) and not caplog.text
 
 
+def test_a_users_sampler_that_draws_evenly_gets_a_warning(caplog):
+    assert samples_of(sampler=ByEpoch([1] * 20)) == [*range(20)]
+    assert "draws 20 at random" in caplog.text
+
+
 def test_a_loader_that_draws_evenly_gets_a_warning(caplog):
     sampler = torch_data.RandomSampler(NUMBERS, replacement=True, num_samples=5)
     assert samples_of(sampler=sampler) == [*range(20)] and "draws 5 at random" in caplog.text
@@ -248,7 +258,8 @@ def test_a_loader_that_draws_evenly_gets_a_warning(caplog):
         ({"collate_fn": lambda items: [2 * x for x in torch_data.default_collate(items)]}, "stack"),
         ({"collate_fn": list}, "collate_fn"),
         ({"batch_size": None, "collate_fn": lambda item: (2 * item[0], item[1])}, "collate_fn"),
-        ({"sampler": ByEpoch()}, "has a ByEpoch"),
+        ({"sampler": ByEpoch([9, 9] + [1] * 18)}, "has a ByEpoch"),
+        ({"sampler": ByEpoch([0, 0] + [1] * 18)}, "has a ByEpoch"),
         ({"sampler": distributed(weights=torch.arange(20))}, "weight the classes"),
         (
             {"sampler": distributed(sampler=torch_data.WeightedRandomSampler(range(20), 20))},
@@ -271,21 +282,83 @@ def test_a_collate_fn_may_round_to_float32_and_classes_may_be_a_number():
     assert TorchData(DataLoader(pairs, 2, collate_fn=collate), pairs).train_size == 4
 
 
-def test_the_classes_of_the_validation_set_are_matched_by_name(caplog):
-    def folders(names):
-        found = Items(*((torch.zeros(2), number) for number in range(len(names))))
-        found.classes = list(names)
-        return found
+def labeled(labels, classes, *, stated=False, **attributes):
+    found = Items(*((torch.zeros(2), label) for label in labels))
+    found.classes = list(classes)
+    if stated:
+        found.class_to_idx = {name: number for number, name in enumerate(classes)}
+    vars(found).update(attributes)
+    return found
 
-    def targets(validation):
-        data = TorchData(Subset(folders("abcd"), [0]), validation)
-        return data.validation_batch(np.arange(3)).targets.tolist()
 
-    assert targets(folders("abd")) == targets(Subset(folders("dba"), [2, 1, 0])) == [0, 1, 3]
-    with pytest.raises(UserError, match="validation set has the classes e, f, which"):
-        targets(folders("aef"))
-    (numbered := folders("abd")).target_transform = int
-    assert targets(numbered) == [0, 1, 2] and "target_transform must" in caplog.text
+def validated(train, validation):
+    data = TorchData(train, validation)
+    return data.validation_batch(np.arange(data.validation_size)).targets.tolist()
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "stated", "labels", "expected", "words"),
+    [
+        ("abcd", "abd", True, [0, 1, 2], [0, 1, 3], "renumbers .* d is 3 instead of 2"),
+        ("abcd", "dcba", True, [0, 1, -100], [3, 2, -100], "renumbers"),
+        ("abcd", "abd", False, [2, 1, 0], [3, 1, 0], "renumbers"),
+        ([0, 1, 2, 3], [0, 2, 3], False, [0, 1, 2], [0, 2, 3], "renumbers"),
+        ("abcd", "dcba", False, [0, 1, 2], [0, 1, 2], "keeps its labels.*class_to_idx"),
+        ("abcd", "db", False, [0, 1], [0, 1], "keeps its labels.*class_to_idx"),
+        ("abcd", "abcde", False, [0, 3], [0, 3], "keeps its labels.*class_to_idx"),
+        # These have the training set's numbers already.
+        ("abcd", "acd", False, [0, 2, 3], [0, 2, 3], "keeps its labels.*class_to_idx"),
+        ("abcd", "acd", True, [0, 2, 3], [0, 2, 3], "keeps its labels.*class_to_idx"),
+        ([2, 0, 3, 1], [2, 0, 1], False, [2, 0, 1], [2, 0, 1], "keeps its labels"),
+        ("ab", "AB", True, [0, 1], [0, 1], "keeps its labels: A, B must mean the same"),
+        ("abcd", "ab", True, [0, 1], [0, 1], "^$"),
+        ("abcd", "abcd", False, [3, 1], [3, 1], "^$"),
+    ],
+)
+def test_labels_are_only_renumbered_on_evidence(
+    ours, theirs, stated, labels, expected, words, caplog
+):
+    sets = labeled([0], ours, stated=stated), labeled(labels, theirs, stated=stated)
+    assert validated(*sets) == expected
+    assert re.search(words, caplog.text)
+
+
+def test_the_same_class_to_idx_settles_it(caplog):
+    numbers = {"a": 0, "b": 1, "c": 2}
+    sets = (labeled([0, 1], names, class_to_idx=numbers) for names in ("abc", "bc"))
+    assert validated(*sets) == [0, 1] and not caplog.text
+
+
+def test_the_evidence_about_a_subset_comes_from_the_whole_set():
+    train = Subset(labeled([0], "abcd"), [0])
+    assert validated(train, Subset(labeled([0, 1, 2], "acd"), [2, 1])) == [3, 2]
+    assert validated(train, Subset(labeled([0, 2, 3], "acd"), [1])) == [2]
+
+
+def test_a_target_transform_keeps_the_labels(caplog):
+    validation = labeled([0, 1, 2], "abd", stated=True, target_transform=int)
+    assert validated(labeled([0], "abcd", stated=True), validation) == [0, 1, 2]
+    assert "target_transform must" in caplog.text
+
+
+@pytest.mark.parametrize("theirs", ["ade", "abcde"])
+def test_a_class_without_an_output_is_refused(theirs):
+    validation = labeled(range(len(theirs)), theirs, stated=True)
+    with pytest.raises(UserError, match="validation set has the classes e, which"):
+        validated(labeled([0], "abcd", stated=True), validation)
+
+
+def test_a_distributed_sampler_that_also_selects_gets_a_warning(caplog):
+    assert samples_of(sampler=distributed(num_samples=2)) == [*range(20)]
+    assert "gives the workers only 8: to use a part" in caplog.text
+
+
+def test_a_collate_fn_may_name_and_order_the_tensors():
+    def collate(items):
+        inputs, targets = torch_data.default_collate(items)
+        return {"y": targets, "x": inputs}
+
+    assert samples_of(collate_fn=collate) == [*range(20)]
 
 
 def test_data_sets_without_items_by_index():

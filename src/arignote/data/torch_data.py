@@ -2,28 +2,84 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset, Subset, default_collate, default_convert
 
-from arignote.base.errors import DataError, UserError, shorten
-from arignote.base.log import ONCE, logger
+from arignote.base.errors import DataError, UserError
 from arignote.data.base import Batch, Dataset, DictBatch, Split, as_batch, tensors_in
+from arignote.data.class_numbers import classes_of, renumbering
 from arignote.data.draws import (
     global_generators_restored,
     sample_bits,
     seed_global_generators,
 )
 from arignote.data.sharding import Indices
-from arignote.data.torch_samplers import selected
+from arignote.data.torch_samplers import drops_last, selected, selects_others
 
 _IGNORED = -100
 """`ignore_index` of torch's cross entropy."""
 _TRIED_BATCHES, _TRIED_ITEMS = 8, 4
 """A `collate_fn` is compared with our own stacking on so many batches of so many items."""
+_only_validates = ContextVar("only_validates", default=False)
+
+
+@contextmanager
+def only_for_validation() -> Iterator[None]:
+    """Let a `TorchData` that is made in this block accept any training loader."""
+    token = _only_validates.set(True)
+    try:
+        yield
+    finally:
+        _only_validates.reset(token)
+
+
+def follows_drop_last(dataset: Dataset) -> bool:
+    """Return whether the user's training loader leaves out a last batch that is not full."""
+    return isinstance(dataset, TorchData) and getattr(dataset, "_drops_last", False)
+
+
+def selections(dataset: Dataset) -> dict[Split, tuple[DataLoader[Any], Subset[Any]]]:
+    """Return the user's loaders whose samplers select samples, each with these samples."""
+    return getattr(dataset, "_selections", {})
+
+
+def ignore_sampler(dataset: Any, split: Split) -> None:
+    """Let a `TorchData` have all samples of a split, whatever its sampler has selected."""
+    if split in selections(dataset):
+        dataset._splits[split] = dataset._selections.pop(split)[1].dataset
+        dataset.train_size, dataset.validation_size = map(len, dataset._splits.values())
+    dataset._ignored_samplers.append(split)
+    notes = (note for note in dataset.reading.notes if f"the {split} set" not in note)
+    dataset.reading = replace(dataset.reading, notes=tuple(notes))
+
+
+def outdated_samplers(dataset: Dataset, epoch: int) -> Iterator[str]:
+    """Yield a warning for each sampler that we took for a fixed subset, and that has changed."""
+    for split, (loader, subset) in selections(dataset).items():
+        if selects_others(loader, subset, epoch):
+            yield (
+                f"the sampler of the {split} set now selects other samples, but the run keeps its "
+                f"first {len(subset):,}: to use all, give TorchData the loader's dataset"
+            )
+
+
+def checksum_of_subsets(dataset: Dataset) -> int:
+    """Return a checksum of the indices that a user's Subsets or samplers select."""
+    splits = getattr(dataset, "_splits", {}) if isinstance(dataset, TorchData) else {}
+    checksum = 0
+    for subset in (one for one in splits.values() if type(one) is Subset):
+        # A Subset may also select by keys.
+        with suppress(TypeError, ValueError):
+            checksum = zlib.crc32(np.asarray(subset.indices, np.int64).tobytes(), checksum)
+    return checksum
 
 
 class TorchData(Dataset):
@@ -33,7 +89,8 @@ class TorchData(Dataset):
     class number, or floats (regression; then there are no classes). Floats, and bytes and booleans
     of inputs, become float32, other whole numbers int64. The global generators of torch (on the
     CPU), NumPy and `random` are seeded for each item by (seed, epoch, index), in validation by
-    index alone, and restored afterwards. A `DataLoader` stands for the samples that it selects.
+    index alone, and restored afterwards. A `DataLoader` stands for the samples that it selects,
+    and the training follows its `drop_last`.
 
     An input may also be a dict of these, and an item a dict whose target is `labels` or `label`.
     Lists in a dict become tensors, its booleans stay booleans, and its texts are left out.
@@ -50,14 +107,21 @@ class TorchData(Dataset):
                 set has classes that the training set lacks.
             DataError: a data set is empty, or its first item is not of the form.
         """
+        if _only_validates.get() and isinstance(train, DataLoader):
+            # The model's `build` may read the size of the training set.
+            with suppress(UserError):
+                train = _map_style("train", train)
+            train = train.dataset if isinstance(train, DataLoader) else train
+        self._drops_last = isinstance(train, DataLoader) and drops_last(train)
         self._splits: dict[Split, Any] = {
             "train": _map_style("train", train),
             "validation": _map_style("validation", validation),
         }
         self.train_size, self.validation_size = map(len, self._splits.values())
         names = () if isinstance(classes, (str, int)) else tuple(classes)
-        self.classes = tuple(map(str, names or _classes_of(_whole(self._splits["train"]))))
-        self._numbers = _numbers_in_training(*map(_whole, self._splits.values()))
+        ours, theirs = map(_whole, self._splits.values())
+        self.classes = tuple(map(str, names or classes_of(ours)))
+        self._numbers = renumbering(ours, theirs, len(self.classes), lambda: _labels_in(theirs))
         first = self.train_batch(np.zeros(1, np.int64), seed=0, epoch=0)
         if not (self.classes or first.targets.is_floating_point() or isinstance(first, DictBatch)):
             raise UserError(
@@ -65,9 +129,17 @@ class TorchData(Dataset):
                 'classes=["cat", "dog"] or classes=range(10)'
             )
         self.sample_shape = tuple(tensors_in(first.inputs)[0].shape[1:])
+        self._selections: dict[Split, tuple[DataLoader[Any], Subset[Any]]] = {}
+        self._ignored_samplers: list[Split] = []
         for split, given in zip(self._splits, (train, validation), strict=True):
             if isinstance(given, DataLoader):
                 self._check_collate_fn(split, given)
+                if (taken := self._splits[split]) is not given.dataset:
+                    self._selections[split] = given, taken
+                    self.reading = self.reading.noting(
+                        f"the sampler of the {split} set selects {len(taken):,} of "
+                        f"{len(taken.dataset):,}"
+                    )
 
     def _check_collate_fn(self, split: Split, loader: DataLoader[Any]) -> None:
         """Raise a UserError unless it only stacks the items, since we do that ourselves."""
@@ -125,8 +197,9 @@ class TorchData(Dataset):
                 f"images, add ToTensor() to the transform; pad texts to one length): {reason}"
             ) from None
         if split == "validation" and self._numbers and not targets.is_floating_point():
-            known = (targets >= 0) & (targets < len(self._numbers))
-            targets[known] = torch.tensor(self._numbers, device=targets.device)[targets[known]]
+            own = targets.clone()
+            for label in self._numbers.keys() & own.unique().tolist():
+                targets[own == label] = self._numbers[label]
         if self.classes and targets.ndim == 1 and not targets.is_floating_point():
             wrong = ((targets < 0) | (targets >= len(self.classes))) & (targets != _IGNORED)
             if wrong.any():
@@ -142,50 +215,38 @@ def _whole(dataset: Any) -> Any:
     return _whole(dataset.dataset) if type(dataset) is Subset else dataset
 
 
-def _classes_of(dataset: Any) -> list[str]:
-    """Some data sets have only the number of their classes under this name."""
-    classes = getattr(dataset, "classes", ())
-    return [*map(str, classes)] if isinstance(classes, Iterable) else []
-
-
-def _numbers_in_training(train: Any, validation: Any) -> list[int]:
-    """Return the training set's number for each class of the validation set; none if they agree.
-
-    Raises:
-        UserError: the training set lacks one.
-    """
-    ours, theirs = _classes_of(train), _classes_of(validation)
-    numbering = [getattr(each, "class_to_idx", None) for each in (train, validation)]
-    if not ours or theirs == ours[: len(theirs)] or (numbering[0] and numbering[0] == numbering[1]):
-        return []
-    if getattr(validation, "target_transform", None) is not None:
-        logger.warning(
-            "the classes of the validation set differ from those of the training set, so its "
-            "target_transform must give them the training set's numbers",
-            extra=ONCE,
-        )
-        return []
-    if unknown := [name for name in theirs if name not in ours]:
-        raise UserError(
-            f"TorchData: the validation set has the classes {shorten(unknown)}, which the training "
-            "set lacks: remove them, or give both sets the same names"
-        )
-    return [ours.index(name) for name in theirs]
+def _labels_in(dataset: Any) -> set[int]:
+    """Return the targets of a data set that are whole numbers."""
+    reader = getattr(type(dataset).__getitem__, "__module__", "")
+    if reader == "torchvision.datasets.folder":
+        # This saves decoding every picture.
+        return {int(label) for _, label in dataset.samples}
+    labels: set[int] = set()
+    with global_generators_restored():
+        for index in range(len(dataset)):
+            seed_global_generators(index)
+            # A Subset may leave a broken item out. Otherwise it is reported when its turn comes.
+            with suppress(Exception):
+                targets = as_batch(_collated([dataset[index]])).targets
+                labels.update(() if targets.is_floating_point() else targets.unique().tolist())
+    return labels
 
 
 def _only_stacks(collate: Any, items: list[Any]) -> bool:
+    """The model gets a `Batch` anyway, so the names and the order of the tensors do not matter."""
     try:
-        ours, theirs = as_batch(_collated(items)), as_batch(collate(items))
+        own, other = tensors_in(_collated(items)), tensors_in(collate(items))
     except (TypeError, ValueError, RuntimeError, AttributeError, KeyError):
         return False
-    inputs: Any = theirs.inputs
-    if isinstance(ours, DictBatch) and isinstance(inputs, dict):
-        inputs = [inputs.get(key) for key in ours.inputs]
-    own, other = tensors_in([ours.inputs, ours.targets]), tensors_in([inputs, theirs.targets])
-    return len(own) == len(other) and all(
-        first.shape == second.shape and first.allclose(second.to(first), 0, 0, equal_nan=True)
-        for first, second in zip(map(_as_numbers, own), other, strict=True)
-    )
+    for first in map(_as_numbers, own):
+        is_same = [
+            first.shape == second.shape and first.allclose(second.to(first), 0, 0, equal_nan=True)
+            for second in other
+        ]
+        if not any(is_same):
+            return False
+        del other[is_same.index(True)]
+    return not other
 
 
 def _as_numbers(tensor: torch.Tensor, *, bytes_are_numbers: bool = True) -> torch.Tensor:

@@ -12,6 +12,7 @@ from torch.utils.data import (
     DataLoader,
     RandomSampler,
     SequentialSampler,
+    Subset,
     WeightedRandomSampler,
 )
 
@@ -23,6 +24,8 @@ from arignote.data.sharding import Indices
 _PASSES = 8
 """A sampler that gives the same samples in so many epochs selects a fixed subset."""
 _NEARLY_ALL = 0.9
+_ALL_DRAWN = 0.995
+"""Even draws miss fewer of the samples in `_PASSES` epochs."""
 _MOST_REPEATS = 1000
 """A sampler that claims to be so many times as long as its data set is endless."""
 
@@ -39,16 +42,14 @@ def selected(split: str, loader: DataLoader[Any], size: int) -> list[int] | None
     if _divides_among_workers(sampler):
         if getattr(sampler, "weights", None) is None:
             indices = list(range(min(size, len(getattr(sampler, "dataset", range(size))))))
+            if sampler is loader.sampler and loader.batch_size and isinstance(sampler, Sized):
+                _warn_of_fewer(split, sampler, len(indices))
     elif _draws_evenly(sampler):
         indices = list(range(_population(sampler)))
         if getattr(sampler, "replacement", False) or len(sampler) != len(indices):
-            logger.warning(
-                f"TorchData uses each sample of the {split} set once in an epoch, although its "
-                f"DataLoader draws {len(sampler):,} at random",
-                extra=ONCE,
-            )
+            _warn_of_draws(split, len(sampler))
     elif not isinstance(sampler, WeightedRandomSampler):
-        indices = _fixed_subset(sampler, size)
+        indices = _fixed_subset(split, sampler, size)
     if indices is None:
         raise UserError(
             f"TorchData: the DataLoader of the {split} set has a {type(sampler).__name__}, but "
@@ -56,6 +57,34 @@ def selected(split: str, loader: DataLoader[Any], size: int) -> list[int] | None
             "seeded indices, which may repeat, or weight the classes in the model's loss"
         )
     return None if indices == list(range(size)) else indices
+
+
+def _warn_of_fewer(split: str, sampler: Any, size: int) -> None:
+    """A sampler that divides may also select, but we only see this worker's part of its choice."""
+    if (taken := len(sampler) * sampler.num_replicas) < _NEARLY_ALL * size - sampler.num_replicas:
+        logger.warning(
+            f"TorchData uses all {size:,} samples of the {split} set, although its "
+            f"{type(sampler).__name__} gives the workers only {taken:,}: to use a part, give "
+            "Subset(dataset, indices)",
+            extra=ONCE,
+        )
+
+
+def selects_others(loader: DataLoader[Any], subset: Subset[Any], epoch: int) -> bool:
+    """Return whether a loader now selects samples beyond those that it selected at first."""
+    sampler = _undivided(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
+    with global_generators_restored():
+        now = _epoch(sampler, epoch, len(subset.dataset))  # type: ignore[arg-type]
+    return not np.isin(now, subset.indices).all()
+
+
+def drops_last(loader: DataLoader[Any]) -> bool:
+    """Return whether a loader leaves out a last batch that is not full."""
+    # Without a batch size, the sampler may give whole batches. DistributedSampler's option of this
+    # name is about the samples that the workers cannot share evenly.
+    batches = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+    makes_batches = loader.batch_sampler is not None or isinstance(batches, BatchSampler)
+    return makes_batches and bool(getattr(batches, "drop_last", False))
 
 
 def _undivided(sampler: Any) -> Any:
@@ -86,8 +115,11 @@ def _population(sampler: Any) -> int:
     return len(sampler.weights if is_weighted else sampler.data_source)
 
 
-def _fixed_subset(sampler: Any, size: int) -> list[int] | None:
-    """Return the sorted indices that a sampler gives in every epoch; None if they change."""
+def _fixed_subset(split: str, sampler: Any, size: int) -> list[int] | None:
+    """Return the sorted indices that a sampler gives in every epoch; None if they change.
+
+    One that draws evenly from all samples stands for all.
+    """
     with global_generators_restored():
         epochs = [_epoch(sampler, number, size) for number in range(_PASSES)]
     if all(np.array_equal(indices, epochs[0]) for indices in epochs):
@@ -96,7 +128,21 @@ def _fixed_subset(sampler: Any, size: int) -> list[int] | None:
     seen = np.unique(np.concatenate(epochs))
     if all(len(np.unique(some)) == len(some) >= _NEARLY_ALL * len(seen) for some in epochs):
         return list(map(int, seen))
+    # Even draws give counts whose variance is their mean. We allow five standard errors more.
+    counts = np.unique(np.concatenate(epochs), return_counts=True)[1]
+    is_even = counts.var() < counts.mean() * (1 + 5 * (2 / size) ** 0.5)
+    if is_even and len(seen) >= _ALL_DRAWN * size:
+        _warn_of_draws(split, len(epochs[0]))
+        return list(range(size))
     return None
+
+
+def _warn_of_draws(split: str, count: int) -> None:
+    logger.warning(
+        f"TorchData uses each sample of the {split} set once in an epoch, although its "
+        f"DataLoader draws {count:,} at random",
+        extra=ONCE,
+    )
 
 
 def _epoch(sampler: Any, number: int, size: int) -> Indices:

@@ -184,6 +184,7 @@ class Pool:
             {
                 "settings": settings.model_dump(),
                 "own_data": own_data,
+                "ignored_samplers": getattr(dataset, "_ignored_samplers", []),
                 "statistics": dataset.statistics if isinstance(dataset, ImageDataset) else None,
                 "arrays": self._types,
                 "worker": worker,

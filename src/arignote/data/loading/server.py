@@ -98,6 +98,10 @@ def _open(given: Message) -> Dataset:
         # Data sets that draw random numbers must draw the same ones as in the worker.
         seed_build(settings.run.seed)
     dataset = opened()
+    for split in given["ignored_samplers"]:
+        from arignote.data.torch_data import ignore_sampler
+
+        ignore_sampler(dataset, split)
     if isinstance(dataset, images.ImageDataset):
         dataset.statistics = given["statistics"]
     return fed_dataset(dataset, settings)

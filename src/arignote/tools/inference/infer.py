@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from arignote.base.errors import DataError, UserError
+from arignote.base.log import collected_warnings
 from arignote.comm.serial import SerialCommunicator
 from arignote.config.data_spec import read_like, reader_of
 from arignote.data.card import DataCard
@@ -21,6 +22,7 @@ from arignote.data.images import normalize
 from arignote.data.labels import clean_name
 from arignote.data.pixels import Pixels
 from arignote.data.text import decode, encode
+from arignote.data.torch_data import only_for_validation
 from arignote.data.words import NAMES, encode_words, word_numbers
 from arignote.engine.checkpoints import fitting_weights
 from arignote.exchange.exchange import open_exchange
@@ -50,7 +52,8 @@ def evaluate(run: str, checkpoint: str, data: str | None = None) -> dict[str, An
     settings = saved.settings.model_copy(update=changed)
     comm = SerialCommunicator()
     route = open_exchange("allreduce:fp32", comm).route
-    task = TorchTask(saved.model_type(), settings, comm, route, device_here(settings))
+    with only_for_validation(), collected_warnings() as warnings:
+        task = TorchTask(saved.model_type(), settings, comm, route, device_here(settings))
     card = DataCard.of(task.dataset)
     _refuse_other_data(settings.run.data or "the data", card, saved.card)
     if card.pixel_levels and saved.card.pixel_levels not in ((), card.pixel_levels):
@@ -71,6 +74,7 @@ def evaluate(run: str, checkpoint: str, data: str | None = None) -> dict[str, An
     metrics, samples = validated
     return {
         **saved.origin(),
+        "warnings": [*saved.warnings, *warnings],
         "data": settings.run.data,
         "samples": samples,
         "metrics": {name: value for name, value in metrics.items() if math.isfinite(value)},

@@ -1,0 +1,96 @@
+"""Decide whether a user's validation set gives its classes other numbers than the training set.
+
+A `class_to_idx` states a numbering. A list of `classes` does not, since it may only say which
+labels occur. So labels change only on evidence, and a line always says that they do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from numbers import Integral
+from typing import Any
+
+from arignote.base.errors import UserError, shorten
+from arignote.base.log import ONCE, logger
+
+_REMEDY = "if each set numbers its classes itself, give both a class_to_idx from name to label"
+
+
+def classes_of(dataset: Any) -> list[str]:
+    """Return the names of the classes. Some data sets have only their number under this name."""
+    classes = getattr(dataset, "classes", ())
+    return [*map(str, classes)] if isinstance(classes, Iterable) else []
+
+
+def renumbering(
+    train: Any, validation: Any, count: int, find_labels: Callable[[], set[int]]
+) -> dict[int, int]:
+    """Return the training set's number for each label of the validation set that must change.
+
+    Args:
+        count: the number of classes; a higher label marks something else, such as a mask's border.
+        find_labels: returns the labels in the validation set, for which it may read every item.
+
+    Raises:
+        UserError: the validation set has samples of a class for which the model has no output.
+    """
+    ours, theirs = _stated(train), _stated(validation)
+    is_stated = bool(ours and theirs)
+    if not is_stated:
+        ours, theirs = _listed(train), _listed(validation)
+    if not ours or theirs.items() <= ours.items():
+        return {}
+    if getattr(validation, "target_transform", None) is not None:
+        return _keep("its target_transform must give them the training set's numbers")
+    if not (is_stated or [name for name in ours if name in theirs] == list(theirs)):
+        return _keep(_REMEDY)
+
+    count = max(count, max(ours.values()) + 1)
+    labels = find_labels()
+    changes = {own: ours[name] for name, own in theirs.items() if ours.get(name, own) != own}
+    unknown = {name: own for name, own in theirs.items() if name not in ours and own in labels}
+    if unknown and (changes or max(unknown.values()) >= count):
+        raise UserError(
+            f"TorchData: the validation set has the classes {shorten(list(unknown))}, which the "
+            "training set lacks: remove them, or give both sets the same names"
+        )
+    if unknown:
+        return _keep(f"{shorten(list(unknown))} must mean the same in the other set's class_to_idx")
+    if not changes:
+        return {}
+    labels = {label for label in labels if 0 <= label < count}
+    # With `labels.unique()` as the classes, each name is its own label.
+    are_names = not is_stated and {*map(str, labels)} == theirs.keys()
+    if not labels or are_names or not labels <= {*theirs.values()}:
+        return _keep("they do not follow its own classes, so give both the same class_to_idx")
+    name = next(name for name, own in theirs.items() if own in changes)
+    logger.warning(
+        "TorchData renumbers the labels of the validation set by the names of its classes, so "
+        f"{name} is {ours[name]} instead of {theirs[name]}; if they have the training set's "
+        "numbers already, give both sets the same class_to_idx",
+        extra=ONCE,
+    )
+    return changes
+
+
+def _stated(dataset: Any) -> dict[str, int]:
+    numbers = getattr(dataset, "class_to_idx", None)
+    if isinstance(numbers, Mapping) and all(isinstance(n, Integral) for n in numbers.values()):
+        return {str(name): int(number) for name, number in numbers.items()}
+    return {}
+
+
+def _listed(dataset: Any) -> dict[str, int]:
+    numbers: dict[str, int] = {}
+    for number, name in enumerate(classes_of(dataset)):
+        numbers.setdefault(name, number)
+    return numbers
+
+
+def _keep(advice: str) -> dict[int, int]:
+    logger.warning(
+        "the classes of the validation set differ from those of the training set, and TorchData "
+        f"keeps its labels: {advice}",
+        extra=ONCE,
+    )
+    return {}
