@@ -5,10 +5,10 @@ import time
 import pytest
 import torch
 from thread_communicator import run_threads, thread_comms
+from torch.utils.data import DataLoader, Subset
 
 from arignote import Model, TorchData
 from arignote.base.errors import DataError, UserError
-from arignote.trainer import opening
 from arignote.trainer.opening import open_on_all
 
 PAIRS = [(torch.tensor([float(number)]), number % 2) for number in range(20)]
@@ -39,12 +39,6 @@ class Own(Model):
         raise NotImplementedError
 
 
-@pytest.fixture(autouse=True)
-def without_other_tests(monkeypatch):
-    """Their files lie beside this one, and call collectives."""
-    monkeypatch.setattr(opening, "_file_with_collective", lambda model: "")
-
-
 def opened(data, hosts="aa"):
     """Return the warnings of worker 0; `data` gets the rank."""
 
@@ -67,18 +61,20 @@ def test_worker_0_goes_first_and_then_the_first_of_each_host():
         return TorchData(PAIRS, PAIRS, classes=range(2))
 
     assert opened(data, "aabbc") == []
-    assert [sorted(seen[:2]), sorted(seen[2:6]), sorted(seen[6:])] == [
-        [0, 0],
-        [2, 2, 4, 4],
-        [1, 1, 3, 3],
-    ]
+    begins, ends = (
+        {rank: place for place, rank in pairs}
+        for pairs in (reversed([*enumerate(seen)]), enumerate(seen))
+    )
+    for leader, follower in [(0, 1), (0, 2), (0, 4), (2, 3)]:
+        assert ends[leader] < begins[follower]
 
 
 @pytest.mark.parametrize(
     ("other", "line"),
     [
         ((PAIRS[1:], PAIRS, "xy"), "worker 1 on b has 19 training and 20 validation samples, but"),
-        ((PAIRS, PAIRS, "yx"), "worker 1 on b has the classes y, x, but worker 0 has x, y"),
+        ((PAIRS, PAIRS, "xz"), "worker 1 on b has the classes x, z, but worker 0 has x, y"),
+        ((PAIRS[::-1], PAIRS, "yx"), "worker 1 on b has the classes y, x, but worker 0 has x, y"),
     ],
 )
 def test_other_sizes_or_classes_are_refused(other, line):
@@ -99,6 +95,39 @@ def test_another_order_gets_a_warning(other):
     assert warning.startswith("data() gives worker 2 on b other samples than worker 0")
 
 
+def test_another_order_of_only_the_names_gets_a_warning():
+    (warning,) = opened(lambda rank: TorchData(PAIRS, PAIRS, classes=[*("yx" if rank else "xy")]))
+    assert warning.startswith("worker 1 on a has the classes y, x, but worker 0 has x, y")
+
+
+def test_a_subset_that_shards_equal_targets_by_rank_gets_a_warning():
+    train = sorted(PAIRS, key=lambda pair: pair[1])
+
+    def data(rank):
+        return TorchData(Subset(train, range(rank, 20, 2)), PAIRS, classes=range(2))
+
+    (warning,) = opened(data)
+    assert "data() must not shard by rank" in warning
+
+
+@pytest.mark.parametrize(
+    ("sampler", "size"),
+    [
+        (lambda rank: range(rank, 20, 2), 20),
+        (lambda rank: range(rank, 19, 2), 20),
+        (lambda rank: range(10), 10),
+    ],
+)
+def test_a_sampler_that_only_shards_by_rank_is_ignored(sampler, size):
+    sets = [
+        TorchData(DataLoader(PAIRS, sampler=sampler(rank)), PAIRS, classes=range(2))
+        for rank in range(2)
+    ]
+    warnings = opened(sets.__getitem__)
+    assert [one.train_size for one in sets] == [size, size]
+    assert ["ignores that sampler" in line for line in warnings] == [True] * (size == 20)
+
+
 def test_a_file_that_only_another_host_lacks_is_named_with_it():
     def data(rank):
         if rank:
@@ -106,7 +135,7 @@ def test_a_file_that_only_another_host_lacks_is_named_with_it():
         return TorchData(PAIRS, PAIRS, classes=range(2))
 
     with pytest.raises(UserError, match=r"^on host b, which needs its own .*: no file points.npy"):
-        opened(data, "ab")
+        opened(data, "abb")
 
 
 def test_a_long_download_is_no_timeout_and_gets_a_line(mpi_cli):
@@ -128,12 +157,60 @@ def test_a_long_download_is_no_timeout_and_gets_a_line(mpi_cli):
     ended = cli("train", "net.py:Net", "-n", "2")
     said = ended.err
     assert "worker 1: waiting for worker 0" in said and "at the opening of the data" in said
-    assert "UCX" not in ended.out + said
+    assert "in turns" in said and "call arignote.barrier() before that wait" in said
+    assert "UCX" not in ended.out + said and "need not wait" not in said
 
 
 def test_a_model_that_orders_its_workers_itself_is_not_held_up(cli):
     (cli.folder / "net.py").write_text(WAITS_ITSELF % "barrier")
-    assert "net.py calls a collective, so" in cli("train", "net.py:Net", "-n", "2").err
+    assert "data() waits for the other workers" in cli("train", "net.py:Net", "-n", "2").err
+
+
+IN_A_HELPER = """
+import os, time, arignote, torch
+
+class Net(arignote.Model):
+    defaults = {"train.steps": 1}
+
+    def data(self):
+        if not os.path.exists("downloaded"):
+            print("a download", flush=True)
+            time.sleep(1)
+            open("downloaded", "w").close()
+        from helper import meet
+        meet(arignote.rank(), arignote.size())
+        pairs = [(torch.zeros(1), 0), (torch.ones(1), 1)]
+        return arignote.TorchData(pairs * 4, pairs, classes=range(2))
+
+    def build(self):
+        return torch.nn.Linear(1, 2)
+"""
+MEETINGS = {
+    "gather": "from mpi4py import MPI; wait = MPI.COMM_WORLD.gather; wait(rank)",
+    "request": "from mpi4py import MPI; MPI.COMM_WORLD.Ibarrier().Wait()",
+    "torch": (
+        "import os, torch.distributed as dist; url = f'file://{os.getcwd()}/store'; "
+        "dist.init_process_group('gloo', url, rank=rank, world_size=size); dist.barrier()"
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("meeting", MEETINGS)
+def test_a_wait_in_a_helper_lets_the_others_in_after_one_download(mpi_cli, meeting):
+    (mpi_cli.folder / "net.py").write_text(IN_A_HELPER)
+    (mpi_cli.folder / "helper.py").write_text(f"def meet(rank, size):\n    {MEETINGS[meeting]}\n")
+    ended = mpi_cli("train", "net.py:Net", "-n", "3")
+    assert ended.out.count("a download") == 1 and "UCX" not in ended.out + ended.err
+    assert ended.err.count("data() waits for the other workers") == 1
+
+
+@pytest.mark.slow
+def test_a_collective_that_data_does_not_call_leaves_the_turns(cli):
+    (cli.folder / "net.py").write_text(IN_A_HELPER + "\ndef unused():\n    arignote.barrier()\n")
+    (cli.folder / "helper.py").write_text("def meet(rank, size):\n    pass\n")
+    ended = cli("train", "net.py:Net", "-n", "2")
+    assert ended.out.count("a download") == 1 and "need not wait" not in ended.err
 
 
 def test_a_loader_may_ask_for_its_rank_and_call_a_barrier(cli):

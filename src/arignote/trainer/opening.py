@@ -1,43 +1,40 @@
 """Open a model's data set on all workers, and check that they have the same one.
 
 A user's `data()` may download or convert files, which only one worker on each disk must do. So
-worker 0 calls it first, then the first worker of each other host, and then the rest.
+worker 0 calls it first, then the first worker of each other host, and then the rest. A
+collective in it ends a turn early (`comm/turns.py`).
 """
 
 from __future__ import annotations
 
-import inspect
 import math
-import re
-import site
-import sys
-import sysconfig
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 
 from arignote.base.errors import UserError, shorten
-from arignote.base.log import ONCE, logger
+from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.comm.diagnosis import ANSWER_AFTER_SECONDS
+from arignote.comm.turns import Turns
 from arignote.config.data_spec import parse_data_spec
 from arignote.config.registry import DATA
 from arignote.data.base import Dataset, as_batch, tensors_in
+from arignote.data.torch_data import checksum_of_subsets, ignore_sampler, selections
 from arignote.models.base import Model
 from arignote.trainer.other_hosts import reading_own_files
 
 _WHAT = "the opening of the data"
 _LINE_SECONDS = 3.0
 _NAP_SECONDS = 0.005
-_COLLECTIVE = re.compile(
-    r"^[^#\n]*\b(barrier|bcast|broadcast_object\w*|all_?gather\w*|all_?reduce|init_process_group"
-    r"|arignote\.(device|load|save)|(comm\w*|world)\.(gather|scatter|reduce|send|recv|split)\w*)\(",
-    re.IGNORECASE | re.MULTILINE,
+_ADVICE = (
+    "the workers call data() in turns, so if it waits for another worker's files, and not for a "
+    "download, call arignote.barrier() before that wait"
 )
 _COMPARED_SAMPLES = 8
 _TOLERANCE = 1e-3
@@ -58,23 +55,23 @@ def open_on_all(
         with reading_own_files(comm, _WHAT):
             dataset = data()
         _compare_sizes(dataset, comm)
-        return dataset, []
-    # In turns, a collective in `data()` would never end. Such a model orders its workers itself.
-    file = max(comm.allgather_object(_file_with_collective(model), "the model's data()"))
-    if file:
-        logger.warning(
-            f"{file} calls a collective, so all workers open the data at once", extra=ONCE
-        )
-    turn = 0 if file or comm.rank == 0 else 1 if comm.local_rank == 0 else 2
+        return dataset, list(_other_classes(dataset, comm, has_same_samples=False))
+    turns = Turns(comm, _WHAT)
     with _without_deadline(comm):
-        for number in range(3):
-            with reading_own_files(comm, _WHAT):
-                if number == turn:
-                    dataset = data()
+        leader_waits = turns.wait()
+        if leader_waits and comm.rank == 1:
+            logger.warning("data() waits for the other workers, so they need not wait for its end")
+        # A leader that waits inside `data()` would never hear of an error.
+        with reading_own_files(comm, _WHAT, alone=leader_waits), turns.leading():
+            dataset = data()
+        turns.close()
     # Answer those who have asked meanwhile, because UCX warns at the end about unread messages.
     comm.still_waiting(_WHAT, time.monotonic() - ANSWER_AFTER_SECONDS)
+    joined = list(_join_shards(dataset, comm))
     _compare_sizes(dataset, comm)
-    return dataset, list(_other_samples(dataset, comm))
+    samples = list(_other_samples(dataset, comm))
+    classes = _other_classes(dataset, comm, has_same_samples=not samples)
+    return dataset, [*joined, *samples, *classes]
 
 
 def _is_ours(model: Model) -> bool:
@@ -85,56 +82,71 @@ def _is_ours(model: Model) -> bool:
     return not data or parse_data_spec(data).name in DATA
 
 
-def _file_with_collective(model: Model) -> str:
-    """Return an imported file of the user's, in or below the model's folder, with such a call."""
-    data = inspect.unwrap(type(model).data)
-    is_own = not data.__module__.startswith("arignote.")
-    folder = Path(inspect.getfile(data)).parent if is_own else Path.cwd()
-    paths = sysconfig.get_paths()
-    places = paths["stdlib"], paths["purelib"], paths["platlib"], site.getusersitepackages()
-    # The model itself may be an installed package.
-    installed = tuple(path for path in places if not folder.is_relative_to(path))
-    for name, module in list(sys.modules.items()):
-        file = getattr(module, "__dict__", {}).get("__file__")
-        if not isinstance(file, str) or name.partition(".")[0] == "arignote":
-            continue
-        is_installed = file.startswith(installed)
-        path = Path(file)
-        if path.suffix == ".py" and not is_installed and path.is_relative_to(folder):
-            with suppress(OSError):
-                if _COLLECTIVE.search(path.read_text(errors="replace")):
-                    return path.name
-    return ""
-
-
 @contextmanager
 def _without_deadline(comm: Communicator) -> Iterator[None]:
     """Let waits last as long as a download does, and say early for whom they are."""
     before = comm.timeout_seconds, comm.long_wait_seconds, comm.nap_seconds
     comm.timeout_seconds, comm.long_wait_seconds = threading.TIMEOUT_MAX, _LINE_SECONDS
-    comm.nap_seconds = _NAP_SECONDS
+    comm.nap_seconds, comm.long_wait_advice = _NAP_SECONDS, _ADVICE
     try:
         yield
     finally:
         comm.timeout_seconds, comm.long_wait_seconds, comm.nap_seconds = before
+        comm.long_wait_advice = ""
+
+
+def _join_shards(dataset: Dataset, comm: Communicator) -> Iterator[str]:
+    """Ignore each sampler that only divides its set among the workers, and yield a line for it."""
+    what = "the comparison of the samplers"
+    for split in ("train", "validation"):
+        _, subset = selections(dataset).get(split, (None, None))
+        own = [0, 0] if subset is None else [len(subset), len(subset.dataset)]  # type: ignore[arg-type]
+        counts, sizes = zip(*comm.allgather_object(own, what), strict=True)
+        # Shards may be cut or padded to one length.
+        if len(set(sizes)) > 1 or subset is None or abs(sum(counts) - sizes[0]) >= comm.size:
+            continue
+        holders = torch.zeros(sizes[0])
+        holders[list(subset.indices)] = 1
+        comm.allreduce_(holders, what)
+        if sizes[0] - holders.count_nonzero() < min(comm.size, *counts):
+            ignore_sampler(dataset, split)
+            yield (
+                f"the sampler of the {split} set shards it by rank, which Arignote does itself, so "
+                "the run ignores that sampler"
+            )
 
 
 def _compare_sizes(dataset: Dataset, comm: Communicator) -> None:
     sizes = f"{dataset.train_size:,} training and {dataset.validation_size:,} validation samples"
+    first, *others = comm.allgather_object(sizes, "the comparison of the data")
+    for peer, its in zip(comm.peers[1:], others, strict=True):
+        if its != first:
+            raise UserError(
+                f"worker {peer.rank} on {peer.host} has {its}, but worker 0 has {first}: give "
+                "every worker the whole data set, which Arignote divides itself"
+            )
+
+
+def _other_classes(
+    dataset: Dataset, comm: Communicator, *, has_same_samples: bool
+) -> Iterator[str]:
+    """Yield a warning if only the order of the names differs, as that of a `set` does.
+
+    Raises:
+        UserError: the names differ otherwise, or the labels may differ with them.
+    """
     classes = [*map(str, getattr(dataset, "classes", ()))]
-    first, *others = comm.allgather_object([sizes, classes], "the comparison of the data")
-    for peer, (its_sizes, its_classes) in zip(comm.peers[1:], others, strict=True):
-        who = f"worker {peer.rank} on {peer.host}"
-        if its_sizes != first[0]:
-            raise UserError(
-                f"{who} has {its_sizes}, but worker 0 has {first[0]}: give every worker the whole "
-                "data set, which Arignote divides itself"
-            )
-        if its_classes != first[1]:
-            raise UserError(
-                f"{who} has the classes {shorten(its_classes)}, but worker 0 has "
-                f"{shorten(first[1])}: give every worker the same ones, and sort them"
-            )
+    first, *others = comm.allgather_object(classes, "the comparison of the classes")
+    pairs = zip(comm.peers[1:], others, strict=True)
+    lines = [
+        f"worker {peer.rank} on {peer.host} has the classes {shorten(its)}, but worker 0 has "
+        f"{shorten(first)}: give every worker the same ones, and sort them"
+        for peer, its in pairs
+        if its != first
+    ]
+    if lines and not (has_same_samples and all(sorted(its) == sorted(first) for its in others)):
+        raise UserError(lines[0])
+    yield from lines[:1]
 
 
 def _other_samples(dataset: Dataset, comm: Communicator) -> Iterator[str]:
@@ -145,7 +157,8 @@ def _other_samples(dataset: Dataset, comm: Communicator) -> Iterator[str]:
         if not all(math.isclose(*pair, rel_tol=_TOLERANCE, abs_tol=_TOLERANCE) for pair in pairs):
             yield (
                 f"data() gives worker {peer.rank} on {peer.host} other samples than worker 0, so "
-                "the training may repeat some, or see those of the validation: use the same files, "
+                "the training may repeat some, or see those of the validation: data() must not "
+                "shard by rank, since Arignote divides the samples; also use the same files, "
                 "sort lists of files and sets, and seed what is random"
             )
             return
@@ -161,7 +174,9 @@ def _sums(dataset: Dataset) -> list[float]:
         for index in _some_indices(dataset.validation_size):
             batch = as_batch(dataset.validation_batch(index))
             tensors += tensors_in([batch.inputs, batch.targets])
-    return [float(tensor.double().nan_to_num(0, 0, 0).abs().sum()) for tensor in tensors]
+    sums = [float(tensor.double().nan_to_num(0, 0, 0).abs().sum()) for tensor in tensors]
+    # Two shards of sorted data have the same targets. Single bytes are not close unless equal.
+    return [*checksum_of_subsets(dataset).to_bytes(4, "little"), *sums]
 
 
 def _some_indices(size: int) -> Any:
