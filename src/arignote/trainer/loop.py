@@ -134,6 +134,9 @@ class Trainer:
         """Train to the end of the current epoch; return whether a worker was asked to stop."""
         position, stopped = self.position, False
         left = self.task.start_epoch(position.epoch, position.consumed)
+        if not left:
+            # A run that was resumed with a larger batch may have no full one left.
+            position.consumed = self.task.train_size
         while left and not stopped and not self._is_done():
             steps, stopped = self.scheduler.run(min(left, self._steps_to_next_stop()), self._train)
             left -= steps
@@ -176,7 +179,7 @@ class Trainer:
         else:
             task.begin_turns(position.epoch, consumed)
             recorder.end("calc")
-            step_input = logical.compute(gradient, task.after(consumed, 1) - consumed)
+            step_input = logical.compute(gradient, task.samples_at(consumed))
         result = self.engine.step(task.replica, replace(step_input, epoch=position.epoch))
         total = position.epoch * task.train_size + task.after(consumed, 1)
 

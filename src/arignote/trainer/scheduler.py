@@ -7,6 +7,7 @@ the samples and learning rates are the same, but a slow worker processes fewer p
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import TypeAlias
@@ -14,7 +15,7 @@ from typing import TypeAlias
 from arignote.comm.base import Communicator
 from arignote.comm.counter import open_counter
 from arignote.config.settings import Settings
-from arignote.config.shares import Shares, counts_like, own_slice
+from arignote.config.shares import Shares, counts_like, divide, own_slice
 from arignote.data.loading.pool import SampleRequest
 from arignote.data.sharding import (
     Indices,
@@ -144,12 +145,24 @@ class Sampler:
         self.balance = Balance(comm) if settings.train.balance and logical is None else None
         self.counts: tuple[int, ...] = ()
         """With shares, each worker's samples in a full step."""
+        self.drops_last = False
+        """Whether an epoch leaves out a last step that is not full, unless it has no other."""
         self._lines = []
         # A run's settings also serve one process that evaluates it.
         if settings.train.shares and comm.size > 1:
             shares = Shares.parse(settings.train.shares, comm.size)
             self.counts = shares.counts(self.global_batch_size)
             self._lines.append(shares.describe(self.counts))
+
+    @property
+    def _has_only_full_steps(self) -> bool:
+        return self.drops_last and self._train_size >= self._step
+
+    @property
+    def epoch_size(self) -> int:
+        """The position at the end of an epoch, which is the number of its samples."""
+        size = self._train_size
+        return size - size % self._step if self._has_only_full_steps else size
 
     @property
     def max_samples(self) -> int:
@@ -173,11 +186,36 @@ class Sampler:
 
     def steps_left(self, consumed: int) -> int:
         """Steps until the end of the epoch."""
-        return -(-(self._train_size - consumed) // self._step)
+        left = self._train_size - consumed
+        return left // self._step if self._has_only_full_steps else -(-left // self._step)
 
     def after(self, consumed: int, steps: int) -> int:
         """The position `steps` steps after `consumed`, at most the end of the epoch."""
-        return min(consumed + steps * self._step, self._train_size)
+        position = consumed + steps * self._step
+        return position if self.steps_left(position) > 0 else self.epoch_size
+
+    def samples_at(self, consumed: int) -> int:
+        """The samples of all workers in the step at `consumed`."""
+        return min(self._step, self._train_size - consumed)
+
+    def batch_size_without_single_samples(self) -> int | None:
+        """Return the nearest other batch size with which no worker gets only one sample."""
+        asked, workers, size = self._settings.train.batch_size, self._workers, self._train_size
+        ratio = [1.0] * workers
+        if self.counts:
+            ratio = list(Shares.parse(self._settings.train.shares, workers).ratio)
+        # The balance may leave a worker only its least share.
+        least = 2 if self.balance is None else math.ceil(2 / _MIN_SHARE) + 2
+
+        def works(batch_size: int) -> bool:
+            step = min(batch_size * workers, size)
+            full = divide(step, ratio)
+            last = 0 if self.drops_last else size % step
+            return min(full) >= least and (not last or min(counts_like(full, last)) >= least)
+
+        # A smaller one comes first, because it surely fits into the memory.
+        sizes = (asked + sign * distance for distance in range(1, size) for sign in (-1, 1))
+        return next((one for one in sizes if one > 0 and works(one)), None)
 
     def order(self, epoch: int) -> Indices:
         """The indices of all training samples, in the order of the epoch."""
@@ -214,7 +252,7 @@ class Sampler:
                 if len(indices := self.indices(epoch, consumed, each)):
                     yield SampleRequest("train", epoch, indices)
             consumed, parts = self.after(consumed, 1), held
-            if consumed >= self._train_size:
+            if consumed >= self.epoch_size:
                 epoch, consumed = epoch + 1, 0
 
 

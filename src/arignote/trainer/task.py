@@ -115,6 +115,10 @@ class Task(ABC):
     def after(self, consumed: int, steps: int) -> int:
         """The position `steps` steps after `consumed`."""
 
+    def samples_at(self, consumed: int) -> int:
+        """The units of `train_size` in the step at `consumed`."""
+        return self.after(consumed, 1) - consumed
+
     @abstractmethod
     def validate(self, recorder: Recorder, stopping: Callable[[], bool]) -> Validated | None:
         """Validate on this worker's part of the validation set; collective.
@@ -130,7 +134,7 @@ class Task(ABC):
         """Restore what `state_dict` has returned."""
 
     def layout(self) -> dict[str, Any]:
-        """Return what decides which parameters the replica and its optimizer have."""
+        """Return what a resumed run must know first, such as which parameters are trained."""
         return {}
 
     def load_layout(self, layout: dict[str, Any] | None) -> None:

@@ -22,6 +22,7 @@ from arignote.data.base import Batch, Dataset, DictBatch, as_batch, map_batch, t
 from arignote.data.card import DataCard
 from arignote.data.loading.pool import SampleRequest, ServerProcess
 from arignote.data.reading import describe
+from arignote.data.torch_data import follows_drop_last, outdated_samplers
 from arignote.engine.batch_norm import synchronize_batch_norm
 from arignote.engine.logical import LogicalWorkers
 from arignote.exchange.base import Route
@@ -46,6 +47,7 @@ from arignote.trainer.opening import open_on_all
 from arignote.trainer.schedule import learning_rate_factor
 from arignote.trainer.scheduler import Sampler
 from arignote.trainer.scores import Scores
+from arignote.trainer.small_batches import explaining_one_sample
 from arignote.trainer.task import Task, Validated
 from arignote.trainer.validation import Validation
 
@@ -105,6 +107,7 @@ class TorchTask(Task):
                 f"use at most {option} {self.train_size}"
             )
         self.sampler = Sampler(settings, comm, self.train_size, logical)
+        self._follow_drop_last(follows=True)
         module = self._build().to(device)
         self._cudnn_layers = recurrent_layers(module) if accelerator.is_gpu(device) else []
         if self._cudnn_layers:
@@ -148,6 +151,11 @@ class TorchTask(Task):
             worker=comm.rank,
         )
         seed_worker(settings.run.seed, comm.rank)
+
+    def _follow_drop_last(self, *, follows: bool) -> None:
+        self._follows_drop_last = follows
+        self.sampler.drops_last = follows and follows_drop_last(self.dataset)
+        self.train_size = self.sampler.epoch_size
 
     def _open_data(self) -> Dataset:
         # A data set that draws random numbers (for a split, say) must draw the same everywhere.
@@ -221,10 +229,16 @@ class TorchTask(Task):
     def layout(self) -> dict[str, Any]:
         # As long as the model has not frozen or unfrozen anything, its `build` decides.
         trained = self._laid_out if self.replica.was_rebuilt else []
-        return {"trained": trained, "output_weights": list(self.model._output_weights)}
+        return {
+            "trained": trained,
+            "output_weights": list(self.model._output_weights),
+            "follows_drop_last": self._follows_drop_last,
+        }
 
     def load_layout(self, layout: dict[str, Any] | None) -> None:
         module = self.model.module
+        # Runs of 0.9.0 and earlier have ignored it.
+        self._follow_drop_last(follows=bool(layout and layout.get("follows_drop_last")))
         if self.settings.optimizer.name == "muon":
             by_width = output_weights_by_width(module, len(getattr(self.dataset, "classes", ())))
             self._divide_for_muon(by_width if layout is None else layout["output_weights"])
@@ -297,7 +311,10 @@ class TorchTask(Task):
         return found
 
     def describe_data(self) -> dict[str, Any]:
-        return describe(self.dataset)
+        values = describe(self.dataset)
+        if dropped := self.dataset.train_size - self.train_size:
+            values["message"] += f" · drop_last leaves out {dropped:,} in each epoch"
+        return values
 
     def chance(self) -> tuple[float, int] | None:
         counts = self._validation.classes
@@ -312,6 +329,12 @@ class TorchTask(Task):
     def after(self, consumed: int, steps: int) -> int:
         return self.sampler.after(consumed, steps)
 
+    def samples_at(self, consumed: int) -> int:
+        return self.sampler.samples_at(consumed)
+
+    def _explaining(self, samples: int, consumed: int) -> AbstractContextManager[None]:
+        return explaining_one_sample(self.sampler, consumed) if samples == 1 else nullcontext()
+
     def begin_turns(self, epoch: int, consumed: int) -> None:
         """Count what a weighted loss is a mean over, in a forward pass that leaves no trace.
 
@@ -324,7 +347,8 @@ class TorchTask(Task):
             if not len(indices):
                 return [0.0, 0.0, 0.0]
             batch = self.transform(self.feed.load(SampleRequest("train", epoch, indices)))
-            self._training_loss(batch)
+            with self._explaining(len(indices), consumed):
+                self._training_loss(batch)
             terms = self.model._take_terms()
             return [sum(term.count for term in terms), len(indices), len(terms)]
 
@@ -365,7 +389,7 @@ class TorchTask(Task):
         batch = self.transform(batch)
         self._set_rate(epoch + consumed / self.train_size)
         self.replica.zero_grad()
-        with self._watching_attributes():
+        with self._watching_attributes(), self._explaining(samples, consumed):
             if samples:
                 loss, error = self._read(*self._forward_backward(batch), batch)
             else:
@@ -511,6 +535,8 @@ class TorchTask(Task):
         module.eval()
         with nullcontext() if self.logical is None else self.logical.changing_all():
             ends = self._call_back(epoch, metrics)
+        for line in outdated_samplers(self.dataset, epoch) if epoch < self.n_epochs else ():
+            self.warn(line)
         left_in_eval = set(modes.in_eval_mode(module))
         if not module.training:
             # We cannot see a call of `eval` now, so we take freezing for one.
