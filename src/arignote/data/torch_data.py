@@ -198,7 +198,7 @@ class TorchData(Dataset):
             ) from None
         if split == "validation" and self._numbers and not targets.is_floating_point():
             own = targets.clone()
-            for label in self._numbers.keys() & own.unique().tolist():
+            for label in self._numbers.keys() & np.unique(own.cpu()).tolist():
                 targets[own == label] = self._numbers[label]
         if self.classes and targets.ndim == 1 and not targets.is_floating_point():
             wrong = ((targets < 0) | (targets >= len(self.classes))) & (targets != _IGNORED)
@@ -228,7 +228,9 @@ def _labels_in(dataset: Any) -> set[int]:
             # A Subset may leave a broken item out. Otherwise it is reported when its turn comes.
             with suppress(Exception):
                 targets = as_batch(_collated([dataset[index]])).targets
-                labels.update(() if targets.is_floating_point() else targets.unique().tolist())
+                labels.update(
+                    () if targets.is_floating_point() else np.unique(targets.cpu()).tolist()
+                )
     return labels
 
 
