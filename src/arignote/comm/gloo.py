@@ -97,10 +97,11 @@ def connect(
     return communicator
 
 
-def _open_group(members: Members | GlooCommunicator, name: str) -> Any:
+def _open_group(members: Members | GlooCommunicator, name: str, seconds: float = 0.0) -> Any:
     """Open gloo's group in a thread, because gloo overruns its timeout if a port is blocked."""
     store = dist.PrefixStore(name, members.store)
-    timeout = timedelta(seconds=_CONNECT_SECONDS)
+    seconds = max(seconds, _CONNECT_SECONDS)
+    timeout = timedelta(seconds=seconds)
     results: list[Any] = []
 
     def construct() -> None:
@@ -112,7 +113,7 @@ def _open_group(members: Members | GlooCommunicator, name: str) -> Any:
     thread = threading.Thread(target=construct, name="arignote-connect", daemon=True)
     thread.start()
     # gloo connects to one peer after the other.
-    seconds = _CONNECT_SECONDS + len(members.peers)
+    seconds += len(members.peers)
     thread.join(seconds)
     if not results:
         raise RuntimeError(f"no answer within {seconds:g} s")
@@ -338,7 +339,9 @@ class GlooCommunicator(Diagnosing):
         if self.messages_of_script is None:
             self.barrier("the start of further connections")
             try:
-                self.messages_of_script = Messages(_open_group(self, "gloo of script"))
+                # This may be late in the run, which must then outlast an outage.
+                group = _open_group(self, "gloo of script", self.timeout_seconds)
+                self.messages_of_script = Messages(group)
             except RuntimeError as error:
                 raise LostWorkerError(
                     f"{self.peers[self.rank]} cannot connect to the other workers again "

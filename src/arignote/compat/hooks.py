@@ -20,6 +20,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from arignote.base.errors import CheckpointError, UserError
 from arignote.base.internals import not_compiled
+from arignote.base.outage import outlasting
 from arignote.comm.mpi_group import MPIGroup
 from arignote.comm.process_groups import require_mpi
 from arignote.comm.serial import SerialCommunicator
@@ -99,10 +100,11 @@ class CodecState:
         require_mpi(process().groups.workers, "CodecState", "use a hook of torch")
         # MPI would wait forever for a worker that does not create the communicator.
         group.agree("CodecState", self._codec)
+        seconds = outlasting(self._seconds, process().groups.workers.host_count)
         if group.workers:
-            self._comm = MPIGroup(group.workers, 0, self._seconds)
+            self._comm = MPIGroup(group.workers, 0, seconds)
             self._comm.timeout_name = "the timeout_seconds of CodecState"
-        self._queue = WorkQueue(self._comm, self._seconds)
+        self._queue = WorkQueue(self._comm, seconds)
         weakref.finalize(self, self._queue.release, 0)
 
     @property

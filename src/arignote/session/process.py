@@ -19,6 +19,7 @@ import torch
 from arignote.base import control, failure, internals, log
 from arignote.base.control import RUN_VARIABLE, die_with_parent
 from arignote.base.errors import ArignoteError, UserError
+from arignote.base.outage import outlasting
 from arignote.comm.process_groups import ProcessGroups, open_groups, started_by_mpi
 from arignote.comm.rendezvous import Rendezvous, default_group_size
 from arignote.comm.serial import SerialCommunicator
@@ -84,6 +85,7 @@ class Process:
         if not logging.getLogger().hasHandlers():
             log.set_up(self._rank)
         for comm in (everyone, workers):
+            comm.timeout_seconds = outlasting(comm.timeout_seconds, everyone.host_count)
             comm.timeout_name = "the timeout_seconds of attach"
         if faults.VARIABLE in os.environ:
             faults.install()

@@ -6,6 +6,7 @@ import functools
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from traceback import walk_stack
 from typing import Any, NamedTuple
 
@@ -59,6 +60,15 @@ def patches_of_default_device(choose: Callable[[], Any]) -> list[Patch]:
         return (is_default and choose()) or original(group)
 
     return _patch_if_there(_dist.distributed_c10d, "_get_pg_default_device", device_of)
+
+
+def patches_of_default_timeout(least: Callable[[], timedelta]) -> list[Patch]:
+    """Return the patch by which a group that names no timeout has at least `least()`."""
+
+    def timeout_of(original: Callable[..., timedelta], *backend: Any) -> timedelta:
+        return max(original(*backend), least())
+
+    return _patch_if_there(_dist.distributed_c10d, "_get_default_timeout", timeout_of)
 
 
 def _patch_if_there(module: Any, name: str, around: Callable[..., Any]) -> list[Patch]:

@@ -21,14 +21,18 @@ from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE
 from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import UserError
 from arignote.base.internals import ddp as internals
-from arignote.base.internals.rendezvous import patches_of_default_device, patches_of_meshes
+from arignote.base.internals import rendezvous as patches
+from arignote.base.outage import outlasting
 from arignote.comm import waiting
 from arignote.session.record import of_process
 from arignote.unchanged.frameworks import accelerate
 from arignote.unchanged.unsupported import refuse, stop
 
-timeout = timedelta(minutes=30)
-"""The timeout of the script's process group; gloo's default unless the script gives one."""
+_default_timeout = timedelta(minutes=30)
+"""That of each group for which the script names none. NCCL's own 10 minutes are too few for a first
+run, in which only the other hosts download the model and prepare the data."""
+timeout = _default_timeout
+"""The timeout of the script's process group."""
 TIMEOUT_NAME = "the timeout of init_process_group"
 _group_numbers = itertools.count()
 _stands_for_nccl = False
@@ -37,7 +41,11 @@ _stands_for_nccl = False
 
 def install() -> None:
     """Let the groups that torch's own code creates and asks be what the script would expect."""
-    for patch in (*patches_of_meshes(), *patches_of_default_device(_default_device)):
+    for patch in (
+        *patches.patches_of_meshes(),
+        *patches.patches_of_default_device(_default_device),
+        *patches.patches_of_default_timeout(lambda: _default_timeout),
+    ):
         patch.hold()
 
 
@@ -48,7 +56,7 @@ def _default_device() -> torch.device | None:
 
 def init_process_group(original: Callable[..., None], *arguments: Any, **options: Any) -> None:
     """Join the run, and create the group with `original`."""
-    global timeout, _stands_for_nccl
+    global timeout, _default_timeout, _stands_for_nccl
     from arignote.comm.gloo import GlooCommunicator
     from arignote.comm.process_groups import started_by_mpi
     from arignote.comm.rendezvous import dist, rendezvous_for, with_place_from_url
@@ -63,7 +71,7 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
         original(**given | child_groups.prepare(given, identity()))
         return
     backend = forwarded_groups.backend_of(given)
-    timeout = given.get("timeout") or timeout
+    timeout = given.get("timeout") or _default_timeout
     uses_nccl = False
     if started_by_mpi():
         _refuse_spawned_worker()
@@ -81,6 +89,10 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     if of_process.needs_wrapper and not internals.can_replace_reducer():
         refuse(f"the DDP of torch {torch.__version__}", "upgrade Arignote, or use an older torch")
     of_process.rank = workers.rank
+    timeout, _default_timeout = (
+        timedelta(seconds=outlasting(one.total_seconds(), workers.host_count))
+        for one in (timeout, _default_timeout)
+    )
     if workers.local_rank == 0:
         accelerate.mention_unused_accelerator()
     if not isinstance(workers, GlooCommunicator):
@@ -91,6 +103,7 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     # torchrun's store outlives a restart, and gloo would find the dead workers' addresses there.
     store = dist.PrefixStore(f"script/{next(_group_numbers)}", workers.store)
     place = {"init_method": None, "store": store, "rank": workers.rank, "world_size": workers.size}
+    place["timeout"] = timeout
     if workers.is_forwarded:
         original(**given | place | forwarded_groups.prepare(workers, given))
         _stands_for_nccl = forwarded_groups.is_only_for_gpus(backend)
