@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
-from arignote.base import control
+from arignote.base import control, outage
 from arignote.base.devices import DEVICES_VARIABLE, any_accelerator
 from arignote.base.errors import UserError
 from arignote.comm.link_rate import LINK_VARIABLE
@@ -98,6 +98,7 @@ def prepare(
         environment[DEVICES_VARIABLE] = ",".join(settings.devices)
     if settings.link_mbit:
         environment[LINK_VARIABLE] = str(settings.link_mbit)
+    environment |= outage.variables(settings.start_timeout_seconds)
     if found.library:
         environment |= mpi4py_variables(found.library, environment)
     hosts = placement.hosts

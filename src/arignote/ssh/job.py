@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from arignote.base import control
+from arignote.base import control, outage
 from arignote.base.devices import CPU, DEVICES_VARIABLE, same_for_all
 from arignote.base.errors import UserError
 from arignote.comm.link_rate import LINK_VARIABLE
@@ -161,6 +161,7 @@ class Job:
     def required(self, workers_here: int, *, is_remote: bool) -> dict[str, str]:
         """Return the variables that a host gets in any case."""
         variables = asked_variables(self.settings, os.environ) | dict(self.variables)
+        variables |= outage.variables(self.settings.start_timeout_seconds)
         if is_remote and "PYTHONPATH" not in self.settings.environment:
             variables.pop("PYTHONPATH", None)
         if self.settings.devices:

@@ -22,6 +22,7 @@ from arignote.base import accelerator, failure, log
 from arignote.base.control import STARTED, die_with_parent, mark, note_exits, own_rank
 from arignote.base.errors import UserError
 from arignote.base.files import user_path
+from arignote.base.outage import outlasting
 from arignote.base.seeds import seed_build
 from arignote.comm.base import Communicator, LinkRate
 from arignote.comm.location import Location, computed_with, locate
@@ -97,7 +98,8 @@ def main(arguments: list[str]) -> None:
             serve(groups)
         else:
             for comm in (groups.whole, groups.workers):
-                comm.timeout_seconds = settings.train.timeout_seconds
+                hosts = groups.whole.host_count
+                comm.timeout_seconds = outlasting(settings.train.timeout_seconds, hosts)
             workers, helpers = groups.workers, [] if server is None else [server.pid]
             children.of_trainer = children.Identity(workers.rank, workers.size, workers.local_rank)
             if workers.size > 1:
