@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pretended_hosts
@@ -48,6 +49,7 @@ def test_single_habits(cli, names):
         "one_dimension kept_mesh operations_stay_on_host compiled_on_kept_mesh",
         "compiled_use",
         "spmd",
+        "annotated",
         "generation",
         "late_adapters",
     ],
@@ -55,6 +57,8 @@ def test_single_habits(cli, names):
 def test_shards_and_meshes_by_hand(cli, names):
     if names == "spmd" and not hasattr(fsdp, "DataParallelMeshDims"):
         pytest.skip("this torch has no dp_mesh_dims")
+    if names == "annotated" and not find_spec("spmd_types"):
+        pytest.skip("`make test-newest` installs spmd_types")
     said = fork_on_hosts(cli, "aabb", BY_HAND, *names.split(), ARIGNOTE_RULE="bsp")[0]
     assert "DistributedDataParallel" not in said
 

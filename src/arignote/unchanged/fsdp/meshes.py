@@ -15,7 +15,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
-from arignote.base.internals import dtensor, works
+from arignote.base.internals import dtensor, spmd, works
 from arignote.base.internals import fsdp as internals
 from arignote.unchanged.fsdp import answers, hosts
 from arignote.unchanged.fsdp.resharding import placements_for
@@ -54,6 +54,10 @@ class Layout:
         placed = zip(parameter.placements, self.mesh.shape, strict=True)
         return all(placement.is_replicate() or size == 1 for placement, size in placed)
 
+    def annotations_in(self, modules: Sequence[nn.Module]) -> spmd.Annotations:
+        """Return the annotations of spmd_types that stand for whole tensors on this mesh."""
+        return {} if self.named is None else spmd.of_whole_parameters(modules)
+
     def shards_within_hosts(self) -> bool:
         """Return whether each worker gets the same shard as on the mesh of its host."""
         if self.mesh.size(self.dimension) != self.shards or not works("meshes of DTensors"):
@@ -75,10 +79,13 @@ def shard_on_host(
         for parameter in m.parameters()
         if layout.is_replicated(parameter)
     }
-    if layout.named is not None:
+    annotated = layout.annotations_in(modules)
+    if annotated:
+        del options["dp_mesh_dims"]  # It demands annotations or DTensors.
+    elif layout.named is not None:
         options["dp_mesh_dims"] = type(layout.named)(shard=own.mesh_dim_names[0])
     before = set(map(id, filter(internals.is_sharded_module, modules)))
-    with dtensor.replicated_on(own, whole.values()) as specs:
+    with dtensor.replicated_on(own, whole.values()) as specs, spmd.hidden(annotated):
         returned = fully_shard(mesh=own, **options)
     new = next(
         module
@@ -88,6 +95,7 @@ def shard_on_host(
     state = internals.State(new)
     # The script's inputs are on its own mesh, so the gathered parameters must be there too.
     state.gather_as(specs)
+    spmd.restore_when_gathered(state.holders(), annotated, layout.workers)
     if layout.mesh in hosts.kept:
         _patch_torch()
         state.relabel(layout.mesh, functools.partial(hosts.placements_on, layout.mesh))

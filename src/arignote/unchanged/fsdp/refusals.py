@@ -48,7 +48,10 @@ def obstacle_to(modules: Sequence[nn.Module], layout: Layout) -> Obstacle | None
     if layout.workers != sum(counts):
         feature = f"FSDP over {layout.workers} of {sum(counts)} workers"
         return Obstacle(f"{feature}, as with tensor, pipeline or expert parallelism", ONLY_FSDP)
-    parameters = (parameter for module in modules for parameter in module.parameters())
+    parameters = [parameter for module in modules for parameter in module.parameters()]
+    if layout.annotations_in(modules) and any(map(layout.is_replicated, parameters)):
+        feature = "both DTensors and annotations of spmd_types within one call of fully_shard"
+        return Obstacle(feature, "give all of its parameters the same kind")
     others = (parameter for parameter in parameters if not layout.is_replicated(parameter))
     if (layout.mesh.ndim > 2 and layout.named is None) or any(map(sharding.is_foreign, others)):
         return sharding.obstacle or OTHER_SHARDING

@@ -286,6 +286,56 @@ def spmd():
     sharding.obstacle = None
 
 
+def annotated():
+    """Plain parameters have annotations of spmd_types, as in torchtitan."""
+    import spmd_types
+    from spmd_types.checker import typecheck
+    from torch.distributed.fsdp import DataParallelMeshDims as Dims
+
+    def annotate(model, mesh):
+        types = {mesh.get_group(name): spmd_types.R for name in mesh.mesh_dim_names}
+        for parameter in model.parameters():
+            spmd_types.assert_type(parameter, types)
+        return model
+
+    def script(side, mesh, dims, seed=RANK):
+        model = annotate(network(), mesh)
+        generator.manual_seed(seed)
+        for unit in (model[0], model):
+            sharder(side, mesh)(unit, dp_mesh_dims=dims)
+        optimizer = adam(model)
+        for _ in range(3):
+            model(torch.randn(8, 6, generator=generator)).square().mean().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+            optimizer.step()
+            optimizer.zero_grad()
+        weights, seen = whole(model), []
+        model[0].register_forward_pre_hook(
+            lambda layer, *_: seen.append(spmd_types.get_local_type(layer.weight))
+        )
+        x = torch.ones(8, 6)
+        spmd_types.assert_type(x, {mesh.get_group(n): spmd_types.V for n in mesh.mesh_dim_names})
+        with torch.no_grad(), typecheck():
+            model(x)
+        return weights, seen
+
+    for mesh, dims in [
+        (mesh_of(dp=SIZE), Dims("dp")),
+        (mesh_of(outer=2, inner=2), Dims(("outer", "inner"))),
+        (hybrid_mesh(), Dims("shard", "replicate")),
+    ]:
+        for rule, seed in (("bsp", RANK), (TRICKLE, LOCAL_RANK)):
+            ours, plain = (script(side, mesh, dims, seed) for side in (rule, "plain"))
+            assert_close(ours[0], plain[0])
+            assert ours[1] == plain[1] != [{}]
+    mesh = mesh_of(dp=SIZE)
+    mixed = nn.Sequential(annotate(nn.Linear(6, 2), mesh), distribute_module(nn.Linear(2, 2), mesh))
+    sharding.meshes.clear()
+    with pytest.raises(UserError, match="both DTensors and annotations of spmd_types"):
+        adam(sharder("bsp", mesh)(mixed, dp_mesh_dims=Dims("dp"))).step()
+    sharding.obstacle = None
+
+
 def compiled_use():
     """The watch must not keep the compiler from a function on DTensors."""
     forget_own_use()
