@@ -39,6 +39,10 @@ _LOST_PEER = re.compile(r"Connection (closed|reset)|remote process exited|DistNe
 _TRANSPORT = re.compile(r"gloo|NCCL|torch\.distributed\.Dist")
 _HANGS_UNDER_QSGD = re.compile("same number of batches|call the same collectives")
 _NO_MEMORY = re.compile("MemoryError|out of memory|allocate memory|ALLOC_FAILED")
+_OF_RULES = re.compile(
+    r"arignote\.(unchanged\.(?!frameworks)|session\.|base\.internals\.(ddp|reducer|fsdp|dtensor)$)"
+)
+"""The modules with what a rule puts in the place of torch's functions."""
 
 likely_cause = ""
 """Set once shares have changed the batches, or a worker has left; later failures end with it."""
@@ -64,6 +68,8 @@ class Report(BaseModel):
     """Whether the same step may succeed if it is repeated."""
     likely_cause: str = ""
     """The line that follows a traceback."""
+    doubt: str = ""
+    """It follows instead if we know no cause, but the rule may be one."""
 
     @property
     def follows_death(self) -> bool:
@@ -75,7 +81,8 @@ class Report(BaseModel):
         if self.expected:
             return f"{ERROR_PREFIX}{self.message}"
         text = f"arignote: worker {self.rank} on {self.host} failed:\n{self.message.rstrip()}"
-        return f"{text}\narignote: {self.likely_cause}" if self.likely_cause else text
+        last = self.likely_cause or self.doubt
+        return f"{text}\narignote: {last}" if last else text
 
 
 def with_advice(line: str) -> str:
@@ -87,6 +94,26 @@ def with_advice(line: str) -> str:
 def has_lost_peer(error: str) -> bool:
     """Return whether gloo or NCCL says in this error that another worker is gone."""
     return bool(_LOST_PEER.search(error) and _TRANSPORT.search(error))
+
+
+def _doubt_about_rule(error: BaseException) -> str:
+    """Return the last line for an error that has passed through a replacement of the rule."""
+    if not (os.environ.get(control.RULE_VARIABLE) and isinstance(error, Exception)):
+        return ""
+    # A framework may have raised an error of its own from the first one.
+    chain: list[BaseException] = [error]
+    while (earlier := chain[-1].__cause__) is not None and earlier not in chain:
+        chain.append(earlier)
+    frames = (frame for one in chain for frame, _ in traceback.walk_tb(one.__traceback__))
+    if not any(_OF_RULES.match(str(frame.f_globals.get("__name__"))) for frame in frames):
+        return ""
+    kind = type(error)
+    name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
+    option = "--rule" if "ARIGNOTE_STARTED" in os.environ else control.RULE_VARIABLE
+    return (
+        f"this {name.removeprefix('__main__.')} has passed through a part of torch that the rule "
+        f"replaces, so the script may run without {option}"
+    )
 
 
 def describe(error: BaseException, rank: int) -> Report:
@@ -101,7 +128,7 @@ def describe(error: BaseException, rank: int) -> Report:
     if expected and likely_cause and "leave out the shares" not in message:
         message += f"; {likely_cause}"
     cause = likely_cause
-    if _NO_MEMORY.search(message):
+    if lacks_memory := _NO_MEMORY.search(message):
         of_hand_over = advice and f"{advice}: qsgd needs less memory"
         cause = "; ".join(filter(None, [memory_cause, of_hand_over]))
     is_lost = LOST_LOADER.search(str(error)) or has_lost_peer(str(error))
@@ -112,6 +139,7 @@ def describe(error: BaseException, rank: int) -> Report:
         message=message,
         expected=expected,
         likely_cause=cause if isinstance(error, Exception) else "",
+        doubt="" if expected or is_lost or lacks_memory else _doubt_about_rule(error),
         may_pass=isinstance(error, (LostWorkerError, LoaderError))
         or (isinstance(error, RuntimeError) and bool(is_lost)),
     )

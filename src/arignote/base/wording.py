@@ -425,4 +425,4 @@ def trainer_begins_again(folder: str) -> str:
 
 def failed_everywhere(traceback: str) -> str:
     """Return the text for an exception that the workers of all hosts have raised."""
-    return f"the script has failed with the same error on every host:\n{traceback}"
+    return f"the workers have failed with the same error on every host:\n{traceback}"

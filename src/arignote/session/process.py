@@ -235,6 +235,8 @@ class Process:
             failure.report_and_exit(error.with_traceback(trace), self._rank)
         if not isinstance(error, ArignoteError):
             original(kind, error, trace)
+            if doubt := failure.describe(error, 0).doubt:
+                sys.stderr.write(log.on_own_line(f"arignote: {doubt}\n"))
             return
         sys.stderr.write(log.on_own_line(f"{failure.describe(error, 0).text()}\n"))
         raise SystemExit(error.exit_code)
