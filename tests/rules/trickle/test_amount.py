@@ -91,3 +91,20 @@ def test_neither_a_burst_nor_overlapping_gathers_raise_the_measured_rate(rate, b
         return first + overlap * (both - first), both
 
     assert link_from(time_two, 130_000).bytes_per_second == pytest.approx(rate, rel=0.1)
+
+
+@pytest.mark.parametrize("seconds", [5, 240])
+@pytest.mark.parametrize("rate", [2.15e5, 2e6, 1.25e8])
+def test_an_outage_in_any_gather_does_not_lower_the_measured_link(rate, seconds):
+    def measured(hit):
+        calls = itertools.count()
+
+        def time_two(size):
+            away = seconds * (next(calls) == hit)
+            return 0.001 + size / rate + away, 0.001 + 2 * size / rate + away
+
+        return link_from(time_two, 8_000_000), next(calls)
+
+    calm, gathers = measured(None)
+    for hit in range(gathers):
+        assert measured(hit)[0] == pytest.approx(calm, rel=0.1), hit

@@ -96,6 +96,18 @@ def test_a_few_odd_steps_change_nothing(odd, odd_steps):
     assert changes_in(*[(World(), 20), (odd, odd_steps)] * 5) == []
 
 
+@pytest.mark.parametrize("slow_steps", [0, 15, 40])
+@pytest.mark.parametrize("step", [3, 11, 30])
+def test_after_an_outage_the_old_amount_returns_within_60_steps(step, slow_steps):
+    """An outage holds up all messages in flight, and TCP may then take a while to speed up."""
+    world = World()
+    away, recovering = World(rate=1e4), World(rate=world.rate / 10)
+    changes = changes_in((world, step), (away, 4), (recovering, slow_steps), (world, 400))
+    assert bool(changes) == bool(slow_steps)
+    for changed_at, amount in changes[-1:]:
+        assert changed_at < step + slow_steps + 60 and rungs_between(amount, world.best()) <= 1
+
+
 @pytest.mark.parametrize("is_blocked", [False, True])
 @pytest.mark.parametrize("rate", [1.0e6, 1.1e6, 1.2e6, 1.3e6, 1.4e6])
 def test_noise_does_not_flap_between_neighbors(rate, is_blocked):

@@ -15,6 +15,7 @@ import json
 import os
 import runpy
 import sys
+import time
 import weakref
 from contextlib import nullcontext
 from datetime import timedelta
@@ -480,6 +481,19 @@ class StepsLate(SkipsAlone):
         dist.barrier()
         if self.is_odd_one(step):
             self.optimizer.step()
+
+
+class LinkAwayAtItsStep(SkipsAlone):
+    """The last worker comes to the step, but only when the others have given up."""
+
+    def step(self, step):
+        self.backward()
+        gave_up = Path("gave-up")
+        while self.is_odd_one(step) and not gave_up.exists():
+            time.sleep(0.01)
+        self.optimizer.step()
+        if step == 3:
+            gave_up.touch()
 
 
 class CoupledDecay(Plain):

@@ -180,6 +180,14 @@ def test_steps_in_which_files_fill_the_link_are_left_out(run, monkeypatch, steps
     assert run.gains() == ["2.0"]
 
 
+@pytest.mark.parametrize("step", [1, 4, 8])
+def test_an_outage_does_not_lower_the_gain(run, step):
+    run.steps(step)
+    run.steps(1, wait=240)
+    run.steps(20)
+    assert run.gains() == ["2.0"] and len(run.lines) == 1
+
+
 def test_a_short_run_gets_no_line(run):
     run.steps(200, busy=0.01)
     run.meters[0].speak()

@@ -165,6 +165,11 @@ def test_a_worker_that_misses_the_step_of_the_hand_over_ends_as_under_ddp(cli):
         assert re.search(KEEPS.format("do not all make the same optimizer steps"), one.said), one
 
 
+def test_an_outage_at_the_step_of_the_hand_over_only_delays_it(cli):
+    (one,) = run_jobs(cli, "ab", ["LinkAwayAtItsStep"]).values()
+    assert one.has_learned and "auto hands" in one.said and "auto keeps" not in one.said, one
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["direct", "tunnel"])
 def test_hosts_with_several_workers_get_two_levels(cli, way):

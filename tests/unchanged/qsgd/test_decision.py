@@ -1,7 +1,7 @@
 """When auto finds that trickle pays, on a clock of the test's own."""
 
 import sys
-from itertools import cycle
+from itertools import count, cycle
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +10,7 @@ import torch
 from arignote.comm import link_rate
 from arignote.recorder.phases import HostClock
 from arignote.unchanged.qsgd import timer as timers
-from arignote.unchanged.qsgd.choice import Choice
+from arignote.unchanged.qsgd.choice import TRIAL_PASSES, Choice
 from arignote.unchanged.qsgd.decision import FIRST_LOOK, trickle_pays
 from arignote.unchanged.qsgd.step import MeasuredLink, Timing
 
@@ -92,6 +92,26 @@ def test_a_connection_that_starts_slowly_is_no_slow_link(timing_of):
     first = [(1, 0, 9), (1, 0, 5), (1, 0, 0.01)]
     assert trickle_pays(timing_of(*first), 2, FIRST_LOOK) is None
     assert trickle_pays(timing_of(*first, *first[-1:] * 2), 2) is False
+
+
+@pytest.mark.parametrize("passes", [FIRST_LOOK, TRIAL_PASSES])
+def test_an_outage_in_any_pass_causes_no_hand_over(timing_of, passes):
+    for hit in range(passes + 1):
+        timing = timing_of(*[(1, 0, 240 if one == hit else 0.01) for one in range(passes + 1)])
+        assert not trickle_pays(timing, 2, passes)
+
+
+def test_an_outage_in_any_message_does_not_lower_the_measured_rate(monkeypatch):
+    monkeypatch.setattr(link_rate, "_ping", lambda _: (0.001, 0.0))
+
+    def rate_with(hit):
+        calls = count()
+        monkeypatch.setattr(
+            link_rate, "_pass_on", lambda _, size: size / 1.25e8 + 240 * (next(calls) == hit)
+        )
+        return link_rate.measure_at_best(None)[0]
+
+    assert [rate_with(hit) for hit in range(8)] == pytest.approx([1.25e8] * 8)
 
 
 @pytest.mark.parametrize(("link", "pays"), [(0.0, None), (0.3, None), (0.7, True), (13, True)])

@@ -46,6 +46,8 @@ _LEAST_BYTES = 1 << 14
 _MOST_BYTES = 1 << 24
 _ENOUGH_SECONDS = 0.1
 _ENOUGH_LATENCIES = 4
+_OUTAGE_SECONDS = 1.0
+"""The sizes grow slowly, so a gather that takes this long has probably lost its link."""
 BURST_BYTES = 1 << 18
 """We assume that a shaper may let so many bytes pass at once after a pause."""
 _WHAT = "trickle's measurement of the link"
@@ -99,8 +101,10 @@ def link_from(time_two: Callable[[int], tuple[float, float]], most_bytes: int) -
 
     def seconds_for(size: int) -> float:
         seconds = seconds_of_one(size)
-        # A part may have passed in a burst, which is now used up.
-        return seconds_of_one(size) if seconds >= enough and size < BURST_BYTES else seconds
+        if seconds >= enough and size < BURST_BYTES:
+            # A part may have passed in a burst, which is now used up.
+            seconds = seconds_of_one(size)
+        return min(seconds, seconds_of_one(size)) if seconds > enough + _OUTAGE_SECONDS else seconds
 
     largest = min(max(2 * most_bytes, BURST_BYTES), _MOST_BYTES)
     return GatherCost(

@@ -60,6 +60,8 @@ _RATE_TOLERANCE = 0.01
 """Learning rates count as equal within 1 %, as in `checks/desync.py`."""
 _LATE_SECONDS = 10.0
 """We assume that a worker has skipped a step if it is late by one step plus this time."""
+_MOST_ROLL_CALLS = 3
+"""A roll call also fails if the link is away, so it is repeated if all have come to the step."""
 _NAP_SECONDS = 0.001
 _WHAT = "the decision of the rule auto"
 
@@ -92,6 +94,7 @@ class _Vote(NamedTuple):
     obstacle_in_steps: str
     has_seen_enough: bool
     is_beside_trickle: bool
+    missed_after: int | None
 
 
 _numbers = itertools.count()
@@ -149,8 +152,11 @@ class Trial:
         self._passes = 0
         self._timing = Timing(0.0, 0.0)
         self._roll: Notes | None = None
-        self._absence = ""
-        """The obstacle that a failed roll call leaves for the next pass."""
+        self._roll_calls = 0
+        self.collectives = 0
+        """Those of the script since the last pass."""
+        self._missed_after: int | None = None
+        """If a roll call has failed since the last pass, the `collectives` before it."""
         self._earlier_steps = _steps_of_sessions()
         self._is_beside_trickle = False
         """Whether an earlier model has made steps under `trickle` during this trial."""
@@ -163,6 +169,7 @@ class Trial:
         if self._phase is _Phase.DECIDED:
             return False
         self._passes += 1
+        self.collectives = 0
         self.watch.on_pass()
         if self._phase is not _Phase.TIMING:
             self._follow(self._vote())
@@ -179,10 +186,12 @@ class Trial:
         """Hand over after an optimizer's step, if that is due and all agree; then collective."""
         if self._phase is not _Phase.DUE or not self.watch.is_step_complete:
             return
-        if self._absence or not self._call_roll():
+        if self._missed_after is not None:
+            return
+        if not self._call_roll():
             # An absent worker knows nothing of this, and will vote in the next pass. So the trial
-            # must stay open until then, and that vote ends it for all.
-            self._absence = "the workers do not all make the same optimizer steps"
+            # must stay open until then, and that vote decides for all.
+            self._missed_after = self.collectives
             return
         if self._last_obstacle():
             gc.collect()  # The obstacle may be a wrapper or optimizer that the script has dropped.
@@ -225,10 +234,21 @@ class Trial:
         return list(self._workers.allgather_object(own, _WHAT))
 
     def _vote(self) -> list[_Vote]:
-        obstacle = self._absence or self._model.obstacle()
+        obstacles = self._model.obstacle(), self.watch.obstacle()
         is_beside = _steps_of_sessions() > self._earlier_steps
-        own = [obstacle, self.watch.obstacle(), self.watch.has_seen_enough, is_beside]
+        own = _Vote(*obstacles, self.watch.has_seen_enough, is_beside, self._missed_after)
         return [_Vote(*vote) for vote in self._gather(own)]
+
+    def _absence(self, votes: list[_Vote]) -> str:
+        """Return the obstacle that a failed roll call shows, or else prepare for another one."""
+        places = {vote.missed_after for vote in votes}
+        if places == {None}:
+            return ""
+        self._roll_calls += 1
+        self._roll = self._missed_after = None
+        if len(places) == 1 and self._roll_calls < _MOST_ROLL_CALLS:
+            return ""
+        return "the workers do not all make the same optimizer steps"
 
     def _judge_timing(self, votes: list[_Vote], passes: int) -> None:
         self._is_beside_trickle = any(vote.is_beside_trickle for vote in votes)
@@ -239,7 +259,7 @@ class Trial:
             self._stay("")
 
     def _follow(self, votes: list[_Vote]) -> None:
-        obstacles = [vote.obstacle for vote in votes]
+        obstacles = [self._absence(votes), *(vote.obstacle for vote in votes)]
         # Beside a model under `trickle`, staying is no safer, so unusual steps are no reason to.
         if not self._is_beside_trickle:
             obstacles += [vote.obstacle_in_steps for vote in votes]
@@ -331,4 +351,5 @@ def _watch_steps() -> None:
 def _on_collective(collective: Collective) -> None:
     if collective.group not in collectives.groups_of_fsdp:
         for trial in list(open_trials):
+            trial.collectives += 1
             trial.watch.on_collective(collective)
