@@ -20,6 +20,8 @@ _LONG_WAIT_STEPS = 10
 observers: list[Callable[[str, float], None]] = []
 """They are called again and again during a wait, with its name and its start. One that knows why
 the wait cannot end raises an error that says so."""
+speaks_instead: Callable[[float], bool] = lambda _: False  # noqa: E731
+"""It gets the start of this thread's wait, and returns whether somebody else will name that."""
 
 
 def checksum(text: str) -> int:
@@ -40,7 +42,7 @@ class Diagnosing(Communicator):
             return
         self._tell_observers(what, begun)
         self._status.answer(what)
-        if not self._is_long(waited) or self._long == begun:
+        if speaks_instead(begun) or not self._is_long(waited) or self._long == begun:
             return
         self._long = begun
         here = self._here(what)

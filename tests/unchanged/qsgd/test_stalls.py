@@ -1,4 +1,4 @@
-"""No wait under qsgd is silent, and only one that cannot end is blamed on the batches."""
+"""No wait is silent, and only one that cannot end is blamed on the batches."""
 
 import re
 from pathlib import Path
@@ -7,7 +7,15 @@ import pytest
 from pretended_hosts import run_on_hosts
 
 from arignote.base import failure, wording
-from arignote.unchanged.checks.stalls import BUFFERS, ENDED, PASS, Position, awaited, parted
+from arignote.unchanged.checks.stalls import (
+    BUFFERS,
+    ENDED,
+    EXCHANGE,
+    PASS,
+    Position,
+    awaited,
+    parted,
+)
 
 NAMES = ["worker 0", "worker 1", "worker 2"]
 CALLS = {48: PASS, 49: PASS, 50: PASS}
@@ -53,6 +61,34 @@ elif how == "cleans up":
         while not collectives.stalls._cause:
             time.sleep(0.01)
 """
+WITH_SESSION = """
+import os, sys, time, torch, torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+from arignote.comm import diagnosis
+from arignote.unchanged.checks import stalls
+dist.init_process_group("gloo")
+rank, how = dist.get_rank(), sys.argv[1]
+def say(line, plain=stalls.say):
+    plain(line)
+    if line.endswith(tuple(f":{evaluate.__code__.co_firstlineno + n}" for n in (1, 2))):
+        open("said", "w").close()
+def evaluate():
+    while not os.path.exists("said"):
+        time.sleep(0.01)  # evaluates
+stalls.say = say
+wrap = fully_shard if how == "sharded" else torch.nn.parallel.DistributedDataParallel
+model = wrap(torch.nn.Linear(4, 4))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for step in range(24):
+    if step == 11:
+        dist.barrier()
+        stalls.SPEAK_SECONDS, diagnosis.LONG_WAIT_SECONDS = 3.0, 2.0
+    model(torch.randn(8, 4)).sum().backward()
+    optimizer.step()
+    if step == 12:
+        rank or evaluate()
+        how != "barrier" or dist.barrier()
+"""
 
 
 @pytest.mark.parametrize(
@@ -94,6 +130,12 @@ def test_who_is_awaited():
     assert of(computing, computing, own=computing) == ""
 
 
+def test_the_passes_of_a_session_show_who_is_behind():
+    own = Position(3, "barrier", 0, EXCHANGE, "train.py:5", session_passes=41)
+    positions = {0: own, 1: own, 2: own._replace(inside="", line="a.py:3", session_passes=40)}
+    assert awaited(0, positions, NAMES) == "worker 2, which is at a.py:3"
+
+
 def test_no_error_recommends_qsgd_for_what_would_hang_under_it(monkeypatch):
     monkeypatch.setattr(failure, "advice", "--rule qsgd avoids it")
     for advice in (wording.SAME_NUMBER_OF_BATCHES, wording.SAME_COLLECTIVES):
@@ -112,6 +154,26 @@ def test_a_long_evaluation_is_named_without_blame(cli):
     _, second = said_by(cli, "evaluates")
     line = r"worker 1 on b has waited \d+ s at barrier \(train.py:\d+\) for worker 0 on a, which is"
     assert re.search(line, second) and "batches" not in second
+
+
+@pytest.mark.parametrize(
+    ("how", "rule", "connect", "place"),
+    [
+        ("barrier", "trickle:one_in=3,delay=1", "direct", "barrier"),
+        ("steps", "trickle:one_in=3,delay=1", "direct", "the rule's exchange"),
+        pytest.param("barrier", "trickle", "tunnel", "barrier", marks=pytest.mark.slow),
+        pytest.param("steps", "bsp", "direct", "the rule's exchange", marks=pytest.mark.slow),
+        pytest.param("sharded", "trickle", "direct", "the rule's exchange", marks=pytest.mark.slow),
+    ],
+)
+def test_a_rule_with_a_session_names_a_wait_in_the_same_line(cli, how, rule, connect, place):
+    (cli.folder / "train.py").write_text(WITH_SESSION)
+    variables = {"ARIGNOTE_RULE": rule, "ARIGNOTE_CONNECT": connect}
+    _, second = run_on_hosts(cli, "ab", "train.py", how, **variables)
+    evaluates = WITH_SESSION.partition("# evaluates")[0].count("\n") + 1
+    line = rf"worker 1 on b has waited \d+ s at {place} \(train.py:\d+\) for worker 0 on a, "
+    assert re.search(rf"{line}which is at train.py:({evaluates}|{evaluates - 1})\n", second.stderr)
+    assert not re.search("waiting for worker 0 .* since|batches", second.stderr)
 
 
 @pytest.mark.slow

@@ -29,16 +29,9 @@ from arignote.base.log import logger
 from arignote.comm.base import Communicator
 from arignote.comm.keepalive import Keepalive
 from arignote.rules.slots import Slots
-from arignote.unchanged.checks.journal import (
-    ENDED,
-    LEFT_GROUP,
-    STEP,
-    Journal,
-    Position,
-    StepEntry,
-    Worker,
-)
+from arignote.unchanged.checks.journal import STEP, Journal, Position, StepEntry, Worker
 from arignote.unchanged.checks.skips import Skips
+from arignote.unchanged.checks.stalls import ENDED, LEFT_GROUP
 
 _AMONG_SOME = "the call of "
 _KEPT_STEPS = 4096
@@ -79,6 +72,10 @@ class Progress:
         self._last_save = ("", 0)
         """Its place, and the passes before it."""
         self._warnings: set[str] = set()
+
+    def passes(self) -> int:
+        """Return the number of synchronizing backward passes so far; any thread may ask."""
+        return self._own.position.passes
 
     def on_pass(self, module: int) -> None:
         """A synchronizing backward pass reaches a module."""

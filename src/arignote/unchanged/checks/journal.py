@@ -14,11 +14,10 @@ from typing import NamedTuple
 
 from arignote.comm.base import Communicator
 from arignote.comm.notes import Notes, Topic
+from arignote.unchanged.checks.stalls import ENDED, LEFT_GROUP
 
 STEP = "a step"
-LEFT_GROUP = "destroy_process_group"
-ENDED = "the end of its script"
-"""What a worker may do besides a collective. It sends nothing after `ENDED`."""
+"""What a worker may do besides a collective, `LEFT_GROUP` and `ENDED`, after which it is silent."""
 
 _MOST_STEPS = 8
 _SECONDS_APART = 0.25

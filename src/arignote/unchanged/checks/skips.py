@@ -14,7 +14,8 @@ from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from arignote.unchanged.checks.journal import LEFT_GROUP, STEP, Journal, StepEntry
+from arignote.unchanged.checks.journal import STEP, Journal, StepEntry
+from arignote.unchanged.checks.stalls import LEFT_GROUP
 
 _MOST_COUNTED = 64
 """Longer runs of passes or collectives count as one situation, which only bounds the memory."""

@@ -1,9 +1,12 @@
-"""Under qsgd, say who waits for whom, and why if the workers' scripts have gone different ways.
+"""Say who waits for whom, under every rule and wherever the wait lies.
 
 All workers begin the same backward passes and collectives in the same order, so each counts these
 *calls*. If a worker begins none for long, its thread asks the other workers' threads where they
 are. We do not look for the wait itself, because on a GPU it lies wherever the script next reads a
-value. A step sends no message for this. Rules with a session have `desync.py` instead.
+value. A step sends no message for this.
+
+Under qsgd, the line also says if the scripts have gone different ways. Under a rule with a session,
+`desync.py` stops such a run.
 """
 
 from __future__ import annotations
@@ -17,10 +20,9 @@ from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-import torch.distributed as dist
-
 from arignote.base import control, internals, wording
 from arignote.base.errors import LostWorkerError, shorten
+from arignote.comm import diagnosis
 from arignote.comm.waiting import say
 
 if TYPE_CHECKING:
@@ -29,7 +31,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 PASS, BUFFERS, CONSTRUCTOR = "a backward pass", "DDP's forward pass", "DDP's constructor"
 LEFT_GROUP, ENDED = "destroy_process_group", "the end of its script"
-"""The names of calls, beside those of the collectives. A broadcast of buffers is not counted."""
+EXCHANGE = "the rule's exchange"
+"""The names of calls, beside those of the collectives. `BUFFERS` and `EXCHANGE` are not counted."""
 SPEAK_SECONDS = 30.0
 """A wait gets a line after this time. We begin to ask after a third of it."""
 _LATER = 4
@@ -40,6 +43,8 @@ _UNANSWERED = 4
 """After so many questions, a worker counts as silent."""
 _NOTE_SECONDS = 1.0
 """A worker's last note may arrive this much later than the end of its connections."""
+_POLL_SECONDS = 1.0
+"""A wait of our communicators shows itself more often than this."""
 _KEPT_CALLS = 4096
 
 
@@ -54,6 +59,13 @@ class Position(NamedTuple):
     """The call that has not returned, whether it is counted or not."""
     line: str = ""
     """Its line of the script, as in `train.py:12`."""
+    session_passes: int = 0
+    """The backward passes that `desync.py` has counted, which are not among the `calls`."""
+
+    @property
+    def distance(self) -> int:
+        """How far it has come."""
+        return self.calls + self.session_passes
 
     @property
     def has_left(self) -> bool:
@@ -62,7 +74,8 @@ class Position(NamedTuple):
 
     def place(self, *, may_compute: bool = False) -> str:
         """Name its last call and its line. Unless it is within that call, it `may_compute`."""
-        name = self.inside or ("" if may_compute and not self.has_left else self.name)
+        is_past = (may_compute or self.session_passes) and not self.has_left
+        name = self.inside or ("" if is_past else self.name)
         return f"{name} ({self.line})" if name and self.line else name or self.line or "its start"
 
 
@@ -99,14 +112,11 @@ def parted(
 def awaited(rank: int, positions: Mapping[int, Position], names: Sequence[str]) -> str:
     """Return what this worker waits for; it is empty if we know of no wait. See `parted`."""
     own = positions[rank]
-    late = [other for other, theirs in sorted(positions.items()) if theirs.calls < own.calls]
+    ordered = sorted(positions.items())
+    late = [other for other, theirs in ordered if theirs.distance < own.distance]
     if own.inside and not late:
         # The call may be one that we do not count, or another worker may be stuck within a pass.
-        late = [
-            other
-            for other, theirs in sorted(positions.items())
-            if theirs.calls == own.calls and not theirs.inside
-        ]
+        late = [one for one, its in ordered if its.distance == own.distance and not its.inside]
     if late:
         place = positions[late[0]].place(may_compute=True)
         more = f", and for {len(late) - 1} more" if late[1:] else ""
@@ -124,7 +134,7 @@ def _another_speaks(rank: int, positions: Mapping[int, Position]) -> bool:
     return any(
         other < rank
         and not theirs.has_left
-        and theirs.calls >= own.calls
+        and theirs.distance >= own.distance
         and (theirs.inside or not own.inside or theirs.name != own.name)
         for other, theirs in positions.items()
     )
@@ -136,6 +146,9 @@ class StallWatch:
     Args:
         workers: a communicator that serves nothing else.
         line_in: returns the line of the script in a stack.
+
+    Attributes:
+        session_passes: returns that number, so that a session's step needs no call for us.
     """
 
     def __init__(self, workers: Communicator, line_in: Callable[[FrameType | None], str]) -> None:
@@ -151,9 +164,11 @@ class StallWatch:
         """MPI may warn of a question to a worker that has ended. On CPUs, waits lie in calls."""
         self._calls = deque([(0, "")], _KEPT_CALLS)
         self._passes = 0
+        self.session_passes: Callable[[], int] = lambda: 0
         self.inside = ""
         self._since = time.monotonic()
         """When a call has last begun or returned."""
+        self._exchanges_until = 0.0
         self._lock = threading.Lock()
         """It guards all that follows."""
         self._notes = Notes(workers, Topic.STALLS)
@@ -173,6 +188,7 @@ class StallWatch:
         """Start the thread, which ends before this worker leaves the run."""
         self._thread.start()
         atexit.register(self.stop)
+        diagnosis.speaks_instead = self._takes_wait
 
     def stop(self) -> None:
         """End the thread."""
@@ -208,6 +224,18 @@ class StallWatch:
         finally:
             self.inside, self._since = "", time.monotonic()
 
+    def _takes_wait(self, begun: float) -> bool:
+        """Learn of a wait within our communicators, and return whether we will name it."""
+        is_main = threading.current_thread() is threading.main_thread()
+        if self._is_over.is_set() or self._calls[-1][1] in (LEFT_GROUP, ENDED):
+            return False
+        if not self.inside and self.session_passes() and (is_main or internals.is_in_backward()):
+            self._since, self._exchanges_until = begun, time.monotonic() + _POLL_SECONDS
+        return bool(self._inside())
+
+    def _inside(self) -> str:
+        return self.inside or (EXCHANGE if time.monotonic() < self._exchanges_until else "")
+
     def _explain_failure(self, error: Exception) -> None:
         """The backends only say that a connection was closed or aborted, or has timed out."""
         from arignote.base import failure
@@ -215,11 +243,11 @@ class StallWatch:
         is_lost = isinstance(error, LostWorkerError) or failure.has_lost_peer(str(error))
         if not control.is_qsgd(control.running_rule()):
             return
-        deadline, rank = time.monotonic() + _NOTE_SECONDS * is_lost, self._workers.rank
+        deadline = time.monotonic() + _NOTE_SECONDS * is_lost
         while True:
             with self._lock:
                 self._read()
-                self._keep_cause(parted(rank, self._positions(), self._own_calls(), self._names))
+                self._keep_cause(self._parted(self._positions()))
             if self._cause or time.monotonic() >= deadline:
                 return
             time.sleep(_NOTE_SECONDS / _LOOKS)
@@ -233,10 +261,13 @@ class StallWatch:
             failure.likely_cause = failure.likely_cause or self._cause
 
     def _watch(self) -> None:
+        passes = 0
         while not self._is_over.wait(SPEAK_SECONDS / _LOOKS):
+            if passes != (passes := self.session_passes()):
+                self._since = time.monotonic()
             with self._lock:
                 self._read()
-                if control.is_qsgd(control.running_rule()) and not self._cause:
+                if not self._cause:
                     self._look(time.monotonic())
 
     def _read(self) -> None:
@@ -254,7 +285,7 @@ class StallWatch:
 
     def _look(self, now: float) -> None:
         waited, rank = now - self._since, self._workers.rank
-        is_long = waited > SPEAK_SECONDS / 3 and (self.inside or not self._asks_in_calls)
+        is_long = waited > SPEAK_SECONDS / 3 and (self._inside() or not self._asks_in_calls)
         if is_long and now > self._asked_at + SPEAK_SECONDS / _QUESTIONS:
             self._asked_at = now
             self._unanswered.update(self._workers.others)
@@ -265,22 +296,27 @@ class StallWatch:
         own = positions[rank]
         if own.has_left or _another_speaks(rank, positions):
             return
-        if line := parted(rank, positions, self._own_calls(), self._names):
+        if line := self._parted(positions):
             self._keep_cause(line)
             self._notes.send(self._workers.others, [None, line])
             say(line)
-        # Our own backend names those for which its calls wait.
-        elif not (own.inside and dist.is_initialized() and dist.get_backend() == "arignote"):
+        else:
             self._mention_wait(positions, waited)
+
+    def _parted(self, positions: Mapping[int, Position]) -> str:
+        if not control.is_qsgd(control.running_rule()):
+            return ""
+        return parted(self._workers.rank, positions, self._own_calls(), self._names)
 
     def _mention_wait(self, positions: Mapping[int, Position], waited: float) -> None:
         rank = self._workers.rank
         name, place = self._names[rank], positions[rank].place()
         # Under MPI, a worker that has ended is silent too.
+        may_blame = self._workers.uses_gloo or positions[rank].inside
         silent = [
             self._names[other]
             for other, questions in sorted(self._unanswered.items())
-            if questions > _UNANSWERED and other not in positions and self._workers.uses_gloo
+            if questions > _UNANSWERED and other not in positions and may_blame
         ]
         whom = awaited(rank, positions, self._names)
         line = whom and f"{name} has waited {waited:.0f} s at {place} for {whom}"
@@ -296,8 +332,8 @@ class StallWatch:
         return dict(self._calls.copy())
 
     def _position(self) -> Position:
-        frame = internals.frame_of_main_thread()
-        return Position(*self._calls[-1], self._passes, self.inside, self._line_in(frame))
+        line = self._line_in(internals.frame_of_main_thread())
+        return Position(*self._calls[-1], self._passes, self._inside(), line, self.session_passes())
 
     def _positions(self) -> dict[int, Position]:
         """Return this worker's position, and the others' as far as they still hold."""

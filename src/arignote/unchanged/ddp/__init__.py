@@ -68,6 +68,7 @@ def install() -> None:
     of_process.needs_wrapper = True
     at_normal_exit(unused.at_exit)
     same_batches.watch_wrappers()
+    patches.watch_waits()
     if is_qsgd(os.environ.get(RULE_VARIABLE)):
         with_qsgd.install()
     else:

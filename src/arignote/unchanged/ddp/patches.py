@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import cache
 from typing import Any
 
 from arignote.base import control
 from arignote.base.internals import ddp as internals
 from arignote.base.internals import reducer
+from arignote.session.record import of_process
+from arignote.unchanged.checks.stalls import StallWatch
 from arignote.unchanged.tracking import collectives, optimizers
 from arignote.unchanged.unsupported import refuse
 
@@ -17,6 +20,26 @@ def watch_collectives() -> None:
     """See the script's collectives, but not those that it has already imported by name."""
     for patch in internals.patches_of_collectives(collectives.call):
         patch.hold()
+
+
+def watch_waits() -> None:
+    """Name the long waits of a run on several hosts, once the script has a process group."""
+    for patch in internals.patches_of_process_group(_init_process_group):
+        patch.hold()
+
+
+def _init_process_group(original: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+    from arignote.session import children
+    from arignote.session.process import process
+
+    original(*arguments, **options)
+    if collectives.stalls is not None or of_process.rank is None or children.is_helper():
+        return
+    workers = process().groups.workers
+    if workers.host_count > 1 and workers.thread_multiple:
+        collectives.stalls = StallWatch(workers.split(0), collectives.line_in)
+        collectives.stalls.start()
+        process().last_words.append(collectives.stalls.leave)
 
 
 @cache

@@ -20,7 +20,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from arignote.base import control, internals, wording
 from arignote.base.errors import UserError
 from arignote.base.internals import reducer
-from arignote.base.internals.ddp import patch_of_optimizers, patches_of_process_group
+from arignote.base.internals.ddp import patch_of_optimizers
 from arignote.base.internals.reducer import CommHook, Wrapper
 from arignote.comm.waiting import say
 from arignote.session.record import of_process
@@ -48,23 +48,6 @@ def install() -> None:
     patch_of_optimizers(lambda new: optimizers.created.setdefault(new, None)).hold()
     patches.watch_collectives()
     deepspeed.watch()
-    for patch in patches_of_process_group(_init_process_group):
-        patch.hold()
-
-
-def _init_process_group(original: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
-    """Create the group, and begin to watch for long waits."""
-    from arignote.session import children
-    from arignote.session.process import process
-
-    original(*arguments, **options)
-    if collectives.stalls is not None or of_process.rank is None or children.is_helper():
-        return
-    workers = process().groups.workers
-    if workers.host_count > 1 and workers.thread_multiple:
-        collectives.stalls = stalls.StallWatch(workers.split(0), collectives.line_in)
-        collectives.stalls.start()
-        process().last_words.append(collectives.stalls.leave)
 
 
 def watched(name: str, call: Callable[[], T]) -> T:

@@ -57,7 +57,7 @@ progress: Progress | None = None
 divided_updates: DividedUpdates | None = None
 """None until several workers train a module under a rule that exchanges weights."""
 stalls: StallWatch | None = None
-"""None unless the run has several hosts, and has begun with qsgd."""
+"""None unless the run has several hosts."""
 groups_of_fsdp: set[Any] = set()
 """They lie within this host, and the other hosts are told nothing of their collectives."""
 around_all: Callable[[Collective, Callable[[], Any]], Any] | None = None
@@ -202,8 +202,9 @@ def call(collective: Collective, run: Callable[[], Any]) -> Any:
         observer(collective)
     if not of_process.is_taken_over:
         own_exchange.note_collective(collective)
+    is_of_steady_step = progress is not None and collective.group in groups_of_fsdp
     # Under `join()`, only the active workers make DDP's own collectives within that broadcast.
-    if stalls is not None and stalls.inside in ("", BUFFERS):
+    if stalls is not None and stalls.inside in ("", BUFFERS) and not is_of_steady_step:
         run = partial(_watched, stalls, collective, run)
     if timed is None or collective.group in groups_of_fsdp:
         return _follow(collective, run)

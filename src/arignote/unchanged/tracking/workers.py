@@ -9,7 +9,7 @@ import torch
 from arignote.comm import diagnosis
 from arignote.session.process import at_line, process
 from arignote.unchanged.checks.desync import Progress
-from arignote.unchanged.checks.journal import ENDED
+from arignote.unchanged.checks.stalls import ENDED
 from arignote.unchanged.groups import process_group, warmup
 from arignote.unchanged.tracking import collectives
 
@@ -27,6 +27,8 @@ def before_wrapper(call: str, group: Any, device: torch.device) -> None:
         collectives.progress = Progress(workers.split(0))
         diagnosis.observers.append(collectives.progress.while_waiting)
         here.before_leaving = _end_of_script
+        if collectives.stalls is not None:
+            collectives.stalls.session_passes = collectives.progress.passes
     collectives.progress.comm.timeout_seconds = timeout_seconds
     place = at_line(call)
     collectives.progress.before_collective(place)
