@@ -166,7 +166,8 @@ class Train(Section):
     """Use only algorithms that give bitwise identical results in every run; without it, runs on
     GPUs may differ in their last digits."""
     timeout_seconds: Positive = 300.0
-    """How long a worker waits for others before an error names who did not respond."""
+    """How long a worker waits for others before an error names who did not respond; on several
+    hosts, 300 or more stands for at least 300 more than `launch.start_timeout_seconds`."""
     on_nan: Literal["stop", "continue"] = "stop"
     """What to do if a loss is NaN or infinite."""
 

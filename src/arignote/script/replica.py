@@ -361,7 +361,8 @@ def attach(
             options, use `rule_spec(PairMean, period=4)`.
         exchange: how they exchange: a string as for `--exchange`, or your own `Codec` class; to
             pass a route or options, use `exchange_spec(Float8, route="hier")`.
-        timeout_seconds: how long to wait for other workers before an error names them.
+        timeout_seconds: how long to wait for other workers before an error names them. On
+            several hosts, 300 or more lasts at least as long as the launcher waits for a host.
         seed: for the rule's random choices (partners); the same on all workers.
         check_drift: with bsp, raise an error if the workers' weights, optimizer settings or steps
             come to differ.

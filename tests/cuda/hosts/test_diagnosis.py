@@ -73,3 +73,23 @@ def test_an_early_stop_of_one_worker_is_named_after_the_error_of_nccl(hosts):
     (hosts.project / "stops.py").write_text(STOPS_ALONE)
     output = hosts.run("--rule qsgd:bits=8 stops.py", code=1)
     assert "one has probably left its loop" in output.splitlines()[-1], output
+
+
+PRINTS_TIMEOUTS = """
+import torch, torch.distributed as dist
+from datetime import timedelta
+from torch.distributed.device_mesh import init_device_mesh
+dist.init_process_group("nccl")
+mesh = init_device_mesh("cuda", (2, 1))
+groups = dist.group.WORLD, mesh.get_group(0), dist.new_group(timeout=timedelta(seconds=99))
+backends = [group._get_backend(torch.device("cuda")) for group in groups]
+print("timeouts", [round(backend.options._timeout.total_seconds()) for backend in backends])
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8).cuda())
+model(torch.randn(4, 8).cuda()).sum().backward()
+dist.destroy_process_group()
+"""
+
+
+def test_nccl_waits_30_minutes_unless_the_script_names_a_timeout(hosts):
+    (hosts.project / "prints.py").write_text(PRINTS_TIMEOUTS)
+    assert hosts.run("--rule qsgd:bits=8 prints.py").count("timeouts [1800, 1800, 99]") == 2
