@@ -16,7 +16,7 @@ from arignote.base.control import (
 from arignote.base.lazy import torch
 from arignote.comm import connect_mode
 
-PROTOCOL = 6
+PROTOCOL = 7
 """Raise this number if workers can no longer train together with those of the last release."""
 RULE_VARIABLES = (RULE_VARIABLE, EXCHANGE_VARIABLE)
 """They must be equal for a DDP script. A script with `attach` does not read them."""
