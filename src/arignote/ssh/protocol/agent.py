@@ -15,6 +15,7 @@ from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.changes import Change
 from arignote.ssh.disk.listing import Entry, Listing
 from arignote.ssh.disk.presence import Presence
+from arignote.ssh.protocol.process import Process
 from arignote.ssh.rpc.interfaces import in_turn
 
 
@@ -171,7 +172,7 @@ class Port(Protocol):
 
     @in_turn
     def dial(self, addresses: list[str], port: int, word: str, seconds: float) -> Reached | None:
-        """Return the first connection to be answered with `word`; None if none is in time."""
+        """Return a connection that is answered with `word` in time, if possible the first one."""
 
     @in_turn
     def is_exposed(self, port: int) -> bool:
@@ -349,6 +350,9 @@ class Agent(Protocol):
 
     @property
     def host(self) -> Host: ...
+
+    @property
+    def process(self) -> Process: ...
 
     @property
     def port(self) -> Port: ...
