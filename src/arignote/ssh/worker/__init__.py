@@ -24,8 +24,9 @@ def install() -> None:
 
 def install_barriers() -> None:
     """Patch torch's barriers. These patches come last, so that they enclose all of our waits."""
-    from arignote.ssh.worker import agent_client
+    from arignote.ssh.worker import agent_client, joining
 
+    joining.install()
     if agent_client.find() is not None:
         from arignote.ssh.worker import barriers
 

@@ -29,7 +29,15 @@ class Command(NamedTuple):
     words: list[str]
 
 
-def report(event: Used | Command) -> None:
+class Joining(NamedTuple):
+    """A worker has entered or left an `init_process_group` for all workers."""
+
+    rank: int
+    is_waiting: bool = False
+    has_joined: bool = False
+
+
+def report(event: Used | Command | Joining) -> None:
     """Send the launcher an event."""
     if not (folder := os.environ.get("ARIGNOTE_CONTROL")):
         return
