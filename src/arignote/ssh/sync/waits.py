@@ -54,7 +54,8 @@ class Waits:
                 heads = [broker.heads[path] for _, path, _ in pending]
                 if broker.why_closed:
                     raise OSError(errno.EIO, broker.why_closed)
-                if not all(task.problem == Why.LATER for _, _, task in pending):
+                # A try that is long overdue waits for the link, and not for the file.
+                if any(t.problem != Why.LATER or now > t.retry_at + 20 for _, _, t in pending):
                     stuck_at = now + STUCK_SECONDS
                 elif now > stuck_at:
                     paths = shorten([head.path for head in heads])
