@@ -24,7 +24,7 @@ from arignote.ssh.sync.reconcile import Outcome, decide, precedes
 from arignote.ssh.sync.unknown import TOO_MUCH, UnknownFiles
 
 _REMEMBERED_SECONDS = 30.0
-"""The report of an earlier write may come this long after a move. A slower host counts as lost."""
+"""A host may need this long to notice a write. Its report may come much later, after an outage."""
 
 
 @dataclass(eq=False)
@@ -78,6 +78,10 @@ class Broker:
         self.is_lost: Callable[[int], bool] = lambda _: False
         self.on_lost_edit: Callable[[Change], None] = lambda _: None
         self._moves: dict[str, tuple[int, Move]] = {}
+        self._reported_at = [0.0] * len(ranks)
+        """When each disk's last report has come. It only looks for the next one after that."""
+        self._known_until = [0.0] * len(ranks)
+        """The time before which each disk has reported all that it has noticed."""
         self._orphans: set[str] = set()
         """The losers that a deletion has overtaken."""
 
@@ -102,6 +106,7 @@ class Broker:
         self._note_moves(disk, (move for move in moves if scope.reaches(move.source)))
         for path in filter(self.tasks[disk].__contains__, report.closed):
             self.assign(disk, path)
+        self._known_until[disk], self._reported_at[disk] = self._reported_at[disk], time.time()
         self.seen[disk] = report.total
         self.changed.notify_all()
 
@@ -224,7 +229,7 @@ class Broker:
         """Let a disk's renames and deletions act on the versions that are on their way to it."""
         if not (fresh := {move.source: (disk, move) for move in moves}):
             return
-        oldest = time.time() - _REMEMBERED_SECONDS
+        oldest = min(self._known_until[HOME + 1 :], default=time.time()) - _REMEMBERED_SECONDS
         for source in fresh:
             self._moves.pop(source, None)
         self._moves |= fresh
