@@ -1,11 +1,17 @@
 """Which way the hosts take, and what the run says about it."""
 
+import socket
+import threading
+import time
+from contextlib import closing
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
 from arignote.ssh import tunnels
+from arignote.ssh.connection import AgentConnection
+from arignote.ssh.host import ports
 from arignote.ssh.protocol.agent import Reached
 
 
@@ -15,7 +21,7 @@ def described(monkeypatch, *arguments, **options):
 
 def opened(monkeypatch, asked="auto", *, own=(), seen=(), is_blocked=False):
     """Host b has the addresses `own`, and its sshd has `seen` these."""
-    monkeypatch.setattr(tunnels, "Tunnel", lambda host, *_: SimpleNamespace(host=host, close=list))
+    monkeypatch.setattr(tunnels, "Tunnel", lambda *_: SimpleNamespace(close=list))
 
     def dial(addresses, *_):
         is_open = addresses == ["127.0.0.1"] or not is_blocked
@@ -38,21 +44,31 @@ def opened(monkeypatch, asked="auto", *, own=(), seen=(), is_blocked=False):
     return words, chosen.admitted
 
 
+HOME = ["10.0.0.1", "10.0.0.2"]
+
+
 @pytest.mark.parametrize(
-    ("given", "cause", "remedy"),
+    ("given", "cause"),
     [
-        ({"own": ["2a01::1"]}, "b has the public address 2a01::1,", "ARIGNOTE_CONNECT=direct"),
-        ({"seen": ["1.2.3.4", "10.0.0.2"]}, "ssh to b uses the public address 1.2.3.4,", "=direct"),
-        ({"is_blocked": True}, "a firewall or NAT stops b", "--master-port"),
+        ({"own": ["1.2.3.4"], "seen": HOME}, "b has the public address 1.2.3.4,"),
+        ({"seen": ["1.2.3.4", "10.0.0.2"]}, "ssh to b uses the public address 1.2.3.4,"),
+        ({"own": ["2a01::1"], "seen": ["2a01::2", "2a01::1"]}, "ssh to b uses the public address"),
+        ({"own": ["2a01::1"], "seen": ["fd00::1", "fd00::2"]}, "b has the public address 2a01::1,"),
+        ({"own": ["2a01::1"], "seen": []}, "b has the public address 2a01::1,"),
+        ({"is_blocked": True}, "a firewall or NAT stops b; on a safe LAN, open a --master-port"),
     ],
 )
-def test_a_tunnel_has_a_reason_and_a_way_out(monkeypatch, given, cause, remedy):
+def test_a_tunnel_has_a_reason_and_never_advises_to_drop_the_relay(monkeypatch, given, cause):
     words = described(monkeypatch, **given)
-    assert words.startswith(f"through an ssh tunnel, because {cause}")
-    assert remedy in words
+    assert words.startswith(f"through an ssh tunnel, because {cause}") and "direct" not in words
 
 
-def test_the_advice_for_a_public_address_works(monkeypatch):
+def test_a_public_address_of_ipv6_does_not_count_at_home(monkeypatch):
+    words, admitted = opened(monkeypatch, own=["2a01::1"], seen=HOME)
+    assert words == "directly" and "10.0.0.2" in admitted
+
+
+def test_a_run_without_the_relay_has_an_alarm(monkeypatch):
     words = described(monkeypatch, "direct", own=["2a01::1"])
     assert words.startswith("directly, so port 4000 lets anyone run code")
 
@@ -73,8 +89,31 @@ def test_the_alarm_stays_if_a_proxy_may_forward_the_port(monkeypatch):
 def test_a_cable_with_link_local_addresses_is_tried_first():
     here = SimpleNamespace(addresses=["192.168.1.5", "fe80::1", "169.254.7.1"], ssh_addresses=[])
     there = SimpleNamespace(ssh_addresses=["169.254.7.1", "169.254.7.2"])
-    hosts = [SimpleNamespace(facts=facts, is_remote=facts is there) for facts in (here, there)]
-    assert tunnels.addresses_to_try(hosts) == ["169.254.7.1", "192.168.1.5"]
+    hosts = [SimpleNamespace(name="a", facts=one, is_remote=one is there) for one in (here, there)]
+    assert tunnels.addresses_to_try(*hosts) == ["169.254.7.1", "192.168.1.5"]
+    hosts[0].name = "192.168.1.5"
+    assert tunnels.addresses_to_try(*hosts) == ["192.168.1.5", "169.254.7.1"]
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_the_named_address_wins_if_it_answers_however_late(monkeypatch, answers):
+    monkeypatch.setattr(ports, "_HEAD_START_SECONDS", 600 if answers else 0.1)
+    port, connect, has_answered = ports.Port(), socket.create_connection, threading.Event()
+
+    def connect_in_turn(place, seconds):
+        if place[0] == "127.0.0.2":
+            has_answered.wait(), time.sleep(0.2)
+            if not answers:
+                raise ConnectionRefusedError
+        has_answered.set()
+        return connect((ports.LOOPBACK, place[1]), seconds)
+
+    monkeypatch.setattr(socket, "create_connection", connect_in_turn)
+    with closing(port):
+        number = port.reserve(0)
+        port.listen("word", everywhere=False)
+        reached = port.dial(["127.0.0.2", "127.0.0.3"], number, "word", 600)
+    assert reached.address == ("127.0.0.2" if answers else "127.0.0.3")
 
 
 def test_the_users_own_choice_needs_no_reason(monkeypatch):
@@ -93,8 +132,8 @@ def test_the_users_own_choice_needs_no_reason(monkeypatch):
 def test_only_sshs_own_words_refuse_a_tunnel(monkeypatch, wait_until, line, is_refusal):
     """During a slow login, a banner is all that ssh has said."""
     says = ["sh", "-c", 'echo "$0" >&2', line]
-    monkeypatch.setattr(tunnels, "ssh_command", lambda *_: says)
-    tunnel = tunnels.Tunnel("b", "-R", 4000, 4000)
+    monkeypatch.setattr(tunnels, "ssh_command", lambda *_, **__: says)
+    tunnel = tunnels.Tunnel(AgentConnection("b", Mock()), "-R", 4000, 4000)
     wait_until(lambda: tunnel._process.poll() == 0, 30, "the stand-in for ssh has not ended")
     refusal = tunnel.refusal()
     tunnel.close()

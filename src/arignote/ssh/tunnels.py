@@ -11,6 +11,7 @@ import uuid
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
+from itertools import chain
 from typing import IO, NamedTuple, cast
 
 from arignote.base import wording
@@ -22,6 +23,7 @@ from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.host.ports import LOOPBACK, Port
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.login import destination, ssh_command, ssh_environment
+from arignote.ssh.tags import TAG_VARIABLE
 
 _DIRECT_SECONDS = 0.5
 """How long the hosts try to connect directly, which takes two round trips.
@@ -31,8 +33,9 @@ Behind a firewall that drops packets, every start takes this much longer.
 _ASKED_SECONDS = 5.0
 """How long the hosts try to connect directly if the user has ruled out a tunnel."""
 _TRIAL_SECONDS, _TUNNEL_SECONDS = 3.0, 30.0
-_IDLE_COMMAND = "exec cat"
-"""What a tunnel's ssh runs on the other host. It ends with ssh, which closes its input.
+_IDLE_COMMAND = f"exec env {TAG_VARIABLE}={{}} cat"
+"""What a tunnel's ssh runs on the other host. It ends with ssh, which closes its input,
+or with the agent whose tag it has.
 
 Before OpenSSH 10.1, sshd only turns Nagle's algorithm off when a command starts. So with `ssh -N`,
 many small messages would wait 40 ms for an acknowledgment.
@@ -51,35 +54,40 @@ def is_public(addresses: Iterable[str]) -> bool:
     return any(ip_address(address).is_global for address in addresses)
 
 
-def why_no_open_port(connections: Sequence[AgentConnection]) -> str:
-    """Return which public address speaks against an open master port; empty if there is none."""
-    owners = [(f"{connection.name} has", connection.facts.addresses) for connection in connections]
+def why_no_open_port(connections: Sequence[AgentConnection], *, meets_over_ipv4: bool) -> str:
+    """Return which public address speaks against an open master port; empty if there is none.
+
+    Many routers give each machine at home a public IPv6 address. That does not count if ssh uses
+    private addresses, and the workers meet over IPv4, on which gloo and NCCL then listen too.
+    """
+    remote = [connection for connection in connections if connection.is_remote]
+    is_at_home = meets_over_ipv4 and all(connection.facts.ssh_addresses for connection in remote)
+    owners = [
+        (f"{connection.name} has", address)
+        for connection in connections
+        for address in connection.facts.addresses
+        if not (is_at_home and ip_address(address).version == 6)
+    ]
     # A cloud's machine only knows its private address, but ssh comes from a public one.
     owners += [
-        (f"ssh to {connection.name} uses", connection.facts.ssh_addresses)
+        (f"ssh to {connection.name} uses", address)
         for connection in connections
+        for address in connection.facts.ssh_addresses
     ]
-    for owner, addresses in owners:
-        for address in addresses:
-            if is_public([address]):
-                return (
-                    f"{owner} the public address {address}, so the internet might reach an open "
-                    f"port; if your router or firewall prevents that, {CONNECT_VARIABLE}={DIRECT} "
-                    "avoids the tunnel"
-                )
+    for owner, address in owners:
+        if is_public([address]):
+            return f"{owner} the public address {address}, so the internet might reach an open port"
     return ""
 
 
-def addresses_to_try(connections: Sequence[AgentConnection]) -> list[str]:
-    """Return the first host's addresses, and those under which ssh has seen it."""
-    first = connections[0]
-    if first.is_remote:
-        seen = first.facts.ssh_addresses[1:]
-    else:
-        seen = [
-            address for connection in connections for address in connection.facts.ssh_addresses[:1]
-        ]
-    found = map(ip_address, dict.fromkeys([*seen, *first.facts.addresses]))
+def addresses_to_try(first: AgentConnection, other: AgentConnection) -> list[str]:
+    """Return the first host's addresses for another host, beginning with what the user has named.
+
+    That is the address in `--hosts`, or else the one under which ssh has seen the first host.
+    """
+    seen = first.facts.ssh_addresses[1:] if first.is_remote else other.facts.ssh_addresses[:1]
+    named = [address for address in first.facts.addresses if address == destination(first.name)]
+    found = map(ip_address, dict.fromkeys([*named, *seen, *first.facts.addresses]))
     # A link-local address of IPv6 needs a scope. Those of IPv4 serve a cable between two hosts.
     return [
         str(address)
@@ -114,17 +122,21 @@ class Tunnel:
     Only the main thread may create a tunnel, because ssh dies with the thread that started it.
     """
 
-    def __init__(self, host: str, option: str, port: int, to_port: int) -> None:
-        self.host, self._port = host, port
+    def __init__(self, connection: AgentConnection, option: str, port: int, to_port: int) -> None:
+        host = self.host = connection.name
+        self._port = port
         self._forward = f"{option}{LOOPBACK}:{port}:{LOOPBACK}:{to_port}"
         self._errors = os.fdopen(memory_file("errors"), "w+b")
         # The user's own forwardings for this host may fail, so a trial checks ours instead.
         options = ["-oExitOnForwardFailure=no", "-oForkAfterAuthentication=no"]
         options += [*options_for_speed(host), self._forward]
+        # ssh before 8.7 lacks ForkAfterAuthentication. Only the first IgnoreUnknown counts, so
+        # ours must also cover the user's, such as a Mac's UseKeychain.
+        ssh = ssh_command(
+            host, "-oIgnoreUnknown=*", *options, patience_seconds=connection.patience_seconds
+        )
         self._process = subprocess.Popen(
-            # ssh before 8.7 lacks ForkAfterAuthentication. Only the first IgnoreUnknown counts, so
-            # ours must also cover the user's, such as a Mac's UseKeychain.
-            [*ssh_command(host, "-oIgnoreUnknown=*", *options), _IDLE_COMMAND],
+            [*ssh, _IDLE_COMMAND.format(connection.tag)],
             env=ssh_environment(),
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
@@ -195,7 +207,7 @@ class ConnectionPlan:
             )
         )
         if self.mode == AUTO and others:
-            self.reason = why_no_open_port(connections)
+            self.reason = why_no_open_port(connections, meets_over_ipv4=True)
         if self.mode == AUTO and (self.reason or not others):
             self.mode = TUNNEL
         first.agent.port.listen(self._word, everywhere=self.mode != TUNNEL)
@@ -236,10 +248,20 @@ class ConnectionPlan:
     def _go_directly(
         self, first: AgentConnection, others: list[AgentConnection], port: int
     ) -> bool:
-        addresses = addresses_to_try([first, *others])
+        # With `auto`, the only public addresses here are those that we have ignored.
+        addresses = {
+            other.name: [
+                address
+                for address in addresses_to_try(first, other)
+                if self.mode != AUTO or not is_public([address])
+            ]
+            for other in others
+        }
         seconds = _DIRECT_SECONDS if self.mode == AUTO else _ASKED_SECONDS
         found = self._hosts.each(
-            lambda connection: connection.agent.port.dial(addresses, port, self._word, seconds),
+            lambda connection: connection.agent.port.dial(
+                addresses[connection.name], port, self._word, seconds
+            ),
             [other.name for other in others],
         )
         if missing := [name for name, trial in found.items() if trial is None]:
@@ -254,6 +276,10 @@ class ConnectionPlan:
                 "with --master-port"
             )
         reached = {name: trial.address for name, trial in found.items() if trial}
+        if self.mode == AUTO and any(":" in address for address in reached.values()):
+            self.reason = why_no_open_port([first, *others], meets_over_ipv4=False)
+            if self.reason:
+                return False
         if self.mode != DIRECT:
             known = [address for host in (first, *others) for address in host.facts.addresses]
             trials = [trial for trial in found.values() if trial]
@@ -265,7 +291,8 @@ class ConnectionPlan:
                 for trial in trials
             )
         # Behind NAT, the first host does not have the address under which the others reach it.
-        own = [one for one in [*reached.values(), *addresses] if one in first.facts.addresses]
+        tried = chain(reached.values(), *addresses.values())
+        own = [one for one in tried if one in first.facts.addresses]
         reached[first.name] = own[0] if own else LOOPBACK
         self.masters = {name: Master(address, port) for name, address in reached.items()}
         return True
@@ -278,10 +305,10 @@ class ConnectionPlan:
             # The hosts may not reach each other, so their tunnels meet on the launcher's host.
             own = [ports[connection.name] for connection in others if not connection.is_remote]
             here = own[0] if own else self._between.reserve(0)
-            self.tunnels.append(Tunnel(first.name, "-L", here, ports[first.name]))
+            self.tunnels.append(Tunnel(first, "-L", here, ports[first.name]))
         for connection in others:
             if connection.is_remote:
-                self.tunnels.append(Tunnel(connection.name, "-R", ports[connection.name], here))
+                self.tunnels.append(Tunnel(connection, "-R", ports[connection.name], here))
             else:
                 ports[connection.name] = here
         self.masters = {name: Master(LOOPBACK, port) for name, port in ports.items()}

@@ -16,6 +16,7 @@ from arignote.ssh.protocol import agent as protocol
 
 LOOPBACK = "127.0.0.1"
 _RETRY_SECONDS = 0.05
+_HEAD_START_SECONDS = 1.0
 _ADDRESS_BYTES = 64
 
 
@@ -64,8 +65,12 @@ class Port(protocol.Port):
     def dial(
         self, addresses: list[str], port: int, word: str, seconds: float
     ) -> protocol.Reached | None:
-        """Return the first connection to be answered with `word`; None if none is in time."""
-        deadline = time.monotonic() + seconds
+        """Return a connection that is answered with `word`; None if none is in time.
+
+        The first address wins if it answers within a second, however fast the others are.
+        """
+        begun = time.monotonic()
+        deadline = begun + seconds
         found: queue.SimpleQueue[protocol.Reached] = queue.SimpleQueue()
         is_over = threading.Event()
 
@@ -85,12 +90,14 @@ class Port(protocol.Port):
 
         for address in addresses:
             threading.Thread(target=attempt, args=(address,), daemon=True).start()
-        try:
-            return found.get(timeout=seconds)
-        except queue.Empty:
-            return None
-        finally:
-            is_over.set()
+        best = None
+        with suppress(queue.Empty):
+            while best is None or best.address != addresses[0]:
+                until = min(deadline, begun + _HEAD_START_SECONDS) if best else deadline
+                new = found.get(timeout=max(0.0, until - time.monotonic()))
+                best = new if best is None or new.address == addresses[0] else best
+        is_over.set()
+        return best
 
     def is_exposed(self, port: int) -> bool:
         """Return whether something listens on this port outside loopback."""
