@@ -124,6 +124,22 @@ def test_a_silent_host_is_named_and_cut_off(relay, stack, monkeypatch, wait_unti
     assert lines[0].startswith("the connection from b to the master port has been silent for 1 s")
 
 
+def test_a_silence_within_the_limit_gets_two_lines_and_cuts_nothing(
+    relay, stack, monkeypatch, wait_until
+):
+    lines = []
+    monkeypatch.setattr(server, "say", lines.append)
+    monkeypatch.setattr(streams, "_BEAT_SECONDS", 0.05)
+    monkeypatch.setattr(streams, "NOTICE_SECONDS", 0.2)
+    heartbeat = stack.enter_context(dial(relay, Greeting("w", "", "b", 600.0), 60))
+    one, other = (stack.enter_context(dial(relay, Greeting("w", "pair"), 60)) for _ in range(2))
+    wait_until(lambda: lines, 60, "the line")
+    wait_until(lambda: heartbeat.send(b".") and len(lines) > 1, 60, "the second line")
+    assert "nothing from b" in lines[0] and "600 s" in lines[0] and "again from b" in lines[1]
+    one.sendall(b"x")
+    assert other.recv(1) == b"x"
+
+
 def has_ended(process):
     with suppress(psutil.NoSuchProcess):
         return process.status() == psutil.STATUS_ZOMBIE

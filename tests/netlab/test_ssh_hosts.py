@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 PYTHON = shlex.quote(sys.executable)
 RUN = f"{PYTHON} -m arignote run"
 FIXED = "--rule qsgd:bits=4"
+SHORTER = "--set launch.start_timeout_seconds=40"
 TRAINER = """
 import json, os, signal, sys, time, torch, transformers
 from transformers.trainer_utils import get_last_checkpoint
@@ -129,7 +130,8 @@ def test_a_public_address_gets_a_tunnel_even_without_a_firewall(lab):
 
 
 FROM_OUTSIDE = {
-    "cut": "$ON h1 ip link set eth0 down; sleep 30; $ON h1 ip link set eth0 up",
+    "cut": "$ON h1 ip link set eth0 down; until grep -q 'silent.*starts again' $TOP/run.log; do "
+    "sleep 0.1; done; $ON h1 ip link set eth0 up",
     # The lab has its own process ids, and its `sleep` holds the host's namespaces.
     "reboot": """net=$($ON h1 readlink /proc/self/ns/net)
         kill -KILL $(for one in /proc/[0-9]*; do
@@ -140,7 +142,7 @@ FROM_OUTSIDE = {
 CAUSES = {
     "kill": "worker 1 on b was killed by SIGKILL",
     "save": "worker 0 on {first} was killed by SIGKILL",
-    "cut": "b has been silent for 20 s",
+    "cut": "b has been silent for 40 s",
     "reboot": "to b has broken",
 }
 _undisturbed = []
@@ -152,7 +154,7 @@ _undisturbed = []
     ids=["remote_killed_saving", "each_in_turn"],
 )
 def test_the_trainer_goes_on_after_a_fault(lab, hosts, faults):
-    run = f"{RUN} --hosts {hosts} {FIXED} --restarts {len(faults) + 1} train.py"
+    run = f"{RUN} --hosts {hosts} {FIXED} --restarts {len(faults) + 1} {SHORTER} train.py"
     if not _undisturbed:
         lab(f"note none {run} undisturbed", TRAINER)
     lines = [
@@ -179,10 +181,17 @@ def test_the_trainer_goes_on_after_a_fault(lab, hosts, faults):
     assert loss("run") == pytest.approx(_undisturbed[0], rel=0.005)
 
 
+CUT = (
+    "$ON h1 ip link set eth0 down; until grep -q error: $TOP/run.log; do sleep 0.1; done; "
+    "$ON h1 ip link set eth0 up; sleep 20"
+)
+"""TCP tells the agent within its next pause that the launcher has given up."""
+
+
 @pytest.mark.cold
 @pytest.mark.parametrize(
     ("fault", "code"),
-    [("kill -INT $run", 130), ("kill -KILL $run", 137), ("$ON h1 ip link set eth0 down", 1)],
+    [("kill -INT $run", 130), ("kill -KILL $run", 137), (CUT, 1)],
     ids=["Ctrl-C", "SIGKILL", "cut"],
 )
 def test_no_process_stays_and_the_files_of_the_user_are_unchanged(lab, fault, code):
@@ -195,7 +204,7 @@ def test_no_process_stays_and_the_files_of_the_user_are_unchanged(lab, fault, co
         f"""
         list() {{ for n in 0 1; do $ON h$n ls -AI "torchinductor*" /tmp /dev/shm; done; }}
         list > $TOP/before
-        {RUN} --hosts localhost,b {FIXED} train.py endless > $TOP/run.log 2>&1 & run=$!
+        {RUN} --hosts localhost,b {FIXED} {SHORTER} train.py endless > $TOP/run.log 2>&1 & run=$!
         until [ -e training-2 ]; do kill -0 $run || exit; sleep 0.1; done
         {fault}; note gone gone; wait $run; echo "exit $?" >> $TOP/run.log
         list > $TOP/after""",

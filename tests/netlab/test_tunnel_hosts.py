@@ -9,6 +9,7 @@ USE = """
 import subprocess, sys, time
 from pathlib import Path
 import psutil
+from arignote.ssh.connection import AgentConnection
 from arignote.ssh.host.ports import Port
 from arignote.ssh.tunnels import Tunnel
 
@@ -26,7 +27,7 @@ before = psutil.pids()
 if sys.argv[1:]:
     close = subprocess.Popen(sys.argv[1:], stdin=subprocess.DEVNULL).kill
 else:
-    close = Tunnel("b", "-L", 29500, 22).close
+    close = Tunnel(AgentConnection("b", None), "-L", 29500, 22).close
 until("a command runs", commands)
 # A forwarded connection would get the option too.
 until("sshd ends Nagle's algorithm", lambda: "setting TCP_NODELAY" in Path("log1").read_text())

@@ -21,6 +21,7 @@ from arignote.base.internals import gloo
 from arignote.comm import interfaces, master_port, nccl_setup, ports, waiting
 from arignote.comm.connect_mode import AUTO, OR_ONE_PORT, TUNNEL, is_forwarding_asked, mode
 from arignote.comm.interfaces import Endpoint
+from arignote.comm.keepalive import seconds_of_silence
 from arignote.comm.relay.forwarder import Forwarder
 from arignote.comm.rendezvous import Members
 
@@ -68,7 +69,7 @@ def take_way(members: Members, seconds: float, *, uses_nccl: bool = False) -> li
     """Take the `best_way`: return its endpoints, or start to forward and return None; collective.
 
     Args:
-        seconds: the time after which a silent link counts as lost.
+        seconds: the timeout of the workers' collectives.
         uses_nccl: whether direct connections must also serve NCCL.
 
     Raises:
@@ -82,7 +83,7 @@ def take_way(members: Members, seconds: float, *, uses_nccl: bool = False) -> li
     if best.cause and members.is_first_of_host:
         waiting.say(f"all workers connect through the master port, because {best.cause}")
     master = members.gather("master", os.environ.get("MASTER_ADDR", ""))[0]
-    way = Way(best.relay.host, best.relay.port, seconds, members.start, master)
+    way = Way(best.relay.host, best.relay.port, seconds_of_silence(seconds), members.start, master)
     os.environ[_WAY_VARIABLE] = json.dumps(way)
     forward_gloo(members, way, reports=members.is_first_of_host)
     return None

@@ -16,6 +16,8 @@ from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 
+from arignote.base import outage
+from arignote.base.control import HOSTS_VARIABLE
 from arignote.base.network import interface_addresses
 from arignote.comm.base import Communicator
 
@@ -25,6 +27,15 @@ _PROBES_IN_A_TIMEOUT = 8
 _MOST_PROBES = 127
 _LONGEST_PAUSE_SECONDS = 32767
 """These are Linux's limits. With fewer probes, the kernel might give up before we do."""
+
+
+def seconds_of_silence(timeout_seconds: float) -> float:
+    """Return how long another host may be silent, given the timeout of the workers' collectives.
+
+    Over ssh, the launcher decides when a host is lost, even if the script's timeout is short.
+    """
+    least = outage.DEFAULT_SECONDS if HOSTS_VARIABLE in os.environ else 0.0
+    return outage.outlasting(max(timeout_seconds, least), hosts=2)
 
 
 class Keepalive:
@@ -42,7 +53,7 @@ class Keepalive:
         self._connections: list[tuple[str, socket.socket]] = []
 
     def __enter__(self) -> None:
-        self.timeout_seconds = self._comm.timeout_seconds
+        self.timeout_seconds = seconds_of_silence(self._comm.timeout_seconds)
         self._begun = time.monotonic()
         pause = int(min(1 + self.timeout_seconds / _PROBES_IN_A_TIMEOUT, _LONGEST_PAUSE_SECONDS))
         for address, connection in _tcp_connections():

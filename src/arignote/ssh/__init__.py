@@ -13,7 +13,8 @@
 `protocol/` lists all requests between these processes, and `rpc/` carries them. In this package, a
 *connection* leads to an agent, and a *link* is the network between two hosts.
 
-An agent ends everything that it has started when its channel closes or falls silent.
+An agent ends everything that it has started when its channel closes, or has been silent for too
+long. `outages.py` says how long that is, and `tags.py` which agents a later run may end.
 
 A host without this Arignote gets a copy of the launcher's environment (`python/`). A worker may be
 any command (`worker/`). `disk/privacy.py` decides what may leave the user's host, and

@@ -12,12 +12,15 @@ from arignote.ssh.cause import Failure, FailureKind, first_cause, is_only_effect
 from arignote.ssh.connection import Event, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.hosts import Hosts
+from arignote.ssh.joins import Joins
 from arignote.ssh.keyboard import Keyboard
 from arignote.ssh.marks import Marks
+from arignote.ssh.outages import CTRL_C_SECONDS
 from arignote.ssh.output import Output
 from arignote.ssh.protocol.agent import Agent
 from arignote.ssh.protocol.events import Logged, Mark, Printed
 from arignote.ssh.start import Start
+from arignote.ssh.worker.reports import Joining
 
 _LOOK_SECONDS = 0.05
 _SETTLE_SECONDS = 1.0
@@ -43,7 +46,9 @@ class Attempt:
         self._grace_seconds = start.job.settings.grace_seconds
         self._names = [host.name for host in start.placed]
         self._workers = sum(host.slots for host in start.placed)
-        self._keyboard, self._output = Keyboard(hosts), Output(start.folders, console)
+        self._keyboard = Keyboard(hosts)
+        self._output = Output(start.folders, console, hosts.outages.has_lately_seen_one)
+        self._joins = Joins([host.name for host in start.placed for _ in range(host.slots)])
         self._marks = Marks(self._output, console)
         self.failures: list[Failure] = []
         self.cause: Failure | None = None
@@ -84,6 +89,8 @@ class Attempt:
                 self._output.show(event.host, printed)
             case Logged(text):
                 self._output.log(event.host, text)
+            case Joining() as joining:
+                self._joins.hear(joining)
             case Mark() as mark:
                 if failure := self._marks.add(event.host, mark):
                     self.failures.append(failure)
@@ -104,7 +111,7 @@ class Attempt:
                 if not any(self._hosts.ask_living(partial(_signal, number))):
                     return
             if asked_at is not None:
-                if len(asked) > self._hosts.obeyed or now - asked_at > self._grace_seconds:
+                if len(asked) > self._hosts.obeyed or now - asked_at > self._grace_after(asked):
                     return
                 continue
             self._keyboard.pass_on()
@@ -122,6 +129,12 @@ class Attempt:
                 if now - failed_at > self._seconds_to_settle():
                     return
 
+    def _grace_after(self, asked: list[int]) -> float:
+        """Without a host, the other workers may be stuck in a collective, and see no Ctrl-C."""
+        if signal.SIGINT in asked and len(self._hosts.answering) < len(self._names):
+            return min(self._grace_seconds, CTRL_C_SECONDS)
+        return self._grace_seconds
+
     def _seconds_to_settle(self) -> float:
         if is_only_effect(self.failures):
             return _EFFECT_SECONDS
@@ -136,6 +149,8 @@ class Attempt:
                 yield Failure(connection.name, FailureKind.BROKE, why=connection.why_closed)
         for host in (tunnel.host for tunnel in self._start.plan.tunnels if tunnel.has_broken):
             yield Failure(host, FailureKind.BROKE, why=f"the ssh tunnel to {host} has broken")
+        if not self.failures and (failure := self._joins.failure(self._marks.codes)):
+            yield failure
 
     def _shows_errors_of(self, host: str, rank: int, was_asked: bool) -> bool:
         if self.cause is None:

@@ -28,6 +28,8 @@ class FailureKind(Enum):
     """A script has called `sys.exit`, and its worker may still wait for the others."""
     ENDED = auto()
     """A worker has ended with another code than 0."""
+    LEFT = auto()
+    """A worker has ended with 0, and another waits for it in `init_process_group`."""
 
 
 @dataclass(frozen=True)
@@ -87,6 +89,11 @@ class Failure:
         name = "a worker" if self.rank is None else f"worker {self.rank}"
         name = f"{'torchrun' if self.how is FailureKind.TORCHRUN_ENDED else name} on {self.host}"
         name = "the workers of every host" if self.is_common else name
+        if self.how is FailureKind.LEFT:
+            return (
+                f"{name} has ended with the exit code 0 without joining the process group, and "
+                f"{self.why} in init_process_group"
+            )
         if self.code > 0:
             ended = f"{'have' if self.is_common else 'has'} ended with the exit code {self.code}"
             return f"{name} {ended}{self.why and f': {self.why}'}"

@@ -19,7 +19,7 @@ from typing import IO, Any, NamedTuple, cast
 from arignote import __version__
 from arignote.base.errors import ArignoteError, UserError
 from arignote.launch.hosts import is_here
-from arignote.ssh import login
+from arignote.ssh import login, tags
 from arignote.ssh.channel import SILENT_SECONDS, Channel, Kind
 from arignote.ssh.protocol.agent import Agent, Facts
 from arignote.ssh.protocol.events import News, decode
@@ -29,6 +29,7 @@ from arignote.ssh.tracebacks import crashes_in
 
 _LOGIN_SECONDS = 60.0
 _CLOSE_SECONDS = 3.0
+_ENDING_SECONDS = 5.0
 _PIPE_BYTES = 1 << 20
 _MOST_LINES = 1000
 _MOST_EVENTS = 1000
@@ -59,13 +60,24 @@ class AgentConnection:
     """The connection to one host, on which `sh` runs until an agent replaces it.
 
     Call `log_in` first; `close` may be called at any time.
+
+    Args:
+        patience_seconds: the silence that ssh must bear.
+
+    Attributes:
+        tag: that of the agent; see `tags.py`.
+        away_seconds: how long the host has answered neither here nor to a new login.
     """
 
     channel: Channel
     facts: Facts
 
-    def __init__(self, name: str, events: Events) -> None:
-        self.name, self._events = name, events
+    def __init__(self, name: str, events: Events, patience_seconds: float = SILENT_SECONDS) -> None:
+        self.name, self._events, self.patience_seconds = name, events, patience_seconds
+        self.tag = tags.new_tag()
+        self.away_seconds = 0.0
+        self._has_ended = False
+        self._why_given_up = ""
         self.is_remote = True
         self.version = self.python = ""
         """The agent's version of Arignote and its Python; empty if the host has no Arignote."""
@@ -86,7 +98,9 @@ class AgentConnection:
         """Start the login. If it fails, the first `ask` says why."""
         # Another account on this machine needs ssh too.
         self.is_remote = "@" in self.name or not is_here(self.name)
-        command = login.ssh_command(self.name, "-oClearAllForwardings=yes")
+        command = login.ssh_command(
+            self.name, "-oClearAllForwardings=yes", patience_seconds=self.patience_seconds
+        )
         try:
             process = self._process = subprocess.Popen(
                 [*command, "exec sh"] if self.is_remote else ["/bin/sh"],
@@ -113,7 +127,7 @@ class AgentConnection:
 
     def start_agent(self, script: bytes) -> bool:
         """Run a script of `login.py`; return whether it has found a Python for the agent."""
-        self.version, _, self.python = self.ask(script).partition(" ")
+        self.version, _, self.python = self.ask(login.with_tag(self.tag, script)).partition(" ")
         if self.version:
             self.channel = Channel(self._source, self._target)
             self.is_open = True
@@ -188,6 +202,20 @@ class AgentConnection:
         self.channel.send(Kind.TRANSFER, data)
         self.calls.active_at = time.monotonic()
 
+    @property
+    def seconds_left(self) -> float:
+        """How long the agent may still wait for us, unless it learns that we are gone."""
+        if not self.version or self._has_ended:
+            return 0.0
+        return (
+            max(0.0, self.channel.patience_seconds - self.channel.silent_seconds) + _ENDING_SECONDS
+        )
+
+    def give_up(self, why: str, *, has_ended: bool = False) -> None:
+        """Take a silent host for lost within a second; `has_ended` if its agent is known to."""
+        self._why_given_up, self._has_ended = self._why_given_up or why, has_ended
+        self.channel.is_given_up = True
+
     def close(self) -> None:
         """End the agent, which first ends its processes."""
         if (process := self._process) is None:
@@ -252,13 +280,17 @@ class AgentConnection:
         if self.crashes:
             self.why_closed = f"our process on {self.name} has crashed ({[*self.crashes][-1]})"
         elif self.channel.fell_silent:
-            self.why_closed = f"{self.name} has been silent for {SILENT_SECONDS:g} s"
+            silence = f"{self.name} has been silent for {self.channel.patience_seconds:g} s"
+            self.why_closed = self._why_given_up or silence
         elif self.is_remote:
             self.why_closed = f"the ssh connection to {self.name} has broken"
         else:
             self.why_closed = f"our process on {self.name} was killed"
         self.is_open = False
         self.calls.close(self.why_closed)
+        if self.channel.fell_silent:
+            # Other threads may be stuck in a write to ssh.
+            self.close()
 
 
 def with_advice(error: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import queue
+import resource
 import threading
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -13,10 +14,13 @@ from typing import Any, TypeVar
 from arignote.base.errors import ArignoteError, UserError
 from arignote.config.settings import Launch
 from arignote.launch.software import code_hash, version_of
+from arignote.ssh import tags
 from arignote.ssh.checks import about_gpus, ask_and_check, unlike_torch
 from arignote.ssh.connection import AgentConnection, Event, Events, LostHostError
 from arignote.ssh.console import Console
+from arignote.ssh.outages import Outages
 from arignote.ssh.protocol.agent import Agent
+from arignote.ssh.protocol.events import Said
 from arignote.ssh.python import program
 from arignote.ssh.python.choice import Pythons
 from arignote.ssh.python.differences import Differences
@@ -49,7 +53,10 @@ class Hosts:
     ) -> None:
         self._settings, self._console, self._asked = settings, console, asked
         self.events: Events = queue.SimpleQueue()
-        self.by_name = {name: AgentConnection(name, self.events) for name in names}
+        self.outages = Outages(settings.start_timeout_seconds, asked, self._say)
+        self.by_name = self._new_connections(names)
+        self._former: set[str] = set()
+        """The tags of the agents that we have given up."""
         self.on_event: Callable[[Event], None] = lambda _: None
         self._pythons, self._misses = Pythons(settings, console), program.Misses(settings, console)
         self.differences = Differences()
@@ -96,10 +103,12 @@ class Hosts:
     def reconnect(self) -> None:
         """Give each lost host a new agent; raise an ArignoteError if one does not come back."""
         seconds = self._settings.start_timeout_seconds
-        deadline, said_at = time.monotonic() + seconds, time.monotonic()
         lost = [name for name in self.by_name if name not in self.answering]
-        if lost:
-            self._console.say(f"waiting up to {seconds:g} s for {', '.join(lost)}")
+        # We have already waited for a host that has been silent.
+        left = seconds - min((self.by_name[name].away_seconds for name in lost), default=0.0)
+        deadline, said_at = time.monotonic() + left, time.monotonic()
+        if lost and left > 0:
+            self._console.say(f"waiting up to {left:g} s for {', '.join(lost)}")
         while lost:
             self._renew(lost)
             # After a reboot, Python's disk may come later than sshd, so any problem may pass.
@@ -189,7 +198,23 @@ class Hosts:
 
     def _renew(self, names: Collection[str]) -> None:
         self.each(AgentConnection.close, names)
-        self.by_name |= {name: AgentConnection(name, self.events) for name in names}
+        self._former |= {self.by_name[name].tag for name in names}
+        self.by_name |= self._new_connections(names)
+
+    def _new_connections(self, names: Collection[str]) -> dict[str, AgentConnection]:
+        patience = self.outages.patience_seconds
+        return {name: AgentConnection(name, self.events, patience) for name in names}
+
+    def _say(self, line: str) -> None:
+        self.events.put(Event("", Said(line)))
+
+    def _settle_in(self, connection: AgentConnection) -> None:
+        """Give a new agent the user's limit of files, and the locks and GPUs of deserted ones."""
+        process = connection.agent.process
+        process.allow_open_files(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
+        others = process.other_tags() if connection.is_remote else []
+        if deserted := [tag for tag in others if tag in self._former or tags.is_launcher_gone(tag)]:
+            process.end_others(deserted)
 
     def _open_all(
         self,
@@ -205,6 +230,7 @@ class Hosts:
                 if not self._pythons.start_agent(connection):
                     return None
                 ask_and_check(connection, self._settings, counts_gpus=connection.name in counted)
+                self._settle_in(connection)
             except ArignoteError as error:
                 connection.close()
                 return str(error)
@@ -235,6 +261,7 @@ class Hosts:
 
     def close(self) -> None:
         """End all agents."""
+        self.outages.close()
         ends = [connection.close for connection in self.connections] + [self._pythons.close]
         threads = [threading.Thread(target=end, daemon=True) for end in ends]
         for thread in threads:

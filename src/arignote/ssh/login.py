@@ -11,6 +11,7 @@ from pathlib import Path
 
 from arignote import __version__
 from arignote.ssh.channel import SILENT_SECONDS
+from arignote.ssh.tags import TAG_VARIABLE
 
 GREETING = "arignote-agent:"
 """The prefix of an agent's first line, which on stdout also has its version and its Python.
@@ -28,8 +29,11 @@ _OPTIONS = (
     *("-T", "-x", "-oBatchMode=yes", "-oConnectTimeout=10", "-oRemoteCommand=none"),
     # We use a shared connection that exists, but start none, which would outlive the run.
     "-oControlMaster=no",
-    *("-oServerAliveInterval=5", f"-oServerAliveCountMax={SILENT_SECONDS / 5 + 1:.0f}"),
 )
+_ALIVE_SECONDS = 5
+_MOST_ALIVE_COUNT = 2**31 - 1
+REFUSAL = r"Permission denied \([\w@.,-]*\)"
+"""A firewall or a shell may deny permission too. Only a refused login lists the methods."""
 # The home folder, where ssh starts, may have a clone called arignote or a file called json.py.
 _IMPORT = "import sys; sys.path[:] = filter(None, sys.path); from arignote import __version__"
 _AGENT = (
@@ -37,6 +41,7 @@ _AGENT = (
     f"print('\\n{GREETING}', file=sys.stderr, flush=True); "
     "from arignote.ssh.host.agent import main; main()"
 )
+_TAG = f'export {TAG_VARIABLE}="$agent_tag"'
 _ON_PATH = (
     "python3",
     "python",
@@ -48,9 +53,11 @@ _ON_PATH = (
 )
 
 
-def ssh_command(host: str, *options: str) -> list[str]:
-    """Return the command that logs in to `host`, and never asks a question."""
-    return ["ssh", *_OPTIONS, *options, destination(host)]
+def ssh_command(host: str, *options: str, patience_seconds: float = SILENT_SECONDS) -> list[str]:
+    """Return the command that logs in to `host`, never asks a question, and bears this silence."""
+    count = min(patience_seconds / _ALIVE_SECONDS + 1, _MOST_ALIVE_COUNT)
+    alive = f"-oServerAliveInterval={_ALIVE_SECONDS}", f"-oServerAliveCountMax={count:.0f}"
+    return ["ssh", *_OPTIONS, *alive, *options, destination(host)]
 
 
 def destination(host: str) -> str:
@@ -69,9 +76,14 @@ def script(*lines: str) -> bytes:
     return os.fsencode("\n".join(["{", *lines, "}\n"]))
 
 
+def with_tag(tag: str, start: bytes) -> bytes:
+    """Return one of the next three scripts with its agent's tag, which no other program gets."""
+    return f"agent_tag={tag}; ".encode() + start
+
+
 def own_script() -> bytes:
     """Return the script that makes `sh` the agent on the launcher's own host."""
-    return script(f"exec {shlex.quote(sys.executable)} -c {shlex.quote(_AGENT)}")
+    return script(f"{_TAG}; exec {shlex.quote(sys.executable)} -c {shlex.quote(_AGENT)}")
 
 
 def search_script(named: str, code: str) -> bytes:
@@ -98,11 +110,16 @@ def copy_script(name: str) -> bytes:
     return script(*_tries([f"{COPIES}/{name}/start"], _IMPORT))
 
 
+def stat_script(pid: int) -> bytes:
+    """Return the script that prints the greeting, and the status of this process if it exists."""
+    return script(f"stat=; read -r stat < /proc/{pid}/stat", f'echo; echo "{GREETING} $stat"')
+
+
 def _tries(pythons: Sequence[str], test: str) -> list[str]:
     """If no Python passes the test, the greeting is empty, and `sh` waits for another script."""
     return [
         f'try() {{ "$1" -c {shlex.quote(test)} </dev/null >/dev/null 2>&1 &&',
-        f'exec "$1" -c {shlex.quote(_AGENT)}; }}',
+        f'{_TAG} && exec "$1" -c {shlex.quote(_AGENT)}; }}',
         *(f"try {python}" for python in pythons),
         f"echo; echo {GREETING}",
     ]
@@ -130,8 +147,7 @@ def why_no_login(host: str, said: Sequence[str], printed: str = "") -> str:
         ("IDENTIFICATION HAS CHANGED", f"run `ssh {name}`, which says how to replace the key"),
         ("Host key verification failed", f"run `ssh {name}` once, and accept the host's key"),
         (
-            # A firewall or a shell may deny permission too. Only a refused login lists the methods.
-            r"Permission denied \([\w@.,-]*\)",
+            REFUSAL,
             f"ssh must not ask for a password, so run `ssh-copy-id {name}`, or `ssh-add` if your "
             "key has a passphrase",
         ),

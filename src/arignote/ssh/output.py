@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import re
 from collections import defaultdict
+from collections.abc import Callable
 
 from arignote.comm.relay.forwarder import LOST_RELAY_ADVICE
-from arignote.comm.relay.server import ABOUT_PORT
+from arignote.comm.relay.server import ABOUT_PORT, HEARS_AGAIN, HEARS_NOTHING
 from arignote.ssh.console import Console, Terminal
 from arignote.ssh.folders import Folders
 from arignote.ssh.protocol.events import Printed
@@ -23,12 +24,17 @@ _NO_NAME = re.compile(rb"\[W[^\n]*\[c10d\] The hostname of the client socket can
 class Output:
     """The output of one start of the workers.
 
+    Args:
+        has_outage: returns whether the launcher itself has lately missed a host.
+
     Attributes:
         is_stopping: whether the launcher has begun to end the processes.
     """
 
-    def __init__(self, folders: Folders, console: Console) -> None:
-        self._folders, self._console = folders, console
+    def __init__(self, folders: Folders, console: Console, has_outage: Callable[[], bool]) -> None:
+        self._folders, self._console, self._has_outage = folders, console, has_outage
+        self._silences = 0
+        """How many silences that the relay has named, and we have shown, still last."""
         self._is_merged = bool(Terminal.find().merged)
         self._logs: dict[str, str] = defaultdict(str)
         self._last_words: dict[int, bytes] = defaultdict(bytes)
@@ -59,8 +65,20 @@ class Output:
         for line in text.splitlines():
             if line.startswith("arignote: waiting"):
                 self._console.say(f"{host} is still waiting for the other hosts' torchrun")
-            elif line.startswith(f"arignote: {ABOUT_PORT}"):
+            elif line.startswith(f"arignote: {ABOUT_PORT}") and self._is_news(line):
                 self._console.say(line.removeprefix("arignote: "))
+
+    def _is_news(self, line: str) -> bool:
+        """The relay's word on a silence only counts if ssh has not been silent too."""
+        if HEARS_NOTHING in line:
+            if self._has_outage():
+                return False
+            self._silences += 1
+        elif HEARS_AGAIN in line:
+            if not self._silences:
+                return False
+            self._silences -= 1
+        return True
 
     def error_of_worker(self, rank: int) -> str:
         """Return the error that a worker has printed last; empty if there is none."""

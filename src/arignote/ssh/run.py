@@ -4,8 +4,8 @@ A restart is for all workers, and the script resumes from its own files. **Invar
 start when all hosts show the same checkpoints in our copies.** Otherwise they would resume
 from different steps. So a restart has this order:
 
-1. `Attempt.run` ends the processes on the hosts that answer. On a lost host they end by themselves,
-   and its new agent waits for the lock that the old one has on the mirror.
+1. `Attempt.run` ends the processes on the hosts that answer. On a lost host, its new agent ends
+   the old one, which has the lock on the mirror.
 2. All hosts must answer again. The run never goes on with fewer, which would change its batch.
 3. The mirrors' last files come back, since a mirror may have the only copy of a newer shard.
 4. The Trainer's half-written checkpoints go aside. Before step 3, a whole one could look like that.
@@ -37,7 +37,6 @@ from arignote.launch.variables import about_secrets, secrets_left
 from arignote.recorder.events import OUT_VARIABLE, append_event
 from arignote.ssh.attempt import Attempt
 from arignote.ssh.cause import Failure
-from arignote.ssh.channel import SILENT_SECONDS
 from arignote.ssh.checks import devices_of
 from arignote.ssh.connection import AgentConnection, CrashError, Event, LostHostError
 from arignote.ssh.console import Console
@@ -138,6 +137,12 @@ class Run:
         self._folders.close()
         if self._asked:
             self._console.say(f"the run was stopped by {signal.Signals(self._asked[0]).name}")
+            for one in self._hosts.connections:
+                if one.is_remote and one.seconds_left and one.channel.silent_seconds > 2:
+                    self._console.say(
+                        f"{one.name} is silent, so its workers may still run: they end by "
+                        f"themselves within {one.seconds_left:g} s, or with your next run there"
+                    )
         for name, paths in sorted(self._folders.unreturned.items()):
             self._console.say(
                 f"what the run has last written on {name} has not come back, if anything: it is in "
@@ -313,8 +318,9 @@ class Run:
             error = WorkerError("\narignote: ".join([text, *advice]))
         else:
             line = cause.line()
-            if len(self._hosts.answering) < len(self._placed):
-                line += f"; its processes end by themselves within {SILENT_SECONDS + 5:g} s"
+            lost = [one for one in self._hosts.connections if one.is_remote and not one.is_open]
+            if seconds := max((one.seconds_left for one in lost), default=0):
+                line += f"; its processes end by themselves within {seconds:g} s"
             if cause.may_pass and not self._job.settings.restarts:
                 line += "; --restarts N starts the script again"
             error = ArignoteError("; ".join([line, *advice]))

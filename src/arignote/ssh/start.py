@@ -38,7 +38,7 @@ class Start:
 
     def on_all(self, hosts: Hosts, terminal: Terminal) -> list[str]:
         """Start the workers; return a line for each variable that a host has left out."""
-        lacking = hosts.each(lambda connection: self._on(connection, terminal))
+        lacking = hosts.each(lambda connection: self._on(connection, hosts, terminal))
         return [
             f"{name} lacks the {'interface' if variable in INTERFACE_VARIABLES else 'path'} in "
             f"{variable}, which is left out"
@@ -47,7 +47,8 @@ class Start:
             if not self.restarts
         ]
 
-    def _on(self, connection: AgentConnection, terminal: Terminal) -> list[str]:
+    def _on(self, connection: AgentConnection, hosts: Hosts, terminal: Terminal) -> list[str]:
+        hosts.outages.outlast(connection)
         name, is_remote = connection.name, connection.is_remote
         index = [host.name for host in self.placed].index(name)
         first = sum(host.slots for host in self.placed[:index])
@@ -76,6 +77,8 @@ class Start:
         variables = self._moved_to(connection.name, required) | {
             control.CONNECT_VARIABLE: self.plan.mode,
             control.HOSTS_VARIABLE: json.dumps([[host.name, host.slots] for host in self.placed]),
+            # torchrun only sets GROUP_RANK, but Composer and others read this name.
+            "NODE_RANK": str(index),
         }
         if self.plan.admitted and index == 0:
             variables[control.ADMITTED_VARIABLE] = " ".join(self.plan.admitted)

@@ -10,7 +10,15 @@ from weakref import WeakSet
 
 from arignote.comm.relay.child import Child, Parent
 from arignote.comm.relay.greeting import Greeting, dial
-from arignote.comm.relay.streams import Streams, end_with_parent, in_thread, say, shut_down
+from arignote.comm.relay.streams import (
+    HAS_LAUNCHER,
+    NOTICE_SECONDS,
+    Streams,
+    end_with_parent,
+    in_thread,
+    say,
+    shut_down,
+)
 
 _DIAL_SECONDS = 60.0
 LOST_RELAY_ADVICE = "check it and the first host, and start the run again"
@@ -26,7 +34,7 @@ class Forwarder:
     """
 
     def __init__(self, relay: tuple[str, int], host: str, way: str, seconds: float) -> None:
-        self._relay = relay
+        self._relay, self._seconds = relay, max(seconds, _DIAL_SECONDS)
         self._name = os.urandom(16).hex()
         self.child = Child(__name__)
         heartbeat = dial(relay, Greeting(self._name, "", host, float(seconds)), _DIAL_SECONDS)
@@ -35,7 +43,7 @@ class Forwarder:
     def forward(self, local: socket.socket, pair: str) -> None:
         """Join a connection, or the first one to a listener, with the other end named `pair`."""
         with local:
-            remote = dial(self._relay, Greeting(self._name, pair), _DIAL_SECONDS)
+            remote = dial(self._relay, Greeting(self._name, pair), self._seconds)
             self.child.give(pair, [local, remote])
 
 
@@ -45,7 +53,12 @@ def main() -> None:
     remote_ends: WeakSet[socket.socket] = WeakSet()
 
     def watch(heartbeat: socket.socket, way: str, seconds: float) -> None:
-        problem = streams.beat(heartbeat, seconds)
+        def notify(is_silent: bool) -> None:
+            silence = f"has been silent for {NOTICE_SECONDS:g} s; we wait up to {seconds:g} s"
+            if way and not HAS_LAUNCHER:
+                say(f"{way} {silence if is_silent else 'is back'}")
+
+        problem = streams.beat(heartbeat, seconds, notify)
         if problem and way:
             say(f"{way} {problem}: {LOST_RELAY_ADVICE}")
         if problem:

@@ -13,7 +13,7 @@ from weakref import WeakSet
 
 from arignote.comm.relay import greeting
 from arignote.comm.relay.child import Parent
-from arignote.comm.relay.streams import Streams, in_thread, say, shut_down
+from arignote.comm.relay.streams import NOTICE_SECONDS, Streams, in_thread, say, shut_down
 
 ADMIT_SECONDS = 60.0
 """The time in which a connection must show what it is. Before the first bytes of the store's
@@ -22,6 +22,7 @@ MOST_UNKNOWN = 256
 """If more connections have not shown that yet, the oldest is dropped."""
 ABOUT_PORT = "the master port "
 """The launcher shows those lines of torchrun and its relay that begin so."""
+HEARS_NOTHING, HEARS_AGAIN = "has heard nothing from", "hears again from"
 _MOST_NAMED = 3
 """So many strangers get a line."""
 _RETRY_SECONDS = 0.1
@@ -66,7 +67,7 @@ class Relay:
             # A host's address may change during a run, and its workers would then wait in vain.
             say(
                 f"{ABOUT_PORT}has refused {source}, which no host of this run had at the start; "
-                "if a host's address changes, use ARIGNOTE_CONNECT=tunnel"
+                "a run cannot follow a host whose address changes, so give the hosts a VPN"
             )
         return True
 
@@ -135,7 +136,17 @@ class Relay:
         connections = self._workers[said.worker] = WeakSet()
         with suppress(OSError):
             client.sendall(greeting.ANSWER)
-        problem = self._streams.beat(client, said.seconds)
+
+        def notify(is_silent: bool) -> None:
+            if said.host and is_silent:
+                say(
+                    f"{ABOUT_PORT}{HEARS_NOTHING} {said.host} for {NOTICE_SECONDS:g} s; "
+                    f"we wait up to {said.seconds:g} s"
+                )
+            elif said.host:
+                say(f"{ABOUT_PORT}{HEARS_AGAIN} {said.host}")
+
+        problem = self._streams.beat(client, said.seconds, notify)
         if problem and said.host:
             say(
                 f"the connection from {said.host} to the master port {problem}: check that host, "

@@ -22,6 +22,8 @@ _KEEPALIVE_SECONDS = 60
 _MOST_PROBES = 127
 """This is Linux's limit. The heartbeat decides when a host is lost, not the kernel."""
 _BEAT_SECONDS = 1.0
+NOTICE_SECONDS = 20.0
+"""A longer silence gets a line, and so does its end."""
 _BEAT = b"."
 _GOODBYE = b"!"
 """It says that the sender's parent has ended, so that the connection will close."""
@@ -29,6 +31,8 @@ _CLOSE_SECONDS = 0.5
 """How long the receiver of the last bytes gets to close its own side first."""
 _IDLE_SECONDS = 20.0
 """After its parent's end, a process gives up if no byte has moved for this long."""
+HAS_LAUNCHER = "ARIGNOTE_HOST_NAMES" in os.environ
+"""Whether our launcher over ssh runs the workers. It names a silent host, and ends us in time."""
 _LOOK_SECONDS = 0.01
 _ONE_SECOND = struct.pack("ll", 1, 0)
 
@@ -73,7 +77,7 @@ class Streams:
         self._serves_others = serves_others
         self._joined: set[socket.socket] = set()
         self._heartbeats: set[socket.socket] = set()
-        self._active_at = 0.0
+        self._active_at, self._idle_seconds = 0.0, _IDLE_SECONDS
         self._has_parent_ended = False
 
     def join(self, one: socket.socket, other: socket.socket) -> None:
@@ -120,17 +124,28 @@ class Streams:
                 if self._has_parent_ended:
                     return 0
 
-    def beat(self, connection: socket.socket, seconds: float) -> str:
+    def beat(
+        self, connection: socket.socket, seconds: float, notify: Callable[[bool], None]
+    ) -> str:
         """Exchange heartbeats until they end; return what went wrong, or nothing after a goodbye.
 
         TCP's keepalive would not do, because only the near end of a tunnel answers it.
+
+        Args:
+            notify: is called with True when a long silence has begun, and with False at its end.
         """
         self._heartbeats.add(connection)
+        if HAS_LAUNCHER:
+            # The last bytes of a worker that has ended must outlast an outage too.
+            self._idle_seconds = max(self._idle_seconds, seconds)
+        is_silent = False
         connection.settimeout(_BEAT_SECONDS)
         problem = "has broken"
         heard_at = sent_at = time.monotonic()
         with connection, suppress(OSError):
             while time.monotonic() - heard_at < seconds + 2 * _BEAT_SECONDS:
+                if is_silent != (seconds > NOTICE_SECONDS <= time.monotonic() - heard_at):
+                    notify(is_silent := not is_silent)
                 if time.monotonic() - sent_at >= _BEAT_SECONDS:
                     sent_at = time.monotonic()
                     with suppress(OSError):
@@ -156,7 +171,7 @@ class Streams:
                 connection.send(_GOODBYE)
         self._active_at = time.monotonic()
         time.sleep(_LOOK_SECONDS)
-        while self._joined and time.monotonic() - self._active_at < _IDLE_SECONDS:
+        while self._joined and time.monotonic() - self._active_at < self._idle_seconds:
             time.sleep(_LOOK_SECONDS)
         os._exit(0)
 

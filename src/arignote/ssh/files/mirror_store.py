@@ -11,11 +11,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from arignote.base.errors import UserError
-from arignote.ssh.channel import SILENT_SECONDS
 from arignote.ssh.files.mirror import RECORD, UNFINISHED, Mirror
 from arignote.ssh.protocol.agent import Reopened
 
-_LOCK_SECONDS = 3 * SILENT_SECONDS
+_LOCK_SECONDS = 60.0
+"""The launcher has ended the agents that it knows to be deserted. Others may be about to end."""
 _UNUSED_SECONDS = 30 * 86400
 
 
@@ -46,7 +46,6 @@ def open_mirror(
         numbers = itertools.chain([] if is_pooled else first, others)
         locks = ((n, _lock(mirrors / f"{name}-{n}", 0)) for n in numbers)
         number, lock = next((n, lock) for n, lock in locks if lock is not None)
-    # This run's last agent may not have noticed yet that its connection is gone.
     elif (lock := _lock(mirrors / f"{name}-{number}", _LOCK_SECONDS)) is None:
         raise UserError(f"another run has taken {mirrors}/{name}-{number}: start again")
     return number, Mirror(mirrors / f"{name}-{number}", folder, run, lock)
@@ -60,7 +59,10 @@ def reopen_mirror(path: Path, run: str) -> tuple[Reopened, Mirror | None]:
     if not Mirror(root, path.name, run).is_of_this_run:
         return Reopened.TAKEN, None
     if (lock := _lock(root, _LOCK_SECONDS)) is None:
-        raise UserError(f"an interrupted run still uses {root}: start again in a minute")
+        raise UserError(
+            f"an interrupted run still uses {root}, and waits for its launcher: start again in "
+            "a few minutes"
+        )
     mirror = Mirror(root, path.name, run, lock)
     if mirror.scan().has_leftovers:
         return Reopened.HAS_LEFTOVERS, mirror

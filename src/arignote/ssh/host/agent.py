@@ -21,6 +21,7 @@ from arignote.ssh.files.transfer import Receiver
 from arignote.ssh.host import ports
 from arignote.ssh.host.files import Files
 from arignote.ssh.host.machine import Machine
+from arignote.ssh.host.process import Process
 from arignote.ssh.host.process_tree import adopt_orphans, end_descendants
 from arignote.ssh.host.torchrun import Torchrun
 from arignote.ssh.protocol import agent as protocol
@@ -39,6 +40,7 @@ class Agent:
         self._calls.has_deadline = False
         self._calls.servers[""] = Server[protocol.Agent](protocol.Agent, self)
         self.host, self.port, self.transfer = Machine(), ports.Port(), Receiver(channel)
+        self.process = Process(channel)
         self.mirrors = Files(self._calls, self._give_up)
         self.external = self.mirrors.external
         self.torchrun = Torchrun(self._tell, self.mirrors)
@@ -103,6 +105,7 @@ class Agent:
         self.torchrun.remove_folder()
         self.mirrors.end_services()
         self.host.usual_names.remove()
+        self.process.end_tunnels()
 
 
 def main() -> NoReturn:

@@ -54,6 +54,7 @@ class Calls:
         refusal: the error that a request gets without a server.
         turns: the requests that the main thread must run, by calling them.
         active_at: when a byte has last moved, apart from heartbeats and events.
+        outage_seconds: how long the link may be away, by which the deadlines grow.
     """
 
     def __init__(self, send: Callable[[bytes], None], peer: str) -> None:
@@ -65,7 +66,7 @@ class Calls:
         self._waiting: dict[int, queue.SimpleQueue[tuple[list[Any], memoryview] | None]] = {}
         self.why_closed = ""
         self.has_deadline = True
-        self.active_at = 0.0
+        self.active_at = self.outage_seconds = 0.0
 
     def call(
         self, request: Request, arguments: tuple[Any, ...], options: dict[str, Any], key: str = ""
@@ -118,9 +119,9 @@ class Calls:
         self._send(zlib.compress(frame, 1) if scheduling is Scheduling.IN_TURN else frame)
 
     def _answer_to(self, number: int, scheduling: Scheduling) -> tuple[Any, memoryview] | None:
-        answers, seconds = self._waiting[number], _ANSWER_SECONDS
+        answers, seconds = self._waiting[number], _ANSWER_SECONDS + self.outage_seconds
         if scheduling is Scheduling.IN_TURN:
-            self.active_at, seconds = time.monotonic(), _IDLE_SECONDS
+            self.active_at, seconds = time.monotonic(), _IDLE_SECONDS + self.outage_seconds
             while time.monotonic() - self.active_at <= seconds:
                 with suppress(queue.Empty):
                     return answers.get(timeout=_LOOK_SECONDS)

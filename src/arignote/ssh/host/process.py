@@ -1,0 +1,94 @@
+"""The requests that concern an agent's own process, and the other agents of its host."""
+
+from __future__ import annotations
+
+import os
+import resource
+import time
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+
+import psutil
+
+from arignote.ssh import tags
+from arignote.ssh.channel import Channel
+from arignote.ssh.protocol import process as protocol
+
+_CLEAN_UP_SECONDS = 10.0
+_LOOK_SECONDS = 0.02
+
+
+class Process(protocol.Process):
+    """This agent's process."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+        # Our children must not inherit the tag.
+        self._tag = os.environ.pop(tags.TAG_VARIABLE, "")
+
+    def allow_open_files(self, count: int) -> None:
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        # Only root may raise the hard limit.
+        for limits in ((count, max(count, hard)), (hard, hard)) if count > soft else ():
+            with suppress(OSError, ValueError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+                return
+
+    def outlast(self, seconds: float) -> protocol.Identity:
+        self._channel.patience_seconds = seconds
+        return protocol.Identity(os.getpid(), tags.start_of(os.getpid()))
+
+    def other_tags(self) -> list[str]:
+        return sorted({tag for tag, _ in _tagged()} - {self._tag})
+
+    def end_others(self, tags: list[str]) -> None:
+        _end([process for tag, process in _tagged() if tag in tags])
+
+    def end_tunnels(self) -> None:
+        """End our tunnels' commands, which would not notice for hours that the link is gone."""
+        for tag, process in _tagged():
+            if tag == self._tag:
+                with suppress(psutil.Error):
+                    process.terminate()
+
+
+def _tagged() -> Iterator[tuple[str, psutil.Process]]:
+    """Yield this account's other processes that have been started with a tag."""
+    for pid in set(psutil.pids()) - {os.getpid()}:
+        with suppress(psutil.Error, OSError):
+            if os.stat(f"/proc/{pid}").st_uid == os.geteuid():  # noqa: PTH116
+                process = psutil.Process(pid)
+                if tag := process.environ().get(tags.TAG_VARIABLE):
+                    yield tag, process
+
+
+def _end(agents: Collection[psutil.Process]) -> None:
+    """Let the agents clean up, since they note which files are whole; kill those that hang."""
+    for agent in agents:
+        with suppress(psutil.Error):
+            agent.terminate()
+            agent.resume()
+    everyone = list(agents)
+    for agent in _left_of(agents):
+        with suppress(psutil.Error):
+            everyone += agent.children(recursive=True)
+    for process in reversed(everyone):
+        with suppress(psutil.Error):
+            process.kill()
+    _left_of(everyone)
+
+
+def _left_of(processes: Collection[psutil.Process]) -> list[psutil.Process]:
+    """Wait until these processes have ended; return those that have not done so in time."""
+    deadline = time.monotonic() + _CLEAN_UP_SECONDS
+    while (left := list(filter(_is_running, processes))) and time.monotonic() < deadline:
+        time.sleep(_LOOK_SECONDS)
+    return left
+
+
+def _is_running(process: psutil.Process) -> bool:
+    with suppress(psutil.Error):
+        # A dead process keeps its locks until the last of its threads has ended.
+        is_dead = process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1
+        return bool(process.is_running() and not is_dead)
+    return False

@@ -1,0 +1,45 @@
+"""Find a worker that has ended without joining a process group for which another one waits."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+
+from arignote.ssh.cause import Failure, FailureKind
+from arignote.ssh.worker.reports import Joining
+
+_WAIT_SECONDS = 3.0
+"""A shorter call may not wait for anybody, as with torch's fake backend."""
+
+
+class Joins:
+    """The calls of `init_process_group` for all workers, during one start.
+
+    Args:
+        hosts: the host of each worker.
+    """
+
+    def __init__(self, hosts: Sequence[str], clock: Callable[[], float] = time.monotonic) -> None:
+        self._hosts, self._clock = hosts, clock
+        self._joined: Counter[int] = Counter()
+        """How many groups each worker has joined."""
+        self._waiting_since: dict[int, float] = {}
+
+    def hear(self, joining: Joining) -> None:
+        """Take a worker's report."""
+        self._joined[joining.rank] += joining.has_joined
+        self._waiting_since.pop(joining.rank, None)
+        if joining.is_waiting:
+            self._waiting_since[joining.rank] = self._clock()
+
+    def failure(self, codes: Mapping[int, int]) -> Failure | None:
+        """Return the failure of such a worker, given the exit codes of those that have ended."""
+        for waiting, since in sorted(self._waiting_since.items()):
+            if waiting in codes or self._clock() - since < _WAIT_SECONDS:
+                continue
+            for rank in sorted(rank for rank, code in codes.items() if not code):
+                if self._joined[rank] <= self._joined[waiting]:
+                    why = f"worker {waiting} on {self._hosts[waiting]} waits for it"
+                    return Failure(self._hosts[rank], FailureKind.LEFT, rank=rank, why=why)
+        return None

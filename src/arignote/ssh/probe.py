@@ -1,0 +1,65 @@
+"""A new login to a silent host, which looks whether its agent still exists."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+from contextlib import suppress
+from enum import Enum, auto
+
+from arignote.base.files import memory_file
+from arignote.ssh import login, tags
+from arignote.ssh.protocol.process import Identity
+
+
+class Found(Enum):
+    """What a probe has found."""
+
+    ALIVE = auto()
+    GONE = auto()
+    NO_ANSWER = auto()
+    REFUSED = auto()
+    """The host wants a password, as when only a shared connection has let us in."""
+
+
+class Probe:
+    """It runs in the background until `close`, and needs only `sh` on the host."""
+
+    def __init__(self, host: str, agent: Identity, *, is_remote: bool) -> None:
+        self._agent = agent
+        # A shared connection would be as silent as ours.
+        ssh = login.ssh_command(host, "-oClearAllForwardings=yes", "-oControlPath=none")
+        self._output = os.fdopen(memory_file("output"), "w+b")
+        with os.fdopen(memory_file("script"), "w+b") as script:
+            script.write(login.stat_script(agent.pid))
+            script.seek(0)
+            self._process = subprocess.Popen(
+                [*ssh, "exec sh"] if is_remote else ["/bin/sh"],
+                env=login.ssh_environment(),
+                stdin=script,
+                stdout=self._output,
+                stderr=self._output,
+                start_new_session=True,
+            )
+
+    def poll(self) -> Found | None:
+        """Return the result; None if there is none yet."""
+        has_ended = self._process.poll() is not None
+        file = self._output.fileno()
+        text = os.pread(file, os.fstat(file).st_size, 0).decode(errors="replace")
+        if answer := re.search(f"{login.GREETING}(.*)\n", text):
+            return Found.ALIVE if tags.start_in(answer[1]) == self._agent.start else Found.GONE
+        if not has_ended:
+            return None
+        return Found.REFUSED if re.search(login.REFUSAL, text) else Found.NO_ANSWER
+
+    def close(self) -> None:
+        """End the login."""
+        if self._process.poll() is None:
+            # The group also has the ssh to a jump host.
+            with suppress(OSError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.wait()
+        self._output.close()
