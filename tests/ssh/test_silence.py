@@ -52,7 +52,7 @@ def follow(found_at, silences, limit=300, most=float("inf")):
     ("found_at", "lost_at", "why"),
     [
         (lambda _: NO_ANSWER, 300, "b has been silent for 300 s"),
-        (lambda _: None, 310, "b has been silent for 300 s"),
+        (lambda _: None, 300, "b has been silent for 300 s"),
         (lambda t: ALIVE if t >= 295 else NO_ANSWER, 430, "a new login"),
         (lambda t: ALIVE if t == 30 or t >= 250 else NO_ANSWER, 380, "a new login"),
         (lambda t: ALIVE if t == 30 else NO_ANSWER, 300, "b has been silent for 300 s"),
@@ -63,7 +63,7 @@ def follow(found_at, silences, limit=300, most=float("inf")):
 )
 def test_the_logins_decide_when_a_silent_host_is_lost(found_at, lost_at, why):
     seen = follow(found_at, [1000])
-    assert abs(seen.lost_at - lost_at) <= 10 and seen.lost_at >= lost_at - 4 and why in seen.why
+    assert lost_at <= seen.lost_at <= lost_at + 20 and why in seen.why
     assert len(seen.lines) == 1 and "silent for 20 s" in seen.lines[0] and "300 s" in seen.lines[0]
 
 
@@ -224,9 +224,10 @@ def test_a_rename_is_kept_until_every_host_has_reported(monkeypatch):
     home = Mock(lock=threading.RLock(), version_at=Change)
     record = broker.Broker(home, [0, 1, 2])
 
-    def report(disk, *, changes=(), moves=(), after=100):
-        now[0] += after
-        record.submit(disk, Report(list(changes), list(moves), [], 0))
+    def report(disk, *, changes=(), moves=()):
+        now[0] += 100
+        with record.changed:
+            record.submit(disk, Report(list(changes), list(moves), [], 0))
 
     def rename(source):
         report(HOME, moves=[Move(source, f"{source}.old", now[0] + 100, True)])

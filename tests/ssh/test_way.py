@@ -21,7 +21,7 @@ def described(monkeypatch, *arguments, **options):
 
 def opened(monkeypatch, asked="auto", *, own=(), seen=(), is_blocked=False):
     """Host b has the addresses `own`, and its sshd has `seen` these."""
-    monkeypatch.setattr(tunnels, "Tunnel", lambda *_: SimpleNamespace(close=list))
+    monkeypatch.setattr(tunnels, "Tunnel", lambda one, *_: Mock(host=one.name))
 
     def dial(addresses, *_):
         is_open = addresses == ["127.0.0.1"] or not is_blocked
