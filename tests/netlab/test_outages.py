@@ -14,6 +14,7 @@ from itertools import product
 import pytest
 from emulated_hosts import Netlab
 from ssh_lab import ARIGNOTE, Lab, require_ssh
+from unlike_hosts import GUEST_ID
 
 pytestmark = pytest.mark.timeout(900)
 slow = pytest.mark.slow
@@ -206,7 +207,7 @@ def test_the_next_run_ends_the_agent_of_a_launcher_that_is_gone(lab, how):
         $ON h1 "nft 'table inet old {{ chain in {{ type filter hook input priority -1
             $rules }}; }}'"
         kill -{how} $run; finish; mv $TOP/run.log $TOP/stopped.log
-        pgrep -u guest -f 'train.p[y]' || exit
+        pgrep -u {GUEST_ID} -f 'train.p[y]' || exit
         note run {RUN} {EXACT} train.py
         $ON h1 nft delete table inet old""",
         SCRIPT,
@@ -248,7 +249,7 @@ def test_a_host_that_stays_away_costs_one_wait_and_keeps_no_process(lab):
         f"""{LINK}
         start {RUN} {EXACT} --restarts 3 {SHORTEST} train.py step
         cut step down1; finish
-        while pgrep -u guest 'python|cat' > /dev/null; do sleep 1; done""",
+        while pgrep -u {GUEST_ID} 'python|cat' > /dev/null; do sleep 1; done""",
         SCRIPT,
     )
     text = lab.log("run", 1)
