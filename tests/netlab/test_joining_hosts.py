@@ -26,6 +26,7 @@ elif os.environ["RANK"] == "0":
 """
 
 
+@pytest.mark.cold
 def test_the_run_ends_with_the_advice_last(lab):
     lab(
         f"""mkdir -p ~/photos/cats; touch ~/photos/cats/1.jpg
@@ -49,5 +50,6 @@ def test_only_a_group_that_the_worker_has_not_joined_counts(lab):
         GROUPS,
     )
     assert "joining" not in lab.log("once") + lab.log("alone")
-    for name in ("twice", "shell"):
-        assert "worker 0 on localhost waits for it" in lab.log(name, 1).splitlines()[-1]
+    assert "worker 0 on localhost waits for it" in lab.log("shell", 1).splitlines()[-1]
+    # Within one process, the worker itself may be the first to notice.
+    assert "init_process_group" in lab.log("twice", 1).splitlines()[-1]

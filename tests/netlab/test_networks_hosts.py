@@ -7,7 +7,7 @@ from ssh_lab import ARIGNOTE
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-RUN = f"{ARIGNOTE} run --rule qsgd:bits=32 --hosts"
+RUN = f"{ARIGNOTE} run --hosts"
 PLACES = """
 import json, os, psutil, torch.distributed as dist
 dist.init_process_group("gloo")
@@ -48,4 +48,5 @@ def test_the_network_of_the_named_address_wins(lab):
         note run {RUN} localhost,10.78.0.2 train.py""",
         PLACES,
     )
+    assert "they connect directly\n" in lab.log("run")
     assert places(lab) == {"10.78.0.1", "10.78.0.2"}

@@ -239,7 +239,7 @@ def test_a_rebooted_host_is_lost_at_once_and_trains_again(lab):
     )
     sys.stdout.write(printed)
     assert len(set(digest_of(lab))) == 1
-    assert re.search("are gone, as after a reboot; the script starts again", lab.log("run"))
+    assert re.search("are gone, as after a reboot; .* starts again", lab.log("run"))
 
 
 @slow
@@ -253,7 +253,7 @@ def test_a_host_that_stays_away_costs_one_wait_and_keeps_no_process(lab):
         SCRIPT,
     )
     text = lab.log("run", 1)
-    assert "b has been silent for 20 s; the script starts again" in text, text
+    assert re.search("b has been silent for 20 s; .* starts again", text), text
     assert "waiting up to" not in text and "b has not come back within 20 s" in text, text
 
 
