@@ -13,7 +13,6 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from ipaddress import ip_address
 
-from arignote.base.control import HOSTS_VARIABLE
 from arignote.base.network import interface_addresses, interface_of, route_to
 from arignote.comm.rendezvous import Members
 
@@ -35,7 +34,7 @@ class Endpoint:
     routed: str
     """The interface that leads to the other hosts; empty if none is known."""
     is_chosen: bool = False
-    """Whether we have chosen the interface in place of torch's default."""
+    """Whether we have chosen the interface in place of loopback."""
     variable: str = INTERFACE_VARIABLE
     """The variable that chooses the interface."""
 
@@ -67,8 +66,7 @@ def choose_interfaces(members: Members) -> list[Endpoint]:
     # torch ignores a value of one character.
     if len(named) > 1:
         own = Endpoint(host, named, _address_of(named), routed)
-    # Over ssh, the route leads to the address that the user has named, whatever this host's is.
-    elif (_is_loopback(address := _default_address()) or HOSTS_VARIABLE in os.environ) and routed:
+    elif _is_loopback(address := _default_address()) and routed:
         # The variable also serves the script's own groups of gloo. NCCL does not read it.
         os.environ[INTERFACE_VARIABLE] = routed
         own = Endpoint(host, routed, _address_of(routed), routed, is_chosen=True)

@@ -16,13 +16,26 @@ from urllib.parse import urlparse
 
 from arignote.base.control import MASTER_VARIABLE
 from arignote.base.internals.ddp import patches_of_process_group
-from arignote.base.network import route_to
+from arignote.base.network import interface_addresses, interface_of, route_to
 
 
 def prepare() -> None:
     """Patch `init_process_group`, in a worker that our launcher has started."""
+    _lead_gloo_to_master()
     for patch in patches_of_process_group(_init_process_group):
         patch.hold()
+
+
+def _lead_gloo_to_master() -> None:
+    """gloo would take the address of this host's name, which may lie in another network."""
+    launched = os.environ.get(MASTER_VARIABLE, "").split()
+    if len(launched) != 4 or (route := route_to(launched[2].strip("[]"))) is None:
+        return
+    source, name = ip_address(route[0]), interface_of(route[0])
+    # gloo takes an interface's first address, which is one of IPv4 if it has any.
+    is_taken = name and (source.version == 4 or interface_addresses()[name][0] == route[0])
+    if is_taken and not source.is_loopback:
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", name)
 
 
 def _init_process_group(original: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
