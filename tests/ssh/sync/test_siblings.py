@@ -1,5 +1,11 @@
 """A name that extends a named path is shared as the workers use it, in every run alike."""
 
+import shutil
+import signal
+import subprocess
+import time
+from pathlib import Path
+
 import pytest
 
 WORDS = "--out", "{}/run"
@@ -153,3 +159,52 @@ def test_a_sibling_that_is_never_copied_gets_a_line(site, disk):
     err = run(site, disk, "os.path.exists(f'{out}_val/x'), os.path.exists(f'{out}_token')")
     assert f"me@b does not get {disk}/run_val (leads outside): name its target with --copy" in err
     assert "run_token (looks secret)" in err and b"PRIVATE" not in site.traces_on()
+
+
+@pytest.mark.parametrize("commit", ["", pytest.param("bd396e4a", marks=pytest.mark.slow)])
+def test_the_siblings_that_a_killed_run_has_left_come_back(site, disk, commit):
+    """Release 0.9.0 had all siblings of a new path in its mirror, and other ones in its note."""
+    make(disk, {"run_state": "1", "run_PRIVATE/x": "PRIVATE"})
+    script = """
+out, homes = sys.argv[2], Path(os.environ["HOMES"])
+if rank:
+    step = Path(f"{out}_state").read_text()
+    names = f"{out}_state", f"{out}_last/weights", f"{out}/weights"
+    os.mkdir(f"{out}_last"), os.mkdir(out)
+    files = [open(name, "w") for name in names]
+    (homes / "opened").touch()
+    while not (homes / "stopped").exists():
+        time.sleep(0.01)
+    for file in files:
+        file.write("2"), file.close()
+    (homes / "closed").touch()
+time.sleep(300)
+"""
+    today = site.environment["PYTHONPATH"]
+    if commit:
+        command = ["git", "archive", commit, "src"]
+        archive = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True)
+        if archive.returncode:
+            pytest.skip("needs the history of this repository")
+        subprocess.run(["tar", "-x"], input=archive.stdout, cwd=site.homes, check=True)
+        site.environment["PYTHONPATH"] += f":{site.homes}/src"
+    with site.start(script, arguments=["--out", f"{disk}/run"]) as killed:
+        wait_until(killed, (site.homes / "opened").exists)
+        killed.send_signal(signal.SIGSTOP), (site.homes / "stopped").touch()
+        wait_until(killed, (site.homes / "closed").exists)
+        killed.kill()
+    wait_until(None, lambda: not site.processes())
+    assert site.files(disk)["run_state"] == "1"
+    site.environment["PYTHONPATH"] = today
+    shutil.rmtree(site.temporary), site.temporary.mkdir()
+    run(site, disk, "assert Path(f'{out}_state').read_text() == '2'")
+    files = site.files(disk)
+    assert files["run_last/weights"] == files["run/weights"] == "2"
+    assert b"PRIVATE\n" not in site.traces_on() + b"\n"
+
+
+def wait_until(process, is_there):
+    deadline = time.monotonic() + 300
+    while not is_there():
+        assert time.monotonic() < deadline and (process is None or process.poll() is None)
+        time.sleep(0.02)
