@@ -183,7 +183,7 @@ def test_the_trainer_goes_on_after_a_fault(lab, hosts, faults):
 
 CUT = (
     "$ON h1 ip link set eth0 down; until grep -q error: $TOP/run.log; do sleep 0.1; done; "
-    "$ON h1 ip link set eth0 up; sleep 20"
+    "$ON h1 ip link set eth0 up; for _ in 1 2 3; do (gone) > /dev/null && break; done"
 )
 """TCP tells the agent within its next pause that the launcher has given up."""
 

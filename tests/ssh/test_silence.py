@@ -56,14 +56,26 @@ def follow(found_at, silences, limit=300, most=float("inf")):
         (lambda t: ALIVE if t >= 295 else NO_ANSWER, 430, "a new login"),
         (lambda t: ALIVE if t == 30 or t >= 250 else NO_ANSWER, 380, "a new login"),
         (lambda t: ALIVE if t == 30 else NO_ANSWER, 300, "b has been silent for 300 s"),
+        (lambda t: REFUSED if t >= 250 else NO_ANSWER, 380, "b has been silent for 380 s"),
+        (lambda t: ALIVE if t >= 298 else None, 431, "a new login"),
         (lambda _: ALIVE, 300, "as after a change of address"),
         (lambda t: GONE if t >= 45 else NO_ANSWER, 50, "as after a reboot"),
     ],
-    ids=["away", "hanging", "back", "back twice", "away again", "new address", "rebooted"],
+    ids=[
+        "away",
+        "hanging",
+        "back",
+        "back twice",
+        "away again",
+        "refused",
+        "last moment",
+        "new address",
+        "rebooted",
+    ],
 )
 def test_the_logins_decide_when_a_silent_host_is_lost(found_at, lost_at, why):
     seen = follow(found_at, [1000])
-    assert lost_at <= seen.lost_at <= lost_at + 20 and why in seen.why
+    assert lost_at <= seen.lost_at <= lost_at + 21 and why in seen.why
     assert len(seen.lines) == 1 and "silent for 20 s" in seen.lines[0] and "300 s" in seen.lines[0]
 
 
@@ -207,6 +219,19 @@ meet("silent"), rank or print("ready"), time.sleep(1000)
         err = run.communicate(timeout=100)[1]
     assert run.returncode == 130 and "me@b is silent, so its workers may still run" in err, err
     assert "has not come back" in err
+
+
+def test_a_failure_is_named_while_another_host_is_silent(site):
+    script = """
+import psutil
+rank and psutil.Process().parents()[2].suspend()
+meet("silent"), rank and time.sleep(1000), time.sleep(4), sys.exit(7)
+"""
+    with site.start(script) as run:
+        assert any("exit code 7; we wait for me@b's files" in line for line in run.stderr)
+        run.send_signal(signal.SIGINT)
+        run.communicate(timeout=100)
+    assert run.returncode == 130
 
 
 def test_the_relay_only_speaks_of_a_silence_that_ssh_has_not_met():

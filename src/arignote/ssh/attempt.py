@@ -74,6 +74,7 @@ class Attempt:
         self._watch(asked)
         if self.failures and not self.has_succeeded:
             self.cause = first_cause(self.failures, self._names)
+        self._wait_for_silent_hosts()
         self._hosts.obeyed = len(asked)
         # A script's helpers, such as an upload of its curves, may finish.
         patience = self._grace_seconds if self.has_succeeded else 0
@@ -128,6 +129,15 @@ class Attempt:
                 failed_at, self._console.holds_errors = failed_at or now, True
                 if now - failed_at > self._seconds_to_settle():
                     return
+
+    def _wait_for_silent_hosts(self) -> None:
+        """Name a failure now, since its error may wait for minutes. Ctrl-C ends that wait."""
+        has_said = False
+        while self.cause and (silent := self._hosts.silent):
+            if not has_said and any(one.channel.silent_seconds > CTRL_C_SECONDS for one in silent):
+                has_said = True
+                self._console.say(f"{self.cause.line()}; we wait for {silent[0].name}'s files")
+            self._hosts.poll(_LOOK_SECONDS)
 
     def _grace_after(self, asked: list[int]) -> float:
         """Without a host, the other workers may be stuck in a collective, and see no Ctrl-C."""

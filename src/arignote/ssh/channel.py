@@ -57,10 +57,14 @@ class Channel:
         """Send a frame. A lost peer raises no error here, but makes `frames` end."""
         if threading.get_ident() == self._reader:
             # Over a dead link, a write blocks, and then nobody would count the silence.
-            self._answers.put((kind, data))
+            self.post(kind, data)
             return
         with self._lock, suppress(OSError, ValueError):
             write_all(self._target, _HEADER.pack(kind, len(data)) + data)
+
+    def post(self, kind: Kind, data: bytes) -> None:
+        """Let another thread send a frame, so that a dead link cannot block this one."""
+        self._answers.put((kind, data))
 
     def frames(self) -> Iterator[tuple[Kind, bytes]]:
         """Yield the frames, until the other side has ended or has been silent for too long."""
@@ -97,7 +101,7 @@ class Channel:
         return bytes(data)
 
     def _beat(self) -> None:
-        """Send the reader's frames, and a heartbeat whenever it has none."""
+        """Send the frames of `post`, and a heartbeat whenever there is none."""
         while not self._target.closed:
             try:
                 self.send(*self._answers.get(timeout=_BEAT_SECONDS))

@@ -79,6 +79,11 @@ class Hosts:
         return [name for name, connection in self.by_name.items() if connection.is_remote]
 
     @property
+    def silent(self) -> list[AgentConnection]:
+        """The open connections on which a heartbeat is overdue."""
+        return [one for one in self.connections if one.is_open and one.channel.silent_seconds > 2]
+
+    @property
     def answering(self) -> list[str]:
         """The names of the hosts whose agents are alive."""
         return [name for name, connection in self.by_name.items() if connection.is_open]

@@ -31,4 +31,4 @@ class Keyboard:
             if self._is_open and not is_in_background(0) and select.select([0], [], [], 0)[0]:
                 typed = os.read(0, select.PIPE_BUF)
                 self._is_open = bool(typed)
-                self._hosts.connections[0].channel.send(Kind.KEYBOARD, typed)
+                self._hosts.connections[0].channel.post(Kind.KEYBOARD, typed)

@@ -99,21 +99,24 @@ class Watch:
             except OSError:
                 return Found.NO_ANSWER
         found = self._probe.poll()
-        if found is None and self._seconds < self._probed_at + _LOGIN_SECONDS:
+        # The login that decides must begin after the limit, since the link may just have returned.
+        is_early = self._probed_at < self._deadline <= self._seconds
+        if found is None and self._seconds < self._probed_at + _LOGIN_SECONDS and not is_early:
             return None
         self.close()
         return found or Found.NO_ANSWER
 
     def _decide(self, found: Found) -> None:
         name = self.connection.name
-        if found is Found.ALIVE and self._found is not Found.ALIVE:
+        # Even a refusal shows that the link is back.
+        if found in (Found.ALIVE, Found.REFUSED) and self._found is Found.NO_ANSWER:
             self._deadline = max(self._deadline, self._seconds + PAUSE_SECONDS)
         self._found = found
         why = f"{name} has been silent for {self._deadline:g} s"
         if found is Found.GONE:
             why = f"the ssh connection to {name} has broken, and our processes there are gone"
             self.connection.give_up(f"{why}, as after a reboot", has_ended=True)
-        elif self._seconds >= self._deadline:
+        elif self._probed_at >= self._deadline:
             hint = ", although it answers a new login, as after a change of address"
             self.connection.give_up(why + hint * (found is Found.ALIVE))
 

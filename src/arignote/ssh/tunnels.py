@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import socket
 import subprocess
 import time
 import uuid
@@ -86,7 +87,13 @@ def addresses_to_try(first: AgentConnection, other: AgentConnection) -> list[str
     That is the address in `--hosts`, or else the one under which ssh has seen the first host.
     """
     seen = first.facts.ssh_addresses[1:] if first.is_remote else other.facts.ssh_addresses[:1]
-    named = [address for address in first.facts.addresses if address == destination(first.name)]
+    meant = {name := destination(first.name)}
+    # For another host, ssh has resolved the name, which may be an alias in its configuration.
+    with suppress(OSError, ValueError):
+        meant |= (
+            set() if first.is_remote else {str(one[4][0]) for one in socket.getaddrinfo(name, 0)}
+        )
+    named = [address for address in first.facts.addresses if address in meant]
     found = map(ip_address, dict.fromkeys([*named, *seen, *first.facts.addresses]))
     # A link-local address of IPv6 needs a scope. Those of IPv4 serve a cable between two hosts.
     return [
@@ -189,7 +196,7 @@ class ConnectionPlan:
         self.masters: dict[str, Master] = {}
         self.tunnels: list[Tunnel] = []
         self.reason = ""
-        """Why we chose the tunnel, and how to avoid it; empty if the choice was not ours."""
+        """Why we chose the tunnel; empty if the choice was not ours."""
         self.admitted: list[str] = []
         """The addresses that the relay admits; empty with a tunnel, or without a relay."""
         self._may_have_proxy = False

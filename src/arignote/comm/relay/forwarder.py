@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import socket
+import time
 from contextlib import suppress
 from weakref import WeakSet
 
@@ -22,6 +24,7 @@ from arignote.comm.relay.streams import (
 
 _DIAL_SECONDS = 60.0
 LOST_RELAY_ADVICE = "check it and the first host, and start the run again"
+_UNREACHABLE = errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT
 
 
 class Forwarder:
@@ -37,14 +40,31 @@ class Forwarder:
         self._relay, self._seconds = relay, max(seconds, _DIAL_SECONDS)
         self._name = os.urandom(16).hex()
         self.child = Child(__name__)
-        heartbeat = dial(relay, Greeting(self._name, "", host, float(seconds)), _DIAL_SECONDS)
+        heartbeat = self._dial(
+            Greeting(self._name, "", host, float(seconds)),
+            self._seconds if HAS_LAUNCHER else _DIAL_SECONDS,
+        )
         self.child.give(json.dumps([way if host else "", seconds]), [heartbeat])
 
     def forward(self, local: socket.socket, pair: str) -> None:
         """Join a connection, or the first one to a listener, with the other end named `pair`."""
         with local:
-            remote = dial(self._relay, Greeting(self._name, pair), self._seconds)
+            remote = self._dial(Greeting(self._name, pair), self._seconds)
             self.child.give(pair, [local, remote])
+
+    def _dial(self, greeting: Greeting, seconds: float) -> socket.socket:
+        """Our launcher has tried this way, so only an outage can make the relay unreachable."""
+        deadline = time.monotonic() + seconds
+        while True:
+            try:
+                return dial(self._relay, greeting, seconds)
+            except OSError as error:
+                if (
+                    not (HAS_LAUNCHER and error.errno in _UNREACHABLE)
+                    or time.monotonic() > deadline
+                ):
+                    raise
+            time.sleep(1)
 
 
 def main() -> None:

@@ -29,6 +29,7 @@ from arignote.ssh.sync.waits import LONG_SECONDS, STUCK_SECONDS, Waits
 from arignote.ssh.worker.protocol import Access
 
 _LOCKED_SECONDS = 60.0
+_RETRY_SECONDS = 0.05
 
 
 @dataclass
@@ -194,8 +195,9 @@ class Requests(Launcher):
             self._wait(everywhere, lambda other: f"{other}/".startswith(f"{path}/"))
 
     def fetch(self, path: str, waits: bool) -> str:
-        broker, disk, begun = self._broker, self._disk, time.monotonic()
+        broker, disk, waited = self._broker, self._disk, 0.0
         while is_plain(path):
+            begun = time.monotonic()
             self._wait([HOME, disk], path.__eq__)
             with broker.changed:
                 version, seen = broker.home.version_at(path), broker.seen[disk]
@@ -205,14 +207,15 @@ class Requests(Launcher):
                 problem = self._deliver(version, seen)
             if not problem:
                 self._cycle.siblings.note_sent(disk, version)
-            waited = time.monotonic() - begun
+            # An outage during one try says nothing about the file.
+            waited += min(time.monotonic() - begun, LONG_SECONDS) + _RETRY_SECONDS
             if problem not in (Why.STALE, Why.LATER) or waited > STUCK_SECONDS:
                 return "" if problem == Why.OPEN else with_advice(str(problem))
             if problem == Why.STALE and not waits:
                 break
             if waited > LONG_SECONDS:
                 self._notices.once(disk, f"waits until {self._notices.prefix}{path} is closed")
-            time.sleep(0.05)
+            time.sleep(_RETRY_SECONDS)
         return ""
 
     def is_under_way(self, content_id: str) -> bool:

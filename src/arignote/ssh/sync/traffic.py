@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
+from arignote.ssh.channel import SILENT_SECONDS
 from arignote.ssh.disk.listing import Listing, parent_of
 from arignote.ssh.protocol.agent import Mirrors
 from arignote.ssh.protocol.disk import Disk
@@ -104,4 +105,5 @@ def _rate_to(mirror: Disk) -> float:
     """Return a lower bound of the link's bytes per second."""
     data, begun = os.urandom(_PROBE_BYTES), time.monotonic()
     mirror.stage([], data)
-    return len(data) / (time.monotonic() - begun)
+    # A longer time is that of an outage.
+    return len(data) / min(time.monotonic() - begun, SILENT_SECONDS)
