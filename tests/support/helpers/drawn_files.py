@@ -200,7 +200,7 @@ def _draw_move(draw, top, removed):
     folders = [str(path.relative_to(top)) for path in sorted(top.rglob("*")) if path.is_dir()]
     steps = [["move out", folder, f"depot {draw.randrange(10**6)}"] for folder in folders]
     free = [path for path in removed if (top / path).parent.is_dir() and not (top / path).exists()]
-    if free and (stored := sorted(os.listdir(depot_of(top)))):
+    if free and (stored := sorted(path.name for path in depot_of(top).iterdir())):
         steps = [*steps[:1], *(["move in", path, draw.choice(stored)] for path in free)]
     return steps and draw.choice(steps)
 
