@@ -257,6 +257,7 @@ def test_a_loader_that_draws_evenly_gets_a_warning(caplog):
         ({"sampler": torch_data.WeightedRandomSampler(range(20), 20)}, "weight the classes"),
         ({"collate_fn": lambda items: [2 * x for x in torch_data.default_collate(items)]}, "stack"),
         ({"collate_fn": list}, "collate_fn"),
+        ({"collate_fn": lambda items: torch_data.default_collate(items)[::-1]}, "collate_fn"),
         ({"batch_size": None, "collate_fn": lambda item: (2 * item[0], item[1])}, "collate_fn"),
         ({"sampler": ByEpoch([9, 9] + [1] * 18)}, "has a ByEpoch"),
         ({"sampler": ByEpoch([0, 0] + [1] * 18)}, "has a ByEpoch"),
@@ -338,7 +339,7 @@ def test_the_evidence_about_a_subset_comes_from_the_whole_set():
 def test_a_target_transform_keeps_the_labels(caplog):
     validation = labeled([0, 1, 2], "abd", stated=True, target_transform=int)
     assert validated(labeled([0], "abcd", stated=True), validation) == [0, 1, 2]
-    assert "target_transform must" in caplog.text
+    assert re.search("target_transform must.*class_to_idx", caplog.text)
 
 
 @pytest.mark.parametrize("theirs", ["ade", "abcde"])
@@ -359,6 +360,23 @@ def test_a_collate_fn_may_name_and_order_the_tensors():
         return {"y": targets, "x": inputs}
 
     assert samples_of(collate_fn=collate) == [*range(20)]
+
+
+def test_a_collate_fn_that_adds_a_tensor_gets_a_warning_and_one_that_swaps_is_refused(caplog):
+    rows = Items(*({"noisy": torch.ones(2), "labels": torch.zeros(2)} for _ in range(4)))
+
+    def opened(changes):
+        def collate(items):
+            batch = torch_data.default_collate(items)
+            return batch | changes(batch)
+
+        return TorchData(DataLoader(rows, 2, collate_fn=collate), rows)
+
+    assert opened(lambda batch: {}).train_size == 4 and not caplog.text
+    assert opened(lambda batch: {"lengths": torch.ones(4)}).train_size == 4
+    assert "adds tensors, which the model does not get" in caplog.text
+    with pytest.raises(UserError, match="collate_fn"):
+        opened(lambda batch: {"noisy": batch["labels"], "labels": batch["noisy"]})
 
 
 def test_data_sets_without_items_by_index():

@@ -41,7 +41,10 @@ def renumbering(
     if not ours or theirs.items() <= ours.items():
         return {}
     if getattr(validation, "target_transform", None) is not None:
-        return _keep("its target_transform must give them the training set's numbers")
+        return _keep(
+            "its target_transform must give them the training set's numbers; if it does, give "
+            "both sets the same class_to_idx"
+        )
     if not (is_stated or [name for name in ours if name in theirs] == list(theirs)):
         return _keep(_REMEDY)
 

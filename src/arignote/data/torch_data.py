@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, Subset, default_collate, default_convert
 
 from arignote.base.errors import DataError, UserError
+from arignote.base.log import ONCE, logger
 from arignote.data.base import Batch, Dataset, DictBatch, Split, as_batch, tensors_in
 from arignote.data.class_numbers import classes_of, renumbering
 from arignote.data.draws import (
@@ -48,7 +49,7 @@ def follows_drop_last(dataset: Dataset) -> bool:
 
 def selections(dataset: Dataset) -> dict[Split, tuple[DataLoader[Any], Subset[Any]]]:
     """Return the user's loaders whose samplers select samples, each with these samples."""
-    return getattr(dataset, "_selections", {})
+    return getattr(dataset, "_selections", {}) if isinstance(dataset, TorchData) else {}
 
 
 def ignore_sampler(dataset: Any, split: Split) -> None:
@@ -156,12 +157,19 @@ class TorchData(Dataset):
         indices = np.linspace(0, len(dataset) - 1, _TRIED_BATCHES * _TRIED_ITEMS).astype(int)
         with global_generators_restored():
             for some in indices.reshape(_TRIED_ITEMS, _TRIED_BATCHES).T.tolist():
-                if not _only_stacks(collate, [dataset[index] for index in some]):
+                added = _added_tensors(collate, [dataset[index] for index in some])
+                if added is None:
                     raise UserError(
                         f"TorchData: the DataLoader of the {split} set has a collate_fn that does "
                         "more than stack the items: pad or change each item in __getitem__, or "
                         "change the batch in the model's loss"
                     )
+        if added:
+            logger.warning(
+                f"the collate_fn of the {split} set adds tensors, which the model does not get: "
+                "if it needs them, add them to each item in __getitem__",
+                extra=ONCE,
+            )
 
     def train_batch(self, indices: Indices, *, seed: int, epoch: int) -> Batch:
         return self._batch("train", indices, seed=seed, epoch=epoch)
@@ -234,13 +242,25 @@ def _labels_in(dataset: Any) -> set[int]:
     return labels
 
 
-def _only_stacks(collate: Any, items: list[Any]) -> bool:
-    """The model gets a `Batch` anyway, so the names and the order of the tensors do not matter."""
+def _added_tensors(collate: Any, items: list[Any]) -> int | None:
+    """Return how many tensors a `collate_fn` adds to the stacked items; None if it changes them.
+
+    It may give them new names, since the model gets a `Batch` anyway. But it must not swap them.
+    """
     try:
-        own, other = tensors_in(_collated(items)), tensors_in(collate(items))
+        ours, theirs = _collated(items), collate(items)
+        own, other = (dict(b if isinstance(b, Mapping) else enumerate(b)) for b in (ours, theirs))
     except (TypeError, ValueError, RuntimeError, AttributeError, KeyError):
-        return False
-    for first in map(_as_numbers, own):
+        return None
+    pairs = [(ours, theirs), *((own[key], other[key]) for key in own.keys() & other.keys())]
+    is_kept = all(_are_among(*pair) for pair in pairs)
+    return len(tensors_in(theirs)) - len(tensors_in(ours)) if is_kept else None
+
+
+def _are_among(ours: Any, theirs: Any) -> bool:
+    """Return whether each of our tensors has a counterpart of its own with the same values."""
+    other = tensors_in(theirs)
+    for first in map(_as_numbers, tensors_in(ours)):
         is_same = [
             first.shape == second.shape and first.allclose(second.to(first), 0, 0, equal_nan=True)
             for second in other
@@ -248,7 +268,7 @@ def _only_stacks(collate: Any, items: list[Any]) -> bool:
         if not any(is_same):
             return False
         del other[is_same.index(True)]
-    return not other
+    return True
 
 
 def _as_numbers(tensor: torch.Tensor, *, bytes_are_numbers: bool = True) -> torch.Tensor:
