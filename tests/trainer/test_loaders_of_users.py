@@ -75,16 +75,29 @@ def test_a_resumed_run_with_another_batch_has_only_full_steps(train, model, batc
     assert counts(train(2, settings | {"train.batch_size": batch_size}, resume=True)) == expected
 
 
-def test_a_run_that_began_without_dropping_keeps_its_last_batch(train, model, monkeypatch):
-    settings = model("DataLoader(points(28), 4, drop_last=True)")
+def begin_as_an_old_release(train, settings):
     layout = TorchTask.layout
-    with monkeypatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
             TorchTask,
             "layout",
             lambda task: {k: v for k, v in layout(task).items() if k != "follows_drop_last"},
         )
         train(2, settings, folder="old", stop_at=1)
+
+
+def test_an_old_run_whose_sampler_shards_hears_once_of_its_longer_epochs(train, model):
+    shards = "\nSHARDS = __import__('itertools').cycle([range(0, 24, 2), range(1, 24, 2)])\n"
+    settings = model("DataLoader(points(24), sampler=next(SHARDS))", shards)
+    begin_as_an_old_release(train, settings)
+    train(2, settings, folder="old", resume=True, stop_at=2)
+    events = str(train(2, settings, folder="old", resume=True).events)
+    assert events.count("goes on with whole epochs") == 1
+
+
+def test_a_run_that_began_without_dropping_keeps_its_last_batch(train, model):
+    settings = model("DataLoader(points(28), 4, drop_last=True)")
+    begin_as_an_old_release(train, settings)
     train(2, settings, folder="old", resume=True, stop_at=2)
     resumed = train(2, settings, folder="old", resume=True)
     assert resumed.sha == train(2, model("points(28)")).sha

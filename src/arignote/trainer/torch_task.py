@@ -237,8 +237,15 @@ class TorchTask(Task):
 
     def load_layout(self, layout: dict[str, Any] | None) -> None:
         module = self.model.module
-        # Runs of 0.9.0 and earlier have ignored it.
-        self._follow_drop_last(follows=bool(layout and layout.get("follows_drop_last")))
+        # Runs of 0.9.0 and earlier lack this key, and have ignored `drop_last`.
+        follows = (layout or {}).get("follows_drop_last")
+        self._follow_drop_last(follows=bool(follows))
+        # A checkpoint does not tell 0.9.0 from 0.8.0, whose epochs were whole.
+        if follows is None and "train" in getattr(self.dataset, "_ignored_samplers", ()):
+            self._data_warnings.append(
+                "if Arignote 0.9.0 has saved this run, each epoch so far had only one worker's "
+                "shard of the training set; the run goes on with whole epochs"
+            )
         if self.settings.optimizer.name == "muon":
             by_width = output_weights_by_width(module, len(getattr(self.dataset, "classes", ())))
             self._divide_for_muon(by_width if layout is None else layout["output_weights"])
