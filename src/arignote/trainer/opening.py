@@ -33,7 +33,7 @@ _WHAT = "the opening of the data"
 _LINE_SECONDS = 3.0
 _NAP_SECONDS = 0.005
 _ADVICE = (
-    "the workers call data() in turns, so if it waits for another worker's files, and not for a "
+    "the workers call data() in turns, so if data() waits for another worker, and not for a "
     "download, call arignote.barrier() before that wait"
 )
 _COMPARED_SAMPLES = 8
