@@ -1,11 +1,15 @@
 """No default deadline of a worker ends a run for which the launcher still waits."""
 
 import json
+from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
+import torch.distributed as dist
 from pretended_hosts import run_on_hosts
 
 from arignote.base import outage
+from arignote.base.internals.rendezvous import patches_of_default_timeout
 from arignote.config.settings import Launch
 
 SCRIPT = """
@@ -44,6 +48,25 @@ def test_only_a_short_timeout_of_the_script_ends_before_the_launchers(cli, named
     variables = {"ARIGNOTE_RULE": "bsp", **outage.variables(3600.0)}
     first, _ = run_on_hosts(cli, "ab", "train.py", str(named), **variables)
     assert json.loads(first.stdout.splitlines()[-1]) == expected
+
+
+@pytest.mark.parametrize(("of_options", "seen"), [(10, 30), (7, 7)])
+def test_torch_only_warns_of_a_timeout_that_the_script_has_put_into_nccls_options(
+    monkeypatch, of_options, seen
+):
+    c10d = dist.distributed_c10d
+    monkeypatch.setattr(dist.constants, "default_pg_nccl_timeout", timedelta(minutes=10))
+    monkeypatch.setattr(c10d, "_new_process_group_helper", lambda **given: given["backend_options"])
+    options = SimpleNamespace(_timeout=timedelta(minutes=of_options))
+    holders = [patch.hold() for patch in patches_of_default_timeout(lambda: timedelta(minutes=30))]
+    try:
+        c10d._new_process_group_helper(
+            backend_options=options, timeout=c10d._get_default_timeout("gloo")
+        )
+    finally:
+        for holder in holders:
+            holder.remove()
+    assert options._timeout == timedelta(minutes=seen)
 
 
 def test_the_default_of_attach_outlasts_the_pauses_of_tcp(cli):

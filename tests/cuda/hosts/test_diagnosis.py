@@ -79,7 +79,8 @@ PRINTS_TIMEOUTS = """
 import torch, torch.distributed as dist
 from datetime import timedelta
 from torch.distributed.device_mesh import init_device_mesh
-dist.init_process_group("nccl")
+dist.init_process_group("nccl", pg_options=dist.ProcessGroupNCCL.Options())
+dist.new_group(pg_options=dist.ProcessGroupNCCL.Options())
 mesh = init_device_mesh("cuda", (2, 1))
 groups = dist.group.WORLD, mesh.get_group(0), dist.new_group(timeout=timedelta(seconds=99))
 backends = [group._get_backend(torch.device("cuda")) for group in groups]
@@ -92,4 +93,5 @@ dist.destroy_process_group()
 
 def test_nccl_waits_30_minutes_unless_the_script_names_a_timeout(hosts):
     (hosts.project / "prints.py").write_text(PRINTS_TIMEOUTS)
-    assert "timeouts [1800, 1800, 99]" in hosts.run("--rule qsgd:bits=8 prints.py")
+    output = hosts.run("--rule qsgd:bits=8 prints.py")
+    assert "timeouts [1800, 1800, 99]" in output and "_timeout was specified" not in output

@@ -29,7 +29,9 @@ REASONS: dict[str, dict[str, str]] = {
         "*Rendezvous*": "next_rendezvous",
         "multiprocessing": "spawnv_passfds",
     },
-    "NCCL's groups wait as long as gloo's": {"torch": "_get_default_timeout"},
+    "NCCL's groups wait as long as gloo's": {
+        "torch": "_get_default_timeout _new_process_group_helper"
+    },
     "A rule takes over DDP's exchange": {
         _DDP: "__init__ __setstate__ _ddp_init_helper _lazy_init _pre_forward _sync_buffers "
         "_match_all_reduce_for_bwd_pass",

@@ -63,12 +63,23 @@ def patches_of_default_device(choose: Callable[[], Any]) -> list[Patch]:
 
 
 def patches_of_default_timeout(least: Callable[[], timedelta]) -> list[Patch]:
-    """Return the patch by which a group that names no timeout has at least `least()`."""
+    """Return the patches by which a group that names no timeout has at least `least()`."""
 
     def timeout_of(original: Callable[..., timedelta], *backend: Any) -> timedelta:
         return max(original(*backend), least())
 
-    return _patch_if_there(_dist.distributed_c10d, "_get_default_timeout", timeout_of)
+    def create(original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        # Torch overwrites the timeout in NCCL's options, and warns if that changes it.
+        of_nccl: Any = options.get("backend_options")
+        default = _dist.constants.default_pg_nccl_timeout
+        if default and options.get("timeout") and getattr(of_nccl, "_timeout", None) == default:
+            of_nccl._timeout = options["timeout"]
+        return original(*arguments, **options)
+
+    return [
+        *_patch_if_there(_dist.distributed_c10d, "_get_default_timeout", timeout_of),
+        *_patch_if_there(_dist.distributed_c10d, "_new_process_group_helper", create),
+    ]
 
 
 def _patch_if_there(module: Any, name: str, around: Callable[..., Any]) -> list[Patch]:
