@@ -22,6 +22,15 @@ observers: list[Callable[[str, float], None]] = []
 the wait cannot end raises an error that says so."""
 speaks_instead: Callable[[float], bool] = lambda _: False  # noqa: E731
 """It gets the start of this thread's wait, and returns whether somebody else will name that."""
+named_at = 0.0
+"""When `name_wait` was last called."""
+
+
+def name_wait(line: str) -> None:
+    """Print a line about a wait, which then needs none from `speaks_instead`."""
+    global named_at
+    named_at = time.monotonic()
+    logger.warning(line)
 
 
 def checksum(text: str) -> int:
@@ -54,11 +63,9 @@ class Diagnosing(Communicator):
         late = missing & set(peers) or missing or set(peers)
         since = time.strftime("%H:%M:%S", time.localtime(time.time() - waited))
         if late:
-            logger.warning(f"waiting for {self._names(late)} at {what} since {since}")
+            name_wait(f"waiting for {self._names(late)} at {what} since {since}")
         else:
-            logger.warning(
-                f"waiting since {since}, though all workers respond: {self._places(here)}"
-            )
+            name_wait(f"waiting since {since}, though all workers respond: {self._places(here)}")
 
     def _tell_observers(self, what: str, begun: float) -> None:
         for observer in observers:

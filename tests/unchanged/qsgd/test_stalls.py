@@ -89,6 +89,29 @@ for step in range(24):
         rank or evaluate()
         how != "barrier" or dist.barrier()
 """
+APART = """
+import os, sys, time, torch, torch.distributed as dist
+from arignote.unchanged.checks import stalls
+dist.init_process_group("gloo")
+rank, how = dist.get_rank(), sys.argv[1]
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for step in range(10_000):
+    if step == 4:
+        dist.barrier()
+        stalls.SPEAK_SECONDS = 3.0
+    model(torch.randn(8, 4)).sum().backward()
+    optimizer.step()
+    if how == "leaves" and step == 8 and rank == 0:
+        dist.destroy_process_group()
+        time.sleep(6)
+        break
+    if how == "lags" and step == 70:
+        rank or time.sleep(6)
+        break
+    if how == "lags" and step >= 4 and rank:
+        time.sleep(0.1)
+"""
 
 
 @pytest.mark.parametrize(
@@ -174,6 +197,21 @@ def test_a_rule_with_a_session_names_a_wait_in_the_same_line(cli, how, rule, con
     line = rf"worker 1 on b has waited \d+ s at {place} \(train.py:\d+\) for worker 0 on a, "
     assert re.search(rf"{line}which is at train.py:({evaluates}|{evaluates - 1})\n", second.stderr)
     assert not re.search("waiting for worker 0 .* since|batches", second.stderr)
+
+
+@pytest.mark.slow
+def test_a_wait_whose_cause_is_named_gets_no_second_line(cli):
+    (cli.folder / "train.py").write_text(APART)
+    rule = "trickle:one_in=3,delay=1"
+    _, second = run_on_hosts(cli, "ab", "train.py", "leaves", ARIGNOTE_RULE=rule, code=[0, 2])
+    assert "the run stops when it has ended" in second.stderr and "has waited" not in second.stderr
+
+
+@pytest.mark.slow
+def test_a_worker_that_evaluates_does_not_wait_for_one_that_still_trains(cli):
+    (cli.folder / "train.py").write_text(APART)
+    first, _ = run_on_hosts(cli, "ab", "train.py", "lags", ARIGNOTE_RULE="local-sgd:period=100")
+    assert not re.search(r"has waited \d+ s at train.py", first.stderr)
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ import math
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from arignote.base import failure, internals, wording
@@ -27,6 +27,7 @@ from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.internals.ddp import SAVE
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
+from arignote.comm.diagnosis import name_wait
 from arignote.comm.keepalive import Keepalive
 from arignote.rules.slots import Slots
 from arignote.unchanged.checks.journal import STEP, Journal, Position, StepEntry, Worker
@@ -210,6 +211,7 @@ class Progress:
                 f"{own:g} on worker 0, but {theirs:g} on worker {other}: give all workers the same "
                 "rate; a schedule must go on when one worker skips a step, and ReduceLROnPlateau "
                 "needs an all_reduce of the loss",
+                logger.warning,
             )
 
     def while_waiting(self, what: str, begun: float) -> None:
@@ -230,13 +232,14 @@ class Progress:
             if is_long and self._waits_for_us(peer):
                 raise self._stuck(peer, what)
             if is_long and self._may_wait_for_us(peer):
-                self._warn("skipped", str(self._stuck(peer, what)))
+                self._warn("skipped", str(self._stuck(peer, what)), name_wait)
             if self._only_waits_for_ends or not (peer.has_left and self._is_behind(peer)):
                 continue
             if peer.doing == ENDED:
                 raise self._stuck(peer, what)
             # An error would make the launcher kill that worker, which may be saving now.
-            self._warn("left", f"{self._stuck(peer, what)}; the run stops when it has ended")
+            line = f"{self._stuck(peer, what)}; the run stops when it has ended"
+            self._warn("left", line, name_wait)
 
     def _refuse_vanished_host(self, what: str) -> None:
         peers = self.comm.peers
@@ -320,7 +323,7 @@ class Progress:
             )
         return UserError(f"{places}: {wording.SAME_COLLECTIVES}")
 
-    def _warn(self, kind: str, line: str) -> None:
+    def _warn(self, kind: str, line: str, say: Callable[[str], None]) -> None:
         if kind not in self._warnings:
             self._warnings.add(kind)
-            logger.warning(line)
+            say(line)

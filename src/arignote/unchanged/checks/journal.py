@@ -17,7 +17,7 @@ from arignote.comm.notes import Notes, Topic
 from arignote.unchanged.checks.stalls import ENDED, LEFT_GROUP
 
 STEP = "a step"
-"""What a worker may do besides a collective, `LEFT_GROUP` and `ENDED`, after which it is silent."""
+"""Where a worker is if it is in no collective, and has not left. It sends nothing after `ENDED`."""
 
 _MOST_STEPS = 8
 _SECONDS_APART = 0.25

@@ -6,7 +6,7 @@ are. We do not look for the wait itself, because on a GPU it lies wherever the s
 value. A step sends no message for this.
 
 Under qsgd, the line also says if the scripts have gone different ways. Under a rule with a session,
-`desync.py` stops such a run.
+`desync.py` stops such a run. A wait that it or a communicator has named gets no second line here.
 """
 
 from __future__ import annotations
@@ -168,7 +168,7 @@ class StallWatch:
         self.inside = ""
         self._since = time.monotonic()
         """When a call has last begun or returned."""
-        self._exchanges_until = 0.0
+        self._exchanges_until = self._said_at = 0.0
         self._lock = threading.Lock()
         """It guards all that follows."""
         self._notes = Notes(workers, Topic.STALLS)
@@ -231,7 +231,7 @@ class StallWatch:
             return False
         if not self.inside and self.session_passes() and (is_main or internals.is_in_backward()):
             self._since, self._exchanges_until = begun, time.monotonic() + _POLL_SECONDS
-        return bool(self._inside())
+        return bool(self._inside()) or self._said_at > begun
 
     def _inside(self) -> str:
         return self.inside or (EXCHANGE if time.monotonic() < self._exchanges_until else "")
@@ -281,7 +281,15 @@ class StallWatch:
                 elif position is None:
                     self._notes.send([other], [calls, self._position()])
                 elif calls in (None, self._calls[-1][0]):
-                    self._answers[other] = time.monotonic(), Position(*position)
+                    self._keep_answer(other, Position(*position))
+
+    def _keep_answer(self, other: int, theirs: Position) -> None:
+        _, before = self._answers.get(other, (0.0, theirs))
+        may_wait = self._inside() or theirs.calls < self._calls[-1][0]
+        if theirs.session_passes != before.session_passes and not may_wait:
+            # With local steps, a worker may evaluate while a slower one still trains.
+            self._since = time.monotonic()
+        self._answers[other] = time.monotonic(), theirs
 
     def _look(self, now: float) -> None:
         waited, rank = now - self._since, self._workers.rank
@@ -300,7 +308,7 @@ class StallWatch:
             self._keep_cause(line)
             self._notes.send(self._workers.others, [None, line])
             say(line)
-        else:
+        elif diagnosis.named_at < self._since:
             self._mention_wait(positions, waited)
 
     def _parted(self, positions: Mapping[int, Position]) -> str:
@@ -326,6 +334,7 @@ class StallWatch:
         kind = f"{place} {whom.partition(',')[0]}"
         if line and waited >= self._patience[kind]:
             self._patience[kind] *= _LATER
+            self._said_at = time.monotonic()
             say(line)
 
     def _own_calls(self) -> dict[int, str]:
