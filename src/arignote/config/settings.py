@@ -167,7 +167,7 @@ class Train(Section):
     GPUs may differ in their last digits."""
     timeout_seconds: Positive = 300.0
     """How long a worker waits for others before an error names who did not respond; on several
-    hosts, 300 or more stands for at least 300 more than `launch.start_timeout_seconds`."""
+    hosts, a value of 300 or more is raised to at least `launch.start_timeout_seconds` + 300."""
     on_nan: Literal["stop", "continue"] = "stop"
     """What to do if a loss is NaN or infinite."""
 
