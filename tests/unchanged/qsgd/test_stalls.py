@@ -1,12 +1,18 @@
 """No wait is silent, and only one that cannot end is blamed on the batches."""
 
+import math
 import re
+import time
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 from pretended_hosts import run_on_hosts
 
 from arignote.base import failure, wording
+from arignote.comm import diagnosis
+from arignote.unchanged.checks import stalls
 from arignote.unchanged.checks.stalls import (
     BUFFERS,
     ENDED,
@@ -89,11 +95,11 @@ for step in range(24):
         rank or evaluate()
         how != "barrier" or dist.barrier()
 """
-APART = """
-import os, sys, time, torch, torch.distributed as dist
+LEAVES = """
+import time, torch, torch.distributed as dist
 from arignote.unchanged.checks import stalls
 dist.init_process_group("gloo")
-rank, how = dist.get_rank(), sys.argv[1]
+rank = dist.get_rank()
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 for step in range(10_000):
@@ -102,15 +108,10 @@ for step in range(10_000):
         stalls.SPEAK_SECONDS = 3.0
     model(torch.randn(8, 4)).sum().backward()
     optimizer.step()
-    if how == "leaves" and step == 8 and rank == 0:
+    if step == 8 and rank == 0:
         dist.destroy_process_group()
         time.sleep(6)
         break
-    if how == "lags" and step == 70:
-        rank or time.sleep(6)
-        break
-    if how == "lags" and step >= 4 and rank:
-        time.sleep(0.1)
 """
 
 
@@ -159,6 +160,21 @@ def test_the_passes_of_a_session_show_who_is_behind():
     assert awaited(0, positions, NAMES) == "worker 2, which is at a.py:3"
 
 
+@pytest.mark.parametrize(("later", "waits"), [(60, True), (61, False)])
+def test_a_worker_that_evaluates_waits_for_none_that_still_trains(monkeypatch, later, waits):
+    said = []
+    monkeypatch.setattr(stalls, "say", said.append)
+    monkeypatch.setattr(diagnosis, "named_at", -math.inf)
+    peers = [SimpleNamespace(rank=rank, host=host) for rank, host in enumerate("ab")]
+    watch = stalls.StallWatch(MagicMock(rank=0, size=2, others=[1], peers=peers), lambda _: "a:9")
+    watch.session_passes = lambda: 90
+    watch._since -= 2 * stalls.SPEAK_SECONDS
+    for passes in (60, later):
+        watch._keep_answer(1, Position(0, "", 0, session_passes=passes))
+    watch._look(time.monotonic())
+    assert bool(said) == waits
+
+
 def test_no_error_recommends_qsgd_for_what_would_hang_under_it(monkeypatch):
     monkeypatch.setattr(failure, "advice", "--rule qsgd avoids it")
     for advice in (wording.SAME_NUMBER_OF_BATCHES, wording.SAME_COLLECTIVES):
@@ -201,17 +217,10 @@ def test_a_rule_with_a_session_names_a_wait_in_the_same_line(cli, how, rule, con
 
 @pytest.mark.slow
 def test_a_wait_whose_cause_is_named_gets_no_second_line(cli):
-    (cli.folder / "train.py").write_text(APART)
+    (cli.folder / "train.py").write_text(LEAVES)
     rule = "trickle:one_in=3,delay=1"
-    _, second = run_on_hosts(cli, "ab", "train.py", "leaves", ARIGNOTE_RULE=rule, code=[0, 2])
+    _, second = run_on_hosts(cli, "ab", "train.py", ARIGNOTE_RULE=rule, code=[0, 2])
     assert "the run stops when it has ended" in second.stderr and "has waited" not in second.stderr
-
-
-@pytest.mark.slow
-def test_a_worker_that_evaluates_does_not_wait_for_one_that_still_trains(cli):
-    (cli.folder / "train.py").write_text(APART)
-    first, _ = run_on_hosts(cli, "ab", "train.py", "lags", ARIGNOTE_RULE="local-sgd:period=100")
-    assert not re.search(r"has waited \d+ s at train.py", first.stderr)
 
 
 @pytest.mark.slow
