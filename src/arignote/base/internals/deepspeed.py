@@ -1,0 +1,273 @@
+"""The names of DeepSpeed that we replace or read. None of them belongs to its public interface."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import inspect
+import os
+import re
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from arignote.base.internals.imports import after_import
+from arignote.base.internals.patches import Patch
+from arignote.base.lazy import torch
+
+Around = Callable[..., Any]
+"""It replaces a function, and gets the original before the arguments."""
+
+_ENGINE = "runtime.engine:DeepSpeedEngine"
+_PARTITIONS = "runtime.zero.partition_parameters"
+_STAGE_2 = "runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer"
+_STAGE_3 = "runtime.zero.stage3:DeepSpeedZeroOptimizer_Stage3"
+_EPILOGUE = "overlapping_partition_gradients_reduce_epilogue"
+_NAMES = {
+    "engine": [f"{_ENGINE}.__init__"],
+    "training": [
+        *(f"{_ENGINE}.backward", f"{_ENGINE}.step"),
+        "runtime.pipe.engine:PipelineEngine.train_batch",
+    ],
+    "zero.Init": [f"{_PARTITIONS}:Init.__init__"],
+    "gathering": [f"{_PARTITIONS}:GatheredParameters.__init__"],
+    "end of gathering": [f"{_PARTITIONS}:GatheredParameters.__exit__"],
+    "broadcast": ["comm:broadcast"],
+    "placing of the model": [f"{_ENGINE}._configure_distributed_model"],
+    "group": ["utils.groups:_get_sequence_data_parallel_group"],
+    "size of the group": ["utils.groups:_get_sequence_data_parallel_world_size"],
+    "rank in the group": ["utils.groups:_get_sequence_data_parallel_rank"],
+    "all-reduce": [f"{_ENGINE}._reduce_non_expert_gradients"],
+    "end of backward": [f"{_STAGE_2}.{_EPILOGUE}", f"{_STAGE_3}.{_EPILOGUE}"],
+    "step of stage 2": [f"{_STAGE_2}.step"],
+    "start of stage 3's step": [f"{_STAGE_3}._pre_step"],
+    "reading of a gradient": [f"{_STAGE_3}.get_fp32_grad_for_param"],
+    "loading of the module": [f"{_ENGINE}.load_module_state_dict"],
+    "loading of the partitions": [f"{_ENGINE}._load_zero_checkpoint"],
+    "command": ["launcher.runner:main"],
+}
+"""What we replace, by our word for it."""
+_READ = {
+    _STAGE_2: "cpu_offload single_partition_of_fp32_groups params_in_partition",
+    _STAGE_3: "offload_optimizer fp32_partitioned_groups_flat fp16_groups inf_or_nan_tracker "
+    "reduce_and_partition_stream",
+}
+"""What `Partitions` reads of each optimizer, beside `averaged_gradients`."""
+_WITH_WHOLE_GRADIENTS = ("BF16_Optimizer", "FP16_Optimizer", "FP16_UnfusedOptimizer")
+
+
+def _place(target: str) -> tuple[Any, str]:
+    module, _, path = target.partition(":")
+    *classes, name = path.split(".")
+    return functools.reduce(getattr, classes, importlib.import_module(f"deepspeed.{module}")), name
+
+
+def _get(target: str) -> Any:
+    return getattr(*_place(target))
+
+
+def _patch(target: str, around: Around) -> Patch:
+    def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
+        return functools.wraps(original)(lambda *given, **named: around(original, *given, **named))
+
+    owner, name = _place(target)
+    return Patch(lambda: owner, name, wrap)
+
+
+def replace(what: str, around: Around) -> None:
+    """Replace the functions for which this word stands, once the script imports them."""
+
+    def patch(target: str) -> None:
+        with suppress(AttributeError, KeyError):  # `missing_name` reports that.
+            _patch(target, around).hold()
+
+    for target in _NAMES[what]:
+        after_import(f"deepspeed.{target.partition(':')[0]}", functools.partial(patch, target))
+
+
+def version() -> str:
+    """Return the version of the DeepSpeed that the script has imported."""
+    return str(getattr(sys.modules["deepspeed"], "__version__", "0.0"))
+
+
+@functools.cache
+def missing_name() -> str:
+    """Return a name that we replace, and that this version lacks; otherwise an empty text."""
+    for target in (target for targets in _NAMES.values() for target in targets):
+        try:
+            _get(target)
+        except (ImportError, AttributeError):
+            return target.partition(":")[2]
+    return ""
+
+
+def arguments_of(function: Any, *given: Any, **named: Any) -> dict[str, Any]:
+    """Return the arguments of a call by their names."""
+    return dict(zip(inspect.signature(function).parameters, given, strict=False)) | named
+
+
+def create_default_group() -> None:
+    """Do what `zero.Init` does if the script has no process group yet."""
+    if not _get("comm:is_initialized")():
+        _get("comm:init_distributed")()
+
+
+def config_of_init(given: dict[str, Any]) -> Any:
+    """Return the parsed configuration among the arguments of `zero.Init`, or None."""
+    config = given.get("config") or given.get("config_dict_or_path")
+    return config and _get("runtime.config:DeepSpeedConfig")(config, given.get("mpu"))
+
+
+def settings_of(config: Any) -> dict[str, Any]:
+    """Return a parsed configuration as the script has written it."""
+    return dict(config._param_dict)
+
+
+@functools.cache
+def knows(setting: str) -> bool:
+    """Return whether DeepSpeed's source has this name. Published configurations have others too."""
+    files = Path(sys.modules["deepspeed"].__path__[0]).rglob("*.py")
+    return any(f'"{setting}"' in file.read_text("utf-8").replace("'", '"') for file in files)
+
+
+def changes_of(section: Any) -> dict[str, Any]:
+    """Return those settings of a section, such as `zero_config`, that are not the default."""
+    fields = type(section).model_fields
+    return {name: value for name, value in section if value != fields[name].default}
+
+
+def has_other_parallelism() -> bool:
+    """Return whether the script has given DeepSpeed groups for a model that is split."""
+    groups = sys.modules["deepspeed.utils.groups"]
+    return any(getattr(groups, name, None) is not None for name in ("mpu", "mesh_device"))
+
+
+@contextmanager
+def partitioning_over(group: Any) -> Iterator[None]:
+    """Let an engine that is built in the block partition over `group`, but count all workers."""
+    answers = {
+        "group": lambda _: group,
+        "size of the group": lambda _: group.size(),
+        "rank in the group": lambda _: group.rank(),
+    }
+    with ExitStack() as stack:
+        for what, answer in answers.items():
+            stack.callback(_patch(_NAMES[what][0], answer).hold().remove)
+        yield
+
+
+def group_of(parameter: Any) -> Any:
+    """Return the group over which stage 3 has partitioned a parameter, or None."""
+    return getattr(parameter, "ds_process_group", None)
+
+
+def stored_part(parameter: Any) -> torch.Tensor:
+    """Return what this worker keeps of a parameter between its uses."""
+    part: torch.Tensor = getattr(parameter, "ds_tensor", parameter).detach()
+    return part
+
+
+def save_nothing(engine: Any) -> None:
+    """Let this worker take part in `save_checkpoint`, but write no file."""
+    engine.save_non_zero_checkpoint = engine.save_zero_checkpoint = False
+
+
+def unknown_optimizer(engine: Any, group: Any) -> str:
+    """Return what we do not know about the optimizer that an engine has built, if anything."""
+    optimizer, name = engine.optimizer, type(engine.optimizer).__name__
+    if optimizer is engine.basic_optimizer or name in _WITH_WHOLE_GRADIENTS:
+        return ""
+    for target, attributes in _READ.items():
+        if type(optimizer) is _get(target) and optimizer.dp_process_group is group:
+            needed = ("averaged_gradients", *attributes.split())
+            return next(
+                (f"{name} without {one}" for one in needed if one not in dir(optimizer)), ""
+            )
+    return name
+
+
+def has_partitions(optimizer: Any) -> bool:
+    """Return whether an engine's optimizer keeps only this worker's part of the gradients."""
+    return type(optimizer) in (_get(_STAGE_2), _get(_STAGE_3))
+
+
+def before_reading(module: Any, call: Callable[[], None]) -> None:
+    """Under stages 1 and 2, let `safe_get_full_grad` of these parameters first make this call."""
+
+    def read(original: Callable[[], Any]) -> Any:
+        call()
+        return original()
+
+    for parameter in module.parameters():
+        if hasattr(parameter, "get_full_hp_grad"):
+            parameter.get_full_hp_grad = functools.partial(read, parameter.get_full_hp_grad)
+
+
+class Partitions:
+    """This worker's part of the gradients, within an optimizer of the stages 1 to 3."""
+
+    def __init__(self, optimizer: Any) -> None:
+        self._zero = optimizer
+        self._is_3 = type(optimizer) is _get(_STAGE_3)
+        self.is_offloaded = bool(
+            optimizer.offload_optimizer if self._is_3 else optimizer.cpu_offload
+        )
+
+    def gradients(self) -> list[list[torch.Tensor]]:
+        """Return the tensors from which the step will take them, for each group of parameters."""
+        zero = self._zero
+        if not self.is_offloaded:
+            return [list(group or ()) for _, group in sorted(zero.averaged_gradients.items())]
+        if self._is_3:
+            return [[flat.grad] for flat in zero.fp32_partitioned_groups_flat]
+        getattr(zero, "_wait_for_offload_copies", lambda: None)()
+        return [[flat.grad] for flat in zero.single_partition_of_fp32_groups]
+
+    def set_norms(self, norms: Sequence[torch.Tensor]) -> None:
+        """Replace what an offloading backward pass has noted of each group's gradients.
+
+        DeepSpeed reads these norms from the device before its CPU reads the gradients.
+        """
+        zero, nothing = self._zero, torch.zeros((), device="cpu")
+        zero.norm_for_param_grads = noted = dict.fromkeys(zero.norm_for_param_grads, nothing)
+        groups = zero.fp16_groups if self._is_3 else zero.params_in_partition
+        for parameters, norm in zip(groups, norms, strict=True):
+            if parameters:
+                noted[zero.get_param_id(parameters[0])] = norm
+        overflows = ~torch.stack(tuple(norms)).isfinite().all()
+        if not self._is_3:
+            zero.local_overflow = overflows
+        elif zero.dtype == torch.float16:
+            zero.inf_or_nan_tracker = overflows.view(zero.inf_or_nan_tracker.shape)
+
+    def release(self) -> None:
+        """Stage 3 looks for an overflow on a stream of its own, which must follow our work."""
+        if self._is_3 and (stream := self._zero.reduce_and_partition_stream) is not None:
+            stream.wait_stream(_get("accelerator:get_accelerator")().current_stream())
+
+
+def start_in_place(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> None:
+    """Let the command `deepspeed` run its program with `start`; see `patch_of_launcher`."""
+
+    def main(original: Callable[..., None], args: Any = None) -> None:
+        given = _get("launcher.runner:parse_args")(args)
+        if given.autotuning:
+            line = "the command deepspeed has --autotuning, which starts runs of its own"
+            sys.stderr.write(f"arignote: error: {line}: tune without Arignote, and leave it out\n")
+            raise SystemExit(2)
+        words = [] if given.no_python else [sys.executable, "-u", *["-m"] * given.module]
+        words += [given.user_script, *["--local_rank=${local_rank}"] * (not given.no_local_rank)]
+        if chosen := re.fullmatch(r"localhost:([\d,]+)", given.include):
+            os.environ["CUDA_VISIBLE_DEVICES"] = chosen[1]
+        size, local_size = (int(os.getenv(f"{n}WORLD_SIZE", "1")) for n in ("", "LOCAL_"))
+        os.environ["LOCAL_SIZE"], os.environ["CROSS_SIZE"] = (
+            str(local_size),
+            str(size // local_size),
+        )
+        os.environ["CROSS_RANK"] = os.getenv("GROUP_RANK", "0")
+        if not start(None, words[0], [*words[1:], *given.user_args]):
+            original(args)
+
+    replace("command", main)

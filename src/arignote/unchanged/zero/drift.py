@@ -1,0 +1,74 @@
+"""Stop the run if the hosts' weights drift apart, which under plain ZeRO they could not.
+
+Before the steps 1, 2, 4 and so on, the peers reduce a sample of their weights to its largest and
+its least values. They look at these a step later, so nobody waits for a GPU.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from arignote.base.accelerator import Reading
+from arignote.base.internals import deepspeed
+from arignote.replica.probe import can_sample, sample
+from arignote.unchanged.checks.weight_check import Layout, Values, differing
+from arignote.unchanged.unsupported import rule_option, stop
+
+_RARELY = 256
+"""From this step on, the weights are compared once in so many steps."""
+_ELEMENTS = 16
+"""A sample has at most this many elements of each tensor."""
+
+
+class Drift:
+    """Compares the weights of one module among the members of `group`."""
+
+    def __init__(self, group: Any, device: torch.device) -> None:
+        self._group = group
+        self._device = device
+        self._steps = 0
+        self._taken: tuple[Layout, Reading] | None = None
+        self._first: tuple[Layout, Values] | None = None
+
+    def before_step(self, module: nn.Module) -> None:
+        """Look at the last sample, and take another one if that is due; collective."""
+        if self._taken is not None:
+            self._compare(*self._taken)
+        self._steps = steps = self._steps + 1
+        is_due = steps & (steps - 1) == 0 or steps % _RARELY == 0
+        self._taken = self._take(module) if is_due else None
+
+    def _take(self, module: nn.Module) -> tuple[Layout, Reading] | None:
+        # Plain DeepSpeed too has a copy of each frozen weight that it does not partition.
+        parts = {
+            name: sample(part, _ELEMENTS)
+            for name, weight in module.named_parameters()
+            if weight.requires_grad or deepspeed.group_of(weight) is not None
+            if can_sample(part := deepspeed.stored_part(weight)) and part.is_floating_point()
+        }
+        if not parts:
+            return None
+        precisions = [torch.finfo(part.dtype).eps for part in parts.values()]
+        layout = Layout(list(parts), list(map(len, parts.values())), precisions)
+        moved = [part.float().to(self._device, non_blocking=True) for part in parts.values()]
+        own = torch.cat(moved).nan_to_num_(0, 0, 0)
+        # One maximum also gives the minimum, as that of the negated numbers.
+        bounds = torch.stack([own, -own])
+        dist.all_reduce(bounds, dist.ReduceOp.MAX, self._group)
+        return layout, Reading(bounds)
+
+    def _compare(self, layout: Layout, reading: Reading) -> None:
+        largest, negated = reading.get().numpy()
+        if self._first is None or self._first[0] != layout:
+            self._first = layout, largest
+        if names := differing(largest, -negated, layout, self._first[1]):
+            more = f" and {len(names) - 1} more" if len(names) > 1 else ""
+            stop(
+                f"the hosts' weights differ before step {self._steps}, in {names[0]}{more}: let "
+                "all workers load the same checkpoint, use the same learning rate and change "
+                f"weights alike, or run the script without {rule_option()}"
+            )

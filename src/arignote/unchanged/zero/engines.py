@@ -1,0 +1,197 @@
+"""Decide for each engine and each `zero.Init` whether it stays within the hosts, and prepare it.
+
+What we cannot serve stays plain DeepSpeed, and is refused only when it trains. So a script that
+evaluates, or an engine that only runs a teacher, works under every rule.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch.distributed as dist
+
+from arignote.base import control, failure
+from arignote.base.internals import deepspeed
+from arignote.comm.waiting import say
+from arignote.session.record import of_process
+from arignote.unchanged.checks import unused
+from arignote.unchanged.unsupported import Obstacle, has_our_launcher, refuse, rule_option, stop
+from arignote.unchanged.zero import hosts, known, weights
+from arignote.unchanged.zero.mean import Mean
+
+_obstacles: WeakKeyDictionary[Any, Obstacle] = WeakKeyDictionary()
+"""For each engine that must not train, the reason."""
+_means: WeakKeyDictionary[Any, Mean] = WeakKeyDictionary()
+"""The mean of each engine that we serve. Its optimizer is a key too, if that has partitions."""
+_building: list[bool] = []
+"""While an engine is being built, whether it stays within the hosts."""
+
+
+def _has_qsgd() -> bool:
+    return control.is_qsgd(os.environ.get(control.RULE_VARIABLE))
+
+
+def begin_init(original: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
+    """Replace the constructor of `zero.Init`."""
+    given = deepspeed.arguments_of(original, *arguments, **options)
+    if _has_qsgd() and given.get("enabled", True) and all(_building):
+        deepspeed.create_default_group()
+        if hosts.are_several() and not (known.of_run() or known.of_init(given)):
+            _prepare(has_zero=True)
+            return original(**given | {"data_parallel_group": hosts.grid().host})
+    return original(*arguments, **options)
+
+
+def build(original: Callable[..., None], engine: Any, /, *arguments: Any, **options: Any) -> None:
+    """Replace the constructor of an engine."""
+    given = deepspeed.arguments_of(original, engine, *arguments, **options)
+    of_process.has_wrapper = True
+    is_trained = any(parameter.requires_grad for parameter in given["model"].parameters())
+    if (obstacle := _obstacle_of(given)) is not None:
+        # An optimizer that only the configuration names may never be used.
+        if is_trained and given.get("optimizer") is not None:
+            refuse(*obstacle)
+        _obstacles[engine] = obstacle
+    is_served = obstacle is None and hosts.are_several()
+    if is_served:
+        _prepare(has_zero=given["config_class"].zero_enabled)
+    with _built(is_within=is_served and hosts.grid().peers is not None):
+        original(engine, *arguments, **options)
+    if not is_served:
+        return
+    if engine.basic_optimizer is not None:
+        _serve(engine)
+    # Without our launcher, a host may have no other way to get the files.
+    keeps_own_files = engine.use_node_local_storage() and not has_our_launcher()
+    if 0 not in hosts.grid().own and not keeps_own_files:
+        deepspeed.save_nothing(engine)
+
+
+def train(original: Callable[..., Any], engine: Any, /, *arguments: Any, **options: Any) -> Any:
+    """Replace the methods with which an engine trains."""
+    if engine in _obstacles:
+        refuse(*_obstacles[engine])
+    if not (of_process.is_taken_over or hosts.are_several()):
+        unused.note_training()
+        if not of_process.rank:
+            say("the rule changes nothing, because all workers of DeepSpeed are on one host")
+    return original(engine, *arguments, **options)
+
+
+def _obstacle_of(given: dict[str, Any]) -> Obstacle | None:
+    if not _has_qsgd():
+        advice = f"use {rule_option(control.AUTO_RULE)}, or run the script without {rule_option()}"
+        return Obstacle("DeepSpeed", advice)
+    if not hosts.are_several():
+        return None
+    feature = known.of_run() or known.of_engine(given)
+    groups = {*map(deepspeed.group_of, given["model"].parameters())} - {None}
+    if not (feature or all(map(hosts.is_of_host, groups))):
+        feature = "zero.Init with a group, ZeRO++ or NVMe of its own"
+    return Obstacle(feature, "") if feature else None
+
+
+@contextmanager
+def _built(*, is_within: bool) -> Iterator[None]:
+    _building.append(is_within)
+    try:
+        with deepspeed.partitioning_over(hosts.grid().host) if is_within else nullcontext():
+            yield
+    finally:
+        _building.pop()
+
+
+def _prepare(*, has_zero: bool) -> None:
+    _install()
+    if has_zero:
+        failure.memory_cause = (
+            f"under {rule_option()}, ZeRO spreads the model over the workers of one host: without "
+            "a rule, it is spread over all hosts"
+        )
+
+
+def _serve(engine: Any) -> None:
+    feature = known.of_optimizer(type(engine.basic_optimizer).__name__)
+    if name := deepspeed.unknown_optimizer(engine, hosts.grid().host):
+        feature = feature or f"DeepSpeed {deepspeed.version()} with its {name}"
+    if feature:
+        _obstacles[engine] = Obstacle(feature, "")
+        return
+    _means[engine] = mean = Mean(engine)
+    if deepspeed.has_partitions(engine.optimizer):
+        _means[engine.optimizer] = mean
+        deepspeed.before_reading(engine.module, mean.before_reading)
+
+
+@functools.cache
+def _install() -> None:
+    weights.install()
+    deepspeed.replace("placing of the model", _place_model)
+    deepspeed.replace("all-reduce", _all_reduce)
+    deepspeed.replace("end of backward", functools.partial(_after, Mean.after_backward))
+    deepspeed.replace("step of stage 2", functools.partial(_before, Mean.before_step))
+    deepspeed.replace("start of stage 3's step", functools.partial(_after, Mean.before_step))
+    deepspeed.replace("reading of a gradient", functools.partial(_before, Mean.before_reading))
+    deepspeed.replace("loading of the module", _load_module)
+    deepspeed.replace("loading of the partitions", _load_partitions)
+
+
+def _before(
+    call: Callable[[Mean], None], original: Callable[..., Any], zero: Any, *more: Any, **named: Any
+) -> Any:
+    if zero in _means:
+        call(_means[zero])
+    return original(zero, *more, **named)
+
+
+def _after(
+    call: Callable[[Mean], None], original: Callable[..., Any], zero: Any, *more: Any, **named: Any
+) -> None:
+    original(zero, *more, **named)
+    if zero in _means:
+        call(_means[zero])
+
+
+def _all_reduce(original: Callable[..., None], engine: Any, gradients: Any, *more: Any) -> None:
+    if engine in _means:
+        _means[engine].of_whole(gradients)
+    else:
+        original(engine, gradients, *more)
+
+
+def _place_model(original: Callable[..., None], engine: Any, model: Any) -> None:
+    """A host's only worker gathers its partitions without a copy, and may have written to them."""
+    original(engine, model)
+    parts = [deepspeed.stored_part(one) for one in model.parameters() if deepspeed.group_of(one)]
+    if _building and _building[-1] and parts:
+        source = hosts.grid().ranks[0][hosts.grid().own.index(dist.get_rank())]
+        take = functools.partial(weights.take_from_, source, parts, engine.device)
+        hosts.together("deepspeed.initialize", take)
+
+
+def _load_module(
+    original: Callable[..., Any], engine: Any, checkpoint: Any, *more: Any, **named: Any
+) -> Any:
+    if engine.zero_optimization_partition_weights():
+        _check_size(engine, checkpoint.get("dp_world_size"))
+    return original(engine, checkpoint, *more, **named)
+
+
+def _load_partitions(original: Callable[..., Any], engine: Any, *more: Any, **named: Any) -> Any:
+    _check_size(engine, engine.loaded_checkpoint_dp_world_size)
+    return original(engine, *more, **named)
+
+
+def _check_size(engine: Any, saved: int | None) -> None:
+    own = engine.seq_dp_world_size
+    if engine in _means and saved not in (None, own) and not engine.load_universal_checkpoint():
+        stop(
+            f"the checkpoint has {saved} partitions, but under {rule_option()} ZeRO has {own}, one "
+            f"for each worker of a host: resume it on {saved} workers without {rule_option()}, or "
+            "convert it with DeepSpeed's ds_to_universal.py, and set checkpoint.load_universal"
+        )

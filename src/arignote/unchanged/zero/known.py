@@ -1,0 +1,144 @@
+"""What we know to be right if ZeRO stays within each host. Each function returns an obstacle.
+
+An obstacle names what the script uses, and is empty if there is none.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Any
+
+from arignote.base.control import SHARES_VARIABLE
+from arignote.base.internals import deepspeed
+from arignote.unchanged.zero import hosts
+
+_LOWEST = 0, 17
+_SETTINGS = """
+    train_batch_size train_micro_batch_size_per_gpu gradient_accumulation_steps gradient_clipping
+    managed_gradient_accumulation optimizer scheduler fp16 bf16 bfloat16 torch_autocast data_types
+    zero_optimization zero_allow_untested_optimizer zero_force_ds_cpu_optimizer prescale_gradients
+    gradient_predivide_factor communication_data_type seq_parallel_communication_data_type
+    disable_allgather activation_checkpointing dataloader_drop_last checkpoint aio pipeline timers
+    steps_per_print wall_clock_breakdown memory_breakdown dump_state log_level flops_profiler
+    tensorboard wandb comet csv_monitor comms_logger disable_python_gc deterministic_mode
+"""
+_OF_ZERO = """
+    stage contiguous_gradients reduce_scatter reduce_bucket_size use_multi_rank_bucket_allreduce
+    allgather_partitions allgather_bucket_size allgather_sequential overlap_comm sub_group_size
+    load_from_fp32_weights offload_param offload_optimizer cpu_offload cpu_offload_param
+    cpu_offload_use_pin_memory prefetch_bucket_size param_persistence_threshold leaf_module
+    model_persistence_threshold max_live_parameters max_reuse_distance memory_efficient_linear
+    gather_16bit_weights_on_model_save stage3_gather_fp16_weights_on_model_save
+    module_granularity_threshold use_all_reduce_for_fetch_params ignore_unused_parameters
+    round_robin_gradients parameter_alignment override_module_apply log_trace_cache_warnings
+    enable_sanity_checks
+"""
+_OF_OFFLOAD = """
+    device pin_memory nvme_path buffer_count buffer_size max_in_cpu pipeline_read pipeline_write
+    fast_init cpuadam_cores_perc
+"""
+_OF_INIT = """
+    self module data_parallel_group mem_efficient_linear remote_device pin_memory config enabled
+    config_dict_or_path dtype tensor_overrides
+"""
+_SWITCHES = {"compile": "deepcompile", "tensor_parallel": "autotp_size"}
+"""The setting that turns a section on, unless that is `enabled`."""
+_FEATURES = {
+    "hpz|zero_quantized|zeropp|zero_param_parallel": "ZeRO++",
+    "mics": "MiCS",
+    "zenflow": "ZenFlow",
+    "super_offload": "SuperOffload",
+    "^compile": "DeepCompile",
+    "tensor_parallel": "tensor parallelism",
+    "sequence_|data_parallel_size": "sequence parallelism",
+    "expert_parallel": "experts",
+}
+"""The usual name of what a setting turns on."""
+
+
+def of_run() -> str:
+    """Look at DeepSpeed's version, and at the options of the run."""
+    version = deepspeed.version()
+    if tuple(map(int, re.findall(r"\d+", version)[:2])) < _LOWEST:
+        return f"DeepSpeed {version}, which is older than {'.'.join(map(str, _LOWEST))}"
+    if name := deepspeed.missing_name():
+        return f"DeepSpeed {version}, which lacks {name}"
+    return "DeepSpeed with shares" if os.environ.get(SHARES_VARIABLE) else ""
+
+
+def of_init(given: dict[str, Any]) -> str:
+    """Look at the arguments of `zero.Init`."""
+    group = given.get("data_parallel_group")
+    if group is not None and group.size() != sum(hosts.sizes()):
+        return "zero.Init over a part of the workers"
+    if given.get("remote_device") == "nvme":
+        return "DeepSpeed's offload to NVMe"
+    config = deepspeed.config_of_init(given)
+    unknown = _unknown({name: value for name, value in given.items() if value}, _OF_INIT)
+    return unknown or _of_hosts() or (_of_zero(config.zero_config) if config else "")
+
+
+def of_engine(given: dict[str, Any]) -> str:
+    """Look at the arguments of an engine's constructor."""
+    config, layers = given["config_class"], list(given["model"].modules())
+    settings = deepspeed.settings_of(config)
+    modules = {kind.__module__ for one in {*map(type, layers)} for kind in one.__mro__}
+    if "deepspeed.runtime.pipe.module" in modules:
+        return "DeepSpeed's pipelines"
+    if any(
+        name.startswith(("deepspeed.moe", "deepspeed.module_inject.auto_ep")) for name in modules
+    ):
+        return "DeepSpeed's experts"
+    others = {name: value for name, value in settings.items() if name not in _SETTINGS.split()}
+    read = {name: value for name, value in others.items() if deepspeed.knows(name)}
+    if unknown := _unknown(read) or _of_zero(config.zero_config):
+        return unknown
+    if given.get("mpu") or given.get("mesh_device") or deepspeed.has_other_parallelism():
+        return "DeepSpeed's tensor or sequence parallelism"
+    if (settings.get("checkpoint") or {}).get("writer"):
+        return "DeepSpeed's setting checkpoint.writer"
+    optimizer = given.get("optimizer")
+    name = config.optimizer_name if optimizer is None else type(optimizer).__name__
+    return of_optimizer(name or "") or (_of_hosts() if config.zero_enabled else "")
+
+
+def of_optimizer(name: str) -> str:
+    """These optimizers act on the gradients before our mean, or send them themselves."""
+    if re.search("onebit|zeroone", name.lower()):
+        return f"DeepSpeed's 1-bit optimizers ({name})"
+    return "DeepSpeed with Muon" if "muon" in name.lower() else ""
+
+
+def _of_hosts() -> str:
+    sizes = hosts.sizes()
+    counts = ", ".join(map(str, sizes))
+    return f"ZeRO on hosts with unequal numbers of workers ({counts})" * (len(set(sizes)) > 1)
+
+
+def _of_zero(section: Any) -> str:
+    changes = deepspeed.changes_of(section)
+    for offload in filter(None, map(changes.get, ("offload_optimizer", "offload_param"))):
+        if offload.device == "nvme":
+            return "DeepSpeed's offload to NVMe"
+        if unknown := _unknown(deepspeed.changes_of(offload), _OF_OFFLOAD):
+            return unknown
+    # Each of these differs from its default, so even False turns something on.
+    return _unknown({name: value is False or value for name, value in changes.items()}, _OF_ZERO)
+
+
+def _unknown(settings: dict[str, Any], known: str = "") -> str:
+    for name, value in settings.items():
+        if name not in known.split() and _is_on(name, value):
+            usual = (its for pattern, its in _FEATURES.items() if re.search(pattern, name))
+            feature = next(usual, "")
+            return f"DeepSpeed's {feature} ({name})" if feature else f"DeepSpeed's setting {name}"
+    return ""
+
+
+def _is_on(name: str, value: Any) -> bool:
+    if isinstance(value, dict) and (name in _SWITCHES or "enabled" in value):
+        name = _SWITCHES.get(name, "enabled")
+        value = value.get(name)
+    is_size = name.endswith("_size") and isinstance(value, int)
+    return value > 1 if is_size else value not in (None, False, {}, "auto", "mean")

@@ -1,0 +1,154 @@
+"""The mean of one engine's gradients over the hosts, with qsgd's route, timing and bits."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Sequence
+from functools import cache, partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from arignote.base import accelerator, control, internals
+from arignote.base.internals import deepspeed
+from arignote.session.process import process
+from arignote.unchanged.auto import trial
+from arignote.unchanged.checks import stalls, unused
+from arignote.unchanged.ddp.with_qsgd import given_bits
+from arignote.unchanged.qsgd.choice import Choice
+from arignote.unchanged.qsgd.code import BLOCK, Exact
+from arignote.unchanged.qsgd.report import Report
+from arignote.unchanged.qsgd.route import Route
+from arignote.unchanged.qsgd.timer import Timer
+from arignote.unchanged.speedup.estimate import Remedies
+from arignote.unchanged.speedup.progress import Progress, progress
+from arignote.unchanged.speedup.step_timer import Source, meter
+from arignote.unchanged.unsupported import refuse
+from arignote.unchanged.zero import hosts, pieces
+from arignote.unchanged.zero.drift import Drift
+
+
+@internals.not_compiled
+class Mean:
+    """Averages an engine's gradients once in a step. It connects the workers at its first use."""
+
+    def __init__(self, engine: Any) -> None:
+        # A script may drop an engine to free its memory.
+        self._engine = weakref.proxy(engine)
+        self._device: torch.device = engine.device
+        self._is_partitioned = deepspeed.has_partitions(engine.optimizer)
+        self._choice = Choice(given_bits(), trial.measure_link)
+        self._has_begun = self._is_measured = False
+        self._was_read = False
+        """Whether the script has read the gradients since the last backward pass."""
+        self._is_ready = False
+        """Whether that reading has already averaged all that the next step will use."""
+
+    def after_backward(self) -> None:
+        """The partitions have got new gradients."""
+        self._was_read = self._is_ready = False
+
+    def before_reading(self) -> None:
+        """The script asks for a whole gradient, which is the mean of all workers; collective."""
+        if not self._was_read:
+            self._of_partitions()
+            self._was_read, self._is_ready = True, self._engine.is_gradient_accumulation_boundary()
+
+    def before_step(self) -> None:
+        """The optimizer is about to look at its partitions; collective."""
+        if not self._is_ready:
+            self._of_partitions()
+        self.after_backward()
+        self._count_step()
+
+    def of_whole(self, gradients: Sequence[Any]) -> None:
+        """Take the place of DeepSpeed's all-reduce, as under stage 0; collective."""
+        if not all(isinstance(gradient, Tensor) for gradient in gradients):
+            refuse("DeepSpeed with sparse gradients")
+        self._average([gradients], self._engine.communication_data_type)
+        self._count_step()
+
+    def _of_partitions(self) -> None:
+        partitions = deepspeed.Partitions(self._engine.optimizer)
+        if any(groups := partitions.gradients()):
+            least = next(group for group in groups if group)[0].dtype
+            if norms := self._average(groups, least, measures=partitions.is_offloaded):
+                partitions.set_norms(norms)
+            partitions.release()
+
+    def _average(
+        self, groups: Sequence[Sequence[Tensor]], least: torch.dtype, *, measures: bool = False
+    ) -> list[Tensor]:
+        @torch.no_grad()
+        def average() -> list[Tensor]:
+            if not self._has_begun:
+                self._begin()
+            self._drift.before_step(self._engine.module)
+            # Here DeepSpeed has not queued the update yet, for which `agree` would wait.
+            if self._timer.passes >= self._choice.passes and (timing := self._timer.agree()):
+                self._choice.observe(timing)
+                self._route.is_eager = self._choice.settled is not None
+                self._report.end_pass()
+            dtype = pieces.common_dtype(groups, least)
+            with self._timer.waiting():
+                norms = self._averager.average_(groups, dtype, self._choice.bits, measures=measures)
+            elements = sum(tensor.numel() for group in groups for tensor in group)
+            workers = len(hosts.grid().own) if self._is_partitioned else 1
+            self._report.note(
+                torch.empty((), dtype=dtype, device=self._device).expand(workers, elements)
+            )
+            self._timer.end_pass(self._report.sent_bytes)
+            self._report.end_pass()
+            meter().note_pass(self._choice.settled)
+            return norms
+
+        return meter().timed("exchange", partial(hosts.together, stalls.PASS, average))
+
+    def _begin(self) -> None:
+        self._has_begun = True
+        unused.note_training()
+        grid, device, workers = hosts.grid(), self._device, process().groups.workers
+        if self._is_partitioned:
+            route = Route(grid.peers, list(map(str, range(len(grid.ranks)))))
+        else:
+            # NCCL finds the fast way within a host itself.
+            has_nccl = f"{device.type}:nccl" in dist.get_backend_config()
+            within = None if has_nccl or len(grid.ranks) == workers.size else grid.host
+            route = Route(dist.group.WORLD, [peer.host for peer in workers.peers], within)
+        if accelerator.is_gpu(device):
+            # NCCL allocates in the first call of each kind, which must not be hours from now.
+            values = torch.zeros(BLOCK, dtype=torch.float32, device=device)
+            list(route.all_reduce_(values))
+            list(route.sum_(values, Exact(values.dtype), lambda: 0))
+        self._route = route
+        self._timer = Timer(partial(dist.all_reduce, op=dist.ReduceOp.MIN), device)
+        self._averager = pieces.Averager(route, self._timer, device)
+        self._drift = Drift(route.group, device)
+        name = f"DeepSpeed({type(self._engine.module).__name__})"
+        self._report = Report(name, self._choice, route.hosts, prints=workers.rank == 0)
+        if control.is_auto(control.running_rule()):
+            trial.stay(self._report, "")
+
+    def _count_step(self) -> None:
+        """ZeRO calls the step of torch's optimizer for each group, so its hooks cannot count."""
+        if self._choice.settled and not self._is_measured:
+            self._is_measured = True
+            remedies = Remedies(takes_shares=False)
+            meter().begin(Source(self._device, remedies, self._link_seconds))
+        if self._is_measured:
+            meter().after_step(self)
+        if (recorder := _recorder()) is not None:
+            recorder.after_step(self._engine.basic_optimizer)
+
+    def _link_seconds(self, exchange: float) -> float:
+        timing = self._choice.settled
+        return exchange * (1 - timing.coding / timing.wait) if timing and timing.wait else exchange
+
+
+@cache
+def _recorder() -> Progress | None:
+    if (recorder := progress()) is not None:
+        process().last_words.append(recorder.end)
+    return recorder

@@ -1,0 +1,96 @@
+"""Let the weights that one worker has written reach all hosts.
+
+DeepSpeed broadcasts them over the group that partitions them: in an engine's constructor, under
+`zero.Init` and its `Module.apply`, and at the end of `GatheredParameters`. Under plain DeepSpeed
+that group has all workers. So before each such broadcast, the source gives the weights to its
+peers. Every save makes these broadcasts too, so the peers first compare checksums.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from arignote.base.internals import deepspeed
+from arignote.unchanged.qsgd.start import differing
+from arignote.unchanged.zero import hosts
+
+_WHAT = "DeepSpeed's broadcast of weights"
+_writers: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+"""The `modifier_rank` of each `GatheredParameters` whose parameters lie within the hosts."""
+_writer: list[int] = []
+"""That of the one which is ending."""
+
+
+@functools.cache
+def install() -> None:
+    """Make the patches, because something is about to be partitioned within the hosts."""
+    deepspeed.replace("broadcast", _broadcast)
+    deepspeed.replace("gathering", _gather)
+    deepspeed.replace("end of gathering", _end_gathering)
+
+
+def take_from_(source: int, tensors: Sequence[Tensor], device: torch.device) -> None:
+    """Give `tensors` the values of the peer with the rank `source`; collective among the peers."""
+    if not tensors:
+        return
+    peers = hosts.grid().peers
+    # The first tensor says on which device the group compares; the others may be offloaded.
+    for tensor in differing([torch.zeros(1, device=device), *tensors], peers):
+        staged = tensor.to(device)
+        dist.broadcast(staged, source, peers)
+        if staged is not tensor:
+            tensor.copy_(staged)
+
+
+def _broadcast(
+    original: Callable[..., Any],
+    tensor: Tensor,
+    src: int,
+    group: Any = None,
+    *more: Any,
+    **named: Any,
+) -> Any:
+    if not hosts.is_of_host(group):
+        return original(tensor, src, group, *more, **named)
+    grid = hosts.grid()
+    # DeepSpeed names this host's first worker where it means worker 0.
+    source = _writer[-1] if _writer else 0 if src == grid.own[0] else src
+    place = _place_of(source)
+    carried = [tensor] if grid.own[place] == dist.get_rank() else []
+    hosts.together(_WHAT, functools.partial(take_from_, source, carried, tensor.device))
+    return original(tensor, grid.own[place], group, *more, **named)
+
+
+def _place_of(rank: int) -> int:
+    return {its: at for ranks in hosts.grid().ranks for at, its in enumerate(ranks)}[rank]
+
+
+def _gather(
+    original: Callable[..., None],
+    context: Any,
+    params: Any,
+    modifier_rank: int | None = None,
+    fwd_module: Any = None,
+    enabled: bool = True,
+) -> None:
+    """The script counts `modifier_rank` among all workers, and DeepSpeed within the group."""
+    if enabled and modifier_rank:
+        params = [params] if isinstance(params, Tensor) else list(params)
+        if any(hosts.is_of_host(deepspeed.group_of(parameter)) for parameter in params):
+            _writers[context], modifier_rank = modifier_rank, _place_of(modifier_rank)
+    original(context, params, modifier_rank, fwd_module, enabled)
+
+
+def _end_gathering(original: Callable[..., Any], context: Any, *error: Any) -> Any:
+    _writer[:] = [_writers[context]] if context in _writers else []
+    try:
+        return original(context, *error)
+    finally:
+        _writer.clear()

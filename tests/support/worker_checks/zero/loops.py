@@ -1,0 +1,252 @@
+"""Loops for DeepSpeed's engine. The tests run them with and without a rule, and compare.
+
+    loops.py NAME CASE...      worker 0 stores what each case returns in NAME.pt
+
+A case is a function of this file, and its options: `train,stage=2,offload`.
+"""
+
+import gc
+import logging
+import os
+import sys
+import warnings
+import weakref
+from contextlib import nullcontext
+from pathlib import Path
+
+import deepspeed
+import torch
+import torch.distributed as dist
+from deepspeed.runtime.zero import GatheredParameters, Init
+from deepspeed.utils import safe_get_full_grad
+from torch import nn
+
+ACCUMULATION = 2
+
+
+def start():
+    warnings.simplefilter("ignore")
+    deepspeed.ops.__compatible_ops__.clear()  # They would be compiled.
+    deepspeed.utils.logger.setLevel(logging.ERROR)
+    deepspeed.init_distributed("nccl" if torch.cuda.is_available() else "gloo")
+
+
+def network(width=37):
+    """No size divides by the number of workers, and one bias is shorter than a host has workers."""
+    layers = [nn.Linear(11, width), nn.Tanh(), nn.Linear(width, width + 2), nn.Tanh()]
+    return nn.Sequential(*layers, nn.Linear(width + 2, 5), nn.Linear(5, 1))
+
+
+def config_for(stage, *, offload=False, parameters=False, dtype="", wide=False, **zero):
+    zero |= {"stage": stage, "reduce_bucket_size": 5000, "allgather_bucket_size": 5000}
+    if stage == 3:
+        zero |= {"stage3_param_persistence_threshold": 10, "sub_group_size": 1000}
+        zero["stage3_gather_16bit_weights_on_model_save"] = True
+    pinned = {"device": "cpu", "pin_memory": torch.cuda.is_available()}
+    zero |= {"offload_optimizer": pinned} if offload else {}
+    zero |= {"offload_param": pinned} if parameters else {}
+    config = {
+        "train_micro_batch_size_per_gpu": 4,
+        "gradient_accumulation_steps": ACCUMULATION,
+        "gradient_clipping": 0.3,
+        "zero_optimization": zero,
+        "zero_allow_untested_optimizer": True,
+        "zero_force_ds_cpu_optimizer": False,
+    }
+    if dtype:
+        scaling = {"initial_scale_power": 8, "hysteresis": 1} if dtype == "fp16" else {}
+        config[dtype] = {"enabled": True, **scaling}
+    return config | ({"data_types": {"grad_accum_dtype": "fp32"}} if wide else {})
+
+
+def engine_for(net, config, *, adam=False, **more):
+    trained = [parameter for parameter in net.parameters() if parameter.requires_grad]
+    groups = [{"params": trained[::2], "weight_decay": 0.01}, {"params": trained[1::2]}]
+    if adam:
+        optimizer = torch.optim.AdamW(groups, 0.01, eps=1e-4)
+    else:
+        optimizer = torch.optim.SGD(groups, 0.2, momentum=0.9)
+    return deepspeed.initialize(model=net, optimizer=optimizer, config=config, **more)[0]
+
+
+def weights_of(net):
+    with GatheredParameters(list(net.parameters())):
+        return torch.cat([one.detach().float().cpu().reshape(-1) for one in net.parameters()])
+
+
+def loss_of(engine, step, part):
+    generator = torch.Generator().manual_seed(1000 * step + 100 * part + dist.get_rank())
+    x = torch.randn(4, 11, generator=generator).to(engine.device, next(engine.parameters()).dtype)
+    return (engine(x) - 3 * x[:, :1]).float().square().mean()
+
+
+def run_steps(engine, steps, *, overflow=False, after_backward=lambda: None):
+    """Return the norms of the gradients."""
+    norms = []
+    for step in range(engine.global_steps, steps):
+        for part in range(ACCUMULATION):
+            loss = loss_of(engine, step, part)
+            is_last = dist.get_rank() == dist.get_world_size() - 1
+            engine.backward(loss * 1e6 if overflow and is_last and (step, part) == (1, 0) else loss)
+            if part == ACCUMULATION - 1:
+                after_backward()
+            engine.step()
+        if not (overflow and step == 1):
+            norms.append(float(engine.get_global_grad_norm() or 0))
+    return torch.tensor(norms)
+
+
+def train(
+    stage, steps=4, width=37, init=False, frozen=False, adam=False, overflow=False, **options
+):
+    """Each worker begins with weights of its own."""
+    torch.manual_seed(dist.get_rank())
+    config = config_for(stage, **options)
+    with Init(config_dict_or_path=config) if init else nullcontext():
+        net = network(width)
+    net[: 2 * frozen].requires_grad_(False)
+    engine = engine_for(net, config, adam=adam)
+    norms = run_steps(engine, steps, overflow=overflow)
+    assert engine.skipped_steps == overflow
+    counts = [engine.train_batch_size(), engine.global_samples, engine.dp_world_size]
+    return {"weights": weights_of(net), "norms": norms / 10, "counts": torch.tensor(counts)}
+
+
+def reads(stage, **options):
+    """The script reads its gradients before the step."""
+    torch.manual_seed(0)
+    engine, read = engine_for(net := network(), config_for(stage, **options)), []
+
+    def note():
+        read.extend(safe_get_full_grad(one).cpu().flatten().clone() for one in net.parameters())
+
+    run_steps(engine, 2, after_backward=note)
+    return {"weights": weights_of(net), "gradients": torch.cat(read) / 10}
+
+
+def own_loader(stage):
+    """DeepSpeed builds the loader, the optimizer and the schedule, and derives the accumulation."""
+    torch.manual_seed(0)
+    config = config_for(stage) | {"train_batch_size": 8 * dist.get_world_size()}
+    del config["gradient_accumulation_steps"]
+    config["optimizer"] = {"type": "AdamW", "params": {"torch_adam": True, "eps": 1e-4}}
+    config["scheduler"] = {"type": "WarmupDecayLR", "params": {"total_num_steps": 9}}
+    config["scheduler"]["params"] |= {"warmup_max_lr": 0.01, "warmup_num_steps": 2}
+    net, data = network(), torch.utils.data.TensorDataset(torch.randn(96, 11))
+    engine, _, loader, _ = deepspeed.initialize(model=net, config=config, training_data=data)
+    for (x,) in loader:
+        engine.backward((engine(x := x.to(engine.device)) - x[:, :1]).square().mean())
+        engine.step()
+    return {"weights": weights_of(net), "steps": torch.tensor(engine.global_steps)}
+
+
+def writes():
+    """One worker writes weights, also frozen ones, and there is no engine."""
+    torch.manual_seed(rank := dist.get_rank())
+    with Init(config_dict_or_path=config_for(3)):
+        net = network().requires_grad_(False)
+        found = {"built": weights_of(net)}
+        net.apply(lambda layer: isinstance(layer, nn.Linear) and nn.init.normal_(layer.weight))
+    found["applied"] = weights_of(net)
+    for writer in range(dist.get_world_size()):
+        with GatheredParameters(net[2].parameters(), modifier_rank=writer):
+            if rank == writer:
+                net[2].weight.data.uniform_()
+        found[f"written by {writer}"] = weights_of(net)
+    return found
+
+
+def teacher():
+    """A second engine has no optimizer, and only worker 0 has loaded its weights."""
+    torch.manual_seed(dist.get_rank())
+    with Init(config_dict_or_path=config_for(3)):
+        fixed = network()
+    with GatheredParameters(fixed.parameters(), modifier_rank=0):
+        if dist.get_rank() == 0:
+            fixed[0].weight.data.normal_()
+    fixed = deepspeed.initialize(model=fixed, config=config_for(3))[0]
+    engine = engine_for(net := network(), config_for(3))
+    for _ in range(3 * ACCUMULATION):
+        x = torch.randn(4, 11).to(engine.device)
+        with torch.no_grad():
+            target = fixed(x)
+        engine.backward((engine(x) - target).square().mean())
+        engine.step()
+    return {"weights": weights_of(net), "teacher": weights_of(fixed.module)}
+
+
+def resumes(stage, steps, load="", save="", **options):
+    torch.manual_seed(0)
+    net = network()
+    net[0].requires_grad_(False)
+    engine = engine_for(net, config_for(stage, **options))
+    if load:
+        assert engine.load_checkpoint(load)[0] and engine.global_steps
+    run_steps(engine, steps)
+    found = {"weights": weights_of(net)}
+    if save:
+        written, engine_save = [], engine.checkpoint_engine.save
+        engine.checkpoint_engine.save = lambda *a, **k: (written.append(1), engine_save(*a, **k))
+        engine.save_checkpoint(save)
+        writers = [None] * dist.get_world_size()
+        dist.all_gather_object(writers, bool(written))
+        if dist.get_rank() == 0:
+            Path(save, "writers").write_text("".join("-w"[one] for one in writers))
+    return found
+
+
+def evaluates(stage, **options):
+    """The configuration names an optimizer, but nothing trains."""
+    torch.manual_seed(dist.get_rank())
+    config = config_for(stage, **options) | {"optimizer": {"type": "SGD", "params": {"lr": 1}}}
+    with Init(config_dict_or_path=config, enabled=stage == 3):
+        net = network()
+    engine = deepspeed.initialize(model=net, config=config)[0]
+    with torch.no_grad():
+        return {"result": engine(torch.ones(4, 11, device=engine.device)).cpu()}
+
+
+def drifts(stage):
+    """The learning rate differs between the hosts."""
+    engine = engine_for(network(), config_for(stage))
+    for group in engine.optimizer.param_groups:
+        group["lr"] /= 1 + 9 * (2 * dist.get_rank() >= dist.get_world_size())
+    run_steps(engine, 6)
+
+
+def lacks_memory():
+    engine_for(network(), config_for(3))
+    torch.empty(1 << 60, dtype=torch.uint8)
+
+
+def is_freed(stage):
+    """We keep no engine alive that plain DeepSpeed frees."""
+    run_steps(engine := engine_for(network(), config_for(stage)), 2)
+    references = weakref.ref(engine), weakref.ref(engine.optimizer)
+    engine.destroy()
+    del engine
+    gc.collect()
+    return {"alive": torch.tensor([reference() is not None for reference in references]).float()}
+
+
+def parsed(case):
+    name, *words = case.split(",")
+    pairs = (word.partition("=")[::2] for word in words)
+    return name, {key: int(text) if text.isdigit() else text or True for key, text in pairs}
+
+
+def main(functions):
+    start()
+    found = {}
+    for case in sys.argv[2:]:
+        name, options = parsed(case)
+        found[case] = own = functions[name](**options)
+        everyone = [None] * dist.get_world_size()
+        dist.all_gather_object(everyone, {key: value.tolist() for key, value in own.items()})
+        assert all(one == everyone[0] for one in everyone), f"the workers differ after {case}"
+    if os.environ["RANK"] == "0":
+        torch.save(found, f"{sys.argv[1]}.pt")
+
+
+if __name__ == "__main__":
+    main(globals())

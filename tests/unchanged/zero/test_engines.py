@@ -1,0 +1,218 @@
+"""DeepSpeed's engines under qsgd and auto, compared with plain DeepSpeed on the same workers."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pretended_hosts
+import pytest
+import torch
+from torch_launch import environment_of, run_launcher
+
+PROGRAMS = Path(__file__).parents[2] / "support/worker_checks/zero"
+OLD = Path(sys.prefix, "old-deepspeed")
+EXACT = "qsgd:bits=32"
+pytestmark = pytest.mark.skipif(not find_spec("deepspeed"), reason="DeepSpeed is not installed")
+slow = pytest.mark.slow
+has_old = pytest.mark.skipif(not OLD.exists(), reason="`make test-all` installs DeepSpeed 0.17")
+VERSIONS = ["newest", pytest.param("0.17", marks=has_old)]
+
+
+def run(cli, hosts, rule, cases, *, program="loops.py", version="newest", code=0):
+    """Return what the cases have found, and what the workers have said."""
+    variables = {"DS_ACCELERATOR": "cpu", "TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}
+    variables |= {"TESTS_IMPORTS": "deepspeed", "TRITON_CACHE_DIR": str(cli.folder)}
+    if program == "pretrained.py":
+        variables["TESTS_IMPORTS"] += " peft transformers.models.llama.modeling_llama"
+    if rule:
+        variables["ARIGNOTE_RULE"] = rule
+    if version != "newest":
+        variables["PYTHONPATH"] = f"{OLD}:{environment_of(cli)['PYTHONPATH']}"
+    (result := cli.folder / "found.pt").unlink(missing_ok=True)
+    command = sys.executable, pretended_hosts.__file__, hosts, PROGRAMS / program, "found", *cases
+    said = run_launcher(cli, *command, code=code, **variables).stderr
+    return (None if code else torch.load(result)), said
+
+
+def distances(ours, plain):
+    return {
+        f"{case}: {key}": float((ours[case][key] - value).abs().max())
+        for case, found in plain.items()
+        for key, value in found.items()
+    }
+
+
+def compare(cli, hosts, cases, *, within=1e-6, rule=EXACT, **options):
+    plain, _ = run(cli, hosts, None, cases, **options)
+    ours, said = run(cli, hosts, rule, cases, **options)
+    apart = distances(ours, plain)
+    sys.stdout.write(f"at most {max(apart.values()):.1e} apart\n")
+    assert {name: value for name, value in apart.items() if not value <= within} == {}
+    return said
+
+
+def stages(case, numbers="0123"):
+    name, _, options = case.partition(",")
+    return [",".join(filter(None, [name, f"stage={number}", options])) for number in numbers]
+
+
+def test_each_stage_ends_with_the_weights_of_plain_deepspeed(cli):
+    cases = [*stages("train"), *stages("train,offload", "23"), "writes", "teacher"]
+    said = compare(cli, "aabb", cases)
+    assert "arignote" not in said, said
+
+
+@slow
+@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("hosts", ["ab", "aabb", "abc", "abab"])
+def test_habits_mean_what_they_mean_under_plain_deepspeed(cli, hosts, version):
+    cases = [
+        *stages("train,adam,frozen"),
+        *stages("train,offload", "123"),
+        *stages("train,overlap_comm,round_robin_gradients", "12"),
+        *("train,stage=3,init", "train,stage=3,init,offload,parameters,frozen"),
+        *stages("reads"),
+        *stages("reads,offload", "23"),
+        *stages("own_loader", "03"),
+        *("writes", "teacher", *stages("is_freed", "023")),
+    ]
+    compare(cli, hosts, cases, version=version)
+
+
+@slow
+@pytest.mark.parametrize("version", VERSIONS)
+def test_half_precisions_and_an_overflow_on_one_host(cli, version):
+    """The program asserts that exactly one step is skipped. The sums round in another order."""
+    cases = [
+        *stages("train,dtype=fp16,overflow"),
+        *stages("train,dtype=fp16,overflow,offload", "123"),
+        *stages("train,dtype=bf16"),
+        *stages("train,dtype=bf16,wide", "123"),
+        *stages("train,dtype=bf16,offload", "23"),
+    ]
+    compare(cli, "aabb", cases, within=0.02, version=version)
+
+
+@slow
+def test_rounded_gradients_keep_the_hosts_equal_and_still_overflow(cli):
+    cases = [*stages("train"), *stages("train,dtype=fp16,overflow,offload", "23")]
+    compare(
+        cli, "aabb", [*cases, "train,stage=2,dtype=fp16,overflow"], within=0.05, rule="qsgd:bits=8"
+    )
+
+
+@slow
+def test_auto_chooses_the_bits_and_says_so_once(cli):
+    _, said = run(cli, "ab", "auto", ["train,stage=2,steps=20"])
+    (line,) = re.findall("arignote: .*", said)
+    assert "auto keeps DeepSpeed(Sequential) with qsgd:bits=" in line
+
+
+@slow
+@pytest.mark.parametrize("version", VERSIONS)
+def test_only_worker_0_loads_a_pretrained_model(cli, version):
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    sizes = {"hidden_size": 12, "intermediate_size": 19, "num_attention_heads": 2}
+    model = LlamaForCausalLM(LlamaConfig(vocab_size=51, num_hidden_layers=1, **sizes))
+    model.save_pretrained(cli.folder / "model")
+    compare(cli, "aabb", ["lora"], program="pretrained.py", version=version)
+
+
+@slow
+@pytest.mark.parametrize("hosts", ["ab", "aabb"])
+def test_what_crosses_the_link(cli, hosts):
+    cases = [*stages("sends_once"), "saves_without_weights", "writes_without_modifier"]
+    run(cli, hosts, EXACT, cases, program="internal.py")
+
+
+@slow
+@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("hosts", ["ab", "aabb"])
+def test_a_checkpoint_is_that_of_one_host(cli, hosts, version):
+    def each(hosts, rule, options):
+        cases = [f"resumes,stage={n},{options.format(n)}" for n in "0123"]
+        return list(run(cli, hosts, rule, cases, version=version)[0].values())
+
+    one = hosts[: len(hosts) // 2]
+    straight = each(hosts, None, "steps=4")
+    saved = each(hosts, EXACT, "steps=2,save=two{}")
+    alone = each(one, None, "steps=2,load=two{0},save=one{0}")
+    resumed = each(hosts, EXACT, "steps=4,load=one{}")
+    for stage in range(4):
+        assert torch.equal(alone[stage]["weights"], saved[stage]["weights"])
+        assert (resumed[stage]["weights"] - straight[stage]["weights"]).abs().max() <= 1e-6
+        writers = (cli.folder / f"two{stage}/writers").read_text()
+        assert writers == (cli.folder / f"one{stage}/writers").read_text() + "-" * len(one)
+    if version == "newest":
+        command = [sys.executable, "two3/zero_to_fp32.py", "two3", "whole"]
+        subprocess.run(command, cwd=cli.folder, env=environment_of(cli), check=True)
+        whole = torch.load(cli.folder / "whole/pytorch_model.bin")
+        names = [f"{layer}.{kind}" for layer in "0245" for kind in ("weight", "bias")]
+        assert torch.equal(
+            torch.cat([whole[name].flatten() for name in names]), saved[3]["weights"]
+        )
+
+
+def one_error(said):
+    assert "Traceback" not in said, said
+    return re.findall("arignote: error: (.*)", said)[0]
+
+
+@slow
+def test_a_checkpoint_of_all_workers_gets_a_line(cli):
+    run(cli, "ab", None, [f"resumes,stage={n},steps=1,save=all{n}" for n in "23"])
+    for n in "23":
+        _, said = run(cli, "ab", "auto", [f"resumes,stage={n},steps=2,load=all{n}"], code=1)
+        assert re.match("the checkpoint has 2 partitions, .* has 1, .*without", one_error(said))
+
+
+@slow
+@pytest.mark.parametrize("stage", "03")
+def test_hosts_that_drift_apart_stop(cli, stage):
+    _, said = run(cli, "ab", EXACT, [f"drifts,stage={stage}"], code=1)
+    assert "the hosts' weights differ before step 2, in 0.weight" in one_error(said)
+
+
+@slow
+def test_a_lack_of_memory_says_where_the_model_lies(cli):
+    _, said = run(cli, "ab", "auto", ["lacks_memory"], code=1)
+    assert said.splitlines()[-1].endswith("without a rule, it is spread over all hosts")
+
+
+@slow
+def test_each_refusal_names_its_feature(cli):
+    _, said = run(cli, "ab", "auto", ["refusals"], program="internal.py")
+    for name, line in json.loads(re.findall("refused: (.*)", said)[0]).items():
+        assert name in line and line.endswith("run the script without ARIGNOTE_RULE"), line
+
+
+@slow
+def test_unequal_hosts_only_train_without_zero(cli):
+    compare(cli, "aab", ["train,stage=0", *stages("evaluates", "23"), "writes"])
+    _, said = run(cli, "aab", "auto", ["train,stage=3,init"], code=1)
+    assert "ZeRO on hosts with unequal numbers of workers (2, 1)" in one_error(said)
+
+
+@slow
+@pytest.mark.parametrize("rule", ["auto", "trickle", "bsp"])
+def test_a_script_that_does_not_train_works_under_every_rule(cli, rule):
+    assert "arignote" not in compare(cli, "ab", stages("evaluates", "023"), rule=rule)
+
+
+@slow
+def test_the_other_rules_name_auto(cli):
+    _, said = run(cli, "ab", "trickle", ["train,stage=2"], code=1)
+    assert "uses DeepSpeed: use ARIGNOTE_RULE=auto, or run the script without" in one_error(said)
+
+
+@slow
+def test_one_host_is_plain_deepspeed(cli):
+    said = compare(cli, "aa", stages("train,steps=7", "023"), within=0, rule="qsgd:bits=4")
+    (line,) = re.findall("arignote: .*", said)
+    assert "all workers of DeepSpeed are on one host" in line
