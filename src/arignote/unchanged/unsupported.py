@@ -27,13 +27,6 @@ _VERSION_2 = (
     'fsdp_config={"version": 2} in the Trainer, and ModelParallelStrategy in Lightning'
 )
 FSDP1 = Obstacle("FSDP1 (FullyShardedDataParallel)", _VERSION_2)
-DEEPSPEED = Obstacle(
-    "DeepSpeed",
-    "leave it out to get DDP, or shard with FSDP2: in the arguments of the Trainer or of TRL, "
-    'replace deepspeed=... by fsdp=True, fsdp_config={"version": 2}; in Accelerate\'s '
-    "configuration, write distributed_type: FSDP, and fsdp_version: 2 under fsdp_config; give the "
-    "command trl --accelerate_config fsdp2; in Lightning, use ModelParallelStrategy",
-)
 
 
 def has_our_launcher() -> bool:

@@ -81,6 +81,7 @@ REASONS: dict[str, dict[str, str]] = {
     "A launcher within the command starts one worker": {
         "torch": "launch_agent _update_default_pg rendezvous",
         "accelerate": "is_port_in_use default_config_file",
+        "deepspeed": "main",
         "TrlParser": "parse_args_and_config",
         "Popen": "wait",
         "Process": "wait",
@@ -104,11 +105,14 @@ REASONS: dict[str, dict[str, str]] = {
         "*Loop": "_broadcast_sigterm_tensor _evaluation_step on_run_end",
         "Trainer": "_teardown",
     },
-    "DeepSpeed is refused": {
-        "DeepSpeedEngine": "__init__ backward step",
+    "ZeRO stays within each host": {
+        "DeepSpeedEngine": "__init__ backward step _configure_distributed_model "
+        "_reduce_non_expert_gradients load_module_state_dict _load_zero_checkpoint",
         "PipelineEngine": "train_batch",
-        "PartialState": "__init__",
-        "AcceleratorState": "__init__",
+        "DeepSpeedZeroOptimizer*": "step _pre_step *_reduce_epilogue get_fp32_grad_for_param",
+        "Init": "__init__",
+        "GatheredParameters": "__init__ __exit__",
+        "deepspeed": "broadcast _get_sequence_data_parallel_*",
     },
     "Compiled loops load quickly": {"numba": "_rebuild_env"},
     "The doctor simulates hosts": {"platform": "node"},

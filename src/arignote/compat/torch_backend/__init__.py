@@ -39,12 +39,13 @@ def register() -> None:
         dist.register_rendezvous_handler("mpi", _rendezvous)
         names = ("RULE", "EXCHANGE", "STARTED", "SHARES", "CONNECT")
         if any(os.environ.get(f"ARIGNOTE_{name}") for name in names):
-            from arignote.unchanged import ddp, fsdp
+            from arignote.unchanged import ddp, fsdp, zero
             from arignote.unchanged.groups import process_group
 
             ddp.install()
             process_group.install()
             fsdp.install()
+            zero.install()
     if "ARIGNOTE_CONTROL" in os.environ:
         worker.install_barriers()
 

@@ -18,7 +18,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from arignote.base.control import PLACE_VARIABLE
-from arignote.base.internals import launchers
+from arignote.base.internals import deepspeed, launchers
 from arignote.base.internals.imports import after_import
 from arignote.ssh.worker import agent_client, wrapper
 from arignote.ssh.worker.reports import Command, report
@@ -87,6 +87,7 @@ def take(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> None:
         return
     _undo_launcher(env)
     after_import(launchers.LAUNCHER_MODULE, launchers.patch_of_launcher(start).hold)
+    deepspeed.start_in_place(start)
     launchers.prepare_launchers()
     if env.is_passed_on:
         os.environ[_STARTED] = str(os.getpid())

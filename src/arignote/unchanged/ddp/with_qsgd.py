@@ -27,7 +27,6 @@ from arignote.session.record import of_process
 from arignote.unchanged.checks import stalls, unused
 from arignote.unchanged.checks.own_exchange import own_exchange
 from arignote.unchanged.ddp import patches
-from arignote.unchanged.frameworks import deepspeed
 from arignote.unchanged.qsgd.choice import Choice
 from arignote.unchanged.tracking import collectives, optimizers
 from arignote.unchanged.unsupported import rule_option, sharding, stop
@@ -47,7 +46,6 @@ def install() -> None:
     # By the time we need them, the script has built its optimizers and imported its names.
     patch_of_optimizers(lambda new: optimizers.created.setdefault(new, None)).hold()
     patches.watch_collectives()
-    deepspeed.watch()
     for patch in patches_of_process_group(_init_process_group):
         patch.hold()
 

@@ -16,7 +16,7 @@ from arignote.base.internals.fsdp import is_creating_state
 from arignote.session.record import of_process
 from arignote.unchanged.checks import unused
 from arignote.unchanged.checks.own_exchange import own_exchange
-from arignote.unchanged.frameworks import deepspeed, trainer
+from arignote.unchanged.frameworks import trainer
 from arignote.unchanged.unsupported import (
     OTHER_SHARDING,
     is_sharded,
@@ -50,9 +50,8 @@ _has_stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
 
 def watch() -> None:
-    """See every optimizer that the script creates, and every step; refuse DeepSpeed's."""
+    """See every optimizer that the script creates, and every step."""
     patch_of_optimizers(_offer).hold()
-    deepspeed.watch()
     register_optimizer_step_pre_hook(_before_step)
 
 
