@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import pytest
 import supplied_timings
+import torch
 
 ENVIRONMENTS = os.environ.get("TESTS_PROGRAMS")
 SUPPORT = Path(__file__).parents[1] / "support/programs"
@@ -95,8 +96,12 @@ CASES = {
 }
 
 
-def run(lab, program, command, *, is_direct=True, gpus=1, code=0):
-    """Run a program's command in a folder that only the first host has; return the output."""
+def run(lab, program, command, *, is_direct=True, gpus=1, code=0, then="", has_probe=True):
+    """Run a program's command in a folder that only the first host has; return the output.
+
+    Args:
+        then: further lines for the shell, in which `$OURS` is our command.
+    """
     lab.installed.append(Path(ENVIRONMENTS).absolute())
     commands = Path(ENVIRONMENTS, program, "bin").absolute()
     shutil.copytree(SUPPORT / "job", lab.project, dirs_exist_ok=True)
@@ -106,12 +111,14 @@ def run(lab, program, command, *, is_direct=True, gpus=1, code=0):
         f"""export {OFFLINE}; unset PYTHONPATH PYTEST_CURRENT_TEST
         {prepare} || exit
         export {stand_in} {supplied_timings.STEP_VARIABLE}=2
-        export PYTHONPATH={SUPPORT}/probe:{supplied_timings.FOLDER}
+        export PYTHONPATH={f"{SUPPORT}/probe:" * has_probe}{supplied_timings.FOLDER}
         echo export {stand_in} >> $TOP/disk1/.bashrc
         {"for n in 0 1; do $ON h$n nft flush ruleset; done" if is_direct else ""}
-        note run {commands}/arignote run --hosts localhost,b --rule auto {command}""",
+        OURS="{commands}/arignote run --hosts localhost,b --rule auto"
+        note run $OURS {command}
+        {then}""",
         has_compiler=True,
-        timeout=800,
+        timeout=1700 if then else 800,
     )
     return lab.log("run", code)
 
@@ -138,6 +145,83 @@ def test_the_workers_get_different_samples_and_end_with_one_model(lab, name):
     assert here["weights"] == there["weights"], output
     assert len(list(lab.project.glob(case.saved))) == 1
     check_lines(output, case.concerns)
+
+
+STEPS = "--per_device_train_batch_size 1 --max_steps 4 --save_steps 2"
+WITH_DEEPSPEED = {
+    "trl-sft": f"trl sft --model_name_or_path model --dataset_name texts --output_dir out {STEPS} "
+    "--accelerate_config zero{stage}",
+    "trl-dpo": f"trl dpo --model_name_or_path model --dataset_name pairs --output_dir out {STEPS} "
+    "--accelerate_config zero{stage}",
+    "llamafactory": f"env FORCE_TORCHRUN=1 OPTIM_TORCH=0 {LLAMAFACTORY} max_steps=4 save_steps=2 "
+    "deepspeed=zero{stage}.json",
+    "swift": f"env NPROC_PER_NODE=2 {FIXED_SEGMENTS} swift sft --model model --model_type llama "
+    "--template default --tuner_type lora --dataset data/samples.json --lora_rank 8 "
+    f"--gradient_accumulation_steps 2 --output_dir out {STEPS} --deepspeed zero{{stage}}",
+}
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("stage", [2, 3])
+@pytest.mark.parametrize("name", WITH_DEEPSPEED)
+def test_a_recipe_for_deepspeed_trains_saves_and_resumes(lab, name, stage):
+    command = WITH_DEEPSPEED[name].format(stage=stage)
+    option = "resume_from_checkpoint=" if name == "llamafactory" else "--resume_from_checkpoint "
+    then = f"""mkdir first && mv probe-* first && rm -r $(find out -name checkpoint-4) || exit
+        note resumed $OURS {command} {option}$(find out -name checkpoint-2)"""
+    outputs = run(lab, name.partition("-")[0], command, then=then), lab.log("resumed", 0)
+    lengths = []
+    for folder, output in zip((lab.project / "first", lab.project), outputs, strict=True):
+        here, there = (json.loads((folder / f"probe-{n}.json").read_text()) for n in range(2))
+        assert "torch.bfloat16 on cuda:0" in here["precisions"] and "nccl" in here["backend"]
+        assert here["samples"] and not set(here["samples"]) & set(there["samples"])
+        assert len(set(here["weights"])) > 1 and here["weights"] == there["weights"], output
+        assert "auto keeps DeepSpeed(" in output
+        check_lines(output)
+        lengths.append(len(here["weights"]))
+    assert lengths[0] == 2 * lengths[1]
+    for step in (2, 4):
+        (saved,) = lab.project.glob(f"out/**/global_step{step}/*optim_states.pt")
+        assert saved.name == "bf16_zero_pp_rank_0_mp_rank_00_optim_states.pt"
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("is_direct", [True, False])
+def test_the_deepspeed_of_trl_waits_for_its_streams(lab, is_direct):
+    """Each stream is late, so a missing wait gives other weights than those of plain DeepSpeed."""
+    cases = [f"train,stage={stage},steps=3" for stage in "0123"]
+    cases += [f"train,stage={n},steps=3,dtype=fp16,overflow,overlap_comm" for n in "23"]
+    cases += [f"train,stage={n},steps=3,dtype=fp16,overflow,offload" for n in "23"]
+    cases += ["train,stage=3,steps=3,init,offload,parameters", "waits,stage=2", "waits,stage=3"]
+    lab.project.mkdir(exist_ok=True)
+    shutil.copy(SUPPORT.parent / "worker_checks/zero/loops.py", lab.project)
+    late = "env PYTORCH_STAND_IN_DELAY_MS=0.2 deepspeed --no_local_rank loops.py"
+    then = f"note plain ${{OURS% --rule auto}} {late} plain {' '.join(cases)}"
+    command = f"--rule qsgd:bits=32 {late} ours {' '.join(cases)}"
+    run(lab, "trl", command, gpus=2, is_direct=is_direct, then=then, has_probe=False)
+    lab.log("plain", 0)
+    ours, plain = (torch.load(lab.project / f"{name}.pt") for name in ("ours", "plain"))
+    for case in cases:
+        if case.startswith("waits"):
+            assert not is_direct or ours[case]["waits"] <= plain[case]["waits"], case
+        else:
+            apart = (ours[case]["weights"] - plain[case]["weights"]).abs().max()
+            assert apart <= (2e-3 if "fp16" in case else 1e-6), case
+
+
+@pytest.mark.timeout(1800)
+def test_the_lightning_of_hydra_trains_and_resumes_like_plain_deepspeed(lab):
+    lab.project.mkdir(exist_ok=True)
+    for name in ("loops.py", "with_lightning.py"):
+        shutil.copy(SUPPORT.parent / "worker_checks/zero" / name, lab.project)
+    then = "note plain ${OURS% --rule auto} with_lightning.py plain"
+    command = "--rule qsgd:bits=32 with_lightning.py ours"
+    run(lab, "hydra", command, then=then, has_probe=False)
+    lab.log("plain", 0)
+    ours, plain = (torch.load(lab.project / f"{name}.pt") for name in ("ours", "plain"))
+    for stage in (2, 3):
+        assert (ours[stage] - plain[stage]).abs().max() <= 1e-6
+        assert len(list(lab.project.glob(f"ours{stage}.ckpt/*/*optim_states.pt"))) == 1
 
 
 def test_trl_is_told_how_to_train_without_the_kernels_of_the_hub(lab):

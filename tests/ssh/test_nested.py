@@ -2,6 +2,7 @@
 
 import json
 import signal
+from importlib.util import find_spec
 
 import pytest
 
@@ -52,6 +53,29 @@ def trainings(cli):
     assert [one["weights"] for one in first] == [one["weights"] for one in second]
     assert {one["size"] for one in first} == {2}
     return second
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not find_spec("deepspeed"), reason="DeepSpeed is not installed")
+@pytest.mark.parametrize("options", [(), (RULE,)])
+def test_the_command_deepspeed_starts_one_worker(cli, run, options):
+    lines = (
+        "set -e; export DS_ACCELERATOR=cpu\n"
+        "deepspeed --num_gpus 8 --master_port 1 train.py --lr 3\n"
+        "deepspeed --include localhost:2,3 --no_local_rank --module train\n"
+    )
+    run(lines, *options)
+    first, second = trainings(cli)
+    assert first["arguments"] == ["--local_rank=1", "--lr", "3"] and not second["arguments"]
+    assert first["variables"]["LOCAL_SIZE"] == "2"
+    assert second["variables"]["CUDA_VISIBLE_DEVICES"] == "2,3"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not find_spec("deepspeed"), reason="DeepSpeed is not installed")
+def test_the_autotuning_of_deepspeed_gets_a_line(run):
+    said = run("DS_ACCELERATOR=cpu deepspeed --autotuning run train.py", code=2).err
+    assert "--autotuning, which starts runs of its own" in said and "Traceback" not in said
 
 
 def test_the_options_for_processes_give_way_and_the_others_stay(cli, run):

@@ -10,7 +10,8 @@
 6. From then on, a session runs each step through the engine and `rules/trickle/step.py`.
 
 Beside that, `tracking/` sees the script's optimizers and collectives, `checks/` notices what a rule
-cannot do, and `speedup/` estimates the gain. `frameworks/` serves the Trainer and others.
+cannot do, and `speedup/` estimates the gain. `frameworks/` serves the Trainer and others,
+and `zero/` serves DeepSpeed.
 
 The launcher imports `qsgd/options.py`, so this file imports nothing.
 """

@@ -56,6 +56,12 @@ def for_transformers():
     Path("texts").mkdir()
     lines = (json.dumps({"text": f"{row['instruction']} {row['output']}"}) for row in SAMPLES)
     Path("texts/train.jsonl").write_text("\n".join(lines))
+    Path("pairs").mkdir()
+    pairs = (
+        {"prompt": row["instruction"], "chosen": f" {row['output']}", "rejected": " 0"}
+        for row in SAMPLES
+    )
+    Path("pairs/train.jsonl").write_text("\n".join(map(json.dumps, pairs)))
 
 
 def for_torchtune():

@@ -30,7 +30,7 @@ FEATURES = {
     "sharded_weights_in_wrapper": "DDP around sharded weights",
     "sharded_weights_in_optimizer": "tensor or expert parallelism",
     "fsdp": "uses FSDP1 .*fsdp_version: 2 in Accelerate.* in the Trainer",
-    "deepspeed": "DeepSpeed: .*Trainer or of TRL.*fsdp=True.*Accelerate.*fsdp_version: 2",
+    "deepspeed": "DeepSpeed: use ARIGNOTE_RULE=auto, or run the script without",
     "deepspeed_with_configured_optimizer": "DeepSpeed",
     "attach": r"calls arignote\.attach",
     "other_size": "world_size 3 where the run has 2",
@@ -51,15 +51,6 @@ def test_each_refusal_names_its_feature_on_all_workers(cli):
             if not re.fullmatch(f"UserError: .*{feature}.*", errors.get(name, ""))
         }
         assert wrong == {}
-
-
-@pytest.mark.slow
-def test_deepspeed_is_refused_before_accelerate_starts_it(cli):
-    (cli.folder / "train.py").write_text("import accelerate\naccelerate.PartialState()")
-    variables = {"ARIGNOTE_RULE": "trickle", "ACCELERATE_USE_DEEPSPEED": "true"}
-    for ended in run_workers(cli, 2, "train.py", code=2, **variables):
-        (line,) = ended.stderr.splitlines()
-        assert "cannot take over a script that uses DeepSpeed" in line
 
 
 @pytest.mark.slow

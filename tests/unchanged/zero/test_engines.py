@@ -12,12 +12,15 @@ from pathlib import Path
 import pretended_hosts
 import pytest
 import torch
-from torch_launch import environment_of, run_launcher
+from torch_launch import environment_of
 
 PROGRAMS = Path(__file__).parents[2] / "support/worker_checks/zero"
 OLD = Path(sys.prefix, "old-deepspeed")
 EXACT = "qsgd:bits=32"
-pytestmark = pytest.mark.skipif(not find_spec("deepspeed"), reason="DeepSpeed is not installed")
+pytestmark = [
+    pytest.mark.skipif(not find_spec("deepspeed"), reason="DeepSpeed is not installed"),
+    pytest.mark.timeout(2000),
+]
 slow = pytest.mark.slow
 has_old = pytest.mark.skipif(not OLD.exists(), reason="`make test-all` installs DeepSpeed 0.17")
 VERSIONS = ["newest", pytest.param("0.17", marks=has_old)]
@@ -35,7 +38,10 @@ def run(cli, hosts, rule, cases, *, program="loops.py", version="newest", code=0
         variables["PYTHONPATH"] = f"{OLD}:{environment_of(cli)['PYTHONPATH']}"
     (result := cli.folder / "found.pt").unlink(missing_ok=True)
     command = sys.executable, pretended_hosts.__file__, hosts, PROGRAMS / program, "found", *cases
-    said = run_launcher(cli, *command, code=code, **variables).stderr
+    options = {"cwd": cli.folder, "env": environment_of(cli, **variables), "timeout": 900}
+    done = subprocess.run(command, capture_output=True, text=True, check=False, **options)
+    assert done.returncode == code, done.stdout + done.stderr
+    said = done.stderr
     return (None if code else torch.load(result)), said
 
 

@@ -97,8 +97,9 @@ def missing_name() -> str:
     """Return a name that we replace, and that this version lacks; otherwise an empty text."""
     for target in (target for targets in _NAMES.values() for target in targets):
         try:
-            _get(target)
-        except (ImportError, AttributeError):
+            owner, name = _place(target)
+            vars(owner)[name]  # We could not replace one that a class only inherits.
+        except (ImportError, AttributeError, KeyError):
             return target.partition(":")[2]
     return ""
 
@@ -134,8 +135,8 @@ def knows(setting: str) -> bool:
 
 def changes_of(section: Any) -> dict[str, Any]:
     """Return those settings of a section, such as `zero_config`, that are not the default."""
-    fields = type(section).model_fields
-    return {name: value for name, value in section if value != fields[name].default}
+    fields, values = type(section).model_fields, dict(section)
+    return {name: values[name] for name, field in fields.items() if values[name] != field.default}
 
 
 def has_other_parallelism() -> bool:

@@ -27,6 +27,8 @@ ACCUMULATION = 2
 def start():
     warnings.simplefilter("ignore")
     deepspeed.ops.__compatible_ops__.clear()  # They would be compiled.
+    deepspeed.get_accelerator().is_fp16_supported = lambda: True  # Any CPU computes it, if slowly.
+    deepspeed.get_accelerator().is_bf16_supported = lambda: True
     deepspeed.utils.logger.setLevel(logging.ERROR)
     deepspeed.init_distributed("nccl" if torch.cuda.is_available() else "gloo")
 
@@ -227,6 +229,18 @@ def is_freed(stage):
     del engine
     gc.collect()
     return {"alive": torch.tensor([reference() is not None for reference in references]).float()}
+
+
+def waits(stage):
+    """On the stand-in for CUDA, count how often two late steps would block for the device."""
+    import cuda_stand_in
+
+    run_steps(engine := engine_for(network(), config_for(stage)), 7)
+    before = cuda_stand_in.counts()
+    run_steps(engine, 9)
+    count = torch.tensor((cuda_stand_in.counts() - before).waits, device=engine.device)
+    dist.all_reduce(count, dist.ReduceOp.MAX)
+    return {"waits": count.cpu()}
 
 
 def parsed(case):

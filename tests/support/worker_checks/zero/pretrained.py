@@ -1,4 +1,4 @@
-"""Cases for `loops.py` with transformers and peft, under whose ZeRO-3 only worker 0 loads weights."""
+"""Cases for `loops.py` with transformers and peft, under which only worker 0 loads weights."""
 
 import loops
 import torch

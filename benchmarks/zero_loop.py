@@ -1,0 +1,99 @@
+"""Fine-tune distilgpt2 with DeepSpeed's engine; `zero.py` launches it on emulated hosts.
+
+    zero_loop.py MODEL TEXT {full,lora} STEPS [MBIT FAST_STEPS]
+
+`full` trains all weights under ZeRO-2, and `lora` trains adapters under ZeRO-3. Both use fp32 and
+AdamW. Worker 0 prints one line of JSON. After FAST_STEPS, the link slows down to MBIT, so that the
+loading does not lengthen the measurement.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import deepspeed
+import psutil
+import torch
+import torch.distributed as dist
+import transformers
+from transformers.integrations import HfDeepSpeedConfig
+
+TOKENS, ROWS, ACCUMULATION = 64, 2, 2
+VALIDATION_ROWS = 16
+TIMED_STEPS = 5
+"""A run with no more steps than this is only timed."""
+
+
+def engine_for(folder: str, job: str) -> Any:
+    """Load the model as the Trainer would, and return its engine."""
+    config = {
+        "train_micro_batch_size_per_gpu": ROWS,
+        "gradient_accumulation_steps": ACCUMULATION,
+        "gradient_clipping": 1.0,
+        "zero_optimization": {"stage": 2 if job == "full" else 3, "reduce_bucket_size": 5e7},
+    }
+    active = HfDeepSpeedConfig(config)
+    no_dropout = dict.fromkeys(("attn_pdrop", "embd_pdrop", "resid_pdrop"), 0.0)
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder, **no_dropout)
+    if active.is_zero3():
+        import peft
+
+        adapters = peft.LoraConfig(r=16, target_modules="all-linear", fan_in_fan_out=True)
+        model = peft.get_peft_model(model, adapters)
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    optimizer = torch.optim.AdamW(trained, 1e-4 if job == "full" else 1e-3, fused=True)
+    return deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
+
+
+def slow_down(mbit: float) -> None:
+    """Limit what this emulated host sends, with the burst and the queue of `scripts/netlab`."""
+    assert re.fullmatch(r"h\d", socket.gethostname()), "this is no emulated host"
+    rate = mbit * 1e6 / 8
+    burst = min(max(rate / 500, 72_000), 2**18)
+    shape = f"tbf rate {mbit}mbit burst {burst:.0f} limit {rate / 20 + 2**18:.0f}"
+    subprocess.run(["tc", "qdisc", "replace", "dev", "eth0", "root", *shape.split()], check=True)
+
+
+def main(folder: str, text: str, job: str, steps: str, mbit: str = "", fast: str = "") -> None:
+    """Train, and print the time and the bytes after each step, and the loss on other rows."""
+    deepspeed.ops.__compatible_ops__.clear()  # Its shared memory would join the emulated hosts.
+    deepspeed.utils.logger.setLevel(logging.ERROR)
+    deepspeed.init_distributed("gloo")
+    torch.manual_seed(0)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
+    tokens = torch.tensor(tokenizer(Path(text).read_text()[:200_000], verbose=False).input_ids)
+    rows = tokens.unfold(0, TOKENS, TOKENS)
+    validation, *batches = rows[torch.randperm(len(rows))].tensor_split([VALIDATION_ROWS])
+    own = iter(batches[0].split(ROWS)[dist.get_rank() :: dist.get_world_size()])
+    engine = engine_for(folder, job)
+    trained = (getattr(p, "ds_numel", p.numel()) for p in engine.parameters() if p.requires_grad)
+    found: dict[str, Any] = {"trained_bytes": 4 * sum(trained), "times": [], "bytes": []}
+    for step in range(int(steps)):
+        if str(step) == fast:
+            slow_down(float(mbit))
+        for _ in range(ACCUMULATION):
+            batch = next(own)
+            engine.backward(engine(input_ids=batch, labels=batch).loss)
+            engine.step()
+        found["times"].append(time.time())
+        found["bytes"].append(psutil.net_io_counters(pernic=True)["eth0"].bytes_sent)
+    if int(steps) > TIMED_STEPS:
+        engine.eval()
+        with torch.no_grad():
+            found["loss"] = engine(input_ids=validation, labels=validation).loss.item()
+    if dist.get_rank() == 0:
+        sys.stdout.write(f"{json.dumps(found)}\n")
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
