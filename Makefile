@@ -31,6 +31,9 @@ $(READY): pyproject.toml constraints.txt
 	@$(BIN)/python $(UV) $(PINNED) --no-deps --prefix $(CURDIR)/$(VENV)/mpich mpich
 	@# Only the tests of our kernels get Triton, because torch behaves differently if it finds it.
 	@$(BIN)/python $(UV) $(PINNED) --no-deps --target $(VENV)/triton 'triton; sys_platform == "linux"'
+	@# Only its own tests get DeepSpeed, because Accelerate and transformers import it if they find it.
+	@$(BIN)/python $(UV) $(PINNED) --no-deps --compile-bytecode --target $(VENV)/deepspeed \
+	  deepspeed einops hjson msgpack ninja py-cpuinfo
 	@$(BIN)/python $(COMPILE)
 	@touch $(READY)
 

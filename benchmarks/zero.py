@@ -34,6 +34,7 @@ _VARIABLES = (
     *("OMP_NUM_THREADS=1", "GLIBC_TUNABLES=glibc.malloc.hugetlb=1", "HF_HUB_OFFLINE=1"),
     *("DS_ACCELERATOR=cpu", "TORCHDYNAMO_DISABLE=1", "GLOO_SOCKET_IFNAME=eth0"),
     *("LOCAL_RANK=0", "LOCAL_WORLD_SIZE=1", "MASTER_PORT=29500"),
+    f"PYTHONPATH={sys.prefix}/deepspeed",  # `make setup` installs it there.
 )
 
 

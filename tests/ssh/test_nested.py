@@ -2,7 +2,8 @@
 
 import json
 import signal
-from importlib.util import find_spec
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -28,6 +29,10 @@ END = "\ndist.destroy_process_group()"
 TORCHRUN = "torchrun --standalone --nproc-per-node 3"
 ACCELERATE = "accelerate launch --num_processes 1"
 RULE = "--rule=qsgd"
+DEEPSPEED = Path(sys.prefix, "deepspeed")
+WITH_DEEPSPEED = (
+    f"export DS_ACCELERATOR=cpu PATH={DEEPSPEED}/bin:$PATH PYTHONPATH=$PYTHONPATH:{DEEPSPEED}"
+)
 
 
 @pytest.fixture
@@ -56,11 +61,11 @@ def trainings(cli):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not find_spec("deepspeed"), reason="DeepSpeed is not installed")
+@pytest.mark.skipif(not DEEPSPEED.exists(), reason="`make setup` installs DeepSpeed")
 @pytest.mark.parametrize("options", [(), (RULE,)])
 def test_the_command_deepspeed_starts_one_worker(cli, run, options):
     lines = (
-        "set -e; export DS_ACCELERATOR=cpu\n"
+        f"set -e; {WITH_DEEPSPEED}\n"
         "deepspeed --num_gpus 8 --master_port 1 train.py --lr 3\n"
         "deepspeed --include localhost:2,3 --no_local_rank --module train\n"
     )
@@ -72,9 +77,9 @@ def test_the_command_deepspeed_starts_one_worker(cli, run, options):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not find_spec("deepspeed"), reason="DeepSpeed is not installed")
+@pytest.mark.skipif(not DEEPSPEED.exists(), reason="`make setup` installs DeepSpeed")
 def test_the_autotuning_of_deepspeed_gets_a_line(run):
-    said = run("DS_ACCELERATOR=cpu deepspeed --autotuning run train.py", code=2).err
+    said = run(f"{WITH_DEEPSPEED}\ndeepspeed --autotuning run train.py", code=2).err
     assert "--autotuning, which starts runs of its own" in said and "Traceback" not in said
 
 

@@ -15,15 +15,21 @@ import torch
 from torch_launch import environment_of
 
 PROGRAMS = Path(__file__).parents[2] / "support/worker_checks/zero"
-OLD = Path(sys.prefix, "old-deepspeed")
+NEWEST, OLD = Path(sys.prefix, "deepspeed"), Path(sys.prefix, "old-deepspeed")
 EXACT = "qsgd:bits=32"
 pytestmark = [
-    pytest.mark.skipif(not find_spec("deepspeed"), reason="DeepSpeed is not installed"),
+    pytest.mark.skipif(not NEWEST.exists(), reason="`make setup` installs DeepSpeed"),
     pytest.mark.timeout(2000),
 ]
 slow = pytest.mark.slow
 has_old = pytest.mark.skipif(not OLD.exists(), reason="`make test-all` installs DeepSpeed 0.17")
 VERSIONS = ["newest", pytest.param("0.17", marks=has_old)]
+
+
+def path_for(cli, version="newest"):
+    """The folder of the newest version also has the packages that DeepSpeed needs."""
+    folders = [NEWEST] if version == "newest" else [OLD, NEWEST]
+    return ":".join(map(str, [environment_of(cli)["PYTHONPATH"], *folders]))
 
 
 def run(cli, hosts, rule, cases, *, program="loops.py", version="newest", code=0):
@@ -34,8 +40,7 @@ def run(cli, hosts, rule, cases, *, program="loops.py", version="newest", code=0
         variables["TESTS_IMPORTS"] += " peft transformers.models.llama.modeling_llama"
     if rule:
         variables["ARIGNOTE_RULE"] = rule
-    if version != "newest":
-        variables["PYTHONPATH"] = f"{OLD}:{environment_of(cli)['PYTHONPATH']}"
+    variables["PYTHONPATH"] = path_for(cli, version)
     (result := cli.folder / "found.pt").unlink(missing_ok=True)
     command = sys.executable, pretended_hosts.__file__, hosts, PROGRAMS / program, "found", *cases
     options = {"cwd": cli.folder, "env": environment_of(cli, **variables), "timeout": 900}
@@ -120,13 +125,9 @@ def test_auto_chooses_the_bits_and_says_so_once(cli):
 
 
 @slow
+@pytest.mark.skipif(not find_spec("peft"), reason="`make test-all` installs peft")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_only_worker_0_loads_a_pretrained_model(cli, version):
-    from transformers import LlamaConfig, LlamaForCausalLM
-
-    sizes = {"hidden_size": 12, "intermediate_size": 19, "num_attention_heads": 2}
-    model = LlamaForCausalLM(LlamaConfig(vocab_size=51, num_hidden_layers=1, **sizes))
-    model.save_pretrained(cli.folder / "model")
     compare(cli, "aabb", ["lora"], program="pretrained.py", version=version)
 
 
@@ -157,7 +158,8 @@ def test_a_checkpoint_is_that_of_one_host(cli, hosts, version):
         assert writers == (cli.folder / f"one{stage}/writers").read_text() + "-" * len(one)
     if version == "newest":
         command = [sys.executable, "two3/zero_to_fp32.py", "two3", "whole"]
-        subprocess.run(command, cwd=cli.folder, env=environment_of(cli), check=True)
+        environment = environment_of(cli, PYTHONPATH=path_for(cli))
+        subprocess.run(command, cwd=cli.folder, env=environment, check=True)
         whole = torch.load(cli.folder / "whole/pytorch_model.bin")
         names = [f"{layer}.{kind}" for layer in "0245" for kind in ("weight", "bias")]
         assert torch.equal(

@@ -4,13 +4,20 @@ import loops
 import torch
 import torch.distributed as dist
 from peft import LoraConfig, get_peft_model
-from transformers import AutoModelForCausalLM
+from safetensors.torch import save_file
+from transformers import AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM
 from transformers.integrations import HfDeepSpeedConfig
 
 
 def lora():
     """The adapters are created outside of `zero.Init`, with each worker's own random numbers."""
     torch.manual_seed(dist.get_rank())
+    sizes = {"hidden_size": 12, "intermediate_size": 19, "num_attention_heads": 2}
+    saved = LlamaForCausalLM(LlamaConfig(vocab_size=51, num_hidden_layers=1, **sizes))
+    if dist.get_rank() == 0:
+        saved.config.save_pretrained("model")
+        save_file(saved.state_dict(), "model/model.safetensors", {"format": "pt"})
+    dist.barrier()
     config = loops.config_for(3)
     active = HfDeepSpeedConfig(config)
     base = AutoModelForCausalLM.from_pretrained("model")
