@@ -39,7 +39,9 @@ class Mean:
         self._engine = weakref.proxy(engine)
         self._device: torch.device = engine.device
         self._is_partitioned = deepspeed.has_partitions(engine.optimizer)
-        self._choice = Choice(given_bits(), trial.measure_link)
+        # The measurement sends more than many steps of LoRA do, and fixed bits do not need it.
+        bits = given_bits()
+        self._choice = Choice(bits, None if bits else trial.measure_link)
         self._has_begun = self._is_measured = False
         self._was_read = False
         """Whether the script has read the gradients since the last backward pass."""
