@@ -48,7 +48,7 @@ def run(script: list[str], hosts: int, *, rule: str = "", apart: bool = False) -
         return shlex.join(["env", *variables, sys.executable, *script])
 
     both = f"ssh h1 {shlex.quote(worker(1))} & {worker(0)}; wait $!" if hosts > 1 else worker(0)
-    command = [sys.executable, str(NETLAB), "2", f"{FAST_MBIT}mbit", "--", "sh", "-ec", both]
+    command = [sys.executable, str(NETLAB), "2", f"{FAST_MBIT // 1000}gbit", "--", "sh", "-ec", both]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise click.ClickException(f"{shlex.join(command)} failed:\n{done.stderr}")

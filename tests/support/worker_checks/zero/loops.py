@@ -26,7 +26,7 @@ ACCUMULATION = 2
 
 def start():
     warnings.simplefilter("ignore")
-    deepspeed.ops.__compatible_ops__.clear()  # They would be compiled.
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be compiled.
     deepspeed.get_accelerator().is_fp16_supported = lambda: True  # Any CPU computes it, if slowly.
     deepspeed.get_accelerator().is_bf16_supported = lambda: True
     deepspeed.utils.logger.setLevel(logging.ERROR)
