@@ -136,6 +136,7 @@ def own_loader(stage):
     config["scheduler"]["params"] |= {"warmup_max_lr": 0.01, "warmup_num_steps": 2}
     net, data = network(), torch.utils.data.TensorDataset(torch.randn(96, 11))
     engine, _, loader, _ = deepspeed.initialize(model=net, config=config, training_data=data)
+    loader.num_local_io_workers = 0  # Each process would import DeepSpeed again.
     for (x,) in loader:
         engine.backward((engine(x := x.to(engine.device)) - x[:, :1]).square().mean())
         engine.step()
