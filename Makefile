@@ -31,6 +31,9 @@ $(READY): pyproject.toml constraints.txt
 	@$(BIN)/python $(UV) $(PINNED) --no-deps --prefix $(CURDIR)/$(VENV)/mpich mpich
 	@# Only the tests of our kernels get Triton, because torch behaves differently if it finds it.
 	@$(BIN)/python $(UV) $(PINNED) --no-deps --target $(VENV)/triton 'triton; sys_platform == "linux"'
+	@# Only its own tests get DeepSpeed, because Accelerate and transformers import it if they find it.
+	@$(BIN)/python $(UV) $(PINNED) --no-deps --compile-bytecode --target $(VENV)/deepspeed \
+	  deepspeed einops hjson msgpack ninja py-cpuinfo
 	@$(BIN)/python $(COMPILE)
 	@touch $(READY)
 
@@ -104,6 +107,8 @@ $(ALL): $(DOCS)
 	@$(BIN)/python $(UV) $(PINNED) --editable '.[dev-all]'
 	@# Install torchvision separately: with a CPU build of torch its import fails, which would break Lightning too.
 	@$(BIN)/python $(PIP) $(PINNED) --no-deps --upgrade --target $(VENV)/vision torchvision
+	@# The oldest DeepSpeed that we serve lies beside the newest.
+	@$(BIN)/python $(UV) --no-deps --upgrade --target $(VENV)/old-deepspeed deepspeed==0.17.1
 	@touch $(ALL)
 
 # The ends of the ranges in pyproject.toml. Each has an environment of its own, without our pins.
