@@ -1,6 +1,7 @@
 """Compare `auto` under DeepSpeed with plain DeepSpeed, one idle machine and the limit.
 
-    python benchmarks/zero.py measure TEXT    # it needs an idle machine, and writes zero.jsonl
+    python benchmarks/zero.py losses TEXT    # it begins zero.jsonl
+    python benchmarks/zero.py times TEXT     # it needs an idle machine
     python benchmarks/zero.py table
 
 TEXT is Tiny Shakespeare. It needs root (`scripts/netlab`), DeepSpeed, transformers and peft.
@@ -14,9 +15,10 @@ import os
 import shlex
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 from huggingface_hub import snapshot_download
@@ -38,6 +40,14 @@ _VARIABLES = (
 )
 
 
+class Place(NamedTuple):
+    """What a line of the results belongs to."""
+
+    job: str
+    turn: int
+    side: str
+
+
 def run(script: list[str], hosts: int, *, rule: str = "", apart: bool = False) -> Any:
     """Return what the script finds, with one worker on each host; `apart`, each trains alone."""
 
@@ -48,7 +58,16 @@ def run(script: list[str], hosts: int, *, rule: str = "", apart: bool = False) -
         return shlex.join(["env", *variables, sys.executable, *script])
 
     both = f"ssh h1 {shlex.quote(worker(1))} & {worker(0)}; wait $!" if hosts > 1 else worker(0)
-    command = [sys.executable, str(NETLAB), "2", f"{FAST_MBIT // 1000}gbit", "--", "sh", "-ec", both]
+    command = [
+        sys.executable,
+        str(NETLAB),
+        "2",
+        f"{FAST_MBIT // 1000}gbit",
+        "--",
+        "sh",
+        "-ec",
+        both,
+    ]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise click.ClickException(f"{shlex.join(command)} failed:\n{done.stderr}")
@@ -69,35 +88,43 @@ def main() -> None:
     """Measure, or print the table."""
 
 
+def side(text: str, results: Path, place: Place, *numbers: int, **options: Any) -> Any:
+    """Run one side with these numbers for the script, and append what it finds to `results`."""
+    files = ["*.json", "*.txt", "*.safetensors"]
+    model = snapshot_download("distilbert/distilgpt2", allow_patterns=files)
+    script = [str(SCRIPT), model, os.path.realpath(text), place.job, *map(str, numbers)]
+    found = place._asdict() | {"mbit": (*numbers, FAST_MBIT)[1]}
+    found |= run(script, 1 if place.side == "alone" else 2, **options)
+    with results.open("a") as file:
+        file.write(f"{json.dumps(found)}\n")
+    click.echo(f"{place.job}, turn {place.turn}, {place.side}: {per_step(found):.2f} s", err=True)
+    return found
+
+
+@main.command()
+@click.argument("text")
+@click.option("--results", default=RESULTS, type=Path)
+def losses(text: str, results: Path) -> None:
+    """Begin the results with plain DeepSpeed's losses on a fast link. No time of these counts."""
+    results.write_text("")
+    for job in JOBS:
+        side(text, results, Place(job, 0, "plain on a fast link"), STEPS)
+
+
 @main.command()
 @click.argument("text")
 @click.option("--turns", default=2)
 @click.option("--results", default=RESULTS, type=Path)
-def measure(text: str, turns: int, results: Path) -> None:
-    """Run all sides in turns. Plain DeepSpeed runs only in the first turn, since it is slow."""
-    files = ["*.json", "*.txt", "*.safetensors"]
-    model = snapshot_download("distilbert/distilgpt2", allow_patterns=files)
-    results.write_text("")
-
-    def side(job: str, turn: int, name: str, hosts: int, *numbers: int, **options: Any) -> Any:
-        script = [str(SCRIPT), model, os.path.realpath(text), job, *map(str, numbers)]
-        found = {"job": job, "turn": turn, "side": name, "mbit": (*numbers, FAST_MBIT)[1]}
-        found |= run(script, hosts, **options)
-        with results.open("a") as file:
-            file.write(f"{json.dumps(found)}\n")
-        click.echo(f"{job}, turn {turn}, {name}: {per_step(found):.2f} s", err=True)
-        return found
-
+def times(text: str, turns: int, results: Path) -> None:
+    """Add all sides in turns. Plain DeepSpeed runs only once, since it is slow."""
+    mbit: dict[str, int] = {}
+    for job, turn in product(JOBS, range(turns)):
+        alone = side(text, results, Place(job, turn, "alone"), SHORT)
+        mbit.setdefault(job, round(8 * alone["trained_bytes"] / per_step(alone) / 1e6))
+        side(text, results, Place(job, turn, "limit"), SHORT, apart=True)
+        side(text, results, Place(job, turn, "auto"), STEPS, mbit[job], 0, rule="auto")
     for job in JOBS:
-        for turn in range(turns):
-            alone = side(job, turn, "alone", 1, SHORT)
-            if not turn:
-                mbit = round(8 * alone["trained_bytes"] / per_step(alone) / 1e6)
-            side(job, turn, "limit", 2, SHORT, apart=True)
-            side(job, turn, "auto", 2, STEPS, mbit, 0, rule="auto")
-            if not turn:
-                side(job, turn, "plain", 2, WARM_UP + 1, mbit, WARM_UP)
-                side(job, turn, "plain on a fast link", 2, STEPS)
+        side(text, results, Place(job, turns - 1, "plain"), WARM_UP + 1, mbit[job], WARM_UP)
 
 
 @main.command()
@@ -106,26 +133,28 @@ def table(results: Path) -> None:
     """Print the table in Markdown. Each ratio is the median of those within a turn."""
     rows = [json.loads(line) for line in results.read_text().splitlines()]
     speeds = "times one idle machine", "of the limit"
-    echo_headings("job", "link, Mbit/s", "side", "step, s", *speeds, "MB sent in a step", "loss")
+    sizes = "MB sent in a step", "peak memory, MB"
+    echo_headings("job", "link, Mbit/s", "side", "step, s", *speeds, *sizes, "loss")
     for job, title in JOBS.items():
         runs = {(row["side"], row["turn"]): row for row in rows if row["job"] == job}
         mbit = f"{runs['auto', 0]['mbit']:,}"
-        for side in ("alone", "limit", "plain", "auto"):
-            own = {turn: per_step(row) for (name, turn), row in runs.items() if name == side}
-            hosts = 1 if side == "alone" else 2
+        for kind in ("alone", "limit", "plain", "auto"):
+            own = {turn: per_step(row) for (name, turn), row in runs.items() if name == kind}
+            hosts = 1 if kind == "alone" else 2
             gains = [hosts * per_step(runs["alone", turn]) / step for turn, step in own.items()]
             shares = [
                 hosts / 2 * per_step(runs["limit", turn]) / step for turn, step in own.items()
             ]
             share = f"{median(shares):.2f}"
-            if side == "auto":
+            if kind == "auto":
                 share += f" ({min(shares):.2f} to {max(shares):.2f})"
             plain = runs["plain on a fast link", 0]["loss"]
-            losses = [runs["auto", turn]["loss"] for turn in own if side == "auto"]
-            loss = ", ".join(f"{one:.4f} ({one / plain - 1:+.2%})" for one in losses)
-            cells = f"{median(own.values()):.2f}", f"{median(gains):.2f}", share
-            sent = f"{per_step(runs[side, 0], 'bytes') / 1e6:,.1f}"
-            echo_row(title, mbit, side, *cells, sent, f"{plain:.4f}" if side == "plain" else loss)
+            ours = [runs["auto", turn]["loss"] for turn in own if kind == "auto"]
+            loss = ", ".join(f"{one:.4f} ({one / plain - 1:+.2%})" for one in ours)
+            cells = [f"{median(own.values()):.2f}", f"{median(gains):.2f}", share]
+            last = runs[kind, max(own)]
+            cells += f"{per_step(last, 'bytes') / 1e6:,.1f}", f"{last['peak_bytes'] / 1e6:,.0f}"
+            echo_row(title, mbit, kind, *cells, f"{plain:.4f}" if kind == "plain" else loss)
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import logging
 import re
+import resource
 import socket
 import subprocess
 import sys
@@ -63,7 +64,7 @@ def slow_down(mbit: float) -> None:
 
 
 def main(folder: str, text: str, job: str, steps: str, mbit: str = "", fast: str = "") -> None:
-    """Train, and print the time and the bytes after each step, and the loss on other rows."""
+    """Train, and print the times and bytes of the steps, the memory, and a validation loss."""
     deepspeed.ops.__compatible_ops__.clear()  # Its shared memory would join the emulated hosts.
     deepspeed.utils.logger.setLevel(logging.ERROR)
     deepspeed.init_distributed("gloo")
@@ -85,6 +86,7 @@ def main(folder: str, text: str, job: str, steps: str, mbit: str = "", fast: str
             engine.step()
         found["times"].append(time.time())
         found["bytes"].append(psutil.net_io_counters(pernic=True)["eth0"].bytes_sent)
+    found["peak_bytes"] = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     if int(steps) > TIMED_STEPS:
         engine.eval()
         with torch.no_grad():

@@ -50,18 +50,27 @@ def run(cli, hosts, rule, cases, *, program="loops.py", version="newest", code=0
     return (None if code else torch.load(result)), said
 
 
-def distances(ours, plain):
+def largest(ours, plain):
+    return float((ours - plain).abs().max())
+
+
+def relative(ours, plain):
+    """For rounded steps, whose errors only count beside the `change` that the training makes."""
+    return float((ours - plain).double().norm() / (plain.double().norm() + 1e-30))
+
+
+def distances(ours, plain, distance):
     return {
-        f"{case}: {key}": float((ours[case][key] - value).abs().max())
+        f"{case}: {key}": distance(ours[case][key], value)
         for case, found in plain.items()
         for key, value in found.items()
     }
 
 
-def compare(cli, hosts, cases, *, within=1e-6, rule=EXACT, **options):
+def compare(cli, hosts, cases, *, within=1e-6, distance=largest, rule=EXACT, **options):
     plain, _ = run(cli, hosts, None, cases, **options)
     ours, said = run(cli, hosts, rule, cases, **options)
-    apart = distances(ours, plain)
+    apart = distances(ours, plain, distance)
     sys.stdout.write(f"at most {max(apart.values()):.1e} apart\n")
     assert {name: value for name, value in apart.items() if not value <= within} == {}
     return said
@@ -89,6 +98,7 @@ def test_habits_mean_what_they_mean_under_plain_deepspeed(cli, hosts, version):
         *("train,stage=3,init", "train,stage=3,init,offload,parameters,frozen"),
         *stages("reads"),
         *stages("reads,offload", "23"),
+        *("reads,stage=2,resumed", "reads,stage=3,sets", "reads,stage=3,sets,offload", "pads"),
         *stages("own_loader", "03"),
         *("writes", "teacher", *stages("is_freed", "023")),
     ]
@@ -106,15 +116,19 @@ def test_half_precisions_and_an_overflow_on_one_host(cli, version):
         *stages("train,dtype=bf16,wide", "123"),
         *stages("train,dtype=bf16,offload", "23"),
     ]
-    compare(cli, "aabb", cases, within=0.02, version=version)
+    compare(cli, "aabb", cases, within=0.1, distance=relative, version=version)
 
 
 @slow
-def test_rounded_gradients_keep_the_hosts_equal_and_still_overflow(cli):
-    cases = [*stages("train"), *stages("train,dtype=fp16,overflow,offload", "23")]
-    compare(
-        cli, "aabb", [*cases, "train,stage=2,dtype=fp16,overflow"], within=0.05, rule="qsgd:bits=8"
-    )
+@pytest.mark.parametrize("version", VERSIONS)
+def test_rounded_gradients_keep_the_hosts_equal_and_skip_only_the_overflow(cli, version):
+    """The rounding spreads a NaN to the padding and to unused parameters."""
+    cases = [
+        *stages("train"),
+        *stages("train,dtype=fp16,overflow,unused"),
+        *stages("train,dtype=fp16,overflow,unused,offload", "23"),
+    ]
+    compare(cli, "aabb", cases, within=0.05, distance=relative, rule="qsgd:bits=8", version=version)
 
 
 @slow
@@ -153,7 +167,9 @@ def test_a_checkpoint_is_that_of_one_host(cli, hosts, version):
     resumed = each(hosts, EXACT, "steps=4,load=one{}")
     for stage in range(4):
         assert torch.equal(alone[stage]["weights"], saved[stage]["weights"])
-        assert (resumed[stage]["weights"] - straight[stage]["weights"]).abs().max() <= 1e-6
+        apart = largest(resumed[stage]["weights"], straight[stage]["weights"])
+        sys.stdout.write(f"{apart:.1e} apart\n")
+        assert apart <= 1e-6
         writers = (cli.folder / f"two{stage}/writers").read_text()
         assert writers == (cli.folder / f"one{stage}/writers").read_text() + "-" * len(one)
     if version == "newest":
@@ -178,6 +194,7 @@ def test_a_checkpoint_of_all_workers_gets_a_line(cli):
     for n in "23":
         _, said = run(cli, "ab", "auto", [f"resumes,stage={n},steps=2,load=all{n}"], code=1)
         assert re.match("the checkpoint has 2 partitions, .* has 1, .*without", one_error(said))
+    compare(cli, "ab", ["evaluates,stage=2,load=all2"], rule="auto")
 
 
 @slow
@@ -208,9 +225,21 @@ def test_unequal_hosts_only_train_without_zero(cli):
 
 
 @slow
+@has_old
+def test_unequal_hosts_save_all_master_weights_of_stage_0(cli):
+    """DeepSpeed 0.17 partitions them under bf16, and we leave that to all workers."""
+    case = "resumes,stage=0,dtype=bf16,steps={}"
+    cases = [case.format("2,save=two"), case.format("4,load=two"), case.format(4)]
+    _, resumed, straight = run(cli, "aab", EXACT, cases, version="0.17")[0].values()
+    assert (cli.folder / "two/writers").read_text() == "www"
+    assert torch.equal(resumed["weights"], straight["weights"])
+
+
+@slow
 @pytest.mark.parametrize("rule", ["auto", "trickle", "bsp"])
 def test_a_script_that_does_not_train_works_under_every_rule(cli, rule):
-    assert "arignote" not in compare(cli, "ab", stages("evaluates", "023"), rule=rule)
+    cases = [*stages("evaluates", "023"), "evaluates,stage=3,unserved"]
+    assert "arignote" not in compare(cli, "ab", cases, rule=rule)
 
 
 @slow

@@ -25,6 +25,7 @@ _PARTITIONS = "runtime.zero.partition_parameters"
 _STAGE_2 = "runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer"
 _STAGE_3 = "runtime.zero.stage3:DeepSpeedZeroOptimizer_Stage3"
 _EPILOGUE = "overlapping_partition_gradients_reduce_epilogue"
+_SUMS_OF_STAGE_3 = "_DeepSpeedZeroOptimizer_Stage3__param_id_to_grad_partition"
 _NAMES = {
     "engine": [f"{_ENGINE}.__init__"],
     "training": [
@@ -43,6 +44,7 @@ _NAMES = {
     "end of backward": [f"{_STAGE_2}.{_EPILOGUE}", f"{_STAGE_3}.{_EPILOGUE}"],
     "step of stage 2": [f"{_STAGE_2}.step"],
     "start of stage 3's step": [f"{_STAGE_3}._pre_step"],
+    "verdict on an overflow": [f"{_STAGE_2}._update_scale", f"{_STAGE_3}._update_scale"],
     "reading of a gradient": [f"{_STAGE_3}.get_fp32_grad_for_param"],
     "loading of the module": [f"{_ENGINE}.load_module_state_dict"],
     "loading of the partitions": [f"{_ENGINE}._load_zero_checkpoint"],
@@ -52,7 +54,7 @@ _NAMES = {
 _READ = {
     _STAGE_2: "cpu_offload single_partition_of_fp32_groups params_in_partition",
     _STAGE_3: "offload_optimizer fp32_partitioned_groups_flat fp16_groups inf_or_nan_tracker "
-    "reduce_and_partition_stream",
+    f"reduce_and_partition_stream grad_position {_SUMS_OF_STAGE_3}",
 }
 """What `Partitions` reads of each optimizer, beside `averaged_gradients`."""
 _WITH_WHOLE_GRADIENTS = ("BF16_Optimizer", "FP16_Optimizer", "FP16_UnfusedOptimizer")
@@ -165,14 +167,17 @@ def group_of(parameter: Any) -> Any:
 
 
 def stored_part(parameter: Any) -> torch.Tensor:
-    """Return what this worker keeps of a parameter between its uses."""
+    """Return what this worker keeps of a parameter, without the padding, which may be anything."""
     part: torch.Tensor = getattr(parameter, "ds_tensor", parameter).detach()
-    return part
+    if (group := group_of(parameter)) is None:
+        return part
+    return part[: max(parameter.ds_numel - group.rank() * len(part), 0)]
 
 
-def save_nothing(engine: Any) -> None:
-    """Let this worker take part in `save_checkpoint`, but write no file."""
-    engine.save_non_zero_checkpoint = engine.save_zero_checkpoint = False
+def save_no_copies(engine: Any, *, has_own_partition: bool) -> None:
+    """Let this worker take part in `save_checkpoint`, but write nothing that another one has."""
+    engine.save_non_zero_checkpoint = False
+    engine.save_zero_checkpoint &= has_own_partition
 
 
 def unknown_optimizer(engine: Any, group: Any) -> str:
@@ -180,6 +185,8 @@ def unknown_optimizer(engine: Any, group: Any) -> str:
     optimizer, name = engine.optimizer, type(engine.optimizer).__name__
     if optimizer is engine.basic_optimizer or name in _WITH_WHOLE_GRADIENTS:
         return ""
+    if getattr(optimizer, "torch_autocast_gradscaler", None):
+        return "torch_autocast in fp16"  # ZeRO does not learn of the overflows that this finds.
     for target, attributes in _READ.items():
         if type(optimizer) is _get(target) and optimizer.dp_process_group is group:
             needed = ("averaged_gradients", *attributes.split())
@@ -242,6 +249,26 @@ class Partitions:
             zero.local_overflow = overflows
         elif zero.dtype == torch.float16:
             zero.inf_or_nan_tracker = overflows.view(zero.inf_or_nan_tracker.shape)
+
+    def divide_norms(self) -> None:
+        """Note a norm for each parameter, since stage 3 replaces it if the script sets a gradient.
+
+        Only a script that reads its gradients gets here, and DeepSpeed lets that one wait too.
+        """
+        if self._is_3 and self.is_offloaded:
+            _get("accelerator:get_accelerator")().synchronize()
+            flats = self.gradients()
+            self._zero.norm_for_param_grads = {
+                number: flats[group][0].narrow(0, start, length).double().norm()
+                for number, (group, start, length) in self._zero.grad_position.items()
+            }
+
+    def clear(self) -> None:
+        """Zero the gradients that outlast a step, where the next one may not overwrite them all."""
+        sums = getattr(self._zero, _SUMS_OF_STAGE_3).values() if self._is_3 else ()
+        offloaded = (flat for (flat,) in self.gradients()) if self.is_offloaded else ()
+        for tensor in (*sums, *offloaded):
+            tensor.zero_()
 
     def release(self) -> None:
         """Stage 3 looks for an overflow on a stream of its own, which must follow our work."""

@@ -112,7 +112,8 @@ REASONS: dict[str, dict[str, str]] = {
         "DeepSpeedEngine": "__init__ backward step _configure_distributed_model "
         "_reduce_non_expert_gradients load_module_state_dict _load_zero_checkpoint",
         "PipelineEngine": "train_batch",
-        "DeepSpeedZeroOptimizer*": "step _pre_step *_reduce_epilogue get_fp32_grad_for_param",
+        "DeepSpeedZeroOptimizer*": "step _pre_step _update_scale *_reduce_epilogue "
+        "get_fp32_grad_for_param",
         "Init": "__init__",
         "GatheredParameters": "__init__ __exit__",
         "deepspeed": "broadcast _get_sequence_data_parallel_*",

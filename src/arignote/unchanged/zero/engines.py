@@ -60,7 +60,8 @@ def build(original: Callable[..., None], engine: Any, /, *arguments: Any, **opti
     is_served = obstacle is None and hosts.are_several()
     if is_served:
         _prepare(has_zero=given["config_class"].zero_enabled)
-    with _built(is_within=is_served and hosts.grid().peers is not None):
+    is_within = is_served and hosts.grid().peers is not None
+    with _built(is_within=is_within):
         original(engine, *arguments, **options)
     if not is_served:
         return
@@ -69,7 +70,8 @@ def build(original: Callable[..., None], engine: Any, /, *arguments: Any, **opti
     # Without our launcher, a host may have no other way to get the files.
     keeps_own_files = engine.use_node_local_storage() and not has_our_launcher()
     if 0 not in hosts.grid().own and not keeps_own_files:
-        deepspeed.save_nothing(engine)
+        # On unequal hosts, stage 0 may partition its master weights over all workers.
+        deepspeed.save_no_copies(engine, has_own_partition=not is_within)
 
 
 def train(original: Callable[..., Any], engine: Any, /, *arguments: Any, **options: Any) -> Any:
@@ -136,6 +138,7 @@ def _install() -> None:
     deepspeed.replace("end of backward", functools.partial(_after, Mean.after_backward))
     deepspeed.replace("step of stage 2", functools.partial(_before, Mean.before_step))
     deepspeed.replace("start of stage 3's step", functools.partial(_after, Mean.before_step))
+    deepspeed.replace("verdict on an overflow", functools.partial(_after, Mean.after_verdict))
     deepspeed.replace("reading of a gradient", functools.partial(_before, Mean.before_reading))
     deepspeed.replace("loading of the module", _load_module)
     deepspeed.replace("loading of the partitions", _load_partitions)
@@ -184,14 +187,19 @@ def _load_module(
 
 def _load_partitions(original: Callable[..., Any], engine: Any, *more: Any, **named: Any) -> Any:
     _check_size(engine, engine.loaded_checkpoint_dp_world_size)
-    return original(engine, *more, **named)
+    result = original(engine, *more, **named)
+    if engine.optimizer in _means:
+        # The loading has given each parameter new methods.
+        deepspeed.before_reading(engine.module, _means[engine].before_reading)
+    return result
 
 
 def _check_size(engine: Any, saved: int | None) -> None:
     own = engine.seq_dp_world_size
-    if engine in _means and saved not in (None, own) and not engine.load_universal_checkpoint():
+    is_within = hosts.is_of_host(engine.seq_data_parallel_group)
+    if is_within and saved not in (None, own) and not engine.load_universal_checkpoint():
         stop(
             f"the checkpoint has {saved} partitions, but under {rule_option()} ZeRO has {own}, one "
-            f"for each worker of a host: resume it on {saved} workers without {rule_option()}, or "
+            f"for each worker of a host: load it on {saved} workers without {rule_option()}, or "
             "convert it with DeepSpeed's ds_to_universal.py, and set checkpoint.load_universal"
         )

@@ -55,7 +55,7 @@ class Mean:
     def before_reading(self) -> None:
         """The script asks for a whole gradient, which is the mean of all workers; collective."""
         if not self._was_read:
-            self._of_partitions()
+            self._of_partitions().divide_norms()
             self._was_read, self._is_ready = True, self._engine.is_gradient_accumulation_boundary()
 
     def before_step(self) -> None:
@@ -65,6 +65,15 @@ class Mean:
         self.after_backward()
         self._count_step()
 
+    def after_verdict(self) -> None:
+        """The optimizer has decided whether it skips this step.
+
+        The rounding spreads a NaN over its block, which may include padding and unused parameters.
+        Nothing overwrites those, so they would let every later step overflow.
+        """
+        if self._engine.optimizer.overflow:
+            deepspeed.Partitions(self._engine.optimizer).clear()
+
     def of_whole(self, gradients: Sequence[Any]) -> None:
         """Take the place of DeepSpeed's all-reduce, as under stage 0; collective."""
         if not all(isinstance(gradient, Tensor) for gradient in gradients):
@@ -72,13 +81,14 @@ class Mean:
         self._average([gradients], self._engine.communication_data_type)
         self._count_step()
 
-    def _of_partitions(self) -> None:
+    def _of_partitions(self) -> deepspeed.Partitions:
         partitions = deepspeed.Partitions(self._engine.optimizer)
         if any(groups := partitions.gradients()):
             least = next(group for group in groups if group)[0].dtype
             if norms := self._average(groups, least, measures=partitions.is_offloaded):
                 partitions.set_norms(norms)
             partitions.release()
+        return partitions
 
     def _average(
         self, groups: Sequence[Sequence[Tensor]], least: torch.dtype, *, measures: bool = False

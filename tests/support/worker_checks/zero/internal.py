@@ -133,6 +133,7 @@ REFUSED = {
         network(), config_for(2, compute_grad_norm=False) | {"gradient_clipping": 0}
     ),
     "setting data_efficiency": with_settings(data_efficiency={"enabled": True}),
+    "torch_autocast in fp16": with_settings(torch_autocast={"enabled": True, "dtype": "float16"}),
     "zero.Init with a group": own_group,
     "sparse gradients": sparse,
     "0.16.9, which is older than 0.17": other_version("0.16.9"),

@@ -18,7 +18,7 @@ import deepspeed
 import torch
 import torch.distributed as dist
 from deepspeed.runtime.zero import GatheredParameters, Init
-from deepspeed.utils import safe_get_full_grad
+from deepspeed.utils import safe_get_full_grad, safe_set_full_grad
 from torch import nn
 
 ACCUMULATION = 2
@@ -99,31 +99,57 @@ def run_steps(engine, steps, *, overflow=False, after_backward=lambda: None):
 
 
 def train(
-    stage, steps=4, width=37, init=False, frozen=False, adam=False, overflow=False, **options
+    stage, steps=4, init=False, frozen=False, unused=False, adam=False, overflow=False, **options
 ):
     """Each worker begins with weights of its own."""
     torch.manual_seed(dist.get_rank())
     config = config_for(stage, **options)
     with Init(config_dict_or_path=config) if init else nullcontext():
-        net = network(width)
+        net = network()
     net[: 2 * frozen].requires_grad_(False)
+    if unused:
+        net[2].unused = nn.Parameter(torch.ones(7))
     engine = engine_for(net, config, adam=adam)
+    first = weights_of(net)
     norms = run_steps(engine, steps, overflow=overflow)
-    assert engine.skipped_steps == overflow
+    assert engine.skipped_steps == overflow, f"{engine.skipped_steps} steps were skipped"
     counts = [engine.train_batch_size(), engine.global_samples, engine.dp_world_size]
-    return {"weights": weights_of(net), "norms": norms / 10, "counts": torch.tensor(counts)}
+    found = {"weights": (last := weights_of(net)), "change": last - first, "norms": norms / 10}
+    return found | {"counts": torch.tensor(counts)}
 
 
-def reads(stage, **options):
-    """The script reads its gradients before the step."""
+def pads():
+    """DeepSpeed 0.17 does not initialize the padding of a partition, so it may hold anything."""
+    torch.manual_seed(0)
+    net = network()
+    net[0].requires_grad_(False)
+    engine = engine_for(net, config_for(3))
+    for one in net[0].parameters():
+        length = len(one.ds_tensor)
+        one.ds_tensor[one.ds_numel - one.ds_process_group.rank() * length :] = dist.get_rank()
+    run_steps(engine, 3)
+    return {"weights": weights_of(net)}
+
+
+def reads(stage, resumed=False, sets=False, **options):
+    """The script reads its gradients before the step, and may replace some."""
     torch.manual_seed(0)
     engine, read = engine_for(net := network(), config_for(stage, **options)), []
+    if resumed:
+        run_steps(engine, 1)
+        engine.save_checkpoint("read")
+        engine = engine_for(net := network(), config_for(stage, **options))
+        engine.load_checkpoint("read")
 
     def note():
         read.extend(safe_get_full_grad(one).cpu().flatten().clone() for one in net.parameters())
+        for one in (net[0].weight, net[2].bias) * sets:
+            # Stage 3 expects a gradient with the padding of its partitions.
+            half = safe_get_full_grad(one) / 2
+            safe_set_full_grad(one, nn.functional.pad(half.flatten(), (0, 8)))
 
-    run_steps(engine, 2, after_backward=note)
-    return {"weights": weights_of(net), "gradients": torch.cat(read) / 10}
+    norms = run_steps(engine, 2, after_backward=note)
+    return {"weights": weights_of(net), "gradients": torch.cat(read) / 10, "norms": norms / 10}
 
 
 def own_loader(stage):
@@ -198,13 +224,16 @@ def resumes(stage, steps, load="", save="", **options):
     return found
 
 
-def evaluates(stage, **options):
+def evaluates(stage, unserved=False, load="", **options):
     """The configuration names an optimizer, but nothing trains."""
     torch.manual_seed(dist.get_rank())
     config = config_for(stage, **options) | {"optimizer": {"type": "SGD", "params": {"lr": 1}}}
     with Init(config_dict_or_path=config, enabled=stage == 3):
         net = network()
+    config |= {"data_efficiency": {"enabled": True}} if unserved else {}
     engine = deepspeed.initialize(model=net, config=config)[0]
+    if load:
+        assert engine.load_checkpoint(load, load_module_only=True)[0]
     with torch.no_grad():
         return {"result": engine(torch.ones(4, 11, device=engine.device)).cpu()}
 
