@@ -12,6 +12,7 @@ import sys
 import warnings
 import weakref
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import deepspeed
@@ -31,6 +32,16 @@ def start():
     deepspeed.get_accelerator().is_bf16_supported = lambda: True
     deepspeed.utils.logger.setLevel(logging.ERROR)
     deepspeed.init_distributed("nccl" if torch.cuda.is_available() else "gloo")
+    if not torch.cuda.is_available():
+        # DeepSpeed 0.17 waits only for the last of several gathers, but gloo may reorder them.
+        for name in ("all_gather", "all_gather_into_tensor"):
+            setattr(deepspeed.comm, name, partial(completed, getattr(deepspeed.comm, name)))
+
+
+def completed(collective, *arguments, **options):
+    if (work := collective(*arguments, **options)) is not None:
+        work.wait()
+    return work
 
 
 def network(width=37):
