@@ -196,7 +196,8 @@ def test_the_deepspeed_of_trl_waits_for_its_streams(lab, is_direct):
     lab.project.mkdir(exist_ok=True)
     shutil.copy(SUPPORT.parent / "worker_checks/zero/loops.py", lab.project)
     late = "env PYTORCH_STAND_IN_DELAY_MS=0.2 deepspeed --no_local_rank loops.py"
-    then = f"note plain ${{OURS% --rule auto}} {late} plain {' '.join(cases)}"
+    without_rule = "${OURS% --hosts *} --hosts localhost:2,b:2"
+    then = f"note plain {without_rule} {late} plain {' '.join(cases)}"
     command = f"--rule qsgd:bits=32 {late} ours {' '.join(cases)}"
     run(lab, "trl", command, gpus=2, is_direct=is_direct, then=then, has_probe=False)
     lab.log("plain", 0)
