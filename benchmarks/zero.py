@@ -1,7 +1,8 @@
 """Compare `auto` under DeepSpeed with plain DeepSpeed, one idle machine and the limit.
 
-    python benchmarks/zero.py losses TEXT    # it begins zero.jsonl
-    python benchmarks/zero.py times TEXT     # it needs an idle machine
+    python benchmarks/zero.py losses TEXT        # it begins zero.jsonl
+    python benchmarks/zero.py times TEXT         # it needs an idle machine
+    python benchmarks/zero.py plain TEXT full    # and then the same for lora
     python benchmarks/zero.py table
 
 TEXT is Tiny Shakespeare. It needs root (`scripts/netlab`), DeepSpeed, transformers and peft.
@@ -116,15 +117,24 @@ def losses(text: str, results: Path) -> None:
 @click.option("--turns", default=2)
 @click.option("--results", default=RESULTS, type=Path)
 def times(text: str, turns: int, results: Path) -> None:
-    """Add all sides in turns. Plain DeepSpeed runs only once, since it is slow."""
+    """Add one machine, the limit and `auto`, in turns."""
     mbit: dict[str, int] = {}
     for job, turn in product(JOBS, range(turns)):
         alone = side(text, results, Place(job, turn, "alone"), SHORT)
         mbit.setdefault(job, round(8 * alone["trained_bytes"] / per_step(alone) / 1e6))
         side(text, results, Place(job, turn, "limit"), SHORT, apart=True)
         side(text, results, Place(job, turn, "auto"), STEPS, mbit[job], 0, rule="auto")
-    for job in JOBS:
-        side(text, results, Place(job, turns - 1, "plain"), WARM_UP + 1, mbit[job], WARM_UP)
+
+
+@main.command("plain")
+@click.argument("text")
+@click.argument("job", type=click.Choice(list(JOBS)))
+@click.option("--results", default=RESULTS, type=Path)
+def plain_step(text: str, job: str, results: Path) -> None:
+    """Add one step of plain DeepSpeed on the link of the last turn. With LoRA it takes minutes."""
+    rows = map(json.loads, results.read_text().splitlines())
+    *_, last = (row for row in rows if (row["job"], row["side"]) == (job, "auto"))
+    side(text, results, Place(job, last["turn"], "plain"), WARM_UP + 1, last["mbit"], WARM_UP)
 
 
 @main.command()
