@@ -4,11 +4,13 @@
     (run.py)        (channel.py)                       (host/)
 
 1. `hosts.py` logs in, and starts one agent on each host, also on the launcher's own.
-2. `folders.py` lets `files/` copy the user's folders, and `sync/` keep the copies alike.
+2. `folders.py` lets `files/` copy the working folder and the paths that `outside/` chooses, and
+   `sync/` keep the copies alike.
 3. `tunnels.py` finds out whether the workers connect directly, and otherwise opens ssh tunnels.
 4. `start.py` starts torchrun on each host. In the workers, `arignote.unchanged` takes over.
    `attempt.py` supervises them, with `output.py`, `marks.py` and `keyboard.py`.
-5. After a failure, `cause.py` finds the first cause, and `run.py` may start the workers again.
+5. After a failure, `cause.py` finds the first cause, and `advice.py` what a host has lacked.
+   `run.py` may start the workers again.
 
 `protocol/` lists all requests between these processes, and `rpc/` carries them. In this package, a
 *connection* leads to an agent, and a *link* is the network between two hosts.

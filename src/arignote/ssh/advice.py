@@ -11,13 +11,12 @@ from pathlib import Path
 from arignote.base.errors import ArignoteError, shorten
 from arignote.launch.variables import is_secret, names_secret
 from arignote.ssh.cause import Failure
-from arignote.ssh.console import size_text
+from arignote.ssh.console import size_text, with_tilde
 from arignote.ssh.differences import Differences, measure_path
 from arignote.ssh.disk import hub_cache
 from arignote.ssh.disk.amount import Amount
 from arignote.ssh.files import missing
 from arignote.ssh.files.outside_roots import COUNT_SECONDS
-from arignote.ssh.files.path_names import with_tilde
 from arignote.ssh.folders import Folders
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job

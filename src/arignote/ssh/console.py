@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from arignote.base.wording import ALONE, TWO_ROWS
 from arignote.ssh.log_dedup import Repeats, continues
@@ -292,6 +293,12 @@ def size_text(size: int) -> str:
     if size < 1e3:
         return f"{size} B"
     return f"{size / 1e6:,.1f} MB" if size >= 1e5 else f"{size / 1e3:.1f} kB"
+
+
+def with_tilde(path: Path) -> str:
+    """Return a path of the user's host for a message."""
+    is_at_home = Path.home() in path.parents and Path.home() != Path(os.sep)
+    return f"~/{path.relative_to(Path.home())}" if is_at_home else str(path)
 
 
 def _last_state(line: bytes) -> bytes:

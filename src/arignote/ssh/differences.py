@@ -12,11 +12,12 @@ from pathlib import Path
 
 from arignote.base.errors import shorten
 from arignote.ssh.connection import Event
+from arignote.ssh.console import with_tilde
 from arignote.ssh.disk import hub_cache, privacy
 from arignote.ssh.files import missing, shards
 from arignote.ssh.files.argument_paths import is_folder, real_path
 from arignote.ssh.files.outside_roots import Measured, measure, one_root
-from arignote.ssh.files.path_names import PathNames, with_tilde
+from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.files.unshared import HERE, MissingPath, Unshared, Use
 from arignote.ssh.host.command import is_shell_script
 from arignote.ssh.hosts import Hosts

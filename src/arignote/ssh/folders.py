@@ -21,14 +21,14 @@ from arignote.ssh.disk.old_placeholders import repair
 from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.tree import Scan, Tree
 from arignote.ssh.files import missing, refusals, shards
-from arignote.ssh.files.host_paths import HostPaths
 from arignote.ssh.files.hub_copies import HubCopies
 from arignote.ssh.files.mirror_set import MirrorSet
-from arignote.ssh.files.outside_paths import OutsidePaths
 from arignote.ssh.files.run_notes import Noted, RunNote
 from arignote.ssh.files.trainer_saves import TrainerSaves
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
+from arignote.ssh.outside.choice import OutsidePaths
+from arignote.ssh.outside.host_paths import HostPaths
 from arignote.ssh.sync.interrupted import InterruptedRuns
 from arignote.ssh.sync.recovery import recover, recover_all
 from arignote.ssh.sync.sessions import Sessions

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from arignote.ssh.files.path_names import with_tilde
+from arignote.ssh.console import with_tilde
 
 
 class Remedy(NamedTuple):

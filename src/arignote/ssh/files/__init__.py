@@ -4,9 +4,6 @@ Such a host works in a *mirror*, which is a folder in our cache. Both sides list
 `mirror_set.py` and `mirror.py` find what differs. rsync or tar only carries the bytes. From then
 on, `ssh/sync/` keeps the copies alike.
 
-`named_paths.py` finds the paths outside that folder which arguments and links name, and
-`outside_paths.py` chooses: a host uses its own (`own_paths.py`), or gets mirrors
-(`outside_mirrors.py`, `new_paths.py`). `host_paths.py` then rewrites them. `hub_copies.py`
-sends models and data sets from the Hugging Face cache. `run_notes.py` remembers a run's mirrors
-until their files have come back.
+`hub_copies.py` sends models and data sets from the Hugging Face cache. `run_notes.py` remembers a
+run's mirrors until their files have come back.
 """

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -56,9 +55,3 @@ def _is_mirror(folder: Path) -> bool:
 
 def _moved(path: Path, pairs: list[tuple[Path, Path]]) -> list[str]:
     return [str(to / path.relative_to(here)) for to, here in pairs if path.is_relative_to(here)]
-
-
-def with_tilde(path: Path) -> str:
-    """Return a path of the user's host for a message."""
-    is_at_home = Path.home() in path.parents and Path.home() != Path(os.sep)
-    return f"~/{path.relative_to(Path.home())}" if is_at_home else str(path)

@@ -1,4 +1,4 @@
-"""An agent's answers about paths outside the working folder; see `files/outside_paths.py`."""
+"""An agent's answers about paths outside the working folder; see `outside/choice.py`."""
 
 from __future__ import annotations
 

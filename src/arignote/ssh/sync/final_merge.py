@@ -19,12 +19,11 @@ from enum import Enum
 from pathlib import Path
 
 from arignote.base.errors import quantity, shorten
-from arignote.ssh.console import Console
+from arignote.ssh.console import Console, with_tilde
 from arignote.ssh.disk.changes import HOME, START, Change, Problem, Why
 from arignote.ssh.disk.listing import Type, is_log, is_of_each_host, is_plain, stays_inside
 from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.files import shards
-from arignote.ssh.files.path_names import with_tilde
 from arignote.ssh.files.refusals import rsync_command
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.sync.session import Session

@@ -18,6 +18,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 
 from arignote.base.errors import quantity
+from arignote.ssh.console import with_tilde
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.changes import HOME, Change
 from arignote.ssh.disk.listing import (
@@ -30,7 +31,6 @@ from arignote.ssh.disk.listing import (
 )
 from arignote.ssh.disk.original import Original
 from arignote.ssh.files.outside_roots import OutsideScan, measure
-from arignote.ssh.files.path_names import with_tilde
 from arignote.ssh.sync.broker import Broker
 from arignote.ssh.sync.notices import Notices
 from arignote.ssh.worker.protocol import Access

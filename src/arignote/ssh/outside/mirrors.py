@@ -11,11 +11,11 @@ from arignote.ssh.console import Console
 from arignote.ssh.disk.listing import changed, is_log
 from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.tree import Tree, unpacked
-from arignote.ssh.files import new_paths
 from arignote.ssh.files.argument_paths import is_folder
 from arignote.ssh.files.mirror_set import NEW, MirrorSet, name_for
 from arignote.ssh.files.outside_roots import Measured, OutsideRoot, measure
 from arignote.ssh.hosts import Hosts
+from arignote.ssh.outside import new_paths
 from arignote.ssh.sync.recovery import recover_all
 
 

@@ -8,11 +8,11 @@ from typing import Any
 
 from arignote.ssh.disk.privacy import why_never
 from arignote.ssh.files.argument_paths import Named, is_folder, paths_in, rewritten
-from arignote.ssh.files.outside_paths import OutsidePaths
 from arignote.ssh.files.outside_roots import OutsideRoot
 from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import moved
+from arignote.ssh.outside.choice import OutsidePaths
 from arignote.ssh.worker.protocol import WORKING
 
 

@@ -6,13 +6,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from arignote.base.errors import shorten
-from arignote.ssh.console import Console
+from arignote.ssh.console import Console, with_tilde
 from arignote.ssh.disk import privacy
 from arignote.ssh.files import missing
 from arignote.ssh.files.outside_roots import OutsideRoot
-from arignote.ssh.files.own_paths import Compared
-from arignote.ssh.files.path_names import with_tilde
 from arignote.ssh.hosts import Hosts
+from arignote.ssh.outside.own_paths import Compared
 from arignote.ssh.remedy import Remedy
 
 

@@ -7,10 +7,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from arignote.ssh.console import with_tilde
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.listing import is_log, parent_of
 from arignote.ssh.files.argument_paths import paths_in, real_path
-from arignote.ssh.files.path_names import with_tilde
 
 
 class Spelling(NamedTuple):

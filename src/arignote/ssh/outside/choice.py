@@ -15,29 +15,29 @@ from pathlib import Path
 
 from arignote.base.errors import UserError
 from arignote.ssh.connection import AgentConnection, LostHostError
-from arignote.ssh.console import Console
+from arignote.ssh.console import Console, with_tilde
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.listing import parent_of
-from arignote.ssh.files import new_paths, refusals
+from arignote.ssh.files import refusals
 from arignote.ssh.files.argument_paths import (
     is_folder,
     speaks_of_output,
 )
 from arignote.ssh.files.fingerprint import has_files
-from arignote.ssh.files.named_paths import NamedPaths
-from arignote.ssh.files.outside_mirrors import OutsideMirrors
-from arignote.ssh.files.outside_remarks import OutsideRemarks
 from arignote.ssh.files.outside_roots import (
     Measured,
     OutsideRoot,
     roots_for,
     roots_for_new,
 )
-from arignote.ssh.files.own_paths import OwnPaths
-from arignote.ssh.files.path_names import with_tilde
 from arignote.ssh.host import command
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
+from arignote.ssh.outside import new_paths
+from arignote.ssh.outside.mirrors import OutsideMirrors
+from arignote.ssh.outside.named_paths import NamedPaths
+from arignote.ssh.outside.own_paths import OwnPaths
+from arignote.ssh.outside.remarks import OutsideRemarks
 
 
 class OutsidePaths:
