@@ -30,6 +30,7 @@ KNOW_THE_WORD = {
     *("ssh/checks.py", "ssh/facts.py", "ssh/protocol/agent.py", "ssh/host/environment.py"),
     *("ssh/python/triton_module.py", "ssh/worker/outside_uses.py"),
     "unchanged/frameworks/ultralytics.py",  # it only has DDP on such devices
+    "base/internals/deepspeed.py",  # what the option --include of its command sets
     "unchanged/precompile.py",  # the name in torch's version.py
     "unchanged/frameworks/accelerate.py",  # the name in torch's version.py
     "compat/torch_backend/__init__.py",  # runs inside `import torch`, so it imports nothing else

@@ -247,7 +247,7 @@ def test_a_rename_is_kept_until_every_host_has_reported(monkeypatch):
     now = [1000.0]
     monkeypatch.setattr(broker, "time", SimpleNamespace(time=lambda: now[0]))
     home = Mock(lock=threading.RLock(), version_at=Change)
-    record = broker.Broker(home, [0, 1, 2])
+    record = broker.Broker(home, [0, 1, 2], Mock(), lambda _: False, 1e9)
 
     def report(disk, *, changes=(), moves=()):
         now[0] += 100

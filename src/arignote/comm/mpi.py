@@ -188,7 +188,7 @@ class MPICommunicator(Diagnosing):
         return _Message(requests, to, buffer)
 
     def knock(self, to: int, tag: int) -> Request:
-        nothing = torch.empty(0)
+        nothing = torch.empty(0, device="cpu")
         return _Message([self._comm.Issend(_bytes(nothing), to, tag)], to, nothing)
 
     def receive(self, buffer: torch.Tensor, source: int, tag: int) -> Request:

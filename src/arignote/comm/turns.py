@@ -58,7 +58,7 @@ class Turns:
         comm = self._comm
         if comm.rank == 0:
             return False
-        leader_waits = torch.zeros(1, dtype=torch.uint8)
+        leader_waits = torch.zeros(1, dtype=torch.uint8, device="cpu")
         admission = comm.receive(leader_waits, self._leader, _ENTER_TAG)
         knocking = _Knocking(comm, admission)
         comm.wait([knocking if comm.can_knock else admission], self._what)
@@ -71,7 +71,9 @@ class Turns:
         comm, finished = self._comm, threading.Event()
         # The first knock finds its receive last, so that these calls cannot answer the others.
         for tag in reversed(_KNOCK_TAGS if comm.can_knock else ()):
-            self._requests += [comm.receive(torch.empty(0), rank, tag) for rank in self._followers]
+            self._requests += [
+                comm.receive(torch.empty(0, device="cpu"), rank, tag) for rank in self._followers
+            ]
         watcher = threading.Thread(target=self._watch, args=(threading.get_ident(), finished))
         if self._followers and comm.thread_multiple:
             watcher.start()
@@ -92,7 +94,7 @@ class Turns:
 
     def _admit(self, *, waits: bool) -> None:
         if not self._has_admitted:
-            self._has_admitted, flag = True, torch.tensor([waits], dtype=torch.uint8)
+            self._has_admitted, flag = True, torch.tensor([waits], dtype=torch.uint8, device="cpu")
             self._requests += [self._comm.send(flag, rank, _ENTER_TAG) for rank in self._followers]
 
     def _watch(self, thread: int, finished: threading.Event) -> None:
