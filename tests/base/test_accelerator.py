@@ -23,7 +23,7 @@ KNOW_THE_WORD = {
     "compat/horovod/__init__.py",  # a function of Horovod
     "base/topology.py",  # the name in torch's version.py
     "base/internals/tensors.py",  # private names of torch
-    "launch/variables.py",  # the settings of the driver that other hosts get
+    "launch_common/variables.py",  # the settings of the driver that other hosts get
     *("ssh/worker/wrapper.py", "ssh/python/program.py"),  # the driver's variables, without torch
     # These check the driver and its files, without torch.
     *("ssh/python/compatibility.py", "ssh/python/libraries.py"),

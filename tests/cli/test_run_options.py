@@ -7,12 +7,13 @@ import pytest
 from arignote.base.errors import UserError
 from arignote.cli import main
 from arignote.config.settings import Launch
-from arignote.launch import command, torchrun
+from arignote.launch import command
 from arignote.launch.flavors.mpich import MPICH, IntelMPI
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm
 from arignote.launch.script import prepare_script
-from arignote.launch.variables import for_other_hosts, secrets_left
+from arignote.launch_common import torchrun
+from arignote.launch_common.variables import for_other_hosts, secrets_left
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
 SHOW = """\
 import os, platform
-from arignote.launch.slurm_gpus import has_own_gpus
+from arignote.launch_common.slurm_gpus import has_own_gpus
 
 gpus, threads = os.environ.get("CUDA_VISIBLE_DEVICES", "all"), os.environ["OMP_NUM_THREADS"]
 kind = "bound" if has_own_gpus(os.environ) else "free"

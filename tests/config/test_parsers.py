@@ -12,7 +12,7 @@ from arignote.base.errors import UserError
 from arignote.config.data_spec import parse_data_spec
 from arignote.config.load import parse_set, read_file, resolve, to_toml
 from arignote.config.spec import Spec, parse_spec
-from arignote.launch.hosts import Host, merge_hosts, read_hostfile
+from arignote.launch_common.hosts import Host, merge_hosts, read_hostfile
 
 ENCODINGS = st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "utf-32"])
 LINE_ENDS = st.sampled_from(["\n", "\r\n", "\r"])

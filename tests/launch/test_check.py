@@ -135,7 +135,7 @@ def test_no_member_of_a_family_needs_torch_to_be_checked():
 
 
 def test_a_login_node_does_not_judge_the_gpus_of_other_hosts(monkeypatch):
-    monkeypatch.setattr("arignote.launch.placement.count_gpus", lambda: 0)
+    monkeypatch.setattr("arignote.launch_common.placement.count_gpus", lambda: 0)
     run = {"model": "digits-mlp", "data": "digits", "exchange": "nccl"}
     elsewhere = {"workers": 2, "hosts": ["node0:2"]}
     check(settings(run=run, launch=elsewhere))

@@ -11,12 +11,12 @@ import pytest
 
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
-from arignote.launch import placement
 from arignote.launch.command import NO_MPI, find_launcher, mpi4py_variables, prepare
 from arignote.launch.flavors.base import Direct
 from arignote.launch.flavors.mpich import MPICH, IntelMPI
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm, start_beside, usable_pmi
+from arignote.launch_common import placement
 
 OPEN_MPI = "mpirun (Open MPI) 5.0.11\n\nReport bugs to https://www.open-mpi.org/community/help/"
 HYDRA = "HYDRA build details:\n    Version:                                 5.0.2\n    CC: gcc"

@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from arignote.config.settings import Launch
-from arignote.launch import placement
 from arignote.launch.flavors.base import Death, Direct, Job
 from arignote.launch.flavors.mpich import MPICH, IntelMPI
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm
 from arignote.launch.output import Output
-from arignote.launch.placement import place
+from arignote.launch_common import placement
+from arignote.launch_common.placement import place
 
 LOCAL = {"workers": 2}
 FULL = {"workers": 5}

@@ -19,7 +19,7 @@ from arignote.launch.flavors.mpich import MPICH
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.host_setup import HostSetup
 from arignote.launch.network_trial import Probes
-from arignote.launch.placement import place
+from arignote.launch_common.placement import place
 
 DOCKER = "docker0", "172.17.0.1/16", 10000
 BTL = "OMPI_MCA_btl_tcp_if_include"

@@ -20,9 +20,9 @@ from arignote.launch.hostcheck import (
     remote_python,
     shortages,
 )
-from arignote.launch.hosts import Allocation, Host
 from arignote.launch.recovery import without_lost_hosts
 from arignote.launch.supervise import Outcome
+from arignote.launch_common.hosts import Allocation, Host
 
 FAR = ["h0:1", "h1:1"]
 

@@ -6,8 +6,8 @@ import pytest
 
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
-from arignote.launch import placement, slurm_gpus
-from arignote.launch.hosts import (
+from arignote.launch_common import placement, slurm_gpus
+from arignote.launch_common.hosts import (
     Allocation,
     Host,
     allocation_layer,
@@ -18,7 +18,7 @@ from arignote.launch.hosts import (
     read_hostfile,
     refuse_inside_srun,
 )
-from arignote.launch.placement import launch_layer, place
+from arignote.launch_common.placement import launch_layer, place
 
 SLURM = {
     "SLURM_JOB_ID": "12",

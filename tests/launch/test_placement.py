@@ -10,10 +10,10 @@ from pydantic import ValidationError
 from arignote.base.errors import UserError
 from arignote.cli.options import given_layers
 from arignote.config.settings import Launch
-from arignote.launch import placement
 from arignote.launch.command import prepare
-from arignote.launch.hosts import Host
-from arignote.launch.placement import launch_layer, place
+from arignote.launch_common import placement
+from arignote.launch_common.hosts import Host
+from arignote.launch_common.placement import launch_layer, place
 
 
 @pytest.fixture(autouse=True)

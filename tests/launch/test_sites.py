@@ -4,7 +4,12 @@ import pytest
 
 from arignote.base.errors import UserError
 from arignote.launch.flavors.slurm import wanted_pmi
-from arignote.launch.slurm_gpus import binding_variables, for_daemons, has_own_gpus, parse_job
+from arignote.launch_common.slurm_gpus import (
+    binding_variables,
+    for_daemons,
+    has_own_gpus,
+    parse_job,
+)
 
 INTEL, HYDRA = "Intel(R) MPI Library for Linux* OS, Version 2021.9", "HYDRA build details:"
 

@@ -20,8 +20,8 @@ from arignote.launch.command import Launched
 from arignote.launch.flavors.base import Death, Direct
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm
-from arignote.launch.signals import stop_signals
 from arignote.launch.supervise import Supervisor, _is_alive, _pass_on_keyboard
+from arignote.launch_common.signals import stop_signals
 
 
 class RecordingScreen:

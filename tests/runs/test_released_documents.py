@@ -28,7 +28,7 @@ from PIL import Image
 
 from arignote.cli import main
 from arignote.launch import resize, script, train
-from arignote.launch.placement import place
+from arignote.launch_common.placement import place
 from arignote.tools.doctor import checks as doctor
 from arignote.tools.doctor import self_test, without_ssh
 

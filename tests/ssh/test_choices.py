@@ -10,7 +10,7 @@ from arignote.base.errors import UserError
 from arignote.base.failure import Report
 from arignote.cli import main
 from arignote.config.settings import Launch
-from arignote.launch.hosts import Host, parse_host
+from arignote.launch_common.hosts import Host, parse_host
 from arignote.ssh import job, login, tunnels
 from arignote.ssh.cause import Failure, FailureKind, first_cause
 from arignote.ssh.checks import ask_and_check

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from arignote.base import failure, topology, wording
-from arignote.launch.gpu_advice import for_error
-from arignote.launch.hosts import Host
+from arignote.launch_common.gpu_advice import for_error
+from arignote.launch_common.hosts import Host
 from arignote.session.changed_batches import ChangedBatches
 from arignote.ssh import checks
 from arignote.ssh.console import Console

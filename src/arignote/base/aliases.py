@@ -28,6 +28,7 @@ _TABLE = """
     horovod             compat.horovod
     inference           tools.inference
     jit                 base.jit
+    launch.hosts        launch_common.hosts
     launch.session      compat.theano_mpi.session
     loading             data.loading
     plugins             config.plugins

@@ -91,7 +91,7 @@ def bench() -> None:
 def exchange(**given: Any) -> int:
     """Average vectors of several sizes by our exchanges, by MPI and by gloo."""
     from arignote.config.exchange_spec import ExchangeSpec
-    from arignote.launch.placement import place
+    from arignote.launch_common.placement import place
 
     settings = bench_settings(given, {}, {})
     if settings.launch.workers < 2:

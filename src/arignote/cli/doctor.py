@@ -231,7 +231,7 @@ def _echo_advice(advice: Sequence[str]) -> int:
 def _try_training(given: dict[str, Any], timeout: float, *, as_json: bool) -> int:
     from arignote.base.topology import count_gpus
     from arignote.config.load import resolve
-    from arignote.launch.hosts import allocation_layer
+    from arignote.launch_common.hosts import allocation_layer
     from arignote.tools.doctor import over_ssh, self_test
     from arignote.tools.doctor.launching import asks_for_mpi
     from arignote.tools.doctor.report_file import write_report

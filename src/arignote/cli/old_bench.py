@@ -43,7 +43,7 @@ def straggler(**given: Any) -> int:
     """Slow one worker down (of four, by default), and see what speed each rule keeps."""
     from arignote.config.exchange_spec import ExchangeSpec
     from arignote.config.rule_spec import RuleSpec
-    from arignote.launch.placement import place
+    from arignote.launch_common.placement import place
 
     note("bench straggler is now `arignote run -n 4 benchmarks/straggler.py RULE`")
     settings = bench_settings(given, {"launch.workers": 4}, {})

@@ -124,8 +124,8 @@ def given_layers(
         UserError: a mistake in one of them.
     """
     from arignote.config.load import nest, parse_set, section_of
-    from arignote.launch.hosts import launch_section
-    from arignote.launch.placement import launch_layer
+    from arignote.launch_common.hosts import launch_section
+    from arignote.launch_common.placement import launch_layer
 
     config = given["config"]
     options = nest({key: value for key, value in named.items() if value is not None}, "")

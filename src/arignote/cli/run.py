@@ -90,11 +90,11 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     calls arignote.attach or hvd.init.
     """
     from arignote.base.control import RULE_VARIABLE, RUN_VARIABLE, SHARES_VARIABLE
-    from arignote.launch.hosts import find_allocation, named_hosts
     from arignote.launch.run_folder import claim_folder
     from arignote.launch.script import prepare_script, run_recorded, run_script
-    from arignote.launch.script_rule import check_shares, rule_variables
-    from arignote.launch.variables import about_secrets
+    from arignote.launch_common.hosts import find_allocation, named_hosts
+    from arignote.launch_common.script_rule import check_shares, rule_variables
+    from arignote.launch_common.variables import about_secrets
     from arignote.recorder.events import OUT_VARIABLE
     from arignote.ssh.host import command
     from arignote.ssh.job import uses_ssh
@@ -172,7 +172,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
 
 def _may_take_ssh(settings: Launch, given: dict[str, Any]) -> bool:
     """Return whether a run that would go over MPI could go over ssh too."""
-    from arignote.launch.hosts import find_allocation
+    from arignote.launch_common.hosts import find_allocation
 
     needs_mpi = settings.servers or settings.min_workers or settings.mpirun_arguments
     is_free = settings.launcher == "auto" and not (needs_mpi or given["spares"])
@@ -205,7 +205,7 @@ def ssh_job(
     settings: Launch, words: list[str], variables: dict[str, str], given: dict[str, Any]
 ) -> Job:
     """Return the job for a run over ssh."""
-    from arignote.launch.hosts import merge_hosts, named_hosts, parse_host
+    from arignote.launch_common.hosts import merge_hosts, named_hosts, parse_host
     from arignote.ssh.job import Job, needs_mpi
 
     if given["spares"]:
@@ -227,8 +227,8 @@ def ssh_job(
 def _settings(given: dict[str, Any]) -> Settings:
     """Return the settings that the options give, with torchrun's among them."""
     from arignote.config.load import resolve
-    from arignote.launch import torchrun
-    from arignote.launch.hosts import allocation_layer
+    from arignote.launch_common import torchrun
+    from arignote.launch_common.hosts import allocation_layer
 
     nodes, per_node = given["nnodes"], given["per_node"]
     if nodes is not None:
@@ -247,7 +247,7 @@ def _settings(given: dict[str, Any]) -> Settings:
 
 def _checked_words(script: str, arguments: tuple[str, ...], *, module: bool) -> list[str]:
     """Return the words that the workers run; raise a UserError if their first is not found."""
-    from arignote.launch.torchrun import unknown_option
+    from arignote.launch_common.torchrun import unknown_option
     from arignote.ssh.host import command
 
     if script.startswith("-"):

@@ -154,8 +154,8 @@ def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = Tru
     from arignote.config.data_spec import read_like
     from arignote.config.load import CONFIG_FILE, nest, read_config, resolve
     from arignote.config.logical import at_most_logical, refuse_other_count
-    from arignote.launch.hosts import allocation_layer
     from arignote.launch.run_folder import CODE_SETTINGS, refuse_foreign_code, text_setting
+    from arignote.launch_common.hosts import allocation_layer
 
     named = {
         "run.model": given["model"],
@@ -246,8 +246,8 @@ def resize(run: str | None, timeout_seconds: float, **given: Any) -> None:
     the run continues from there with the new ones.
     """
     from arignote.config.load import read_config, section_of
-    from arignote.launch.placement import launch_layer
     from arignote.launch.resize import ask
+    from arignote.launch_common.placement import launch_layer
 
     folder = Path(run) if run else newest_run()
     launch = launch_layer(given, section_of(read_config(folder), "launch"))

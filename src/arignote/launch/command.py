@@ -27,11 +27,11 @@ from arignote.launch.flavors.base import Direct, Flavor, Job
 from arignote.launch.flavors.mpich import MPICH, RENAMED_MPICH, IntelMPI
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm, usable_pmi, wanted_pmi
-from arignote.launch.hosts import is_here, refuse_inside_srun
-from arignote.launch.mpirun import find_mpirun
-from arignote.launch.placement import Placement, devices_here, place
-from arignote.launch.slurm_gpus import for_daemons
-from arignote.launch.variables import asked_variables, for_other_hosts, secrets_left
+from arignote.launch_common.hosts import is_here, refuse_inside_srun
+from arignote.launch_common.mpirun import find_mpirun
+from arignote.launch_common.placement import Placement, devices_here, place
+from arignote.launch_common.slurm_gpus import for_daemons
+from arignote.launch_common.variables import asked_variables, for_other_hosts, secrets_left
 
 NO_MPI = (
     "no MPI found (no mpirun or mpiexec beside this Python or on PATH): "

@@ -25,8 +25,8 @@ from arignote.launch.command import Launched
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm
 from arignote.launch.host_probe import chosen_interfaces
-from arignote.launch.hosts import Allocation, find_allocation, is_here
 from arignote.launch.network_trial import Candidate, NoAnswerError, Probed, Probes, probes_on
+from arignote.launch_common.hosts import Allocation, find_allocation, is_here
 
 
 class Mpi(NamedTuple):

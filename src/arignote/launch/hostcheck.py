@@ -33,12 +33,12 @@ from arignote.base.errors import UserError, shorten
 from arignote.base.limits import free_memory_bytes
 from arignote.base.topology import count_cores, describe_topology, has_gpu, nvidia_gpus
 from arignote.config.settings import Launch
-from arignote.launch import c_compiler
 from arignote.launch.command import prepare
-from arignote.launch.hosts import find_allocation, is_here, named_hosts
 from arignote.launch.network_check import interface_to
-from arignote.launch.placement import WORKER_GIB
-from arignote.launch.software import code_hash, version_of
+from arignote.launch_common import c_compiler
+from arignote.launch_common.hosts import find_allocation, is_here, named_hosts
+from arignote.launch_common.placement import WORKER_GIB
+from arignote.launch_common.software import code_hash, version_of
 
 _PACKAGES = ("torch", "numpy", "mpi4py", "numba", "pydantic", "psutil", "safetensors")
 _REMOTE_SHELLS = (

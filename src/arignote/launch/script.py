@@ -24,17 +24,18 @@ from arignote.base.network import is_loopback_name, route_to
 from arignote.config.load import CONFIG_FILE
 from arignote.config.settings import Launch, Settings
 from arignote.config.shares import as_likely_cause
-from arignote.launch import gpu_advice, ranks
+from arignote.launch import ranks
 from arignote.launch.command import Launched, prepare
 from arignote.launch.ending import raise_report, who
 from arignote.launch.forkserver.stub import REPLACEABLE, SCRIPT
 from arignote.launch.hostcheck import check_hosts
-from arignote.launch.hosts import Host, is_here
-from arignote.launch.placement import STUB, Placement, place
 from arignote.launch.recovery import Recovery
-from arignote.launch.rule_effect import check_rule_had_effect
 from arignote.launch.run_folder import only_launcher
 from arignote.launch.supervise import Outcome
+from arignote.launch_common import gpu_advice
+from arignote.launch_common.hosts import Host, is_here
+from arignote.launch_common.placement import STUB, Placement, place
+from arignote.launch_common.rule_effect import check_rule_had_effect
 from arignote.recorder.events import EVENTS_FILE, EventTail, append_event
 from arignote.recorder.loggers import logged, require_package
 from arignote.recorder.summary import SUMMARY_FILE, phase_rows, read_summary

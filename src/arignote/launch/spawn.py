@@ -33,9 +33,9 @@ from arignote.base import control
 from arignote.base.errors import ArignoteError, ForeignError, UserError, WorkerError, failed
 from arignote.config.load import resolve
 from arignote.launch.command import prepare
-from arignote.launch.placement import place
 from arignote.launch.script import run_script, with_ranks
 from arignote.launch.spawned import CALL, ERROR, RESULT, STREAMS, StateOfOneProcess, one_line, work
+from arignote.launch_common.placement import place
 
 T = TypeVar("T")
 

@@ -26,11 +26,11 @@ from arignote.config.settings import Launch
 from arignote.launch.cause import RunEnd, WorkerEnd, find_cause
 from arignote.launch.command import Launched
 from arignote.launch.flavors.base import Death
-from arignote.launch.hosts import find_allocation
 from arignote.launch.leftovers import Leftovers
 from arignote.launch.loopback import move_to_loopback
 from arignote.launch.output import Output, Screen
-from arignote.launch.signals import is_in_background, stop_signals
+from arignote.launch_common.hosts import find_allocation
+from arignote.launch_common.signals import is_in_background, stop_signals
 
 _POLL_SECONDS = 0.05
 _AFTER_FAILURE_SECONDS = 3.0

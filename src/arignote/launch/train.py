@@ -26,8 +26,6 @@ from arignote.launch.command import Launched, prepare
 from arignote.launch.ending import conclude, reason
 from arignote.launch.forkserver.stub import REPLACEABLE
 from arignote.launch.hostcheck import check_hosts, with_first_host_at
-from arignote.launch.hosts import is_here
-from arignote.launch.placement import devices_here, place, worker_module
 from arignote.launch.recovery import Recovery
 from arignote.launch.resize import Resizer, forget_requests
 from arignote.launch.run_folder import (
@@ -38,9 +36,11 @@ from arignote.launch.run_folder import (
     refuse_begun,
     restored_unless_begun,
 )
-from arignote.launch.script_rule import check_shares
-from arignote.launch.signals import stop_signals
 from arignote.launch.supervise import Outcome
+from arignote.launch_common.hosts import is_here
+from arignote.launch_common.placement import devices_here, place, worker_module
+from arignote.launch_common.script_rule import check_shares
+from arignote.launch_common.signals import stop_signals
 from arignote.recorder.display import Display
 from arignote.recorder.events import EventTail
 from arignote.recorder.loggers import logged, require_package

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from arignote.base.errors import ArignoteError, shorten
-from arignote.launch.variables import is_secret, names_secret
+from arignote.launch_common.variables import is_secret, names_secret
 from arignote.ssh.cause import Failure
 from arignote.ssh.console import size_text
 from arignote.ssh.differences import Differences, measure_path

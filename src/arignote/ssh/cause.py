@@ -12,7 +12,7 @@ from enum import Enum, auto
 
 from arignote.base import wording
 from arignote.base.failure import LOST_LOADER, Report, has_lost_peer
-from arignote.launch.signals import killed_by
+from arignote.launch_common.signals import killed_by
 from arignote.ssh.tracebacks import error_in
 
 

@@ -11,9 +11,9 @@ import arignote
 from arignote.base.devices import CPU, parse_device
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
-from arignote.launch import c_compiler
-from arignote.launch.software import NOT_INSTALLED, code_hash, version_of
-from arignote.launch.variables import for_other_hosts
+from arignote.launch_common import c_compiler
+from arignote.launch_common.software import NOT_INSTALLED, code_hash, version_of
+from arignote.launch_common.variables import for_other_hosts
 from arignote.ssh.connection import AgentConnection, CrashError
 from arignote.ssh.login import TAKE_COPY, destination
 from arignote.ssh.protocol.agent import Facts

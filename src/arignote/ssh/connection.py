@@ -18,7 +18,7 @@ from typing import IO, Any, NamedTuple, cast
 
 from arignote import __version__
 from arignote.base.errors import ArignoteError, UserError
-from arignote.launch.hosts import is_here
+from arignote.launch_common.hosts import is_here
 from arignote.ssh import login, tags
 from arignote.ssh.channel import SILENT_SECONDS, Channel, Kind
 from arignote.ssh.protocol.agent import Agent, Facts

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from arignote.base import topology
 from arignote.base.network import interface_addresses
-from arignote.launch import c_compiler
-from arignote.launch.software import code_hash, version_of
+from arignote.launch_common import c_compiler
+from arignote.launch_common.software import code_hash, version_of
 from arignote.ssh.protocol.agent import Facts
 from arignote.ssh.python import installed, relocated, triton_module
 

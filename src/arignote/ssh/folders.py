@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from arignote.base.errors import UserError, shorten
-from arignote.launch.hosts import Host
+from arignote.launch_common.hosts import Host
 from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.disk.amount import Amount

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from arignote.base.errors import ArignoteError, UserError
 from arignote.config.settings import Launch
-from arignote.launch.software import code_hash, version_of
+from arignote.launch_common.software import code_hash, version_of
 from arignote.ssh import tags
 from arignote.ssh.checks import about_gpus, ask_and_check, unlike_torch
 from arignote.ssh.connection import AgentConnection, Event, Events, LostHostError

@@ -14,10 +14,10 @@ from arignote.base.devices import CPU, DEVICES_VARIABLE, same_for_all
 from arignote.base.errors import UserError
 from arignote.comm.link_rate import LINK_VARIABLE
 from arignote.config.settings import Launch
-from arignote.launch.hosts import Host, find_allocation, named_hosts, refuse_inside_srun
-from arignote.launch.mpirun import find_mpirun
-from arignote.launch.slots import distribute, fill
-from arignote.launch.variables import asked_variables, for_other_hosts
+from arignote.launch_common.hosts import Host, find_allocation, named_hosts, refuse_inside_srun
+from arignote.launch_common.mpirun import find_mpirun
+from arignote.launch_common.slots import distribute, fill
+from arignote.launch_common.variables import asked_variables, for_other_hosts
 from arignote.ssh.disk import privacy
 from arignote.ssh.host import command
 

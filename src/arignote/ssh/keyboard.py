@@ -6,7 +6,7 @@ import os
 import select
 from contextlib import suppress
 
-from arignote.launch.signals import is_in_background
+from arignote.launch_common.signals import is_in_background
 from arignote.ssh.channel import Kind
 from arignote.ssh.console import Terminal
 from arignote.ssh.hosts import Hosts

@@ -101,7 +101,7 @@ def search_script(named: str, code: str) -> bytes:
         return script(*lines, *_tries([*map(_quoted, named.split(":"))], _IMPORT))
     test = f"{_IMPORT}; __version__ == {__version__!r} or sys.exit(1)"
     if code:
-        test += f"; from arignote.launch.software import code_hash as h; sys.exit(h() != {code!r})"
+        test += f"; import arignote.launch_common.software as s; sys.exit(s.code_hash()!={code!r})"
     return script(*lines, *_tries([shlex.quote(sys.executable), *_ON_PATH], test))
 
 

@@ -37,11 +37,11 @@ from arignote.base.errors import (
 )
 from arignote.base.failure import ERROR_PREFIX
 from arignote.comm import connect_mode
-from arignote.launch import gpu_advice
-from arignote.launch.hosts import Host
-from arignote.launch.rule_effect import check_rule_had_effect
-from arignote.launch.signals import stop_signals
-from arignote.launch.variables import about_secrets, secrets_left
+from arignote.launch_common import gpu_advice
+from arignote.launch_common.hosts import Host
+from arignote.launch_common.rule_effect import check_rule_had_effect
+from arignote.launch_common.signals import stop_signals
+from arignote.launch_common.variables import about_secrets, secrets_left
 from arignote.recorder.events import OUT_VARIABLE, append_event
 from arignote.ssh import question
 from arignote.ssh.advice import Advice

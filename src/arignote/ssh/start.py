@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
 from arignote.base import control
-from arignote.launch.hosts import Host
+from arignote.launch_common.hosts import Host
 from arignote.recorder.events import OUT_VARIABLE
 from arignote.ssh.connection import AgentConnection
 from arignote.ssh.console import Terminal

@@ -14,8 +14,8 @@ from arignote.base.errors import ArignoteError, UserError, failed
 from arignote.config.exchange_spec import AUTO
 from arignote.config.load import CONFIG_FILE, read_config
 from arignote.config.settings import Settings
-from arignote.launch.placement import place
-from arignote.launch.slots import fill
+from arignote.launch_common.placement import place
+from arignote.launch_common.slots import fill
 from arignote.recorder.phases import PHASES
 from arignote.recorder.summary import Summary, markdown_table, metrics_text, read_summary
 from arignote.tools.search import require_optuna, search

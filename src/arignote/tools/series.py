@@ -18,7 +18,7 @@ from arignote.base.errors import UserError, failed
 from arignote.base.fork_server import SHARED_SERVER, end_server, start_server
 from arignote.config.settings import Launch
 from arignote.launch.command import prepare
-from arignote.launch.signals import stop_signals
+from arignote.launch_common.signals import stop_signals
 from arignote.recorder.summary import Summary, read_summary
 
 _POLL_SECONDS = 0.1

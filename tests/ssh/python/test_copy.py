@@ -230,7 +230,7 @@ def test_another_build_is_replaced_and_a_damaged_copy_is_mended(bare):
     (bare.homes / "b/bare").unlink()
     bare.customize(
         "if os.environ['HOME'].endswith('/b') and '/pythons/' not in sys.executable:\n"
-        "    import arignote.launch.software as one; one.code_hash = str"
+        "    import arignote.launch_common.software as one; one.code_hash = str"
     )
     script = "rank and print(sys.prefix)"
     assert "/pythons/" in bare.run(script)[0]

@@ -13,7 +13,7 @@ from pretended_hosts import run_on_hosts
 
 from arignote.base import weight_marks
 from arignote.base.errors import UserError
-from arignote.launch.rule_effect import check_rule_had_effect
+from arignote.launch_common.rule_effect import check_rule_had_effect
 from arignote.unchanged.checks import same_batches
 from arignote.unchanged.groups.own_address import master_instead
 

@@ -11,7 +11,7 @@ from ipaddress import IPv4Interface
 from types import MappingProxyType
 
 from arignote.base import control
-from arignote.launch.placement import Placement
+from arignote.launch_common.placement import Placement
 
 LOOPBACK = "lo"
 

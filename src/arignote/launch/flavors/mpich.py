@@ -7,7 +7,7 @@ import signal
 from types import MappingProxyType
 
 from arignote.launch.flavors.base import LOOPBACK, Death, Flavor, Job, search
-from arignote.launch.slots import fill
+from arignote.launch_common.slots import fill
 
 _RULE = "=" * 60
 _TITLE = "BAD TERMINATION"

@@ -12,8 +12,8 @@ from arignote.base.control import die_with_parent
 from arignote.base.errors import UserError
 from arignote.launch.flavors.base import Death, Flavor, Job, search
 from arignote.launch.flavors.openmpi import parameters
-from arignote.launch.slots import fill
-from arignote.launch.slurm_gpus import binding_variables
+from arignote.launch_common.slots import fill
+from arignote.launch_common.slurm_gpus import binding_variables
 
 _USE_MPIRUN = "use --set launch.launcher=mpirun"
 _SECONDS = 20

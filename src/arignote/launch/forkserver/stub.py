@@ -22,7 +22,7 @@ from typing import NoReturn
 from arignote.base.channel import Message, fits, receive, send
 from arignote.base.control import DIED, STARTED, mark, own_rank
 from arignote.base.fork_server import connect
-from arignote.launch.slurm_gpus import has_own_gpus
+from arignote.launch_common.slurm_gpus import has_own_gpus
 
 _PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 REPLACEABLE = "--replaceable"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from arignote.base.network import interface_addresses
 from arignote.base.topology import torch_build
-from arignote.launch import c_compiler
+from arignote.launch_common import c_compiler
 from arignote.ssh.files.mirror_store import mirrors_folder
 from arignote.ssh.python.relocated import pointed_at_copy
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from arignote.base.errors import UserError, shorten
 from arignote.config.settings import Launch
-from arignote.launch import c_compiler
-from arignote.launch.software import code_hash
+from arignote.launch_common import c_compiler
+from arignote.launch_common.software import code_hash
 from arignote.ssh import login
 from arignote.ssh.connection import AgentConnection
 from arignote.ssh.console import Console, size_text

@@ -9,7 +9,7 @@ from sysconfig import get_python_version
 from typing import NamedTuple
 
 from arignote.base.errors import UserError
-from arignote.launch.software import NOT_INSTALLED, version_of
+from arignote.launch_common.software import NOT_INSTALLED, version_of
 from arignote.ssh.login import OWN_VENV
 from arignote.ssh.python.installed import is_in_site, search_path, text_of
 

@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any
 
 from arignote.config.settings import Launch
-from arignote.launch.variables import for_other_hosts, secrets_left
+from arignote.launch_common.variables import for_other_hosts, secrets_left
 from arignote.ssh.connection import Event
 from arignote.ssh.console import Console
 from arignote.ssh.protocol.events import Mark

@@ -24,7 +24,7 @@ from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from arignote.launch import c_compiler
+from arignote.launch_common import c_compiler
 from arignote.ssh.python import installed, prebuilt_cc
 from arignote.ssh.python.compatibility import glibc_in
 from arignote.ssh.python.libraries import header_of

@@ -13,14 +13,14 @@ from pydantic import BaseModel
 
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
-from arignote.launch import c_compiler
 from arignote.launch.command import NO_MPI, find_launcher, prepare
 from arignote.launch.host_setup import NO_ANSWER, find_setup
 from arignote.launch.hostcheck import HostFacts, ask_hosts, differences, run_child, shortages
-from arignote.launch.hosts import find_allocation
 from arignote.launch.network_check import missing_interfaces, slow_links
-from arignote.launch.placement import place
 from arignote.launch.supervise import CONNECT_SECONDS
+from arignote.launch_common import c_compiler
+from arignote.launch_common.hosts import find_allocation
+from arignote.launch_common.placement import place
 from arignote.tools.doctor.launching import asks_for_mpi
 
 _WITHOUT_MPI = (

@@ -23,7 +23,7 @@ from typing import Any
 from arignote.base import control
 from arignote.base.errors import UserError, shorten
 from arignote.config.settings import Launch
-from arignote.launch.hosts import find_allocation, is_here
+from arignote.launch_common.hosts import find_allocation, is_here
 from arignote.ssh.job import Job
 
 MARK = "arignote-doctor: "

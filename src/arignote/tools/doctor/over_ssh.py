@@ -14,8 +14,8 @@ from typing import Any
 from arignote.base.errors import ArignoteError, UserError
 from arignote.config.settings import Launch
 from arignote.launch.hostcheck import HostFacts, differences, shortages, unusable_gpus
-from arignote.launch.hosts import Host
-from arignote.launch.mpirun import find_mpirun
+from arignote.launch_common.hosts import Host
+from arignote.launch_common.mpirun import find_mpirun
 from arignote.ssh.job import Job
 from arignote.tools.doctor import checks, self_test
 from arignote.tools.doctor.checks import Diagnosis

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import UserError
-from arignote.launch.variables import is_secret
+from arignote.launch_common.variables import is_secret
 
 _SHOWN = (
     f"{ACCELERATOR.upper()}_",

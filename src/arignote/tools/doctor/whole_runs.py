@@ -19,8 +19,8 @@ from arignote.config.load import nest, resolve
 from arignote.config.settings import Launch
 from arignote.engine import faults
 from arignote.launch.script import prepare_script, run_script
-from arignote.launch.script_rule import rule_variables
 from arignote.launch.train import train
+from arignote.launch_common.script_rule import rule_variables
 from arignote.recorder.events import read_events
 
 TOLERANCE = 0.05

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Sequence
 
-from arignote.launch.hosts import Host
+from arignote.launch_common.hosts import Host
 
 _NO_MEMORY = re.compile(r"(CUDA|HIP)( error:)? out of memory|OutOfMemoryError|_ALLOC_FAILED")
 _NO_SUCH_GPU = re.compile(r"invalid device (ordinal|id|index)|device < num_gpus", re.IGNORECASE)

@@ -6,8 +6,8 @@ from arignote.base.errors import UserError
 from arignote.base.limits import within_cpu_quota
 from arignote.base.topology import allowed_cpus, count_gpus, why_no_gpu
 from arignote.config.settings import Launch
-from arignote.launch.hosts import is_here
-from arignote.launch.placement import place
+from arignote.launch_common.hosts import is_here
+from arignote.launch_common.placement import place
 
 COUNTED = ("gpu", "cpu", "auto")
 """The values of --nproc-per-node that count the devices of this host."""

@@ -16,12 +16,12 @@ from arignote.base.errors import UserError, quantity
 from arignote.base.files import read_text
 from arignote.config.load import section_of
 from arignote.config.settings import Launch
-from arignote.launch.hostfile import Host as Host
-from arignote.launch.hostfile import merge_hosts as merge_hosts
-from arignote.launch.hostfile import parse_host as parse_host
-from arignote.launch.hostfile import read_hostfile as read_hostfile
-from arignote.launch.slots import distribute
-from arignote.launch.slurm_gpus import gpus_of_nodes
+from arignote.launch_common.hostfile import Host as Host
+from arignote.launch_common.hostfile import merge_hosts as merge_hosts
+from arignote.launch_common.hostfile import parse_host as parse_host
+from arignote.launch_common.hostfile import read_hostfile as read_hostfile
+from arignote.launch_common.slots import distribute
+from arignote.launch_common.slurm_gpus import gpus_of_nodes
 
 
 @dataclass(frozen=True)

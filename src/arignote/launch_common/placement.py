@@ -23,17 +23,9 @@ from arignote.base.files import user_path
 from arignote.base.limits import free_memory_bytes
 from arignote.base.topology import cores_per_node, count_cores, count_gpus, why_no_gpu
 from arignote.config.settings import Launch
-from arignote.launch.hosts import (
-    Allocation,
-    Host,
-    find_allocation,
-    is_here,
-    merge_hosts,
-    named_hosts,
-    parse_host,
-    read_hostfile,
-)
-from arignote.launch.slots import distribute, fill
+from arignote.launch_common.hostfile import Host, merge_hosts, parse_host, read_hostfile
+from arignote.launch_common.hosts import Allocation, find_allocation, is_here, named_hosts
+from arignote.launch_common.slots import distribute, fill
 
 WORKER_GIB = 0.2
 """Memory of a worker without data: Python, torch, MPI (measured: 0.21 GiB)."""

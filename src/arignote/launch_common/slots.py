@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from arignote.launch.hostfile import Host
+from arignote.launch_common.hostfile import Host
 
 
 def fill(hosts: Sequence[Host], processes: int) -> tuple[Host, ...]:
