@@ -12,14 +12,8 @@ from arignote.base.errors import UserError
 from arignote.config.load import NEXT_CONFIG_FILE, read_config, read_file, resolve, to_stored_toml
 from arignote.config.settings import Settings
 from arignote.formats import FORMAT
-from arignote.launch.run_folder import (
-    claim_folder,
-    has_launcher,
-    make_run_folder,
-    only_launcher,
-    refuse_foreign_code,
-    restored_unless_begun,
-)
+from arignote.launch.run_folder import make_run_folder, refuse_foreign_code, restored_unless_begun
+from arignote.launch_common.folder_lock import claim_folder, has_launcher, only_launcher
 from arignote.recorder.events import append_event, read_events
 
 

@@ -22,6 +22,8 @@ from arignote.base.channel import peer_of
 from arignote.base.control import LAUNCHER_VARIABLE
 
 FORK_SERVER = "arignote.launch.forkserver.server"
+STUB = "arignote.launch.forkserver.stub"
+"""The module that stands in for a forked worker."""
 SHARED_SERVER = "ARIGNOTE_FORK_SERVER"
 """This variable holds the process id and the name of a server for several runs in a row."""
 FILES_VARIABLE = "ARIGNOTE_MEMORY_FILES"

@@ -109,7 +109,7 @@ def watch(run: str | None) -> None:
     Works wherever the run's folder can be seen. Ctrl-C ends the watching, not the run. If the
     output is not a terminal, the state of the run is printed once.
     """
-    from arignote.launch.run_folder import has_launcher
+    from arignote.launch_common.folder_lock import has_launcher
     from arignote.tools.views.watch import watch as follow
 
     folder = Path(run) if run else newest_run(scripts=True)

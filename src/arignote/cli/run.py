@@ -90,9 +90,9 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     calls arignote.attach or hvd.init.
     """
     from arignote.base.control import RULE_VARIABLE, RUN_VARIABLE, SHARES_VARIABLE
-    from arignote.launch.run_folder import claim_folder
-    from arignote.launch.script import prepare_script, run_recorded, run_script
+    from arignote.launch_common.folder_lock import claim_folder
     from arignote.launch_common.hosts import find_allocation, named_hosts
+    from arignote.launch_common.recording import record
     from arignote.launch_common.script_rule import check_shares, rule_variables
     from arignote.launch_common.variables import about_secrets
     from arignote.recorder.events import OUT_VARIABLE
@@ -132,12 +132,13 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         if dry_run:
             click.echo(job.shell())
             return 0
-        from arignote.launch.script import record
         from arignote.ssh.run import run_over_ssh
 
         if folder is None:
             return run_over_ssh(job, [])
         return record(folder, log, lambda asked: run_over_ssh(job, asked))
+    from arignote.launch.script import prepare_script, run_recorded, run_script
+
     check_shares(given["shares"], settings)
     if given["copies"] and (settings.hosts or settings.hostfile or find_allocation()):
         raise UserError(

@@ -52,8 +52,9 @@ def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any)
     """
     from arignote.config.settings import Launch
     from arignote.launch.batch import script
-    from arignote.launch.run_folder import claim_folder, newest_step
+    from arignote.launch.run_folder import newest_step
     from arignote.launch.train import check
+    from arignote.launch_common.folder_lock import claim_folder
 
     out = Path(given["out"]) if given["out"] else None
     resumed = out if out is not None and newest_step(out) is not None else None

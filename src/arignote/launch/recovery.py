@@ -17,7 +17,7 @@ from pathlib import Path
 
 from arignote.base.control import RUN_VARIABLE
 from arignote.base.errors import ArignoteError, UserError, failed
-from arignote.base.fork_server import SHARED_SERVER, end_server, start_server
+from arignote.base.fork_server import SHARED_SERVER, STUB, end_server, start_server
 from arignote.config.settings import Launch
 from arignote.launch.command import Launched
 from arignote.launch.ending import reason
@@ -29,7 +29,6 @@ from arignote.launch.hostcheck import silent_hosts
 from arignote.launch.output import Screen
 from arignote.launch.supervise import Outcome, Supervisor
 from arignote.launch_common.hosts import named_hosts
-from arignote.launch_common.placement import STUB
 from arignote.recorder.events import append_event
 
 _ENDING_SECONDS = 10

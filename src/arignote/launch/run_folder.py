@@ -1,13 +1,11 @@
-"""A run's folder as the launcher sees it: settings, lock, and which code it may name."""
+"""A run's folder as the launcher sees it: its settings, and which code it may name."""
 
 from __future__ import annotations
 
-import fcntl
-import os
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any
 
 from arignote.base.errors import UserError
 from arignote.base.files import for_shell
@@ -26,25 +24,6 @@ PROGRAM_SETTINGS = ("mpirun", "mpirun_arguments", "environment")
 """Settings in [launch] that can start any program, or send any variable to another host."""
 CODE_SETTINGS = ("run.model", "run.rule", "run.exchange", "run.data", "train.augment")
 """The settings that can name a file of code."""
-_LOCK_FILE = ".lock"
-
-
-def claim_folder(wanted: Path) -> Path:
-    """Create `wanted`, or else the first of `wanted-2`, `wanted-3`, ... that is free; return it.
-
-    Runs that start in the same second, as the tasks of a job array do, want the same name.
-    """
-    folder, number = wanted, 1
-    # `only_launcher` explains why a folder cannot be written.
-    with suppress(OSError, UnicodeError):
-        wanted.parent.mkdir(parents=True, exist_ok=True)
-        while True:
-            with suppress(FileExistsError):
-                folder.mkdir()
-                break
-            number += 1
-            folder = wanted.with_name(f"{wanted.name}-{number}")
-    return folder
 
 
 def make_run_folder(
@@ -124,59 +103,6 @@ def refuse_begun(run_folder: Path) -> None:
             else "delete it: it saved nothing"
         )
         raise UserError(f"{run_folder} already holds a run: choose another --out, or {way_out}")
-
-
-@contextmanager
-def only_launcher(run_folder: Path) -> Iterator[None]:
-    """Hold the run's lock, so that no other launcher writes into the same folder.
-
-    Raises:
-        UserError: another launcher holds it, or the folder cannot be written.
-    """
-    path = run_folder / _LOCK_FILE
-    try:
-        run_folder.mkdir(parents=True, exist_ok=True)
-        existed = path.exists()
-        lock = path.open("a")
-    except UnicodeError:
-        raise UserError(f"run folder {str(run_folder)!r} is not valid UTF-8") from None
-    except OSError as error:
-        raise UserError(f"run folder {run_folder} cannot be written: {error.strerror}") from None
-    with lock:
-        if not _take(lock, path):
-            raise UserError(f"{run_folder} is in use by another arignote process")
-        try:
-            yield
-        finally:
-            # A resume that fails must leave the folder as it was.
-            if not existed:
-                with suppress(OSError):
-                    path.unlink()
-
-
-def _take(lock: TextIO, path: Path) -> bool:
-    """Lock the open file `path`; return False if another launcher holds it, or held it just now."""
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # A lock on a file that its last holder has removed would keep nobody out.
-        return os.path.samestat(os.fstat(lock.fileno()), path.stat())
-    except (BlockingIOError, FileNotFoundError):
-        return False
-    except OSError:
-        # Some shared file systems have no locks.
-        return True
-
-
-def has_launcher(run_folder: Path) -> bool:
-    """Whether a launcher holds the run's lock; True if the file system has no locks."""
-    try:
-        with (run_folder / _LOCK_FILE).open("rb") as lock:
-            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except FileNotFoundError:
-        return False
-    except OSError:
-        return True
-    return False
 
 
 def without_programs(layer: Layer) -> tuple[Layer, dict[str, Any]]:

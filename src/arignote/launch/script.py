@@ -7,7 +7,7 @@ import platform
 import signal
 import socket
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -20,8 +20,8 @@ from arignote.base.control import (
     SHARES_VARIABLE,
 )
 from arignote.base.errors import UserError, failed
+from arignote.base.fork_server import STUB
 from arignote.base.network import is_loopback_name, route_to
-from arignote.config.load import CONFIG_FILE
 from arignote.config.settings import Launch, Settings
 from arignote.config.shares import as_likely_cause
 from arignote.launch import ranks
@@ -30,15 +30,12 @@ from arignote.launch.ending import raise_report, who
 from arignote.launch.forkserver.stub import REPLACEABLE, SCRIPT
 from arignote.launch.hostcheck import check_hosts
 from arignote.launch.recovery import Recovery
-from arignote.launch.run_folder import only_launcher
 from arignote.launch.supervise import Outcome
 from arignote.launch_common import gpu_advice
 from arignote.launch_common.hosts import Host, is_here
-from arignote.launch_common.placement import STUB, Placement, place
+from arignote.launch_common.placement import Placement, place
+from arignote.launch_common.recording import record
 from arignote.launch_common.rule_effect import check_rule_had_effect
-from arignote.recorder.events import EVENTS_FILE, EventTail, append_event
-from arignote.recorder.loggers import logged, require_package
-from arignote.recorder.summary import SUMMARY_FILE, phase_rows, read_summary
 
 
 class _Plain:
@@ -135,52 +132,6 @@ def run_recorded(
 ) -> int:
     """Like `run_script`, for a script whose events go to `folder`, and on to the logger `log`."""
     return record(folder, log, lambda asked: run_script(settings, launched, folder, asked, words))
-
-
-def record(folder: Path, log: str, run: Callable[[list[int]], int]) -> int:
-    """Record a run in `folder`, and return its exit code.
-
-    Args:
-        run: runs the script, and appends the signals that ask it to stop to its argument.
-
-    Raises:
-        UserError: the folder belongs to another run, or the logger is not installed.
-    """
-    require_package(log)
-    if (folder / CONFIG_FILE).exists() and (folder / EVENTS_FILE).exists():
-        raise UserError(f"{folder} is a run of `arignote train`: choose another --out")
-    with only_launcher(folder), logged(log, folder, EventTail(folder, from_end=True)):
-        (folder / EVENTS_FILE).touch()
-        sys.stderr.write(f"arignote: run folder {folder}\n")
-        tail, asked = EventTail(folder, from_end=True), list[int]()
-        code = 1
-        try:
-            code = run(asked)
-        finally:
-            if code or any(event["event"] == "step" for event in tail.new()):
-                status = "stopped" if asked else "failed" if code else "finished"
-                append_event(folder, "end", status=status)
-                _show_summary(folder, status)
-            else:
-                sys.stderr.write(
-                    "arignote: no step was recorded: that takes a rule or arignote.attach, the "
-                    f"steps of a torch optimizer, and a worker 0 that sees {folder}\n"
-                )
-    return code
-
-
-def _show_summary(folder: Path, status: str) -> None:
-    if status == "failed":
-        # A script with one worker also writes it after an error.
-        (folder / SUMMARY_FILE).unlink(missing_ok=True)
-    if (summary := read_summary(folder)) is not None:
-        if summary.status != status:
-            # The signal came while the workers were exiting.
-            stopped = summary.model_copy(update={"status": status})
-            (folder / SUMMARY_FILE).write_text(stopped.model_dump_json(indent=1))
-        rows = phase_rows(summary.seconds, summary.steps)[:-1]
-        shares = ", ".join(f"{phase} {share:.0%}" for phase, _, _, share in rows)
-        sys.stderr.write(f"arignote: {status}: {summary.steps:,} steps; {shares}\n")
 
 
 def run_script(

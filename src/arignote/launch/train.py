@@ -15,12 +15,13 @@ from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import UserError, failed
 from arignote.base.failure import Report
 from arignote.base.files import user_path
+from arignote.base.fork_server import STUB
 from arignote.config.data_spec import parse_data_spec
 from arignote.config.load import SETTINGS_VARIABLE, to_stored_toml
 from arignote.config.logical import check_logical, launch_for
 from arignote.config.model_source import find_model
 from arignote.config.registry import DATA, MODELS
-from arignote.config.settings import Settings
+from arignote.config.settings import Launch, Settings
 from arignote.config.shares import Shares
 from arignote.launch.command import Launched, prepare
 from arignote.launch.ending import conclude, reason
@@ -29,16 +30,15 @@ from arignote.launch.hostcheck import check_hosts, with_first_host_at
 from arignote.launch.recovery import Recovery
 from arignote.launch.resize import Resizer, forget_requests
 from arignote.launch.run_folder import (
-    claim_folder,
     make_run_folder,
     newest_step,
-    only_launcher,
     refuse_begun,
     restored_unless_begun,
 )
 from arignote.launch.supervise import Outcome
+from arignote.launch_common.folder_lock import claim_folder, only_launcher
 from arignote.launch_common.hosts import is_here
-from arignote.launch_common.placement import devices_here, place, worker_module
+from arignote.launch_common.placement import devices_here, place
 from arignote.launch_common.script_rule import check_shares
 from arignote.launch_common.signals import stop_signals
 from arignote.recorder.display import Display
@@ -196,7 +196,7 @@ def prepare_run(
         UserError: the placement does not fit, or there is no MPI.
     """
     placement = place(launch_for(settings), has_servers=settings.run.rule.options.has_servers)
-    module = worker_module(settings.launch)
+    module = _worker_module(settings.launch)
     command = [sys.executable, "-m", module, os.path.realpath(run_folder)]
     command += ["--resume"] if resume else []
     command += ["--recover"] if recover else []
@@ -310,3 +310,12 @@ def _check_data(settings: Settings) -> None:
             f"{model} trains on {wanted}, but {data} holds {found}: choose other data, or another "
             "of `arignote list models`"
         )
+
+
+def _worker_module(settings: Launch) -> str:
+    """Return the module that runs as a worker.
+
+    Workers are forked from a process that has imported torch, so that others can replace
+    them within a second, and many on a host do not wait for one another's imports.
+    """
+    return STUB if settings.fork_workers else "arignote.trainer.worker"

@@ -29,8 +29,6 @@ from arignote.launch_common.slots import distribute, fill
 
 WORKER_GIB = 0.2
 """Memory of a worker without data: Python, torch, MPI (measured: 0.21 GiB)."""
-STUB = "arignote.launch.forkserver.stub"
-"""The module that stands in for a forked worker."""
 
 
 @dataclass(frozen=True)
@@ -298,12 +296,3 @@ def _check_gpus(devices: Sequence[str]) -> None:
             f"device {device} does not exist: torch sees {quantity(found, 'GPU')} here (see "
             f"{VISIBLE}); use --devices {ACCELERATOR}, which shares them out"
         )
-
-
-def worker_module(settings: Launch) -> str:
-    """Return the module that runs as a worker.
-
-    Workers are forked from a process that has imported torch, so that others can replace
-    them within a second, and many on a host do not wait for one another's imports.
-    """
-    return STUB if settings.fork_workers else "arignote.trainer.worker"
