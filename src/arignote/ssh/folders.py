@@ -31,7 +31,7 @@ from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
 from arignote.ssh.sync.interrupted import InterruptedRuns
 from arignote.ssh.sync.recovery import recover, recover_all
-from arignote.ssh.sync.sessions import Sessions
+from arignote.ssh.sync.session_set import SessionSet
 
 _MOST_NAMED = 20
 
@@ -54,7 +54,7 @@ class Folders:
         self._use_outside_for([])
         self._saves = TrainerSaves(hosts, console, self._copies)
         self._hub = HubCopies(hosts, console, job.words, self._variables_for, self._most_gb)
-        self._sessions: Sessions | None = None
+        self._sessions: SessionSet | None = None
         self.has_missed = threading.Event()
         """See `OfRun`."""
         self._setups: dict[str, dict[str, Any]] = {}
@@ -182,7 +182,7 @@ class Folders:
         self._note.begun_ns, self._note.workers = file_time_ns(), sum(host.slots for host in placed)
         self._note.save(self._noted())
         own = self.host_paths.ordered()
-        self._sessions = Sessions(
+        self._sessions = SessionSet(
             self._hosts, self._console, copies, self._ranks, own, self._most_gb, self.has_missed
         )
         self._setups = self._sessions.serve_workers(

@@ -94,7 +94,7 @@ class HostPaths:
         """Return the arguments of `agent_client.Agent` for a host's workers.
 
         Args:
-            served: those of `Sessions.serve_workers`, if any folder has mirrors.
+            served: those of `SessionSet.serve_workers`, if any folder has mirrors.
             has_cycle: whether the working folder has mirrors.
         """
         root, originals = self._folders[name], self._originals(name)

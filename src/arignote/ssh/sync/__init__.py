@@ -10,7 +10,7 @@ Both ends run a `service.py` on an `endpoint.py`. One cycle moves every change, 
     stage     flow.py carries the bytes that contents.py reads, out of sight
     rename    transition.py puts whole files into place, unless the path has changed meanwhile
 
-The working folder has one cycle, and so has each outside folder that we copy (`sessions.py`,
+The working folder has one cycle, and so has each outside folder that we copy (`session_set.py`,
 `router.py`). There the launcher only sees and accepts the named paths (`worker/scope.py`).
 
 The cycle runs all the time, and barriers only wait for it (`waits.py`). `session.py` sets it

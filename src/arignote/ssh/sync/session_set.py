@@ -28,7 +28,7 @@ from arignote.ssh.worker.protocol import WORKING, Workers
 from arignote.ssh.worker.scope import Scope
 
 
-class Sessions:
+class SessionSet:
     """One session for each of these `copies`, until `close`.
 
     Args:
