@@ -28,12 +28,12 @@ COMMANDS = [
 ]
 SCRIPT = """
 import json, posix
-from arignote.ssh.worker import paths, programs
+from arignote.ssh.worker import paths, subprocesses
 files = ["a/1.pt", "a/2.pt", "b c/3.pt", "d.pt"]
 for command in json.loads(sys.argv[1]) if rank else ():
     asked = []
     paths.paths().agent.disk.fetch = lambda path, waits: asked.append(path and f"{path}/")
-    start = programs._starting(lambda *_, **__: None, programs._of_popen)
+    start = subprocesses._starting(lambda *_, **__: None, subprocesses._of_popen)
     start(None, command, shell=isinstance(command, str))
     print("=", *(file for file in files if f"{file}/".startswith(tuple(asked))))
 """

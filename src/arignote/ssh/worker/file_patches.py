@@ -18,7 +18,7 @@ from functools import cache, partial
 from typing import Any
 
 from arignote.base.internals import registry
-from arignote.ssh.worker import imports, programs, removals, sentinels
+from arignote.ssh.worker import imports, removals, sentinels, subprocesses
 from arignote.ssh.worker.listings import Listings
 from arignote.ssh.worker.locks import shared_flock
 from arignote.ssh.worker.paths import Paths, paths
@@ -65,7 +65,7 @@ def install() -> None:
     registry.replace(io, "FileIO", imitation(io.FileIO, _open(paths(), io.FileIO)))
     replace(fcntl, "flock", partial(shared_flock, paths()))
     removals.install(paths())
-    programs.install()
+    subprocesses.install()
     replace(io, "open_code", partial(_located, paths()))
     imports.install(paths())
 
