@@ -15,8 +15,9 @@ import torch
 from thread_communicator import run_threads, thread_comms
 
 from arignote.engine import memory
-from arignote.engine.checkpoints import CheckpointStore, save_state
+from arignote.engine.checkpoints import CheckpointStore
 from arignote.engine.memory import MemoryStore, State
+from arignote.engine.state_files import save_state
 from arignote.replica.torch_replica import TorchReplica
 from arignote.trainer.saving import Saver
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from arignote.base.files import file_sha256
-from arignote.engine.checkpoints import load_state, pack, save_state, weights_sha256
+from arignote.engine.state_files import load_state, pack, save_state, weights_sha256
 
 
 def test_round_trip(tmp_path: Path) -> None:

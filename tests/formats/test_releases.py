@@ -20,7 +20,7 @@ from safetensors.torch import load_file
 from arignote.config.load import read_config, read_file, resolve
 from arignote.data.base import open_data
 from arignote.data.card import DataCard
-from arignote.engine.checkpoints import load_state
+from arignote.engine.state_files import load_state
 from arignote.formats import FORMAT
 from arignote.recorder.events import read_events
 from arignote.recorder.summary import read_summary

@@ -26,7 +26,7 @@ class Wide(Model):
 SCRIPT = """
 import sys, torch, arignote
 from torch import nn
-from arignote.engine.checkpoints import weights_sha256
+from arignote.engine.state_files import weights_sha256
 
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(300, 300), nn.Tanh(), nn.Linear(300, 100))

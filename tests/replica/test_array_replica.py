@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from arignote.base.errors import UserError
-from arignote.engine.checkpoints import load_state, save_state
+from arignote.engine.state_files import load_state, save_state
 from arignote.replica.array_replica import ArrayReplica
 
 

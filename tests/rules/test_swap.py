@@ -10,7 +10,7 @@ from thread_communicator import run_threads, thread_comms
 from torch import nn
 
 from arignote.config.rule_spec import RuleSpec
-from arignote.engine.checkpoints import load_state
+from arignote.engine.state_files import load_state
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
 from arignote.replica.torch_replica import TorchReplica

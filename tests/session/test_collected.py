@@ -10,7 +10,7 @@ from torch._subclasses.fake_tensor import FakeTensorMode, in_kernel_invocation_m
 from torch.fx.experimental.proxy_tensor import make_fx
 
 from arignote.config.rule_spec import rule_spec
-from arignote.engine.checkpoints import weights_sha256
+from arignote.engine.state_files import weights_sha256
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from arignote.config.model_source import find_model
 from arignote.data.sharding import epoch_order
-from arignote.engine.checkpoints import load_state
+from arignote.engine.state_files import load_state
 
 EXAMPLES = int(os.environ.get("ARIGNOTE_MODEL_EXAMPLES", "25"))
 TRAIN, VALIDATION, EPOCHS, RATE = 22, 13, 5, 0.3

@@ -4,6 +4,7 @@
 and `exchange/tree.py` adds their gradients in one order.
 
 A state is only collected between two steps. It goes to disk (`checkpoints.py`), or to files in
-memory that outlive a worker (`memory.py`), and `state.py` finds the newest complete one. If the
-hosts share no folder, `transfer.py` gives each disk the whole checkpoint.
+memory that outlive a worker (`memory.py`), both in the format of `state_files.py`. `state.py` finds
+the newest complete one. If the hosts share no folder, `transfer.py` gives each disk the whole
+checkpoint.
 """

@@ -26,15 +26,8 @@ from arignote.base.files import memory_file
 from arignote.base.internals import tree_leaves
 from arignote.base.limits import free_memory_bytes
 from arignote.base.log import session_logger
-from arignote.engine.checkpoints import (
-    COMMON,
-    WEIGHTS,
-    CheckpointStore,
-    load_state,
-    save_state,
-    worker_file,
-    write_state,
-)
+from arignote.engine.checkpoints import COMMON, WEIGHTS, CheckpointStore, worker_file
+from arignote.engine.state_files import load_state, save_state, write_state
 
 _SHARE = 0.008
 """The share of the time for writing states; what follows a write brings it to about 1 %."""

@@ -29,9 +29,10 @@ from arignote.base import control
 from arignote.base.errors import CheckpointError, UserError
 from arignote.base.seeds import random_state
 from arignote.engine import faults
-from arignote.engine.checkpoints import CheckpointStore, pack, state_checksum
+from arignote.engine.checkpoints import CheckpointStore
 from arignote.engine.memory import State
 from arignote.engine.state import MEMORY, newest_state
+from arignote.engine.state_files import pack, state_checksum
 from arignote.recorder.events import EVENTS_FILE, OUT_VARIABLE
 from arignote.script.process import allgather_object
 from arignote.script.snapshots import copies_of, warn_once

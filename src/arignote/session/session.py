@@ -31,9 +31,9 @@ from arignote.base import internals
 from arignote.base.log import session_logger
 from arignote.config.shares import shares_option
 from arignote.engine.batch_norm import sum_with, synchronized_class
-from arignote.engine.checkpoints import weights_sha256
 from arignote.engine.engine import Engine, StopFlag
 from arignote.engine.events import EventLog
+from arignote.engine.state_files import weights_sha256
 from arignote.engine.unlike_workers import SpeedWatch
 from arignote.recorder.events import EVERY_SECONDS
 from arignote.replica.constants import set_aside

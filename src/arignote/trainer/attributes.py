@@ -23,7 +23,7 @@ import xxhash
 
 from arignote.base.checksums import checksum_of
 from arignote.base.errors import CheckpointError
-from arignote.engine.checkpoints import pack
+from arignote.engine.state_files import pack
 from arignote.models.base import OURS, Model
 from arignote.replica.base import real
 

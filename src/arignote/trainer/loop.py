@@ -7,9 +7,9 @@ from dataclasses import asdict, dataclass, field, replace
 
 from arignote.base.checksums import checksum_of
 from arignote.config.settings import Settings
-from arignote.engine.checkpoints import weights_sha256
 from arignote.engine.engine import Engine
 from arignote.engine.few_rounds import too_few_rounds, values_for
+from arignote.engine.state_files import weights_sha256
 from arignote.rules.base import Rule, StepInput
 from arignote.trainer.rebuild import rebuild_if_outdated
 from arignote.trainer.saving import Position, Saver

@@ -18,7 +18,7 @@ from torch import nn
 from arignote.comm.base import Communicator
 from arignote.comm.messages import PeerMessage
 from arignote.config.rule_spec import RuleSpec
-from arignote.engine.checkpoints import load_state, save_state
+from arignote.engine.state_files import load_state, save_state
 from arignote.exchange.exchange import open_exchange
 from arignote.exchange.vector_messages import Array, VectorMailbox
 from arignote.recorder.phases import Recorder

@@ -19,7 +19,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import arignote
-from arignote.engine.checkpoints import weights_sha256
+from arignote.engine.state_files import weights_sha256
 
 MODE, *VARIANTS = sys.argv[1:]
 SAVE_EVERY, KILLED_AT = 5, 13

@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import arignote
-from arignote.engine.checkpoints import weights_sha256
+from arignote.engine.state_files import weights_sha256
 
 EPOCHS, RULES = 3, ("bsp", "local-sgd:period=4", "easgd-sync:period=3")
 

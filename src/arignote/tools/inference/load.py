@@ -27,9 +27,9 @@ from arignote.engine.checkpoints import (
     CheckpointStore,
     damage,
     fitting_weights,
-    load_state,
     worker_file,
 )
+from arignote.engine.state_files import load_state
 from arignote.models.base import Model
 from arignote.replica.buffers import fit_buffers
 from arignote.trainer.device import with_device_defaults
