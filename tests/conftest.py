@@ -39,7 +39,7 @@ from arignote.config.model_source import find_model
 from arignote.data.loading.pool import ServerProcess
 from arignote.data.torch_data import TorchData
 from arignote.engine.engine import StopFlag
-from arignote.launch.hostcheck import HostFacts
+from arignote.launch.host_facts import HostFacts
 from arignote.recorder.events import read_events
 from arignote.trainer import torch_task
 from arignote.trainer.loop import Trainer

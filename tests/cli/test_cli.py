@@ -16,7 +16,7 @@ import pytest
 import arignote
 from arignote.cli import main
 from arignote.config.registry import CODECS, DATA, HOOKS, MODELS, ROUTES, RULES
-from arignote.launch.hostcheck import HostFacts
+from arignote.launch.host_facts import HostFacts
 from arignote.recorder.events import EventFile
 from arignote.tools.doctor import checks as doctor
 

@@ -10,17 +10,13 @@ import pytest
 
 from arignote.base.errors import ArignoteError, UserError, shorten
 from arignote.config.settings import Launch
-from arignote.launch import hostcheck
+from arignote.launch import hostcheck, remote_shell
 from arignote.launch.ending import reason
-from arignote.launch.hostcheck import (
-    HostFacts,
-    ask_hosts,
-    check_hosts,
-    differences,
-    remote_python,
-    shortages,
-)
+from arignote.launch.host_facts import HostFacts
+from arignote.launch.host_problems import differences, shortages
+from arignote.launch.hostcheck import ask_hosts, check_hosts
 from arignote.launch.recovery import without_lost_hosts
+from arignote.launch.remote_shell import remote_python
 from arignote.launch.supervise import Outcome
 from arignote.launch_common.hosts import Allocation, Host
 
@@ -29,7 +25,7 @@ FAR = ["h0:1", "h1:1"]
 
 @pytest.fixture(autouse=True)
 def plain_environment(monkeypatch):
-    for name in (*hostcheck._REMOTE_SHELLS, "SLURM_JOB_ID"):
+    for name in (*remote_shell._REMOTE_SHELLS, "SLURM_JOB_ID"):
         monkeypatch.delenv(name, raising=False)
 
 
@@ -112,7 +108,7 @@ def test_the_remote_shell_is_that_of_mpi(monkeypatch):
     monkeypatch.setenv("OMPI_MCA_plm_rsh_agent", "/opt/rsh -q : ssh")
     assert remote_python("h1")[:4] == ["/opt/rsh", "-q", "h1", "exec"]
     job = Allocation("Slurm", "7", (Host("h0", 1),))
-    monkeypatch.setattr(hostcheck, "find_allocation", lambda: job)
+    monkeypatch.setattr(remote_shell, "find_allocation", lambda: job)
     assert remote_python("h1")[:2] == ["srun", "--overlap"]
 
 

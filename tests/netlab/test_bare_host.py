@@ -33,7 +33,7 @@ if rank and not is_first:
     facts = dict(user=getpass.getuser(), prefix=sys.base_prefix, rsync=shutil.which("rsync"))
     facts["certificates"] = ssl.create_default_context().cert_store_stats()["x509_ca"]
     facts["hello"] = subprocess.check_output(["hello"], text=True).strip()
-    from arignote.launch.hostcheck import find_c_compiler
+    from arignote.launch.host_facts import find_c_compiler
     facts["compiler"] = find_c_compiler()
     with open("facts.json", "w") as file:
         json.dump(facts, file)

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from arignote.base.errors import shorten
 from arignote.base.files import user_path
 from arignote.launch import host_probe
-from arignote.launch.hostcheck import remote_python, start_program
+from arignote.launch.remote_shell import remote_python, start_program
 
 _SECONDS = 30.0
 """A trial that takes longer has no result."""

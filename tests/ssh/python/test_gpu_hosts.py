@@ -30,7 +30,7 @@ def compile(source, suffix=sysconfig.get_config_var("EXT_SUFFIX")):
     words = [os.environ["CC"], source, "-shared", "-o", f"cuda_utils{suffix}"]
     return subprocess.run(words, stderr=subprocess.PIPE, text=True).stderr
 if rank:
-    from arignote.launch.hostcheck import find_c_compiler
+    from arignote.launch.host_facts import find_c_compiler
     assert find_c_compiler() == os.environ["CC"]
     import triton
     source = f"{triton.__path__[0]}/backends/nvidia/driver.c"

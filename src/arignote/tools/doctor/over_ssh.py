@@ -13,7 +13,8 @@ from typing import Any
 
 from arignote.base.errors import ArignoteError, UserError
 from arignote.config.settings import Launch
-from arignote.launch.hostcheck import HostFacts, differences, shortages, unusable_gpus
+from arignote.launch.host_facts import HostFacts
+from arignote.launch.host_problems import differences, shortages, unusable_gpus
 from arignote.launch_common.hosts import Host
 from arignote.launch_common.mpirun import find_mpirun
 from arignote.ssh.job import Job

@@ -25,7 +25,7 @@ from arignote.base.internals import registry
 from arignote.comm import connect_mode
 from arignote.comm.base import Communicator
 from arignote.comm.rendezvous import rendezvous_for
-from arignote.launch.hostcheck import collect_facts, find_c_compiler
+from arignote.launch.host_facts import collect_facts, find_c_compiler
 from arignote.session.process import process
 from arignote.tools.doctor import speeds
 from arignote.tools.doctor.launching import MARK, say_progress

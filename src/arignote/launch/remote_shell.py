@@ -1,0 +1,61 @@
+"""Run Python on another host, through the remote shell that MPI will use."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from arignote.launch_common.hosts import find_allocation, is_here
+
+_REMOTE_SHELLS = (
+    *("PRTE_MCA_plm_ssh_agent", "OMPI_MCA_plm_rsh_agent"),
+    *("HYDRA_LAUNCHER_EXEC", "I_MPI_HYDRA_BOOTSTRAP_EXEC"),
+)
+"""Variables that name the remote shell of Open MPI 5 and 4, MPICH and Intel MPI."""
+_START = """
+import os, sys
+os.environ.update({environment!r})
+if os.path.isdir({folder!r}):
+    os.chdir({folder!r})
+for path in {needed!r}:
+    os.path.exists(path) or sys.exit("it has no " + path)
+os.execv(sys.executable, [sys.executable, "-m", {module!r}, *{options!r}])
+"""
+
+
+def start_program(
+    module: str, options: Sequence[str], environment: Mapping[str, str], needed: Sequence[str] = ()
+) -> str:
+    """Return a program for `remote_python` that runs `module` as a worker there would be run.
+
+    The variables are in the program, since other users can read a command line.
+    """
+    return _START.format(
+        module=module,
+        options=list(options),
+        environment=dict(environment),
+        folder=str(Path.cwd()),
+        needed=list(needed),
+    )
+
+
+def remote_python(host: str, words: Sequence[str] = ("-",)) -> list[str]:
+    """The command line that runs Python on `host`, by default with a program from stdin.
+
+    It uses srun in a Slurm allocation, else the remote shell that the user has set for MPI, or ssh.
+    """
+    allocation = find_allocation()
+    if allocation is not None and allocation.scheduler == "Slurm":
+        options = ["--overlap", "--nodes=1", "--ntasks=1", "--mpi=none", f"--nodelist={host}"]
+        return ["srun", *options, sys.executable, *words]
+    if is_here(host):
+        return [sys.executable, *words]
+    named = next(filter(None, map(os.environ.get, _REMOTE_SHELLS)), "ssh")
+    # Open MPI takes a list and prefers the first.
+    shell = shlex.split(named.partition(":")[0])
+    # Fail instead of asking for a password.
+    options = ["-x", "-oBatchMode=yes"] if Path(shell[0]).name == "ssh" else []
+    return [*shell, *options, host, "exec", *map(shlex.quote, [sys.executable, *words])]
