@@ -2,14 +2,14 @@
 
 import os
 
-from arignote.base import control
+from arignote.base import control, env_vars
 
 
 def test_only_a_folder_of_this_user_is_the_control_folder(tmp_path, monkeypatch):
     (tmp_path / "link").symlink_to(tmp_path)
-    monkeypatch.setenv(control.CONTROL_VARIABLE, str(tmp_path / "link"))
+    monkeypatch.setenv(env_vars.CONTROL_VARIABLE, str(tmp_path / "link"))
     assert control.folder() is None
-    monkeypatch.setenv(control.CONTROL_VARIABLE, str(tmp_path))
+    monkeypatch.setenv(env_vars.CONTROL_VARIABLE, str(tmp_path))
     assert control.folder() == tmp_path
     monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
     assert control.folder() is None

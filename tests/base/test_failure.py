@@ -11,7 +11,7 @@ import threading
 import pytest
 
 from arignote.base import failure
-from arignote.base.control import CONTROL_VARIABLE
+from arignote.base.env_vars import CONTROL_VARIABLE
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.failure import Report, describe, read, write_report
 

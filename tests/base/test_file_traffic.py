@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from arignote.base import control, file_traffic
+from arignote.base import control, env_vars, file_traffic
 from arignote.base.file_traffic import LASTING_SECONDS, FileTraffic
 
 
@@ -12,7 +12,7 @@ from arignote.base.file_traffic import LASTING_SECONDS, FileTraffic
 def step(monkeypatch, tmp_path):
     """Return a function that lets time pass, and says whether that step was disturbed."""
     now = [0.0]
-    monkeypatch.setenv(control.CONTROL_VARIABLE, str(tmp_path))
+    monkeypatch.setenv(env_vars.CONTROL_VARIABLE, str(tmp_path))
     monkeypatch.setattr(file_traffic, "monotonic", lambda: now[0])
     traffic = FileTraffic()
 

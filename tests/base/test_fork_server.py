@@ -12,7 +12,7 @@ import pytest
 
 from arignote.base import fork_server
 from arignote.base.channel import peer_of
-from arignote.base.control import LAUNCHER_VARIABLE
+from arignote.base.env_vars import LAUNCHER_VARIABLE
 from arignote.base.fork_server import connect, end_server, start_server
 
 CLIENT = """

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from arignote.base import claims, control, segments
+from arignote.base import claims, env_vars, segments
 from arignote.launch.leftovers import Leftovers
 from arignote.ssh.host.torchrun import Torchrun
 
@@ -101,13 +101,13 @@ def test_only_claimed_files_are_removed(tmp_path, monkeypatch, counters, launche
     for path in (folder, sockets):
         path.mkdir(parents=True)
     (sockets / "listener").touch()
-    monkeypatch.setenv(control.CONTROL_VARIABLE, str(folder))
+    monkeypatch.setenv(env_vars.CONTROL_VARIABLE, str(folder))
     # A full disk has cut this one.
     (folder / claims.FILE).write_text(f"\0{sockets.parent}")
     for path in (mine, sockets):
         claims.claim(str(path))
     assert mine.exists()
-    monkeypatch.delenv(control.CONTROL_VARIABLE)
+    monkeypatch.delenv(env_vars.CONTROL_VARIABLE)
     if launcher == "mpi":
         Leftovers(folder).close()
     elif launcher == "killed mpi":

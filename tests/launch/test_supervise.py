@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from arignote.base import control
+from arignote.base import control, env_vars
 from arignote.config.settings import Launch
 from arignote.launch.command import Launched
 from arignote.launch.flavors.base import Death, Direct
@@ -99,8 +99,8 @@ def test_a_child_has_no_stdin_and_knows_the_control_folder(screen):
     run(
         screen,
         "import os, sys\n"
-        f"print(repr(sys.stdin.read()), os.path.isdir(os.environ['{control.CONTROL_VARIABLE}']))\n"
-        f"print(os.environ['{control.CONTROL_VARIABLE}'])",
+        f"print(repr(sys.stdin.read()), os.path.isdir(os.environ['{env_vars.CONTROL_VARIABLE}']))\n"
+        f"print(os.environ['{env_vars.CONTROL_VARIABLE}'])",
     )
     assert screen.out[0] == "'' True"
     assert not Path(screen.out[1]).exists()
@@ -366,7 +366,7 @@ def test_a_start_timeout_names_the_missing_ranks(screen, clock_waits_for, tmp_pa
     screen.joined = False
     code = (
         "import sys, time; from arignote.base import control\n"
-        "control.mark(control.joining(control.own_rank()))\n"
+        "control.mark(control.joining(env_vars.own_rank()))\n"
         "open(sys.argv[1], 'w').close(); time.sleep(120)"
     )
     marked = clock_waits_for(tmp_path / "marked")
@@ -418,7 +418,7 @@ def test_a_nested_launch_has_its_own_control_folder(monkeypatch):
     assert len(added) > 1
     for name, value in {**added, "OTHER": "1"}.items():
         monkeypatch.setenv(name, value)
-    environment = control.without_variables(os.environ)
+    environment = env_vars.without_variables(os.environ)
     assert added.keys().isdisjoint(environment)
     assert environment["OTHER"] == "1"
 
@@ -491,7 +491,7 @@ def test_the_control_folder_avoids_a_tmpdir_that_shows_another_owner(screen, tmp
     real = control.is_own_folder
     monkeypatch.setattr(control, "is_own_folder", lambda p: p.parent != tmp_path and real(p))
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    run(screen, f"import os; print(os.environ['{control.CONTROL_VARIABLE}'])")
+    run(screen, f"import os; print(os.environ['{env_vars.CONTROL_VARIABLE}'])")
     assert screen.out[0].startswith("/tmp/arignote-")
     assert not list(tmp_path.iterdir())
 

@@ -92,7 +92,7 @@ def test_a_signal_reaches_the_fork(environment, wait_until, number):
 
 
 def test_a_launcher_finds_the_fork_and_takes_it_along(environment, wait_until):
-    worker = "from arignote.base.control import die_with_parent; die_with_parent()\n" + WAITS
+    worker = "from arignote.base.orphans import die_with_parent; die_with_parent()\n" + WAITS
     launcher = """
 import psutil, subprocess, sys
 out = subprocess.Popen([sys.executable, "-c", sys.argv[1]], stdout=-1, text=True).stdout

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict
 
-from arignote.base import control
+from arignote.base import control, rule_names
 from arignote.base.errors import (
     ArignoteError,
     ForeignError,
@@ -87,7 +87,7 @@ class Report(BaseModel):
 
 def with_advice(line: str) -> str:
     """Return a warning or an error, with `advice` unless it names qsgd, or qsgd may not help."""
-    is_due = advice and control.QSGD not in line and not _HANGS_UNDER_QSGD.search(line)
+    is_due = advice and rule_names.QSGD not in line and not _HANGS_UNDER_QSGD.search(line)
     return f"{line}; {advice}" if is_due else line
 
 
@@ -98,7 +98,7 @@ def has_lost_peer(error: str) -> bool:
 
 def _doubt_about_rule(error: BaseException) -> str:
     """Return the last line for an error that has passed through a replacement of the rule."""
-    if not (os.environ.get(control.RULE_VARIABLE) and isinstance(error, Exception)):
+    if not (os.environ.get(rule_names.RULE_VARIABLE) and isinstance(error, Exception)):
         return ""
     # A framework may have raised an error of its own from the first one.
     chain: list[BaseException] = [error]
@@ -109,7 +109,7 @@ def _doubt_about_rule(error: BaseException) -> str:
         return ""
     kind = type(error)
     name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
-    option = "--rule" if "ARIGNOTE_STARTED" in os.environ else control.RULE_VARIABLE
+    option = "--rule" if "ARIGNOTE_STARTED" in os.environ else rule_names.RULE_VARIABLE
     return (
         f"this {name.removeprefix('__main__.')} has passed through a part of torch that the rule "
         f"replaces, so the script may run without {option}"

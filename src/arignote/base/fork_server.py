@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from arignote.base.channel import peer_of
-from arignote.base.control import LAUNCHER_VARIABLE
+from arignote.base.env_vars import LAUNCHER_VARIABLE
 
 FORK_SERVER = "arignote.launch.forkserver.server"
 STUB = "arignote.launch.forkserver.stub"

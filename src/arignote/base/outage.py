@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 
-from arignote.base.control import PATIENCE_VARIABLE
+from arignote.base.env_vars import PATIENCE_VARIABLE
 
 DEFAULT_SECONDS = 300.0
 """The default of `launch.start_timeout_seconds`, for which the launcher waits for a silent host."""

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from arignote.base.control import RULE_VARIABLE
 from arignote.base.errors import UserError
+from arignote.base.rule_names import RULE_VARIABLE
 from arignote.cli.options import given_layers, set_options, where_options
 from arignote.cli.run import ssh_job
 from arignote.compat.reports import doctor_keys

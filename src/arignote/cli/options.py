@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 import click
 
-from arignote.base.control import SHARES_VARIABLE
 from arignote.base.devices import ACCELERATOR, EXAMPLE
+from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.errors import UserError
 from arignote.compat.settings import read_settings, respelled_layer
 

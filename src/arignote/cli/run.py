@@ -89,7 +89,8 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     Other rules start over MPI if all hosts have that and the script, and so does a script that
     calls arignote.attach or hvd.init.
     """
-    from arignote.base.control import RULE_VARIABLE, RUN_VARIABLE, SHARES_VARIABLE
+    from arignote.base.env_vars import RUN_VARIABLE, SHARES_VARIABLE
+    from arignote.base.rule_names import RULE_VARIABLE
     from arignote.launch_common.folder_lock import claim_folder
     from arignote.launch_common.hosts import find_allocation, named_hosts
     from arignote.launch_common.recording import record

@@ -7,13 +7,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import arignote
-from arignote.base.control import (
-    CONNECT_VARIABLE,
-    EXCHANGE_VARIABLE,
-    RULE_VARIABLE,
-    SHARES_VARIABLE,
-)
+from arignote.base.env_vars import CONNECT_VARIABLE, SHARES_VARIABLE
 from arignote.base.lazy import torch
+from arignote.base.rule_names import EXCHANGE_VARIABLE, RULE_VARIABLE
 from arignote.comm import connect_mode
 
 PROTOCOL = 7

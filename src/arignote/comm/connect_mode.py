@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from arignote.base.control import CONNECT_VARIABLE
+from arignote.base.env_vars import CONNECT_VARIABLE
 from arignote.base.errors import UserError, unknown
 from arignote.comm import waiting
 

@@ -15,7 +15,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from arignote.base import internals
-from arignote.base.control import CONNECT_VARIABLE
+from arignote.base.env_vars import CONNECT_VARIABLE
 from arignote.base.errors import LostWorkerError
 from arignote.base.internals import gloo
 from arignote.comm import interfaces, master_port, nccl_setup, ports, waiting

@@ -17,7 +17,7 @@ from itertools import chain
 from pathlib import Path
 
 from arignote.base import outage
-from arignote.base.control import HOSTS_VARIABLE
+from arignote.base.env_vars import HOSTS_VARIABLE
 from arignote.base.network import interface_addresses
 from arignote.comm.base import Communicator
 

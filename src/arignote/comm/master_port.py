@@ -23,7 +23,7 @@ from datetime import timedelta
 from typing import Any
 
 from arignote.base import wording
-from arignote.base.control import ADMITTED_VARIABLE, CONNECT_VARIABLE
+from arignote.base.env_vars import ADMITTED_VARIABLE, CONNECT_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.internals import rendezvous as internals
 from arignote.base.internals.patches import Patch

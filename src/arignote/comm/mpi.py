@@ -22,7 +22,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from arignote.base import control, failure
+from arignote.base import control, env_vars, failure
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.segments import mapped_segments
 from arignote.comm.base import Communicator, Peer, Request, ScalarsRequest
@@ -55,7 +55,7 @@ def join_mpi(
     Raises:
         UserError: there is no MPI library, or the job's size is not what the launcher started.
     """
-    control.mark(control.joining(control.own_rank()))
+    control.mark(control.joining(env_vars.own_rank()))
     try:
         from mpi4py import MPI
     except (ImportError, RuntimeError) as error:

@@ -8,7 +8,7 @@ import threading
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from arignote.base import control
+from arignote.base import control, env_vars
 from arignote.base.errors import UserError
 from arignote.comm import connect_mode
 from arignote.comm.rendezvous import (
@@ -150,7 +150,7 @@ def open_communicator(timeout_seconds: float, rendezvous: Rendezvous | None = No
     comm = join_mpi(expected_size=expected, timeout_seconds=timeout_seconds, by_srun=by_srun)
     if connect_mode.is_forwarding_asked() and comm.host_count > 1:
         raise UserError(
-            f"{control.CONNECT_VARIABLE} is {connect_mode.mode()}, but MPI has started the "
+            f"{env_vars.CONNECT_VARIABLE} is {connect_mode.mode()}, but MPI has started the "
             "workers, and opens its own ports: start torchrun on each host, or unset the variable"
         )
     return comm

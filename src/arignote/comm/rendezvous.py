@@ -23,7 +23,7 @@ from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlparse
 
 import arignote
-from arignote.base.control import CONNECT_VARIABLE, CONTROL_VARIABLE
+from arignote.base.env_vars import CONNECT_VARIABLE, CONTROL_VARIABLE
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.internals.ddp import default_store
 from arignote.base.lazy import LazyModule

@@ -7,7 +7,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from arignote.base.control import SHARES_VARIABLE
+from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.errors import UserError
 
 _LARGEST = 1e9

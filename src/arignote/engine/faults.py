@@ -22,7 +22,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from arignote.base.control import RESIZE_REQUEST, own_rank
+from arignote.base.control import RESIZE_REQUEST
+from arignote.base.env_vars import own_rank
 
 VARIABLE = "ARIGNOTE_FAULTS"
 _PLAN = "plan.json"

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from arignote.base.control import EXCHANGE_VARIABLE
+from arignote.base.rule_names import EXCHANGE_VARIABLE
 from arignote.comm.link_rate import coarse, find_link_rate
 from arignote.config.exchange_spec import AUTO
 from arignote.recorder.phases import PHASES

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
-from arignote.base import control, outage
+from arignote.base import env_vars, outage
 from arignote.base.devices import DEVICES_VARIABLE, any_accelerator
 from arignote.base.errors import UserError
 from arignote.comm.link_rate import LINK_VARIABLE
@@ -89,7 +89,7 @@ def prepare(
     found = find_launcher(settings)
     if placement.warning:
         _warn_once(placement.warning)
-    environment = {**found.flavor.environment, **control.without_variables(os.environ)}
+    environment = {**found.flavor.environment, **env_vars.without_variables(os.environ)}
     if found.flavor.has_launcher and not isinstance(found.flavor, Slurm):
         environment = for_daemons(environment, placement.gpus)
     variables = dict(variables or {})

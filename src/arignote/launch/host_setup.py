@@ -18,7 +18,7 @@ from ipaddress import IPv4Interface, ip_address
 from pathlib import Path
 from typing import NamedTuple
 
-from arignote.base.control import RELAY_VARIABLE
+from arignote.base.env_vars import RELAY_VARIABLE
 from arignote.base.network import interface_addresses
 from arignote.config.settings import Launch
 from arignote.launch.command import Launched

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from arignote.base import claims
-from arignote.base.control import CONTROL_VARIABLE
+from arignote.base.env_vars import CONTROL_VARIABLE
 from arignote.base.segments import SHARED, mapped_segments
 
 _FOLDER_VARIABLE = "OMPI_MCA_btl_sm_backing_directory"

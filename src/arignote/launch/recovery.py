@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from contextlib import closing
 from pathlib import Path
 
-from arignote.base.control import RUN_VARIABLE
+from arignote.base.env_vars import RUN_VARIABLE
 from arignote.base.errors import ArignoteError, UserError, failed
 from arignote.base.fork_server import SHARED_SERVER, STUB, end_server, start_server
 from arignote.config.settings import Launch

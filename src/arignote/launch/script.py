@@ -12,16 +12,11 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from arignote.base.control import (
-    RELAY_VARIABLE,
-    RESTARTED_VARIABLE,
-    RULE_VARIABLE,
-    RUN_VARIABLE,
-    SHARES_VARIABLE,
-)
+from arignote.base.env_vars import RELAY_VARIABLE, RESTARTED_VARIABLE, RUN_VARIABLE, SHARES_VARIABLE
 from arignote.base.errors import UserError, failed
 from arignote.base.fork_server import STUB
 from arignote.base.network import is_loopback_name, route_to
+from arignote.base.rule_names import RULE_VARIABLE
 from arignote.config.settings import Launch, Settings
 from arignote.config.shares import as_likely_cause
 from arignote.launch import ranks

@@ -29,7 +29,7 @@ from typing import IO, Any, TypeVar, cast
 
 import cloudpickle
 
-from arignote.base import control
+from arignote.base import orphans
 from arignote.base.errors import ArignoteError, ForeignError, UserError, WorkerError, failed
 from arignote.config.load import resolve
 from arignote.launch.command import prepare
@@ -247,7 +247,7 @@ def launch(shared: str, workers: int, caller_pid: int) -> None:
         signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
         if os.getppid() != caller_pid:
             return
-        control.die_with_parent(signal.SIGTERM, caller_pid)
+        orphans.die_with_parent(signal.SIGTERM, caller_pid)
         layer = {"launch": {"workers": workers, "grace_seconds": _GRACE_SECONDS}}
         settings = resolve([("spawn", layer)]).launch
         placement = place(settings)

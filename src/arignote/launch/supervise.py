@@ -18,7 +18,7 @@ from typing import IO
 
 import psutil
 
-from arignote.base import control, failure, weight_marks
+from arignote.base import control, env_vars, failure, orphans, terminal, weight_marks
 from arignote.base.errors import UserError
 from arignote.base.fork_server import DYING_SECONDS, FORK_SERVER
 from arignote.base.trackers import TRACKER_SECONDS, is_tracker
@@ -120,9 +120,9 @@ class Supervisor:
         self._started: dict[int, psutil.Process] = {}
         """The descendants of the MPI launcher."""
         self._has_forked = False
-        is_script_on_hosts = control.RELAY_VARIABLE in launched.environment
+        is_script_on_hosts = env_vars.RELAY_VARIABLE in launched.environment
         self._could_use_ssh = is_script_on_hosts and find_allocation() is None
-        is_trainer = control.LAUNCHER_VARIABLE in launched.variables
+        is_trainer = env_vars.LAUNCHER_VARIABLE in launched.variables
         self._may_stall = is_script_on_hosts or (is_trainer and not launched.local_processes)
         """Whether workers on several hosts tell how far their start is, and no line has yet."""
         self._workers_left = True
@@ -141,12 +141,12 @@ class Supervisor:
 
     def _run(self, folder: Path) -> Outcome:
         if self._script:
-            control.offer_terminal(folder)
+            terminal.offer_terminal(folder)
         environment = self._launched.environment
         on_one_host = self._launched.local_processes > 0
         if on_one_host:
             environment = self._leftovers.variables | environment
-        added = control.variables(str(folder), environment, on_one_host=on_one_host)
+        added = env_vars.of_control_folder(str(folder), environment, on_one_host=on_one_host)
         process = subprocess.Popen(
             self._launched.argv,
             env=environment | added,
@@ -155,7 +155,7 @@ class Supervisor:
             stderr=subprocess.PIPE,
             # In its own session it does not get the terminal's Ctrl-C.
             start_new_session=True,
-            preexec_fn=lambda: control.die_with_parent(signal.SIGTERM),
+            preexec_fn=lambda: orphans.die_with_parent(signal.SIGTERM),
         )
         pumps = [
             threading.Thread(target=self._pump, args=(stream, error, folder), daemon=True)

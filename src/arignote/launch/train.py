@@ -10,8 +10,8 @@ import uuid
 from functools import partial
 from pathlib import Path
 
-from arignote.base.control import HOME_VARIABLE, LAUNCHER_VARIABLE
 from arignote.base.devices import ACCELERATOR
+from arignote.base.env_vars import HOME_VARIABLE, LAUNCHER_VARIABLE
 from arignote.base.errors import UserError, failed
 from arignote.base.failure import Report
 from arignote.base.files import user_path

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from arignote.base import wording
-from arignote.base.control import RULE_VARIABLE, SHARES_VARIABLE
+from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.errors import UserError
+from arignote.base.rule_names import RULE_VARIABLE
 from arignote.config.shares import as_likely_cause
 
 

@@ -6,8 +6,8 @@ import os
 import sys
 from pathlib import Path
 
-from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, is_qsgd
 from arignote.base.errors import UserError
+from arignote.base.rule_names import EXCHANGE_VARIABLE, RULE_VARIABLE, is_qsgd
 from arignote.config.exchange_spec import AUTO, ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
 from arignote.config.settings import Launch

@@ -25,7 +25,7 @@ from typing import Any
 
 from torch import nn
 
-from arignote.base import control
+from arignote.base import control, env_vars
 from arignote.base.errors import CheckpointError, UserError
 from arignote.base.seeds import random_state
 from arignote.engine import faults
@@ -230,7 +230,7 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
         if copies is not None:
             copies.begins_anew(str(folder))
         is_torchrun_restart = os.environ.get(_RESTARTS, "0") != "0"
-        if control.RESTARTED_VARIABLE in os.environ or is_torchrun_restart:
+        if env_vars.RESTARTED_VARIABLE in os.environ or is_torchrun_restart:
             warn_once(f"no host has a state in {folder}, so training starts from step 0")
         return {}
     states = {**saved.common["things"], **saved.own_part["things"]}
@@ -273,7 +273,7 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
             first = next(iter(sessions.values()))
             of_step = f" of step {first.steps:,}"
         warn_once(f"the script goes on from the copy{of_step} in memory")
-    elif "checkpoint" in saved.common and control.RESTARTED_VARIABLE not in os.environ:
+    elif "checkpoint" in saved.common and env_vars.RESTARTED_VARIABLE not in os.environ:
         warn_once(f"the script goes on from the copy that a run saved in {folder} after a failure")
     if not saved.same_workers:
         before = saved.common["workers"]

@@ -24,8 +24,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from arignote.base.control import RULE_VARIABLE
 from arignote.base.errors import UserError
+from arignote.base.rule_names import RULE_VARIABLE
 from arignote.comm.base import Communicator
 from arignote.comm.counter import BatchCounter, open_counter
 from arignote.config.exchange_spec import ExchangeSpec, exchange_spec

@@ -17,9 +17,9 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from arignote.base import control
+from arignote.base import control, env_vars
 from arignote.base.channel import send
-from arignote.base.control import RUN_VARIABLE
+from arignote.base.env_vars import RUN_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.fork_server import FILES_VARIABLE, connect
 from arignote.base.log import logger
@@ -68,8 +68,8 @@ class Copies:
     def _open(self, store: CheckpointStore) -> MemoryStore:
         """Find what earlier workers have left, and give this one its files; collective."""
         if self._memory is None:
-            self._new_files = memory.reserve(self._run, int(control.own_rank()))
-            recover = control.RESTARTED_VARIABLE in os.environ
+            self._new_files = memory.reserve(self._run, int(env_vars.own_rank()))
+            recover = env_vars.RESTARTED_VARIABLE in os.environ
             self._memory = MemoryStore(store, replaceable=True, recover=recover)
             # Copies of two starts must never have the same number.
             self._calls += self._memory.found_at
@@ -78,7 +78,7 @@ class Copies:
 
     def found_for(self, store: CheckpointStore) -> State | None:
         """Return the copy that earlier workers have left for this folder; collective."""
-        if control.RESTARTED_VARIABLE not in os.environ:
+        if env_vars.RESTARTED_VARIABLE not in os.environ:
             return None
         found = self._open(store).found
         folder = str(store.folder.parent.resolve())
@@ -175,7 +175,7 @@ class Copies:
         """Let the fork server keep this worker's files."""
         files = self._new_files
         self._new_files = ()
-        message = {"run": self._run, "rank": int(control.own_rank()), "warm": _can_start_warm()}
+        message = {"run": self._run, "rank": int(env_vars.own_rank()), "warm": _can_start_warm()}
         channel = connect(self._run)
         if channel is None:
             return

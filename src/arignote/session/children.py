@@ -17,7 +17,8 @@ import zlib
 from multiprocessing.util import register_after_fork
 from typing import NamedTuple
 
-from arignote.base.control import JOINED_VARIABLE, die_with_parent
+from arignote.base.env_vars import JOINED_VARIABLE
+from arignote.base.orphans import die_with_parent
 from arignote.comm.process_groups import rendezvous_without_mpi, started_by_mpi
 from arignote.comm.rendezvous import size_in_variables
 

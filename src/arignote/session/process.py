@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 
-from arignote.base import control, failure, internals, log
-from arignote.base.control import RUN_VARIABLE, die_with_parent
+from arignote.base import control, env_vars, failure, internals, log, rule_names, terminal
+from arignote.base.env_vars import RUN_VARIABLE
 from arignote.base.errors import ArignoteError, UserError
+from arignote.base.orphans import die_with_parent
 from arignote.base.outage import outlasting
 from arignote.comm.process_groups import ProcessGroups, open_groups, started_by_mpi
 from arignote.comm.rendezvous import Rendezvous, default_group_size
@@ -81,7 +82,7 @@ class Process:
         if self._size > 1:
             children.announce(self.identity)
         if self._size > 1 and self._rank == 0:
-            control.take_terminal()
+            terminal.take_terminal()
         if not logging.getLogger().hasHandlers():
             log.set_up(self._rank)
         for comm in (everyone, workers):
@@ -115,12 +116,12 @@ class Process:
         if children.is_run_of_its_own():
             # These variables describe the parent's run, in which this process has no part.
             for name in (
-                control.CONTROL_VARIABLE,
-                control.RELAY_VARIABLE,
+                env_vars.CONTROL_VARIABLE,
+                env_vars.RELAY_VARIABLE,
                 RUN_VARIABLE,
-                control.RULE_VARIABLE,
-                control.EXCHANGE_VARIABLE,
-                control.SHARES_VARIABLE,
+                rule_names.RULE_VARIABLE,
+                rule_names.EXCHANGE_VARIABLE,
+                env_vars.SHARES_VARIABLE,
                 OUT_VARIABLE,
                 faults.VARIABLE,
             ):
@@ -255,7 +256,7 @@ class Process:
 
 
 def _has_launcher() -> bool:
-    return bool(os.environ.keys() & {control.CONTROL_VARIABLE, control.RELAY_VARIABLE})
+    return bool(os.environ.keys() & {env_vars.CONTROL_VARIABLE, env_vars.RELAY_VARIABLE})
 
 
 _process: Process | None = None

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from arignote.base.control import SHARES_VARIABLE
+from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.log import session_logger
 from arignote.comm.base import Communicator

@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from arignote.base import control, outage
+from arignote.base import env_vars, outage, rule_names
 from arignote.base.devices import CPU, DEVICES_VARIABLE, same_for_all
 from arignote.base.errors import UserError
 from arignote.comm.link_rate import LINK_VARIABLE
@@ -34,7 +34,7 @@ def uses_ssh(settings: Launch, rule: str | None, *, is_command: bool = False) ->
     has_hosts = bool(settings.hosts or settings.hostfile)
     if not (has_hosts or (rule and settings.workers > 1)) or find_allocation() is not None:
         return False
-    return (has_hosts and control.is_qsgd(rule)) or find_mpirun(settings) is None
+    return (has_hosts and rule_names.is_qsgd(rule)) or find_mpirun(settings) is None
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class Job:
         """The hosts that get one worker for each GPU."""
         devices = self.settings.devices
         takes_gpus = not devices or (same_for_all(devices) and devices != [CPU])
-        is_qsgd = control.is_qsgd(self.variables.get(control.RULE_VARIABLE))
+        is_qsgd = rule_names.is_qsgd(self.variables.get(rule_names.RULE_VARIABLE))
         return self.uncounted if takes_gpus and is_qsgd else ()
 
     def check(self) -> None:
@@ -155,7 +155,7 @@ class Job:
 
     def offered(self) -> dict[str, str]:
         """Return the variables that other hosts get if they have the paths and interfaces named."""
-        environment = {**control.without_variables(os.environ), **self.variables}
+        environment = {**env_vars.without_variables(os.environ), **self.variables}
         return for_other_hosts(environment, _ALSO_FORWARDED)
 
     def required(self, workers_here: int, *, is_remote: bool) -> dict[str, str]:

@@ -26,7 +26,7 @@ from contextlib import closing, suppress
 from itertools import takewhile
 from pathlib import Path
 
-from arignote.base import control, weight_marks, wording
+from arignote.base import control, rule_names, weight_marks, wording
 from arignote.base.errors import (
     ArignoteError,
     UserError,
@@ -325,7 +325,7 @@ class Run:
             cause.error,
             first if cause.rank is None else cause.rank,
             self._placed,
-            has_rule=control.RULE_VARIABLE in self._job.variables,
+            has_rule=rule_names.RULE_VARIABLE in self._job.variables,
             gpus=self._hosts.by_name[cause.host].facts.visible_gpus if is_open else 0,
             full=[other.host for other in attempt.failures if gpu_advice.lacks_memory(other.error)],
         )

@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 
-from arignote.base import control
+from arignote.base import env_vars
 from arignote.launch_common.hosts import Host
 from arignote.recorder.events import OUT_VARIABLE
 from arignote.ssh.connection import AgentConnection
@@ -75,17 +75,17 @@ class Start:
     def _variables(self, connection: AgentConnection, index: int) -> dict[str, str]:
         required = self.job.required(self.placed[index].slots, is_remote=connection.is_remote)
         variables = self._moved_to(connection.name, required) | {
-            control.CONNECT_VARIABLE: self.plan.mode,
-            control.HOSTS_VARIABLE: json.dumps([[host.name, host.slots] for host in self.placed]),
+            env_vars.CONNECT_VARIABLE: self.plan.mode,
+            env_vars.HOSTS_VARIABLE: json.dumps([[host.name, host.slots] for host in self.placed]),
             # torchrun only sets GROUP_RANK, but Composer and others read this name.
             "NODE_RANK": str(index),
         }
         if self.plan.admitted and index == 0:
-            variables[control.ADMITTED_VARIABLE] = " ".join(self.plan.admitted)
+            variables[env_vars.ADMITTED_VARIABLE] = " ".join(self.plan.admitted)
         if self.job.settings.restarts:
-            variables[control.RESTARTABLE_VARIABLE] = self.run
+            variables[env_vars.RESTARTABLE_VARIABLE] = self.run
         if connection.facts.compiler_problem:
-            variables[control.NO_COMPILER_VARIABLE] = "1"
+            variables[env_vars.NO_COMPILER_VARIABLE] = "1"
         if OUT_VARIABLE in required:
             # Only worker 0 uses it, and the workers would remark on a difference.
             variables[OUT_VARIABLE] = self._moved_to(self.placed[0].name, required)[OUT_VARIABLE]

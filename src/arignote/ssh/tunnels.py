@@ -16,9 +16,10 @@ from itertools import chain
 from typing import IO, NamedTuple, cast
 
 from arignote.base import wording
-from arignote.base.control import CONNECT_VARIABLE, die_with_parent
+from arignote.base.env_vars import CONNECT_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.files import memory_file
+from arignote.base.orphans import die_with_parent
 from arignote.comm.connect_mode import AUTO, DIRECT, TUNNEL
 from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.host.ports import LOOPBACK, Port

@@ -13,9 +13,9 @@ from runpy import run_module
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import IO
 
-from arignote.base.control import die_with_parent
 from arignote.base.errors import UserError, failed
 from arignote.base.fork_server import SHARED_SERVER, end_server, start_server
+from arignote.base.orphans import die_with_parent
 from arignote.config.settings import Launch
 from arignote.launch.command import prepare
 from arignote.launch_common.signals import stop_signals

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from arignote.base.control import HOME_VARIABLE
+from arignote.base.env_vars import HOME_VARIABLE
 from arignote.base.errors import UserError
 from arignote.base.files import why_unwritable
 from arignote.comm.base import Communicator

@@ -19,9 +19,11 @@ from typing import Any
 import torch
 
 from arignote.base import accelerator, failure, log
-from arignote.base.control import STARTED, die_with_parent, mark, note_exits, own_rank
+from arignote.base.control import STARTED, mark, note_exits
+from arignote.base.env_vars import own_rank
 from arignote.base.errors import UserError
 from arignote.base.files import user_path
+from arignote.base.orphans import die_with_parent
 from arignote.base.outage import outlasting
 from arignote.base.seeds import seed_build
 from arignote.comm.base import Communicator, LinkRate

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 
-from arignote.base import control, precompile
+from arignote.base import precompile, rule_names
 from arignote.base.devices import VISIBLE
 from arignote.base.precompile import Loops
 from arignote.comm.waiting import say
@@ -28,16 +28,16 @@ def prepare() -> None:
     for loops in (QSGD, TRICKLE):
         precompile.expect(loops, _say_once_per_host)
     if not _may_use_gpu():
-        precompile.start(*_loops_of(os.environ.get(control.RULE_VARIABLE, "")))
+        precompile.start(*_loops_of(os.environ.get(rule_names.RULE_VARIABLE, "")))
 
 
 def _loops_of(rule: str) -> tuple[list[Loops], list[Loops]]:
     """Return the loops that a rule will run, and those that it may run after a hand-over."""
-    if not control.is_qsgd(rule):
+    if not rule_names.is_qsgd(rule):
         return [TRICKLE] if "trickle" in rule else [], []
     if "bits=32" in rule or not _has_several_hosts():
         return [], []
-    return [QSGD], [TRICKLE] if control.is_auto(rule) else []
+    return [QSGD], [TRICKLE] if rule_names.is_auto(rule) else []
 
 
 def _may_use_gpu() -> bool:

@@ -8,8 +8,9 @@ from typing import Any, NamedTuple, NoReturn
 
 from torch.nn import SyncBatchNorm
 
-from arignote.base.control import RULE_VARIABLE, SHARES_VARIABLE
+from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.errors import UserError
+from arignote.base.rule_names import RULE_VARIABLE
 
 
 class Obstacle(NamedTuple):

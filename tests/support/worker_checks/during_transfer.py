@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from arignote.base import control, file_traffic
+from arignote.base import control, env_vars, file_traffic
 from arignote.unchanged.auto import trial
 from arignote.unchanged.qsgd import decision
 
@@ -20,7 +20,7 @@ decision.trickle_pays = lambda *_: True
 trial._MOST_PASSES = steps
 dist.init_process_group("gloo")
 (folder := Path(f"control-{dist.get_rank()}")).mkdir()
-os.environ[control.CONTROL_VARIABLE] = str(folder)
+os.environ[env_vars.CONTROL_VARIABLE] = str(folder)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 8))
 optimizer = torch.optim.AdamW(model.parameters())
 for step in range(steps + 20):

@@ -206,7 +206,7 @@ def test_wrong_kernels_are_found(monkeypatch):
 def test_a_worker_that_gets_nothing_from_the_others_is_wrong(monkeypatch, workers):
     """Here no step exchanges anything, and the hand-over comes after five."""
     rules = iter(5 * ["auto"] + 2 * ["trickle"])
-    monkeypatch.setattr(auto_trial.control, "running_rule", lambda: next(rules, None))
+    monkeypatch.setattr(auto_trial.rule_names, "running_rule", lambda: next(rules, None))
     monkeypatch.setattr(auto_trial, "DistributedDataParallel", lambda module: module)
     monkeypatch.setattr(auto_trial, "_STEP_SECONDS", 0)
     monkeypatch.setattr(auto_trial.decision, "EXTRA_STEPS_PER_HOST", 0)  # The trial changes it.

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from arignote.base import control
+from arignote.base import env_vars
 from arignote.unchanged.frameworks import resuming
 
 transformers = pytest.importorskip("transformers")
@@ -45,7 +45,7 @@ def start(tmp_path, monkeypatch):
     resuming.prepare()
 
     def run(restarts, calls=1, name="this", named=None, dies_at=None, stops_at=None, **settings):
-        variables = {control.RUN_VARIABLE: name, "TORCHELASTIC_RESTART_COUNT": str(restarts)}
+        variables = {env_vars.RUN_VARIABLE: name, "TORCHELASTIC_RESTART_COUNT": str(restarts)}
         resuming._counters.clear()
         torch.manual_seed(settings.pop("fold", 0))
         run.net, watch = Net(2, 1), Watch(dies_at, stops_at)

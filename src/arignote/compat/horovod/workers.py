@@ -11,7 +11,7 @@ from typing import Any
 import torch.distributed as dist
 
 from arignote.base import internals
-from arignote.base.control import SHARES_VARIABLE
+from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.comm.process_groups import require_mpi

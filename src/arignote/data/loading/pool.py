@@ -26,7 +26,7 @@ from typing import NoReturn, TypeAlias
 import numpy as np
 
 from arignote.base.channel import Message, channel_pair, readable, receive, send
-from arignote.base.control import JOINED_VARIABLE
+from arignote.base.env_vars import JOINED_VARIABLE
 from arignote.base.errors import DataError, ForeignError, LoaderError, UserError
 from arignote.base.files import memory_file
 from arignote.base.limits import within_cpu_quota

@@ -24,9 +24,10 @@ import numpy as np
 
 from arignote.base import log
 from arignote.base.channel import Message, receive, send
-from arignote.base.control import JOINED_VARIABLE, die_with_parent
+from arignote.base.env_vars import JOINED_VARIABLE
 from arignote.base.errors import ArignoteError, DataError
 from arignote.base.log import logger
+from arignote.base.orphans import die_with_parent
 from arignote.config.data_spec import parse_data_spec
 from arignote.config.model_source import find_model
 from arignote.config.registry import DATA

@@ -8,8 +8,8 @@ import subprocess
 import threading
 from collections.abc import Mapping, Sequence
 
-from arignote.base.control import die_with_parent
 from arignote.base.errors import UserError
+from arignote.base.orphans import die_with_parent
 from arignote.launch.flavors.base import Death, Flavor, Job, search
 from arignote.launch.flavors.openmpi import parameters
 from arignote.launch_common.slots import fill

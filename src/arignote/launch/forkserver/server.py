@@ -31,9 +31,9 @@ import torch
 
 from arignote.base.channel import Message, channel_pair, peer_of, receive, send
 from arignote.base.claims import claim_folders_of_multiprocessing
-from arignote.base.control import die_with_parent
 from arignote.base.fork_server import DYING_SECONDS, remove_sockets
 from arignote.base.internals import COMPILER_MODULE
+from arignote.base.orphans import die_with_parent
 from arignote.engine.memory import reserve
 from arignote.exchange.routes.shm import mean_of_rows
 from arignote.launch.forkserver.scripts import run_script

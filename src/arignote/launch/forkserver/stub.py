@@ -20,7 +20,8 @@ from types import FrameType
 from typing import NoReturn
 
 from arignote.base.channel import Message, fits, receive, send
-from arignote.base.control import DIED, STARTED, mark, own_rank
+from arignote.base.control import DIED, STARTED, mark
+from arignote.base.env_vars import own_rank
 from arignote.base.fork_server import connect
 from arignote.launch_common.slurm_gpus import has_own_gpus
 

@@ -20,8 +20,9 @@ from importlib.metadata import entry_points
 from pathlib import Path
 from typing import IO, cast
 
-from arignote.base.control import ADMITTED_VARIABLE, die_with_parent
+from arignote.base.env_vars import ADMITTED_VARIABLE
 from arignote.base.files import memory_file
+from arignote.base.orphans import die_with_parent
 
 _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
 _READ_EARLY = ("LD_", "PYTHON", "TORCH_")

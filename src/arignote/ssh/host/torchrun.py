@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from arignote.base import control
+from arignote.base import control, env_vars
 from arignote.base.claims import remove_claimed
 from arignote.ssh.host import command, defaults
 from arignote.ssh.host.environment import with_offered
@@ -57,7 +57,7 @@ class Torchrun(protocol.Torchrun):
 
     def warm_up(self, offered: dict[str, str], variables: dict[str, str]) -> None:
         """Begin to import torch, with the variables that `start` will probably get."""
-        environment, _ = with_offered(control.without_variables(os.environ), offered)
+        environment, _ = with_offered(env_vars.without_variables(os.environ), offered)
         self._standby = Standby(environment | variables)
 
     def can_start(self, words: Sequence[str], offered: dict[str, str]) -> bool:
@@ -108,8 +108,8 @@ class Torchrun(protocol.Torchrun):
         else:
             (folder / SAVES).symlink_to(saves)
         self._streams = Streams(folder, ranks, terminal)
-        environment, lacking = with_offered(control.without_variables(os.environ), offered)
-        environment |= variables | {control.CONTROL_VARIABLE: str(folder), "PWD": str(Path.cwd())}
+        environment, lacking = with_offered(env_vars.without_variables(os.environ), offered)
+        environment |= variables | {env_vars.CONTROL_VARIABLE: str(folder), "PWD": str(Path.cwd())}
         overrides = {"TORCHELASTIC_RESTART_COUNT": str(restarts)}
         if program is not None:
             own = {

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
-from arignote.base.control import MASTER_VARIABLE
+from arignote.base.env_vars import MASTER_VARIABLE
 from arignote.base.internals.ddp import patches_of_process_group
 from arignote.base.lazy import torch
 from arignote.ssh.worker.reports import Joining, report

@@ -17,7 +17,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from arignote.base.control import PLACE_VARIABLE, die_with_parent, mark
+from arignote.base.control import mark
+from arignote.base.env_vars import PLACE_VARIABLE
+from arignote.base.orphans import die_with_parent
 from arignote.ssh.worker import rank_env, wrapper
 
 _PASSED_ON = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)

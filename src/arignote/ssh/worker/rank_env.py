@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, NamedTuple
 
-from arignote.base.control import PLACE_VARIABLE
+from arignote.base.env_vars import PLACE_VARIABLE
 from arignote.base.internals import deepspeed, launchers
 from arignote.base.internals.imports import after_import
 from arignote.ssh.worker import agent_client, wrapper

@@ -32,8 +32,8 @@ from rich.table import Table
 
 from arignote import __version__
 from arignote.base import failure
-from arignote.base.control import die_with_parent
 from arignote.base.network import interface_of
+from arignote.base.orphans import die_with_parent
 from arignote.base.topology import processor_name
 from arignote.comm.base import Communicator
 from arignote.comm.process_groups import ProcessGroups, open_groups

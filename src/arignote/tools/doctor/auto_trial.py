@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from arignote.base import accelerator, control, topology
+from arignote.base import accelerator, rule_names, topology
 from arignote.comm.base import Communicator
 from arignote.tools.doctor import kernels
 from arignote.tools.doctor.software import software
@@ -69,7 +69,7 @@ def _train(comm: Communicator, device: torch.device) -> dict[str, dict[str, Any]
         own.step()
         return {"auto": {"refused": "it needs two workers, as with --hosts HOST:2"}}
     steps, initial = 0, alone.weights()
-    while control.is_auto(control.running_rule()):
+    while rule_names.is_auto(rule_names.running_rule()):
         if steps == _MOST_QSGD_STEPS:
             return {"auto": {"difference": 1.0, "how": f"it has not handed over in {steps} steps"}}
         own.step()
@@ -86,7 +86,7 @@ def _train(comm: Communicator, device: torch.device) -> dict[str, dict[str, Any]
     missed = abs(own.loss() - alone.loss()) / (first - alone.loss())
     # Unlike Python's `max`, torch's keeps a NaN.
     apart, missed = torch.tensor(comm.allgather_object([apart, missed], _WHAT)).amax(0).tolist()
-    rule = control.running_rule()
+    rule = rule_names.running_rule()
     return {
         "auto with qsgd": {
             "difference": apart,

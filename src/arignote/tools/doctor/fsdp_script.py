@@ -18,7 +18,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 from arignote.base import accelerator
-from arignote.base.control import RULE_VARIABLE
+from arignote.base.rule_names import RULE_VARIABLE
 from arignote.comm.base import Communicator
 from arignote.session.process import process
 from arignote.tools.doctor.ddp_script import differences_of, report

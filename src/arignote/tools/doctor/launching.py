@@ -20,7 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from arignote.base import control
+from arignote.base import env_vars, orphans, rule_names
 from arignote.base.errors import UserError, shorten
 from arignote.config.settings import Launch
 from arignote.launch_common.hosts import find_allocation, is_here
@@ -32,7 +32,7 @@ _ERROR = "arignote: error: "
 _PROGRESS = re.compile(r"arignote: (?!error)(.*(th(is|e) Python|copy (will|to))|.* left$|doctor )")
 """The lines of the run that the user sees at once."""
 _PLACEMENT = {"hosts", "hostfile", "workers"}
-_OF_THE_USERS_RUN = (control.EXCHANGE_VARIABLE, control.SHARES_VARIABLE)
+_OF_THE_USERS_RUN = (rule_names.EXCHANGE_VARIABLE, env_vars.SHARES_VARIABLE)
 
 
 def say_progress(doing: str) -> None:
@@ -111,7 +111,7 @@ def run_probe(job: Job, rule: str, **task: Any) -> Outcome:
             text=True,
             errors="replace",
             check=False,
-            preexec_fn=partial(control.die_with_parent, signal.SIGTERM),
+            preexec_fn=partial(orphans.die_with_parent, signal.SIGTERM),
         )
     if done.returncode == 128 + signal.SIGINT:
         raise KeyboardInterrupt

@@ -19,8 +19,8 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from arignote.base import accelerator
-from arignote.base.control import CONNECT_VARIABLE
 from arignote.base.devices import ACCELERATOR, CPU, DEVICES_VARIABLE, any_accelerator
+from arignote.base.env_vars import CONNECT_VARIABLE
 from arignote.base.internals import registry
 from arignote.comm import connect_mode
 from arignote.comm.base import Communicator

@@ -18,8 +18,9 @@ from typing import Any
 import torch
 
 from arignote.base import failure, log
-from arignote.base.control import die_with_parent, note_exits
+from arignote.base.control import note_exits
 from arignote.base.errors import UserError
+from arignote.base.orphans import die_with_parent
 from arignote.comm.location import locate
 from arignote.comm.process_groups import ProcessGroups, form_groups, open_groups
 from arignote.comm.serial import SerialCommunicator

@@ -9,15 +9,11 @@ from typing import Any
 from pydantic import BaseModel
 
 from arignote.base import accelerator
-from arignote.base.control import (
-    AUTO_RULE,
-    CONNECT_VARIABLE,
-    RULE_VARIABLE,
-    SHARES_VARIABLE,
-)
 from arignote.base.devices import CPU
+from arignote.base.env_vars import CONNECT_VARIABLE, SHARES_VARIABLE
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.base.network import interface_addresses, is_loopback_name
+from arignote.base.rule_names import AUTO_RULE, RULE_VARIABLE
 from arignote.comm import (
     agreement,
     connect_mode,

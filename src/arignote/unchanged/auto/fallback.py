@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from arignote.base import control, failure
+from arignote.base import failure, rule_names
 from arignote.session.process import process
 from arignote.unchanged.frameworks import trainer
 from arignote.unchanged.tracking import optimizers, workers
@@ -55,7 +55,7 @@ def before_wrapper(module: nn.Module, group: Any) -> None:
             _has_left = True
             detach(session, keeps_buffers=True)
     _level_scalers()
-    control.go_back()
+    rule_names.go_back()
     failure.advice = ""
     trainer.count_tokens_together(module)
 

@@ -33,7 +33,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from arignote.base import control, failure, internals, wording
+from arignote.base import failure, internals, rule_names, wording
 from arignote.base.internals.ddp import Collective
 from arignote.base.log import logger
 from arignote.comm.link_rate import measure_at_best
@@ -104,7 +104,7 @@ def trial_for(
     parameters: Sequence[Tensor], model: Model, choice: Choice, report: Report
 ) -> Trial | None:
     """Return a trial for a model that all workers train, if the rule is auto."""
-    if not control.is_auto(control.running_rule()):
+    if not rule_names.is_auto(rule_names.running_rule()):
         return None
     _watch_steps()
     collectives.observer = _on_collective
@@ -314,7 +314,7 @@ class Trial:
         # on none may turn back: one that stayed with qsgd would wait for gradients that never come.
         if (recorder := progress()) is not None:
             recorder.end()
-        control.hand_over_to(rule)
+        rule_names.hand_over_to(rule)
         collectives.observer = None
         failure.advice = f"auto has handed over to {rule}, which {rule_option('qsgd')} avoids"
         # The script may step within `no_grad`, but a session looks at the graph.

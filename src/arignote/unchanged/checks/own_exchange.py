@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from arignote.base import control, weight_marks, wording
+from arignote.base import control, rule_names, weight_marks, wording
 from arignote.base.internals.ddp import Collective
 from arignote.base.internals.fsdp import is_creating_state
 from arignote.comm.waiting import say
@@ -110,7 +110,11 @@ class OwnExchange:
 
     def _mention(self) -> None:
         if of_process.rank == 0 and not of_process.has_warned:
-            say(wording.exchanges_itself(rule_option(control.rule_name(control.running_rule()))))
+            say(
+                wording.exchanges_itself(
+                    rule_option(rule_names.rule_name(rule_names.running_rule()))
+                )
+            )
         of_process.has_warned = True
 
 

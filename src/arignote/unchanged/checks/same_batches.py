@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from arignote.base import control, internals, wording
+from arignote.base import env_vars, internals, wording
 from arignote.base.internals import reducer
 from arignote.base.internals.ddp import can_replace_reducer
 from arignote.comm.waiting import say
@@ -126,7 +126,9 @@ class InputCheck:
         pair = first_equal_pair([checksums for _, checksums in sorted(self._checksums.items())])
         if pair and not of_process.has_named_same_batches:
             peers = self._workers.peers
-            names = [f"worker {rank} on {control.host_of(rank, peers[rank].host)}" for rank in pair]
+            names = [
+                f"worker {rank} on {env_vars.host_of(rank, peers[rank].host)}" for rank in pair
+            ]
             say(wording.same_batches(names[0], names[1], PASSES))
 
 

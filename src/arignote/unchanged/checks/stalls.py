@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from arignote.base import control, internals, wording
+from arignote.base import env_vars, internals, rule_names, wording
 from arignote.base.errors import LostWorkerError, shorten
 from arignote.comm import diagnosis
 from arignote.comm.waiting import say
@@ -157,7 +157,7 @@ class StallWatch:
 
         self._workers, self._line_in = workers, line_in
         self._names = [
-            f"worker {peer.rank} on {control.host_of(peer.rank, peer.host)}"
+            f"worker {peer.rank} on {env_vars.host_of(peer.rank, peer.host)}"
             for peer in workers.peers
         ]
         self._asks_in_calls = not (workers.uses_gloo or accelerator.available())
@@ -241,7 +241,7 @@ class StallWatch:
         from arignote.base import failure
 
         is_lost = isinstance(error, LostWorkerError) or failure.has_lost_peer(str(error))
-        if not control.is_qsgd(control.running_rule()):
+        if not rule_names.is_qsgd(rule_names.running_rule()):
             return
         deadline = time.monotonic() + _NOTE_SECONDS * is_lost
         while True:
@@ -312,7 +312,7 @@ class StallWatch:
             self._mention_wait(positions, waited)
 
     def _parted(self, positions: Mapping[int, Position]) -> str:
-        if not control.is_qsgd(control.running_rule()):
+        if not rule_names.is_qsgd(rule_names.running_rule()):
             return ""
         return parted(self._workers.rank, positions, self._own_calls(), self._names)
 

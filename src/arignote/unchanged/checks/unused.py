@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from arignote.base import control, wording
+from arignote.base import control, env_vars, wording
 from arignote.comm.waiting import say
 from arignote.session import alone
 from arignote.session.record import Verdict, of_process, verdict
@@ -74,7 +74,7 @@ def _warn() -> None:
     of_process.has_warned = True
     rank = of_process.rank
     if rank is None:
-        rank = int(os.environ.get("RANK") or control.own_rank())
+        rank = int(os.environ.get("RANK") or env_vars.own_rank())
     if rank <= 0:
         say(wording.alone(cause(), rule_option()))
 

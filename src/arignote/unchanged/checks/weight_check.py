@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from arignote.base import accelerator, control, internals, wording
+from arignote.base import accelerator, env_vars, internals, wording
 from arignote.base.accelerator import Reading
 from arignote.comm.base import Communicator
 from arignote.comm.notes import Notes, Topic
@@ -287,7 +287,7 @@ class WeightCheck:
     def _warn(self, names: list[str], rank: int, taken: _Taken) -> None:
         peers = self._mail.workers.peers
         first, other = (
-            f"worker {worker} on {control.host_of(worker, peers[worker].host)}"
+            f"worker {worker} on {env_vars.host_of(worker, peers[worker].host)}"
             for worker in (self._ranks[0], rank)
         )
         facts = self._title, names, (first, other), (self._equal_at, taken.step - 1)

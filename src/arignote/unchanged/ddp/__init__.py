@@ -24,9 +24,10 @@ from typing import Any
 import torch
 from torch.nn.modules.module import register_module_module_registration_hook
 
-from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE, SHARES_VARIABLE, is_qsgd
+from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.internals import ddp as internals
 from arignote.base.internals.sizes import patches_of_calls
+from arignote.base.rule_names import EXCHANGE_VARIABLE, RULE_VARIABLE, is_qsgd
 from arignote.comm.connect_mode import is_forwarding_asked, keep_on_loopback
 from arignote.comm.master_port import store_patch
 from arignote.session.alone import at_normal_exit

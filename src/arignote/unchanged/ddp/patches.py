@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
-from arignote.base import control
+from arignote.base import rule_names
 from arignote.base.internals import ddp as internals
 from arignote.base.internals import reducer
 from arignote.session.record import of_process
@@ -64,11 +64,11 @@ def prepare_for_sessions() -> None:
 
 
 def _is_ours(arguments: dict[str, Any] | None) -> bool:
-    if arguments is not None and control.has_handed_over():
+    if arguments is not None and rule_names.has_handed_over():
         from arignote.unchanged.auto import fallback
 
         fallback.before_wrapper(arguments["module"], reducer.group_among(arguments))
-    return not control.is_qsgd(control.running_rule())
+    return not rule_names.is_qsgd(rule_names.running_rule())
 
 
 def _new_reducer(ddp: Any) -> Any:

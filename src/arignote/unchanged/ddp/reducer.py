@@ -10,7 +10,7 @@ from __future__ import annotations
 import weakref
 from typing import Any
 
-from arignote.base import control, wording
+from arignote.base import rule_names, wording
 from arignote.base.internals import ddp as internals_ddp
 from arignote.config.rule_spec import RuleSpec, rule_spec
 from arignote.replica.buffers import buffers_of
@@ -127,7 +127,7 @@ class Reducer:
 
 
 def _rule() -> RuleSpec:
-    return rule_spec(control.rule_of_sessions() or "bsp")
+    return rule_spec(rule_names.rule_of_sessions() or "bsp")
 
 
 def _start(ddp: Any, kept: set[int] | None = None) -> Session:

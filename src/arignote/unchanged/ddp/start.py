@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import nn
 
-from arignote.base import control
+from arignote.base import rule_names
 from arignote.config.exchange_spec import exchange_spec
 from arignote.config.rule_spec import RuleSpec
 from arignote.session.entry_point import Advice, Choices
@@ -24,7 +24,7 @@ def exchanges_weights(rule: RuleSpec) -> bool:
 
 def session_for(module: nn.Module, call: str, rule: RuleSpec, **options: Any) -> Session:
     """Start a session for the script's `call`; the `options` are those of `start_session`."""
-    exchange = exchange_spec(os.environ.get(control.EXCHANGE_VARIABLE) or "auto")
+    exchange = exchange_spec(os.environ.get(rule_names.EXCHANGE_VARIABLE) or "auto")
     if rule.options.asynchronous:
         refuse(f"its own loader with the asynchronous rule {rule.name}")
     plain = (
@@ -34,7 +34,7 @@ def session_for(module: nn.Module, call: str, rule: RuleSpec, **options: Any) ->
     )
     advice = Advice(
         start=call,
-        rule_option=rule_option(control.AUTO_RULE),
+        rule_option=rule_option(rule_names.AUTO_RULE),
         mean_of_loss="an all_reduce of the loss",
         sharding="a DistributedSampler with the global rank, and not LOCAL_RANK",
         rank="rank",

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from arignote.base import control, internals, wording
+from arignote.base import env_vars, internals, rule_names, wording
 from arignote.base.errors import UserError
 from arignote.base.internals import reducer
 from arignote.base.internals.ddp import patch_of_optimizers
@@ -65,7 +65,7 @@ class _Qsgd:
         self._meter: Meter | None = None
 
     def is_running(self) -> bool:
-        return control.is_qsgd(control.running_rule())
+        return rule_names.is_qsgd(rule_names.running_rule())
 
     def before_constructor(self, arguments: dict[str, Any]) -> None:
         from arignote.unchanged.qsgd.start import bucket_megabytes
@@ -84,13 +84,13 @@ class _Qsgd:
         from arignote.unchanged.speedup.progress import record_steps
 
         record_steps()
-        if control.is_auto(control.running_rule()) and _spans_hosts(wrapper.group):
+        if rule_names.is_auto(rule_names.running_rule()) and _spans_hosts(wrapper.group):
             from arignote.unchanged.auto import trial
 
             trial.end_trials_of(wrapper.ddp.parameters())
         if _wants_host_group(wrapper) and wrapper.group not in self._host_groups:
             self._host_groups[wrapper.group] = _new_host_group(wrapper.group)
-        if os.environ.get(control.SHARES_VARIABLE):
+        if os.environ.get(env_vars.SHARES_VARIABLE):
             from arignote.unchanged.shares import weighted_gradients
 
             weighted_gradients.after_constructor(wrapper.ddp)
@@ -124,7 +124,7 @@ class _Qsgd:
     def stays_plain(self, wrapper: Wrapper, reason: str) -> None:
         self._note_use()
         if wrapper.group.rank() == 0:
-            rule = control.rule_name(control.running_rule())
+            rule = rule_names.rule_name(rule_names.running_rule())
             say(wording.stays_plain(wrapper.name, reason, rule))
 
     @internals.not_compiled
@@ -171,7 +171,7 @@ class _Passes:
                 choice,
                 report,
             )
-        elif control.is_auto(control.running_rule()):
+        elif rule_names.is_auto(rule_names.running_rule()):
             trial.stay(report, "it has only a part of the workers")
         if self._trial:
             self._hook.auto_is_deciding = self._trial.after_pass
@@ -236,7 +236,9 @@ def measure_gain(
         timing = choice.settled
         return exchange * (1 - timing.coding / timing.wait) if timing and timing.wait else exchange
 
-    auto = "" if control.is_auto(control.running_rule()) else rule_option(control.AUTO_RULE)
+    auto = (
+        "" if rule_names.is_auto(rule_names.running_rule()) else rule_option(rule_names.AUTO_RULE)
+    )
     meter().begin(Source(device, Remedies(not sharding.meshes, auto), link_seconds, is_training))
 
 
@@ -244,7 +246,7 @@ def given_bits() -> int | None:
     """Return the bits that the user has set."""
     from arignote.unchanged.qsgd.options import checked_options
 
-    rule, exchange = os.environ[control.RULE_VARIABLE], os.getenv(control.EXCHANGE_VARIABLE)
+    rule, exchange = os.environ[rule_names.RULE_VARIABLE], os.getenv(rule_names.EXCHANGE_VARIABLE)
     try:
         options = checked_options(rule, exchange)
         internals.require(reducer.HOOKS, "qsgd")

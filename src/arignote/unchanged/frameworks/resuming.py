@@ -24,7 +24,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.utils.data import Subset
 
-from arignote.base import control, wording
+from arignote.base import control, env_vars, wording
 from arignote.base.internals import trainer as internals
 from arignote.comm.waiting import say
 from arignote.unchanged.frameworks import output_dir, resumed_batch
@@ -42,7 +42,7 @@ def prepare() -> None:
 def _train(original: Callable[..., Any], trainer: Any, given: dict[str, Any]) -> Any:
     output_dir.agree(trainer.args)
     resumed_batch.check(trainer.args, given.get("resume_from_checkpoint"))
-    run = os.environ.get(control.RESTARTABLE_VARIABLE) or os.environ.get(control.RUN_VARIABLE)
+    run = os.environ.get(env_vars.RESTARTABLE_VARIABLE) or os.environ.get(env_vars.RUN_VARIABLE)
     if not run:
         return original(**given)
     control.mark(control.HAS_TRAINER)
@@ -79,7 +79,7 @@ def _train(original: Callable[..., Any], trainer: Any, given: dict[str, Any]) ->
 
 def _is_restart() -> bool:
     has_count = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
-    return has_count or control.RESTARTED_VARIABLE in os.environ
+    return has_count or env_vars.RESTARTED_VARIABLE in os.environ
 
 
 def _name_of_call(trainer: Any, name_of_folder: str) -> str:
@@ -94,7 +94,7 @@ def _name_of_call(trainer: Any, name_of_folder: str) -> str:
     kind = zlib.crc32(repr(facts).encode())
     number = next(_counters[kind])
     # Over ssh, a shell script may run several Pythons. Each start has a new control folder.
-    if control.RESTARTABLE_VARIABLE in os.environ and (folder := control.folder()) is not None:
+    if env_vars.RESTARTABLE_VARIABLE in os.environ and (folder := control.folder()) is not None:
         prefix = f"train-{trainer.args.process_index}-{kind}-"
         number = len(list(folder.glob(f"{prefix}*")))
         control.mark(f"{prefix}{number}")

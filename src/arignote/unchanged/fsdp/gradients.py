@@ -16,7 +16,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from arignote.base.control import EXCHANGE_VARIABLE
+from arignote.base.rule_names import EXCHANGE_VARIABLE
 from arignote.comm.base import Communicator
 from arignote.exchange.base import Codec, Route
 from arignote.exchange.codecs.bf16 import BF16

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from arignote.base.control import SHARES_VARIABLE
+from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.internals import works
 from arignote.base.internals.fsdp import root_of
 from arignote.unchanged.fsdp.hosts import ranks_by_host

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from arignote.base import accelerator, control, internals
+from arignote.base import accelerator, internals, rule_names
 from arignote.base.internals.fsdp import is_creating_state
 from arignote.comm.link_rate import find_link_rate
 from arignote.config.rule_spec import RuleSpec
@@ -28,7 +28,7 @@ from arignote.unchanged.tracking import optimizers
 
 
 def _rule() -> RuleSpec:
-    return _between_hosts(control.running_rule() or "bsp")
+    return _between_hosts(rule_names.running_rule() or "bsp")
 
 
 @functools.cache
@@ -46,7 +46,7 @@ def _between_hosts(text: str) -> RuleSpec:
 
 def hosts_differ() -> bool:
     """Return whether each host steps with its own gradient."""
-    return not control.is_qsgd(control.running_rule()) and start.exchanges_weights(_rule())
+    return not rule_names.is_qsgd(rule_names.running_rule()) and start.exchanges_weights(_rule())
 
 
 class ShardedSteps(Steps):

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from arignote.base import control, internals
+from arignote.base import internals, rule_names
 from arignote.base.internals.fsdp import Reduction, has_gradient_hooks
 from arignote.comm.rendezvous import dist
 from arignote.unchanged.auto import handover, trial
@@ -40,14 +40,14 @@ rules: dict[tuple[Any, ...], Qsgd] = {}
 
 def is_running() -> bool:
     """Return whether the rule is qsgd, or an auto that has not handed over."""
-    return control.is_qsgd(control.running_rule())
+    return rule_names.is_qsgd(rule_names.running_rule())
 
 
 def rule_for(mesh: Any, dimension: int) -> Qsgd | None:
     """Return what averages the units of the script's `mesh`, if qsgd does; collective."""
     if not is_running():
         return None
-    key = dist.group.WORLD, mesh.device_type, control.running_rule()
+    key = dist.group.WORLD, mesh.device_type, rule_names.running_rule()
     if key not in rules:
         choice = Choice(given_bits(), trial.measure_link)
         # The script may be building its model on the meta device.

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from arignote.base import control, wording
+from arignote.base import control, env_vars, wording
 from arignote.base.errors import UserError
 from arignote.base.internals import not_compiled
 from arignote.base.internals.ddp import patches_of_process_group
@@ -42,9 +42,9 @@ def _init_process_group(
     from arignote.comm.rendezvous import with_place_from_url
 
     given = with_place_from_url(inspect.signature(original).bind(*arguments, **options).arguments)
-    has_joined = os.environ.keys() & {control.GROUPED_VARIABLE, "ARIGNOTE_JOINED"}
+    has_joined = os.environ.keys() & {env_vars.GROUPED_VARIABLE, "ARIGNOTE_JOINED"}
     if has_joined or _number(given, "rank") != 0:
-        os.environ[control.GROUPED_VARIABLE] = "1"
+        os.environ[env_vars.GROUPED_VARIABLE] = "1"
     else:
         is_spawned = multiprocessing.parent_process() is not None
         line = wording.alone(wording.SPAWNS if is_spawned else wording.COUNTS_OWN_GPUS)

@@ -14,7 +14,7 @@ from ipaddress import ip_address
 from typing import Any
 from urllib.parse import urlparse
 
-from arignote.base.control import MASTER_VARIABLE
+from arignote.base.env_vars import MASTER_VARIABLE
 from arignote.base.internals.ddp import patches_of_process_group
 from arignote.base.network import interface_addresses, interface_of, route_to
 

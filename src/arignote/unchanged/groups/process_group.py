@@ -17,12 +17,12 @@ from typing import Any, NoReturn
 
 import torch
 
-from arignote.base.control import EXCHANGE_VARIABLE, RULE_VARIABLE
 from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import UserError
 from arignote.base.internals import ddp as internals
 from arignote.base.internals import rendezvous as patches
 from arignote.base.outage import outlasting
+from arignote.base.rule_names import EXCHANGE_VARIABLE, RULE_VARIABLE
 from arignote.comm import waiting
 from arignote.session.record import of_process
 from arignote.unchanged.frameworks import accelerate

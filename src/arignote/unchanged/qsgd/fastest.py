@@ -8,7 +8,7 @@ from functools import cache
 import torch
 
 from arignote.base import accelerator
-from arignote.base.control import NO_COMPILER_VARIABLE
+from arignote.base.env_vars import NO_COMPILER_VARIABLE
 from arignote.base.log import logger
 from arignote.unchanged.qsgd.code import BLOCK, DTYPES, Code, Exact, Rounded
 from arignote.unchanged.qsgd.with_numba import NumbaCode

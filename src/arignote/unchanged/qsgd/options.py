@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Literal
 
-from arignote.base.control import AUTO_RULE
 from arignote.base.errors import UserError
+from arignote.base.rule_names import AUTO_RULE
 from arignote.config.exchange_spec import AUTO
 from arignote.config.spec import Options, parse_options, parse_spec
 

@@ -21,7 +21,7 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from arignote.base import control, internals
+from arignote.base import internals, rule_names
 from arignote.base.errors import UserError
 from arignote.base.log import logger
 from arignote.recorder.events import (
@@ -139,7 +139,7 @@ class Progress:
             wire_bytes=0,
             model=Path(sys.argv[0]).name,
             data="",
-            rule=control.rule_name(control.running_rule()),
+            rule=rule_names.rule_name(rule_names.running_rule()),
             parameters=sum(one.numel() for group in groups for one in group["params"]),
             exchange="gradients",
             library=workers.library,

@@ -25,7 +25,7 @@ from typing import Any, Literal, TypeVar
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from arignote.base import accelerator, control, internals
+from arignote.base import accelerator, env_vars, internals
 from arignote.base.file_traffic import FileTraffic
 from arignote.base.internals.ddp import ISEND, Collective, patch_of_waits
 from arignote.base.internals.loaders import patches_of_batches
@@ -229,7 +229,7 @@ class Meter:
     def _hosts(self) -> list[str]:
         """Return each worker's host, as the user has named it."""
         peers = self._workers.peers
-        names = {peer.host: control.host_of(peer.rank, peer.host) for peer in reversed(peers)}
+        names = {peer.host: env_vars.host_of(peer.rank, peer.host) for peer in reversed(peers)}
         return [names[peer.host] for peer in peers]
 
     def _ends_for_graph(self) -> bool:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from arignote.base import control, internals
+from arignote.base import internals, rule_names
 from arignote.base.errors import UserError
 from arignote.base.internals.ddp import BROADCAST_OF_WEIGHTS, ISEND, SAVE, SAVER_MODULE, Collective
 from arignote.base.log import logger
@@ -134,7 +134,7 @@ class Waits:
             seconds = time.perf_counter() - self._begun
             is_cheap = not self._has_untimed and sum(self._seconds.values()) < _COSTLY * seconds
             # A user who has named the rule may be trying it for a slower link.
-            if not (is_cheap and control.has_handed_over()):
+            if not (is_cheap and rule_names.has_handed_over()):
                 logger.warning(self._line(seconds))
 
     def _line(self, seconds: float) -> str:

@@ -15,7 +15,8 @@ from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
-from arignote.base import control, failure
+from arignote.base import failure
+from arignote.base import rule_names as control
 from arignote.base.internals import deepspeed
 from arignote.comm.waiting import say
 from arignote.session.record import of_process

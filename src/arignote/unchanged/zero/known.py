@@ -9,7 +9,7 @@ import os
 import re
 from typing import Any
 
-from arignote.base.control import SHARES_VARIABLE
+from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.internals import deepspeed
 from arignote.unchanged.zero import hosts
 

@@ -11,7 +11,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from arignote.base import accelerator, control, internals
+from arignote.base import accelerator, internals
+from arignote.base import rule_names as control
 from arignote.base.internals import deepspeed
 from arignote.session.process import process
 from arignote.unchanged.auto import trial

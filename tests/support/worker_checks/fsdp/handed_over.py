@@ -9,7 +9,7 @@ import torch
 from scripts import adam, assert_one_model, backward, build, run, train
 from sides import HOST, RANK, of_worker_0
 
-from arignote.base import control
+from arignote.base import rule_names
 from arignote.base.internals.fsdp import local_tensor
 from arignote.session.process import process
 from arignote.unchanged.auto import trial
@@ -25,7 +25,7 @@ def decision(*words, share=0.9):
     """Let the block be a script of its own, whose one decision has these words."""
     Timer.agree = lambda *_, **__: Timing(share, 1.0)
     trial.measure_link = lambda: MeasuredLink(1.0, 1.0)
-    control.hand_over_to("")
+    rule_names.hand_over_to("")
     with_qsgd.rules.clear()
     collectives.observer = trial._on_collective
     gc.collect()
@@ -38,7 +38,7 @@ def decision(*words, share=0.9):
     assert len(lines) == (RANK == 0), lines
     (line,) = of_worker_0(lines)
     assert all(one in line for one in words), line
-    assert control.is_auto(control.running_rule()) == ("auto keeps" in line)
+    assert rule_names.is_auto(rule_names.running_rule()) == ("auto keeps" in line)
 
 
 def fast_link():

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from arignote.base import accelerator
-from arignote.base.control import NO_COMPILER_VARIABLE
+from arignote.base.env_vars import NO_COMPILER_VARIABLE
 from arignote.base.log import session_logger
 from arignote.rules.trickle.passes import check, tables
 from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector

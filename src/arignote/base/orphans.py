@@ -1,0 +1,25 @@
+"""End a process when its parent dies."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sys
+
+_PR_SET_PDEATHSIG = 1
+_SIGKILL = 9
+"""Windows lacks the name, and must get as far as the line that says to use Linux."""
+
+
+def die_with_parent(number: int = _SIGKILL, parent: int | None = None) -> None:
+    """Ask the kernel to send this process signal `number` when its parent dies (Linux only).
+
+    `parent`: its process id if known, since it may die before this call.
+    """
+    if sys.platform != "linux":
+        return
+    parent = os.getppid() if parent is None else parent
+    ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, number)
+    if os.getppid() != parent:
+        # It died before the call, so there will be no signal.
+        os._exit(1)
