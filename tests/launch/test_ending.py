@@ -12,7 +12,7 @@ from arignote.config.load import NEXT_CONFIG_FILE
 from arignote.config.settings import Launch
 from arignote.launch.ending import conclude, reason
 from arignote.launch.flavors.base import Death
-from arignote.launch.supervise import Outcome
+from arignote.launch.outcome import Outcome
 from arignote.recorder.events import EventFile
 from arignote.recorder.summary import SUMMARY_FILE, Summary
 

@@ -15,9 +15,9 @@ from arignote.launch.ending import reason
 from arignote.launch.host_facts import HostFacts
 from arignote.launch.host_problems import differences, shortages
 from arignote.launch.hostcheck import ask_hosts, check_hosts
+from arignote.launch.outcome import Outcome
 from arignote.launch.recovery import without_lost_hosts
 from arignote.launch.remote_shell import remote_python
-from arignote.launch.supervise import Outcome
 from arignote.launch_common.hosts import Allocation, Host
 
 FAR = ["h0:1", "h1:1"]

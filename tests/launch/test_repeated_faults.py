@@ -13,7 +13,7 @@ from arignote.base.failure import Report
 from arignote.config.settings import Settings
 from arignote.launch import train
 from arignote.launch.flavors.base import Death
-from arignote.launch.supervise import Outcome
+from arignote.launch.outcome import Outcome
 
 KILLED = Outcome(1, death=Death(signal.SIGKILL, rank=1))
 

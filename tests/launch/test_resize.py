@@ -14,8 +14,8 @@ from arignote.base.errors import ArignoteError, UserError
 from arignote.base.failure import Report
 from arignote.config.load import resolve
 from arignote.launch import resize
+from arignote.launch.outcome import Outcome
 from arignote.launch.resize import ANSWER, REQUEST, Answer, Request, Resizer, ask
-from arignote.launch.supervise import Outcome
 from arignote.launch_common.folder_lock import only_launcher
 from arignote.recorder.events import read_events
 from arignote.recorder.summary import SUMMARY_FILE, Summary

@@ -17,10 +17,12 @@ import pytest
 from arignote.base import control, env_vars
 from arignote.config.settings import Launch
 from arignote.launch.command import Launched
+from arignote.launch.family import _is_alive
 from arignote.launch.flavors.base import Death, Direct
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm
-from arignote.launch.supervise import Supervisor, _is_alive, _pass_on_keyboard
+from arignote.launch.keyboard import pass_on_keyboard
+from arignote.launch.supervise import Supervisor
 from arignote.launch_common.signals import stop_signals
 
 
@@ -79,6 +81,7 @@ def clock_waits_for(monkeypatch):
         clock = SimpleNamespace(time=time.time, sleep=time.sleep)
         clock.monotonic = lambda: time.monotonic() if path.exists() else 0.0
         monkeypatch.setattr("arignote.launch.supervise.time", clock)
+        monkeypatch.setattr("arignote.launch.family.time", clock)
         return path
 
     return stop
@@ -194,7 +197,7 @@ def test_a_stop_leaves_nothing_behind(screen, send, tmp_path, number, monkeypatc
     if signal.getsignal(number) == signal.SIG_IGN:  # The tests may run under nohup.
         signal.signal(number, signal.SIG_DFL)
         request.addfinalizer(lambda: signal.signal(number, signal.SIG_IGN))
-    monkeypatch.setattr("arignote.launch.supervise._TERMINATE_SECONDS", 0.2)
+    monkeypatch.setattr("arignote.launch.family._TERMINATE_SECONDS", 0.2)
     # Workers that have not joined get no time to save.
     screen.joined = False
     ready = tmp_path / "pids"
@@ -241,7 +244,7 @@ def test_a_fork_server_outlives_the_workers_even_if_it_was_seen_before_its_exec(
         for pid in pids:
             (tmp_path / str(pid)).touch()
 
-    monkeypatch.setattr("arignote.launch.supervise.Leftovers.note", note)
+    monkeypatch.setattr("arignote.launch.leftovers.Leftovers.note", note)
     monkeypatch.setattr("arignote.launch.supervise._LOOK_SECONDS", 0.0)
     assert run(screen, LATE_SERVER, tmp_path).exit_code == 0
     server = int((tmp_path / "server").read_text())
@@ -264,7 +267,8 @@ def test_killed_workers_may_take_long_to_end(screen, send, tmp_path, monkeypatch
 
     clock = SimpleNamespace(monotonic=lambda: now[0], sleep=sleep, time=time.time)
     monkeypatch.setattr("arignote.launch.supervise.time", clock)
-    monkeypatch.setattr("arignote.launch.supervise._is_alive", is_alive)
+    monkeypatch.setattr("arignote.launch.family.time", clock)
+    monkeypatch.setattr("arignote.launch.family._is_alive", is_alive)
     screen.joined = False
     send(((tmp_path / "pids").exists, signal.SIGTERM))
     run(screen, STUBBORN, tmp_path / "pids", local_processes=2)
@@ -514,6 +518,6 @@ def test_typed_text_also_comes_from_a_terminal_that_does_not_control_us(monkeypa
     ):
         monkeypatch.setattr(sys, "stdin", stdin)
         user.write(b"yes\n\x04")
-        wait_until(lambda: _pass_on_keyboard(pipe) or pipe.closed, 30, "the end of the input")
+        wait_until(lambda: pass_on_keyboard(pipe) or pipe.closed, 30, "the end of the input")
     with os.fdopen(reading, "rb") as worker:
         assert worker.read() == b"yes\n"

@@ -12,8 +12,8 @@ from arignote.base.files import for_shell
 from arignote.config.settings import Launch
 from arignote.launch.flavors.base import Death
 from arignote.launch.hostcheck import silent_hosts
+from arignote.launch.outcome import Outcome
 from arignote.launch.run_folder import has_begun, newest_step
-from arignote.launch.supervise import Outcome
 from arignote.launch_common.signals import killed_by
 from arignote.recorder.events import stream_events
 from arignote.recorder.summary import Summary, read_summary

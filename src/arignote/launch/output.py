@@ -11,6 +11,7 @@ from typing import Protocol
 from arignote.base.control import LOST, RELAYED
 from arignote.base.failure import ERROR_PREFIX
 from arignote.launch.flavors.base import Flavor
+from arignote.launch.outcome import Outcome
 
 
 class Screen(Protocol):
@@ -65,6 +66,19 @@ class Output:
                 self._screen.line(text, error=error)
         while held:
             held = self._release(held, error)
+
+    def show_held_lines(self, outcome: Outcome, *, by_script: bool) -> None:
+        """Print the errors of the processes that `outcome` does not contain."""
+        reported = outcome.report.text() if outcome.report is not None else None
+        # Several workers may report the same error.
+        for line in dict.fromkeys(self.errors):
+            if line != reported:
+                self._screen.line(line, error=True)
+        has_cause = by_script or outcome.report is not None or outcome.death is not None
+        if outcome.exit_code and not (has_cause or outcome.asked_to_stop or outcome.overdue):
+            # An unknown message is better than none.
+            for line in self.noise:
+                self._screen.line(line, error=True)
 
     def _release(self, lines: list[str], error: bool) -> list[str]:
         """Keep a launcher's message, or show the lines if they are the user's.

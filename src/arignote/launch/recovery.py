@@ -26,8 +26,9 @@ from arignote.launch.forkserver.step import READY
 from arignote.launch.forkserver.stub import REPLACEABLE
 from arignote.launch.host_setup import NO_ANSWER, find_setup
 from arignote.launch.hostcheck import silent_hosts
+from arignote.launch.outcome import Outcome
 from arignote.launch.output import Screen
-from arignote.launch.supervise import Outcome, Supervisor
+from arignote.launch.supervise import Supervisor
 from arignote.launch_common.hosts import named_hosts
 from arignote.recorder.events import append_event
 

@@ -28,8 +28,8 @@ from arignote.base.files import for_shell, open_regular, read_bytes
 from arignote.config.load import resolve
 from arignote.config.settings import Launch, Settings
 from arignote.launch.ending import reason
+from arignote.launch.outcome import Outcome
 from arignote.launch.run_folder import PROGRAM_SETTINGS
-from arignote.launch.supervise import Outcome
 from arignote.launch_common.folder_lock import has_launcher
 from arignote.recorder.display import Display
 from arignote.recorder.events import append_event

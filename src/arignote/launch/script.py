@@ -24,8 +24,8 @@ from arignote.launch.command import Launched, prepare
 from arignote.launch.ending import raise_report, who
 from arignote.launch.forkserver.stub import REPLACEABLE, SCRIPT
 from arignote.launch.hostcheck import check_hosts
+from arignote.launch.outcome import Outcome
 from arignote.launch.recovery import Recovery
-from arignote.launch.supervise import Outcome
 from arignote.launch_common import gpu_advice
 from arignote.launch_common.hosts import Host, is_here
 from arignote.launch_common.placement import Placement, place

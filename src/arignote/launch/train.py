@@ -27,6 +27,7 @@ from arignote.launch.command import Launched, prepare
 from arignote.launch.ending import conclude, reason
 from arignote.launch.forkserver.stub import REPLACEABLE
 from arignote.launch.hostcheck import check_hosts, with_first_host_at
+from arignote.launch.outcome import Outcome
 from arignote.launch.recovery import Recovery
 from arignote.launch.resize import Resizer, forget_requests
 from arignote.launch.run_folder import (
@@ -35,7 +36,6 @@ from arignote.launch.run_folder import (
     refuse_begun,
     restored_unless_begun,
 )
-from arignote.launch.supervise import Outcome
 from arignote.launch_common.folder_lock import claim_folder, only_launcher
 from arignote.launch_common.hosts import is_here
 from arignote.launch_common.placement import devices_here, place

@@ -14,12 +14,12 @@ from pydantic import BaseModel
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
 from arignote.launch.command import NO_MPI, find_launcher, prepare
+from arignote.launch.connecting import CONNECT_SECONDS
 from arignote.launch.host_facts import HostFacts, run_child
 from arignote.launch.host_problems import differences, shortages
 from arignote.launch.host_setup import NO_ANSWER, find_setup
 from arignote.launch.hostcheck import ask_hosts
 from arignote.launch.network_check import missing_interfaces, slow_links
-from arignote.launch.supervise import CONNECT_SECONDS
 from arignote.launch_common import c_compiler
 from arignote.launch_common.hosts import find_allocation
 from arignote.launch_common.placement import place

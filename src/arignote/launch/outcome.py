@@ -1,0 +1,41 @@
+"""What the launcher knows once the processes of a run have ended."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from arignote.base import failure
+from arignote.launch.flavors.base import Death
+
+
+@dataclass
+class Outcome:
+    """How the processes of a run ended."""
+
+    exit_code: int
+    asked_to_stop: int = 0
+    """The signal that the launcher was sent; 0: none."""
+    report: failure.Report | None = None
+    """The error of the worker that failed first."""
+    death: Death | None = None
+    """A process that was killed from outside."""
+    overdue: bool = False
+    """The workers did not all join in time."""
+    missing: str = ""
+    """Those that have not begun to join, as in `worker 1, worker 3`, if all run on this host."""
+    cut_short: bool = False
+    """Whether the launcher killed the workers because it was asked to stop."""
+    loaded: bool = False
+    """Whether a worker has called `arignote.load`."""
+    copied: bool = False
+    """Whether a worker has left a copy with `arignote.snapshot`."""
+    taken_over: bool = False
+    """Whether a DDP module has trained with the rule of `arignote run --rule`."""
+    weights_agree: bool | None = None
+    """Whether a script has ended with equal weights, if it has exchanged its tensors itself."""
+    divided: bool = False
+    """Whether shares have changed the script's batches."""
+    joined: bool = False
+    """Whether all workers had joined; then the run's events name them."""
+    ended_at: float = 0.0
+    """When the first process was seen to have ended, in seconds since 1970."""
