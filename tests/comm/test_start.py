@@ -11,11 +11,11 @@ from types import SimpleNamespace
 import pytest
 import torch.distributed as dist
 
+from arignote import worker_entry
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.comm import agreement, gloo, interfaces, rendezvous, waiting
 from arignote.comm.base import Peer
 from arignote.comm.rendezvous import Members, Rendezvous, wait_for_workers
-from arignote.compat import torch_backend
 
 PEERS = (Peer(0, "a", 1), Peer(1, "b", 2))
 
@@ -114,7 +114,7 @@ def test_a_job_without_a_rule_keeps_torchs_init_process_group(monkeypatch):
     monkeypatch.setattr(dist, "register_rendezvous_handler", lambda *_: None)
     original = dist.init_process_group
     threads = set(threading.enumerate())
-    torch_backend.register()
+    worker_entry.register()
     assert dist.init_process_group is original
     assert set(threading.enumerate()) <= threads
 

@@ -2,7 +2,7 @@
 
 `arignote run --hosts localhost,b --rule auto train.py` passes through these files in each worker:
 
-1. `import torch` calls `compat/torch_backend.register`, which installs `ddp/` and `fsdp/`.
+1. `import torch` calls `register` in `worker_entry.py`, which installs `ddp/`, `fsdp/` and `zero/`.
 2. `init_process_group` joins the run (`groups/process_group.py`).
 3. DDP's constructor gets the hook of qsgd (`ddp/with_qsgd.py`, or `fsdp/with_qsgd.py`).
 4. Each backward pass rounds the gradients, and sums them over the hosts (`qsgd/hook.py`).
