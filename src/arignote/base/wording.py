@@ -115,15 +115,27 @@ def takes_over(effects: Sequence[str], rule: str, what: str) -> str:
     return f"{'; '.join(effects or ['all workers train one model'])}; {rule} takes over {what}"
 
 
-TOO_LITTLE = (
+_TOO_LITTLE = (
     " · that is so little that the loss may end far above that of bsp: accumulate gradients, "
     "because a longer step can send more"
 )
 
 
-def trickle_sends(sender: str, size: str, reason: str, remark: str, spec: str) -> str:
+class AmountLine(str):
+    """The line with the amount that trickle sends. After a hand-over, it is mostly a detail."""
+
+    warns = False
+    """Whether it says that the amount is too little."""
+
+
+def trickle_sends(
+    sender: str, size: str, reason: str, remark: str, spec: str, *, warns: bool
+) -> AmountLine:
     """Return the line with the amount that trickle sends."""
-    return f"{sender} sends {size} in a step ({reason}){remark} · {spec}"
+    warning = _TOO_LITTLE if warns else ""
+    line = AmountLine(f"{sender} sends {size} in a step ({reason}){warning}{remark} · {spec}")
+    line.warns = warns
+    return line
 
 
 # What the run gains

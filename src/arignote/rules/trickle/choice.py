@@ -139,7 +139,7 @@ class Choice:
             f"chosen for steps of {1e3 * step_seconds:,.0f} ms, about {self._rate_text(link)} and "
             f"{1e3 * link.latency_seconds:,.0f} ms of latency"
         )
-        return self._use(chosen, reason, self._warning_for(chosen))
+        return self._use(chosen, reason, warns=self._warns_of(chosen))
 
     def follow(self, timing: Timing | None, step: int) -> Amount | None:
         """Note the timing that all workers have received; return the amount if it changes."""
@@ -151,42 +151,41 @@ class Choice:
         link, step_seconds = found
         chosen = self._follower.amount
         self.load = link, self._bytes_for(chosen.one_in)
-        remark = self._warning_for(chosen)
+        warns = self._warns_of(chosen)
         is_enough = self._printed_changes >= _PRINTED_CHANGES
-        if is_enough and step < 2 * self._last_printed_step and not remark:
+        if is_enough and step < 2 * self._last_printed_step and not warns:
             self.amount = chosen
             self.announcement = {}
             return chosen
         self._printed_changes += 1
         self._last_printed_step = step
-        if self._printed_changes == _PRINTED_CHANGES:
-            remark += _FEWER_LINES
+        remark = _FEWER_LINES if self._printed_changes == _PRINTED_CHANGES else ""
         reason = (
             f"from step {step:,}, for steps of {1e3 * step_seconds:,.0f} ms and about "
             f"{self._rate_text(link)}"
         )
-        return self._use(chosen, reason, remark)
+        return self._use(chosen, reason, remark, warns=warns)
 
     def _rate_text(self, link: amount.GatherCost) -> str:
         # In an all-gather, the link carries one message for each other sender.
         mbit = 8e-6 * link.bytes_per_second * (self._transport.senders - 1)
         return f"{mbit:,.0f} Mbit/s" if mbit >= 1 else f"{mbit:.1g} Mbit/s"
 
-    def _warning_for(self, chosen: Amount) -> str:
-        """Return the warning for the first amount that is too little."""
+    def _warns_of(self, chosen: Amount) -> bool:
+        """Return whether this is the first amount that is too little."""
         if self._has_warned or self._given.one_in or chosen.one_in <= amount.SPARSEST:
-            return ""
+            return False
         self._has_warned = True
-        return wording.TOO_LITTLE
+        return True
 
-    def _use(self, chosen: Amount, reason: str, remark: str = "") -> Amount:
+    def _use(self, chosen: Amount, reason: str, remark: str = "", *, warns: bool = False) -> Amount:
         self.amount = chosen
         sent = (self._transport.senders - 1) * self._bytes_for(chosen.one_in)
         spec = f"trickle:one_in={chosen.one_in},delay={chosen.delay}"
         if self.is_sliced:
             spec += ",slices=on"
         sender = "each host" if self._transport.shared_link else "worker 0"
-        message = wording.trickle_sends(sender, size_text(sent), reason, remark, spec)
+        message = wording.trickle_sends(sender, size_text(sent), reason, remark, spec, warns=warns)
         self.announcement = {"message": message, "step_bytes": sent}
         return chosen
 

@@ -334,11 +334,10 @@ def _steps_of_sessions() -> int:
 
 def _after_hand_over(record: logging.LogRecord) -> bool:
     """Add to each warning that qsgd avoids it, and treat `trickle`'s amounts as details."""
-    line = record.getMessage()
-    if " · trickle:" in line:
-        return wording.TOO_LITTLE in line or logger.level == logging.INFO
+    if isinstance(record.msg, wording.AmountLine):
+        return record.msg.warns or logger.level == logging.INFO
     if record.levelno >= logging.WARNING:
-        record.msg, record.args = failure.with_advice(line), ()
+        record.msg, record.args = failure.with_advice(record.getMessage()), ()
     return True
 
 
