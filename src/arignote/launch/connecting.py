@@ -40,9 +40,8 @@ class Connecting:
         """Return whether a trial has failed, and no late worker explains that none has joined."""
         if not (self._may_stall and self._launched.problem) or (folder / control.JOINED).exists():
             return False
-        return not self._all_have(control.STARTED, folder) or self._all_have(
-            control.joining(""), folder
-        )
+        have_started = self._all_have(control.STARTED, folder)
+        return not have_started or self._all_have(control.joining(""), folder)
 
     def error(self) -> UserError:
         """Return the error for a start that `is_cut_off`."""

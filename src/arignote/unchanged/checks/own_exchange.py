@@ -110,11 +110,8 @@ class OwnExchange:
 
     def _mention(self) -> None:
         if of_process.rank == 0 and not of_process.has_warned:
-            say(
-                wording.exchanges_itself(
-                    rule_option(rule_names.rule_name(rule_names.running_rule()))
-                )
-            )
+            rule = rule_names.rule_name(rule_names.running_rule())
+            say(wording.exchanges_itself(rule_option(rule)))
         of_process.has_warned = True
 
 

@@ -236,9 +236,8 @@ def measure_gain(
         timing = choice.settled
         return exchange * (1 - timing.coding / timing.wait) if timing and timing.wait else exchange
 
-    auto = (
-        "" if rule_names.is_auto(rule_names.running_rule()) else rule_option(rule_names.AUTO_RULE)
-    )
+    is_auto = rule_names.is_auto(rule_names.running_rule())
+    auto = "" if is_auto else rule_option(rule_names.AUTO_RULE)
     meter().begin(Source(device, Remedies(not sharding.meshes, auto), link_seconds, is_training))
 
 
