@@ -22,6 +22,8 @@ from tempfile import TemporaryDirectory
 import click
 from unchanged_script import NETLAB, echo_headings, echo_row
 
+RELEASED_ENTRY = Path(__file__).resolve().parents[1] / "tests/support/released_entry"
+"""It gives torch an entry point that every version has."""
 HERE = Path(__file__).resolve()
 TOKENS = 128
 MARKS = ("worker starts", "torch imported", "group made", "wrapped", "step 1", "step 10")
@@ -90,7 +92,7 @@ def main(rules, starts, link, beside, warm, cold):
         methods[rule] = f"ARIGNOTE_RULE={rule}"
         # The release 0.5.0 has neither qsgd nor auto.
         if beside and (rule not in ("qsgd", "auto") or any(Path(beside).glob("arignote/**/qsgd"))):
-            methods[f"{rule}, beside"] = f"{methods[rule]} PYTHONPATH={beside}"
+            methods[f"{rule}, beside"] = f"{methods[rule]} PYTHONPATH={beside}:{RELEASED_ENTRY}"
     for variables in () if warm else methods.values():
         measure(link, variables)
     results = {name: [] for name in methods}
