@@ -1,14 +1,21 @@
-"""When auto finds that trickle pays, on a clock of the test's own."""
+"""When auto finds that trickle pays, on a clock of the test's own, and what it shows after that."""
 
 import sys
 from itertools import count, cycle
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
 
+from arignote.base import failure
+from arignote.base.log import logger, session_logger
 from arignote.comm import link_rate
+from arignote.comm.serial import SerialCommunicator
 from arignote.recorder.phases import HostClock
+from arignote.rules.trickle import amount
+from arignote.rules.trickle import choice as trickle_choice
+from arignote.unchanged.auto import trial
 from arignote.unchanged.qsgd import timer as timers
 from arignote.unchanged.qsgd.choice import TRIAL_PASSES, Choice
 from arignote.unchanged.qsgd.decision import FIRST_LOOK, trickle_pays
@@ -171,3 +178,31 @@ def test_busy_cores_hardly_change_the_measured_link(monkeypatch, rate, round_tri
 def test_noise_hides_only_what_is_shorter():
     link = MeasuredLink(1e7, 0.02, noise_seconds=0.05)
     assert link.explains(33e3) == 0 and link.explains(1e6) >= 0.1
+
+
+@pytest.mark.parametrize(
+    ("one_in", "level", "is_shown"),
+    [(15, "WARNING", False), (15, "INFO", True), (amount.SPARSEST + 1, "WARNING", True)],
+)
+def test_after_a_hand_over_the_amount_is_a_detail_unless_it_is_too_little(
+    one_in, level, is_shown, monkeypatch, caplog
+):
+    link = amount.GatherCost(0.0, 1e6)
+    monkeypatch.setattr(amount, "measure", lambda *_: link)
+    monkeypatch.setattr(amount, "plan", lambda *_: (amount.Amount(one_in, 1), link))
+    transport = Mock(device=torch.device("cpu"), senders=2, shared_link=None)
+    transport.file_traffic.has_disturbed.return_value = False
+    choice = trickle_choice.Choice(amount.Amount(0, 0), "off", transport, lambda *_: 1000)
+    choice.note_trial_step(0.1)
+    choice.choose(SerialCommunicator())
+    line = choice.announcement["message"]
+    assert ("so little" in line) == (one_in > amount.SPARSEST)
+
+    monkeypatch.setattr(failure, "advice", "advice")
+    monkeypatch.setattr(logger, "filters", [trial._after_hand_over])
+    monkeypatch.setattr(logger, "handlers", [caplog.handler])
+    monkeypatch.setattr(logger, "propagate", False)
+    with caplog.at_level(level, logger.name):
+        session_logger.warning(line)
+        session_logger.warning("another warning · trickle:")
+    assert caplog.messages == [line] * is_shown + ["another warning · trickle:; advice"]
