@@ -369,7 +369,7 @@ def test_workers_that_have_not_joined_get_no_time_to_save(screen, send, tmp_path
 def test_a_start_timeout_names_the_missing_ranks(screen, clock_waits_for, tmp_path):
     screen.joined = False
     code = (
-        "import sys, time; from arignote.base import control\n"
+        "import sys, time; from arignote.base import control, env_vars\n"
         "control.mark(control.joining(env_vars.own_rank()))\n"
         "open(sys.argv[1], 'w').close(); time.sleep(120)"
     )
