@@ -14,14 +14,16 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from arignote.base import control
+from arignote.base import control, env_vars
 from arignote.config.settings import Launch
 from arignote.launch.command import Launched
+from arignote.launch.family import _is_alive
 from arignote.launch.flavors.base import Death, Direct
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm
-from arignote.launch.signals import stop_signals
-from arignote.launch.supervise import Supervisor, _is_alive, _pass_on_keyboard
+from arignote.launch.keyboard import pass_on_keyboard
+from arignote.launch.supervise import Supervisor
+from arignote.launch_common.signals import stop_signals
 
 
 class RecordingScreen:
@@ -79,6 +81,7 @@ def clock_waits_for(monkeypatch):
         clock = SimpleNamespace(time=time.time, sleep=time.sleep)
         clock.monotonic = lambda: time.monotonic() if path.exists() else 0.0
         monkeypatch.setattr("arignote.launch.supervise.time", clock)
+        monkeypatch.setattr("arignote.launch.family.time", clock)
         return path
 
     return stop
@@ -99,8 +102,8 @@ def test_a_child_has_no_stdin_and_knows_the_control_folder(screen):
     run(
         screen,
         "import os, sys\n"
-        f"print(repr(sys.stdin.read()), os.path.isdir(os.environ['{control.CONTROL_VARIABLE}']))\n"
-        f"print(os.environ['{control.CONTROL_VARIABLE}'])",
+        f"print(repr(sys.stdin.read()), os.path.isdir(os.environ['{env_vars.CONTROL_VARIABLE}']))\n"
+        f"print(os.environ['{env_vars.CONTROL_VARIABLE}'])",
     )
     assert screen.out[0] == "'' True"
     assert not Path(screen.out[1]).exists()
@@ -194,7 +197,7 @@ def test_a_stop_leaves_nothing_behind(screen, send, tmp_path, number, monkeypatc
     if signal.getsignal(number) == signal.SIG_IGN:  # The tests may run under nohup.
         signal.signal(number, signal.SIG_DFL)
         request.addfinalizer(lambda: signal.signal(number, signal.SIG_IGN))
-    monkeypatch.setattr("arignote.launch.supervise._TERMINATE_SECONDS", 0.2)
+    monkeypatch.setattr("arignote.launch.family._TERMINATE_SECONDS", 0.2)
     # Workers that have not joined get no time to save.
     screen.joined = False
     ready = tmp_path / "pids"
@@ -241,7 +244,7 @@ def test_a_fork_server_outlives_the_workers_even_if_it_was_seen_before_its_exec(
         for pid in pids:
             (tmp_path / str(pid)).touch()
 
-    monkeypatch.setattr("arignote.launch.supervise.Leftovers.note", note)
+    monkeypatch.setattr("arignote.launch.leftovers.Leftovers.note", note)
     monkeypatch.setattr("arignote.launch.supervise._LOOK_SECONDS", 0.0)
     assert run(screen, LATE_SERVER, tmp_path).exit_code == 0
     server = int((tmp_path / "server").read_text())
@@ -264,7 +267,8 @@ def test_killed_workers_may_take_long_to_end(screen, send, tmp_path, monkeypatch
 
     clock = SimpleNamespace(monotonic=lambda: now[0], sleep=sleep, time=time.time)
     monkeypatch.setattr("arignote.launch.supervise.time", clock)
-    monkeypatch.setattr("arignote.launch.supervise._is_alive", is_alive)
+    monkeypatch.setattr("arignote.launch.family.time", clock)
+    monkeypatch.setattr("arignote.launch.family._is_alive", is_alive)
     screen.joined = False
     send(((tmp_path / "pids").exists, signal.SIGTERM))
     run(screen, STUBBORN, tmp_path / "pids", local_processes=2)
@@ -365,8 +369,8 @@ def test_workers_that_have_not_joined_get_no_time_to_save(screen, send, tmp_path
 def test_a_start_timeout_names_the_missing_ranks(screen, clock_waits_for, tmp_path):
     screen.joined = False
     code = (
-        "import sys, time; from arignote.base import control\n"
-        "control.mark(control.joining(control.own_rank()))\n"
+        "import sys, time; from arignote.base import control, env_vars\n"
+        "control.mark(control.joining(env_vars.own_rank()))\n"
         "open(sys.argv[1], 'w').close(); time.sleep(120)"
     )
     marked = clock_waits_for(tmp_path / "marked")
@@ -414,11 +418,11 @@ def test_outside_the_main_thread_signals_are_left_alone(screen):
 
 
 def test_a_nested_launch_has_its_own_control_folder(monkeypatch):
-    added = control.variables("/x", {}, on_one_host=True)
+    added = env_vars.of_control_folder("/x", {}, on_one_host=True)
     assert len(added) > 1
     for name, value in {**added, "OTHER": "1"}.items():
         monkeypatch.setenv(name, value)
-    environment = control.without_variables(os.environ)
+    environment = env_vars.without_variables(os.environ)
     assert added.keys().isdisjoint(environment)
     assert environment["OTHER"] == "1"
 
@@ -491,7 +495,7 @@ def test_the_control_folder_avoids_a_tmpdir_that_shows_another_owner(screen, tmp
     real = control.is_own_folder
     monkeypatch.setattr(control, "is_own_folder", lambda p: p.parent != tmp_path and real(p))
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    run(screen, f"import os; print(os.environ['{control.CONTROL_VARIABLE}'])")
+    run(screen, f"import os; print(os.environ['{env_vars.CONTROL_VARIABLE}'])")
     assert screen.out[0].startswith("/tmp/arignote-")
     assert not list(tmp_path.iterdir())
 
@@ -514,6 +518,6 @@ def test_typed_text_also_comes_from_a_terminal_that_does_not_control_us(monkeypa
     ):
         monkeypatch.setattr(sys, "stdin", stdin)
         user.write(b"yes\n\x04")
-        wait_until(lambda: _pass_on_keyboard(pipe) or pipe.closed, 30, "the end of the input")
+        wait_until(lambda: pass_on_keyboard(pipe) or pipe.closed, 30, "the end of the input")
     with os.fdopen(reading, "rb") as worker:
         assert worker.read() == b"yes\n"

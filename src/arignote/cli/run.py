@@ -89,12 +89,13 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     Other rules start over MPI if all hosts have that and the script, and so does a script that
     calls arignote.attach or hvd.init.
     """
-    from arignote.base.control import RULE_VARIABLE, RUN_VARIABLE, SHARES_VARIABLE
-    from arignote.launch.hosts import find_allocation, named_hosts
-    from arignote.launch.run_folder import claim_folder
-    from arignote.launch.script import prepare_script, run_recorded, run_script
-    from arignote.launch.script_rule import check_shares, rule_variables
-    from arignote.launch.variables import about_secrets
+    from arignote.base.env_vars import RUN_VARIABLE, SHARES_VARIABLE
+    from arignote.base.rule_names import RULE_VARIABLE
+    from arignote.launch_common.folder_lock import claim_folder
+    from arignote.launch_common.hosts import find_allocation, named_hosts
+    from arignote.launch_common.recording import record
+    from arignote.launch_common.script_rule import check_shares, rule_variables
+    from arignote.launch_common.variables import about_secrets
     from arignote.recorder.events import OUT_VARIABLE
     from arignote.ssh.host import command
     from arignote.ssh.job import uses_ssh
@@ -132,12 +133,13 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         if dry_run:
             click.echo(job.shell())
             return 0
-        from arignote.launch.script import record
         from arignote.ssh.run import run_over_ssh
 
         if folder is None:
             return run_over_ssh(job, [])
         return record(folder, log, lambda asked: run_over_ssh(job, asked))
+    from arignote.launch.script import prepare_script, run_recorded, run_script
+
     check_shares(given["shares"], settings)
     if given["copies"] and (settings.hosts or settings.hostfile or find_allocation()):
         raise UserError(
@@ -172,7 +174,7 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
 
 def _may_take_ssh(settings: Launch, given: dict[str, Any]) -> bool:
     """Return whether a run that would go over MPI could go over ssh too."""
-    from arignote.launch.hosts import find_allocation
+    from arignote.launch_common.hosts import find_allocation
 
     needs_mpi = settings.servers or settings.min_workers or settings.mpirun_arguments
     is_free = settings.launcher == "auto" and not (needs_mpi or given["spares"])
@@ -205,7 +207,7 @@ def ssh_job(
     settings: Launch, words: list[str], variables: dict[str, str], given: dict[str, Any]
 ) -> Job:
     """Return the job for a run over ssh."""
-    from arignote.launch.hosts import merge_hosts, named_hosts, parse_host
+    from arignote.launch_common.hosts import merge_hosts, named_hosts, parse_host
     from arignote.ssh.job import Job, needs_mpi
 
     if given["spares"]:
@@ -227,8 +229,8 @@ def ssh_job(
 def _settings(given: dict[str, Any]) -> Settings:
     """Return the settings that the options give, with torchrun's among them."""
     from arignote.config.load import resolve
-    from arignote.launch import torchrun
-    from arignote.launch.hosts import allocation_layer
+    from arignote.launch_common import torchrun
+    from arignote.launch_common.hosts import allocation_layer
 
     nodes, per_node = given["nnodes"], given["per_node"]
     if nodes is not None:
@@ -247,7 +249,7 @@ def _settings(given: dict[str, Any]) -> Settings:
 
 def _checked_words(script: str, arguments: tuple[str, ...], *, module: bool) -> list[str]:
     """Return the words that the workers run; raise a UserError if their first is not found."""
-    from arignote.launch.torchrun import unknown_option
+    from arignote.launch_common.torchrun import unknown_option
     from arignote.ssh.host import command
 
     if script.startswith("-"):

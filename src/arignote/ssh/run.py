@@ -26,7 +26,7 @@ from contextlib import closing, suppress
 from itertools import takewhile
 from pathlib import Path
 
-from arignote.base import control, weight_marks, wording
+from arignote.base import control, rule_names, weight_marks, wording
 from arignote.base.errors import (
     ArignoteError,
     UserError,
@@ -37,11 +37,11 @@ from arignote.base.errors import (
 )
 from arignote.base.failure import ERROR_PREFIX
 from arignote.comm import connect_mode
-from arignote.launch import gpu_advice
-from arignote.launch.hosts import Host
-from arignote.launch.rule_effect import check_rule_had_effect
-from arignote.launch.signals import stop_signals
-from arignote.launch.variables import about_secrets, secrets_left
+from arignote.launch_common import gpu_advice
+from arignote.launch_common.hosts import Host
+from arignote.launch_common.rule_effect import check_rule_had_effect
+from arignote.launch_common.signals import stop_signals
+from arignote.launch_common.variables import about_secrets, secrets_left
 from arignote.recorder.events import OUT_VARIABLE, append_event
 from arignote.ssh import question
 from arignote.ssh.advice import Advice
@@ -325,7 +325,7 @@ class Run:
             cause.error,
             first if cause.rank is None else cause.rank,
             self._placed,
-            has_rule=control.RULE_VARIABLE in self._job.variables,
+            has_rule=rule_names.RULE_VARIABLE in self._job.variables,
             gpus=self._hosts.by_name[cause.host].facts.visible_gpus if is_open else 0,
             full=[other.host for other in attempt.failures if gpu_advice.lacks_memory(other.error)],
         )
