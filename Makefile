@@ -17,8 +17,9 @@ PIP := -m pip install --quiet --no-compile
 UV  := -m uv pip install --quiet --no-cache
 COMPILE := tests/support/helpers/compile_imports.py
 PINNED := --constraint constraints.txt
+DEEPSPEED := --no-deps --compile-bytecode deepspeed einops hjson msgpack ninja py-cpuinfo
 
-.PHONY: setup train lint types style imports collect pytest test test-rest test-slow test-slurm test-quiet test-all test-release durations test-wheels test-lowest setup-newest test-newest test-cuda test-programs docs clean
+.PHONY: setup train lint types style imports collect pytest test test-rest test-slow test-slurm test-quiet test-all test-release test-shards list-shards durations test-wheels test-lowest setup-newest test-newest test-patches test-cuda test-programs docs clean
 
 setup: $(READY)
 
@@ -32,8 +33,7 @@ $(READY): pyproject.toml constraints.txt
 	@# Only the tests of our kernels get Triton, because torch behaves differently if it finds it.
 	@$(BIN)/python $(UV) $(PINNED) --no-deps --target $(VENV)/triton 'triton; sys_platform == "linux"'
 	@# Only its own tests get DeepSpeed, because Accelerate and transformers import it if they find it.
-	@$(BIN)/python $(UV) $(PINNED) --no-deps --compile-bytecode --target $(VENV)/deepspeed \
-	  deepspeed einops hjson msgpack ninja py-cpuinfo
+	@$(BIN)/python $(UV) $(PINNED) --target $(VENV)/deepspeed $(DEEPSPEED)
 	@$(BIN)/python $(COMPILE)
 	@touch $(READY)
 
@@ -67,7 +67,7 @@ collect: setup
 
 # Whole runs often wait for their workers, so three at a time keep two cores busy.
 test test-cuda: JOBS ?= 2
-pytest test-rest test-slow: JOBS ?= 3
+pytest test-rest test-slow test-newest test-patches: JOBS ?= 3
 WHICH := -m "not slow and not extended"
 
 pytest: style imports collect
@@ -90,12 +90,17 @@ test-slurm: setup
 test-quiet: $(ALL)
 	$(PYTEST) $(REPORTED) -m "slow and quiet"
 
-# The two tiers run the other targets as stages. RESULTS keeps their reports and stamps.
+# A release and the shards run the other targets as stages. RESULTS keeps their reports.
 RESULTS ?= .cache/tests
 TIERS   := cd tests/support/helpers && exec ../../../$(BIN)/python -m tiers.runner
 
-test-all test-release: test-%: $(ALL)
+test-release test-shards: test-%: $(ALL)
 	@$(TIERS) $* '$(RESULTS)'
+
+test-all: test-release
+
+list-shards: $(ALL)
+	@$(TIERS) list '$(RESULTS)'
 
 durations: $(ALL)
 	@$(TIERS) durations '$(RESULTS)'
@@ -115,7 +120,8 @@ $(ALL): $(DOCS)
 EXTRAS := mpi,demo,onnx,hf,parquet,frameworks,tensorboard,wandb,mlflow,optuna,jax,pytensor
 # The newest huggingface_hub needs a later click than our lowest, and the newest pyarrow a later NumPy.
 OLD_ENOUGH := 'click==8.1.*' 'pyarrow<21'
-TESTS  ?= $(shell grep -E '^(tests/|--deselect=)' tests/support/versions/selection.txt)
+listed = $(shell grep -E '^(tests/|--deselect=)' tests/support/versions/$(1).txt)
+TESTS  ?= $(call listed,selection)
 # Other versions may warn, so the tests do not treat warnings as errors there.
 check = set -f; PYTHONDONTWRITEBYTECODE= $(1)/bin/python -m pytest -o filterwarnings= \
   $(REPORTED) $(TESTS)
@@ -126,10 +132,20 @@ test-lowest: $(LOWEST)/.ready
 
 setup-newest: $(NEWEST)/.ready
 	@$(NEWEST)/bin/python --version
-	@$(BIN)/python -m uv pip freeze --quiet --python $(NEWEST)/bin/python | grep '^torch=='
+	@$(BIN)/python -m uv pip freeze --quiet --python $(NEWEST)/bin/python | \
+	  grep -E '^(torch|transformers|accelerate|lightning)=='
 
+# Real times cannot be measured beside other tests.
 test-newest: setup-newest
-	$(call check,$(NEWEST))
+	$(call check,$(NEWEST)) -n $(JOBS) -m 'not quiet' $(WITHOUT:%=--deselect=%)
+
+# The names that we replace, in the newest torch, transformers, Accelerate, Lightning and DeepSpeed.
+test-patches: TESTS = $(call listed,patches)
+test-patches: setup-newest
+	@rm -rf $(NEWEST)/deepspeed
+	@$(BIN)/python $(UV) --python $(NEWEST)/bin/python --target $(NEWEST)/deepspeed $(DEEPSPEED)
+	@ls -d $(NEWEST)/deepspeed/deepspeed-*-info | sed 's|.*/||; s|-|==|; s|.dist-info||'
+	$(call check,$(NEWEST)) -n $(JOBS) -m 'not quiet'
 
 # Torch's CUDA build on tests/support/cuda_stand_in. CI runs the main cases: CASES='not slow'.
 test-cuda: TESTS = tests/cuda tests/gpu tests/base/test_assumptions.py tests/ssh/test_timeouts.py
@@ -165,7 +181,7 @@ PROGRAMS ?= $(basename $(notdir $(wildcard $(WANTED)/*.txt)))
 test-programs: setup $(PROGRAMS:%=$(OTHERS)/%/.ready)
 	$(OTHERS)/torch/bin/python tests/support/cuda_stand_in/install.py
 	TESTS_PROGRAMS=$(OTHERS) $(PYTEST) $(REPORTED) --cold tests/netlab/test_programs.py \
-	  -k '$(subst $() , or ,$(PROGRAMS))'
+	  -k '($(subst $() , or ,$(PROGRAMS)))$(if $(KEYWORDS), and ($(KEYWORDS)))'
 
 $(OTHERS)/torch/.shared:
 	@echo "setting up $(OTHERS) (a few minutes, 9 GB)"

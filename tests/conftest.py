@@ -27,7 +27,6 @@ import supplied_timings
 import torch
 from thread_communicator import run_threads, thread_comms
 from tiers import durations, rotation
-from tiers.stages import SELECTIONS
 from warm_start import pool, stub
 from xdist.scheduler import LoadScopeScheduling
 
@@ -95,7 +94,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFile | Non
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cold", action="store_true", help="fork no process from a warm one")
-    parser.addoption("--rotation", type=int, help="only run this choice among the selected cases")
+    parser.addoption("--rotation", type=int, help="only run this part of the selected cases")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -156,7 +155,8 @@ def pytest_collection_modifyitems(
         config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in chosen])
         items[:] = [item for item in items if item.nodeid in chosen]
     # The longest files start first, so that no process is left alone with one at the end.
-    stored = {case: s for stage in SELECTIONS for case, s in durations.expected(stage).items()}
+    stored = {case: row.seconds or 0.0 for case, row in durations.read().items()}
+    stored |= durations.expected(item.nodeid for item in items if item.get_closest_marker("slow"))
     seconds = durations.by_scope({item.nodeid: stored.get(item.nodeid, 0.2) for item in items})
     if hasattr(config, "workerinput"):
         items.sort(key=lambda item: -seconds[durations.scope_of(item.nodeid)])

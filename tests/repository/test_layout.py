@@ -42,7 +42,7 @@ def test_the_lists_of_tests_name_paths_that_exist():
         "README.md",
         "support/helpers/extended.py",
         *(f"support/helpers/tiers/{name}.py" for name in ("durations", "rotation", "stages")),
-        "support/versions/selection.txt",
+        *(f"support/versions/{name}.txt" for name in ("patches", "selection")),
     )
     for name in ("CONTRIBUTING.md", "docs/development/testing.md", *(f"tests/{x}" for x in lists)):
         paths = re.findall(r"\btests/[\w/]+(?:\.\w+)?", (ROOT / name).read_text(encoding="utf-8"))

@@ -1,8 +1,7 @@
-"""`make test-all` and `make test-release`, which run other targets of the Makefile in stages.
+"""`make test-release` and `make test-shards`, which run other targets of the Makefile in stages.
 
-rotation.py   chooses the slow cases of `make test-all`
 durations.py  keeps the seconds of the cases in durations.txt
-stages.py     lists the stages of both commands, and divides the slow tests into shards
-stamps.py     says whether a shard has passed on today's files
+rotation.py   divides the slow cases into parts of a limited duration
+stages.py     lists the stages of both commands
 runner.py     runs the stages, and prints their table
 """

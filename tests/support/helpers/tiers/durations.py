@@ -7,13 +7,14 @@ not been timed yet has a question mark.
 import re
 from collections import defaultdict
 from pathlib import Path
-from statistics import fmean
 from typing import NamedTuple
 from xml.etree import ElementTree
 
 FILE = Path(__file__).with_name("durations.txt")
 _HEADER = "# `make durations` writes this file: a case's stage, its seconds on two cores, its id.\n"
 _LEAST_SECONDS = 1.0
+UNTIMED_SECONDS = 100.0
+"""The least that we expect of a slow case without a time. Few of the timed ones take longer."""
 SHARED_JOBS = "tests/gpu/"
 """The tests in this folder share their jobs, so they all run in one process of xdist."""
 
@@ -41,18 +42,14 @@ def read():
     return {case: Row(stage, None if time == "?" else float(time)) for stage, time, case in fields}
 
 
-def expected(stage):
-    """Return the seconds of a stage's cases; an untimed one gets its test's mean, or the usual."""
-    rows = {case: row.seconds for case, row in read().items() if row.stage == stage}
-    timed = defaultdict(list)
-    for case, seconds in rows.items():
-        if seconds is not None:
-            timed[case.partition("[")[0]].append(seconds)
-    usual = fmean([*map(fmean, timed.values())] or [_LEAST_SECONDS])
-    return {
-        case: fmean(timed.get(case.partition("[")[0], [usual])) if seconds is None else seconds
-        for case, seconds in rows.items()
-    }
+def expected(cases):
+    """Return the seconds of these slow cases, with a cautious guess for those that have none."""
+    timed = {case: row.seconds for case, row in read().items() if row.seconds is not None}
+    guesses = defaultdict(lambda: UNTIMED_SECONDS)
+    for case, seconds in timed.items():
+        test = case.partition("[")[0]
+        guesses[test] = max(guesses[test], seconds)
+    return {case: timed.get(case, guesses[case.partition("[")[0]]) for case in cases}
 
 
 def by_scope(seconds):
@@ -64,9 +61,11 @@ def by_scope(seconds):
 
 
 def wall_seconds(seconds, jobs):
-    """Return how long these cases should take in so many processes."""
-    sums = by_scope(seconds).values()
-    return max(sum(sums) / jobs, *sums, 0.0)
+    """Return how long these cases should take in so many processes, the longest scopes first."""
+    ends = [0.0] * jobs
+    for its in sorted(by_scope(seconds).values(), reverse=True):
+        ends[ends.index(min(ends))] += its
+    return max(ends)
 
 
 def results_in(report):
@@ -91,7 +90,10 @@ def store(stages, results):
         stages: the stage of each of today's cases.
     """
     seconds = {case: row.seconds for case, row in read().items()}
-    seconds |= {case: one.seconds for case, one in results.items() if one.outcome != "failed"}
+    for case, one in results.items():
+        # A machine that skips a case says nothing about its time on one that runs it.
+        if one.outcome == "passed" or (one.outcome == "skipped" and seconds.get(case) is None):
+            seconds[case] = one.seconds
     lines = [
         f"{stage} {'?' if seconds.get(case) is None else format(seconds[case], '.1f')} {case}\n"
         for case, stage in sorted(stages.items())

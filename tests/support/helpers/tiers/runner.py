@@ -1,6 +1,6 @@
-"""Run stages one after the other: `python -m tiers.runner all|release|durations FOLDER`.
+"""Run stages one after the other: `python -m tiers.runner release|shards|list|durations FOLDER`.
 
-FOLDER keeps pytest's reports and the stamps. A stage that fails does not hide the later ones.
+FOLDER keeps pytest's reports. A stage that fails does not hide the later ones.
 """
 
 import os
@@ -15,11 +15,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from tiers import durations, rotation, stages, stamps
+from tiers import durations, rotation, stages
 
-_NARROWING = ("ROTATION", "FILES", "TESTS", "CASES", "WITHOUT", "PROGRAMS", "VERSIONS", "WHICH")
+_NARROWING = (
+    *("ROTATION", "FILES", "TESTS", "CASES", "KEYWORDS"),
+    *("WITHOUT", "PROGRAMS", "VERSIONS", "WHICH"),
+)
 """With one of these variables left in the user's shell, a stage would silently omit cases."""
-_ALSO_UNSET = ("PYTEST_ADDOPTS", "MAKEFLAGS", "MFLAGS", "MAKELEVEL", "RESULTS")
+_ALSO_UNSET = ("PYTEST_ADDOPTS", "MAKEFLAGS", "MFLAGS", "MAKELEVEL", "RESULTS", "SHARDS")
 _INTERRUPTED = 130
 
 
@@ -68,83 +71,94 @@ def _make(stage, folder, root):
     return row if row.passed else row._replace(result="FAILED")
 
 
-def _make_once(stage, folder, root):
-    file, today = folder / f"{stage.name}.json", stamps.digest(root, stage)
-    if stored := stamps.read(file, today):
-        return Row(*stored)._replace(result="passed before")
-    row = _make(stage, folder, root)
-    if row.result != "passed":
-        return row
-    if stamps.digest(root, stage) != today:
-        return row._replace(result="FILES CHANGED")
-    stamps.write(file, today, row)
-    return row
-
-
 def _table(rows):
     lines = [("stage", "result", "min:s", "passed", "failed", "skipped")]
     lines += [(name, row.result, _time(row.seconds), *row[2:5]) for name, row in rows.items()]
     lines += [("total", "", _time(sum(row.seconds or 0 for row in rows.values())), "", "", "")]
-    layout = f"{{:{max(len(line[0]) for line in lines)}}}  {{:13}} {{:>7}} {{:>7}} {{:>7}} {{:>7}}"
+    layout = f"{{:{max(len(line[0]) for line in lines)}}}  {{:11}} {{:>7}} {{:>7}} {{:>7}} {{:>7}}"
     return "\n".join(layout.format(*line).rstrip() for line in lines)
 
 
-def run(chosen, folder, *, has_stamps, root=stages.ROOT):
-    """Run the stages, print their table, and return the exit code."""
+def run(chosen, folder, root=stages.ROOT):
+    """Run the stages, print their table, and return the exit code and those that did not pass."""
     folder.mkdir(parents=True, exist_ok=True)
     rows, code = dict.fromkeys((stage.name for stage in chosen), Row()), 0
     try:
         for number, stage in enumerate(chosen, start=1):
             say(f"== {stage.name} ({number} of {len(chosen)})")
             rows[stage.name] = Row("interrupted")
-            rows[stage.name] = row = (_make_once if has_stamps else _make)(stage, folder, root)
+            rows[stage.name] = row = _make(stage, folder, root)
             say(f"== {stage.name}: {row.result}, {_time(row.seconds)}")
-            code = code or int(not row.result.startswith("passed"))
+            code = code or int(row.result != "passed")
     except KeyboardInterrupt:
         code = _INTERRUPTED
     say("")
     for reason, count in Counter(r for row in rows.values() for r in row.reasons).most_common():
         say(f"skipped {count}: {reason}")
-    for name, row in rows.items():
-        if has_stamps and (row.seconds or 0) > stages.MOST_SECONDS:
-            say(f"warning: {name} is too long for a shard: run `make durations`, or divide it")
     for stage in (stage for stage in chosen if rows[stage.name].result == "FAILED"):
         say(f"{shlex.join(['make', *stage.words])} repeats {stage.name}; its report is in {folder}")
-    if code and has_stamps:
-        say("Repeat the command to go on with the shards that have not passed.")
     say(_table(rows))
+    return code, [name for name, row in rows.items() if row.result != "passed"]
+
+
+def _refuse(reason):
+    say(f"error: {reason}")
+    sys.exit(2)
+
+
+def collect(marks):
+    """Return the ids of the cases in `.venv` that have these marks, without those for Slurm."""
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--ignore=tests/cluster"]
+    variables = {k: v for k, v in os.environ.items() if k not in _ALSO_UNSET}
+    done = subprocess.run(
+        [*command, "-m", marks], cwd=stages.ROOT, env=variables, stdout=subprocess.PIPE, text=True
+    )
+    if done.returncode:
+        _refuse(f"the tests cannot be collected:\n{done.stdout}")
+    return [line for line in done.stdout.splitlines() if line.startswith("tests/")]
+
+
+def _shards():
+    return stages.shards(len(rotation.parts(collect(stages.SELECTIONS["test-slow"]))))
+
+
+def run_shards(shards, folder, root=stages.ROOT):
+    """Run the shards that SHARDS names, or else all, and return the exit code."""
+    by_name = {shard.name: shard for shard in shards}
+    names = dict.fromkeys(os.environ.get("SHARDS", "").split() or by_name)
+    if unknown := [name for name in names if name not in by_name]:
+        _refuse(f"SHARDS has {', '.join(unknown)}: expected some of {' '.join(by_name)}")
+    code, left = run([by_name[name] for name in names], folder, root)
+    if left:
+        say(f"make test-shards SHARDS='{' '.join(left)}' runs those that have not passed.")
     return code
 
 
-def _rotation():
+def _run_release(folder):
     given = os.environ.get("ROTATION", "")
     if given and not given.isdecimal():
-        say(f"error: ROTATION is {given!r}: expected a whole number, such as 7")
-        sys.exit(2)
+        _refuse(f"ROTATION is {given!r}: expected a whole number, such as 7")
     command = ["git", "rev-list", "--count", "HEAD"]
-    return int(given or subprocess.run(command, capture_output=True, check=False).stdout or 0)
+    number = int(given or subprocess.run(command, capture_output=True, check=False).stdout or 0)
+    say(hint := f"make test-release ROTATION={number} repeats this part of the slow tests.")
+    code, _ = run(stages.of_release(number), folder)
+    say(hint)
+    return code
 
 
 def _store_durations(folder):
-    cases, results = {}, {}
-    for stage, marks in stages.SELECTIONS.items():
-        command = [sys.executable, "-m", "pytest", "--collect-only", "-m", marks]
-        listed = subprocess.check_output([*command, "--ignore=tests/cluster"], text=True)
-        cases |= {line: stage for line in listed.splitlines() if line.startswith("tests/")}
-    reports = [*folder.glob("test.xml"), *folder.glob("test-[rq]*.xml"), *folder.glob("test-slow*")]
+    found = {stage: collect(marks) for stage, marks in stages.SELECTIONS.items()}
+    names = [*stages.SELECTIONS, "test-promises", "test-slow-*"]
+    reports = [report for name in names for report in folder.glob(f"{name}.xml")]
+    results = {}
     for report in sorted(reports, key=os.path.getmtime):
-        results |= durations.results_in(report) if report.suffix == ".xml" else {}
-    durations.store(cases, results)
-    seconds = durations.expected("test-slow")
-
-    def expected(chosen):
-        return durations.wall_seconds({case: seconds[case] for case in chosen}, stages.SLOW_JOBS)
-
-    choices = [expected(rotation.choose(seconds, n)) for n in range(6 * rotation.PARTS)]
-    say(f"expected for the slow stage of test-all: {_time(min(choices))} to {_time(max(choices))}")
-    for number, files in enumerate(stages.slow_files(), start=1):
-        its = expected(case for case in seconds if durations.scope_of(case) in files)
-        say(f"expected for test-slow-{number}: {_time(its)}")
+        results |= durations.results_in(report)
+    durations.store({case: stage for stage, cases in found.items() for case in cases}, results)
+    plan = {"test-promises": durations.expected(filter(rotation.is_promise, found["test-slow"]))}
+    for number, part in enumerate(rotation.parts(found["test-slow"]), start=1):
+        plan[f"test-slow-{number}"] = part
+    for name, seconds in plan.items():
+        say(f"calculated for {name}: {_time(durations.wall_seconds(seconds, rotation.JOBS))}")
 
 
 def main(command, folder):
@@ -153,18 +167,17 @@ def main(command, folder):
     folder = Path(folder).expanduser().absolute()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    if command == "durations":
-        _store_durations(folder)
-        return 0
+    # A machine that cannot emulate hosts must not pass by skipping their tests.
+    os.environ["TESTS_NEED_HOSTS"] = "1"
     if command == "release":
-        # A machine that cannot emulate hosts must not pass by skipping their tests.
-        os.environ["TESTS_NEED_HOSTS"] = "1"
-        return run(stages.of_release(), folder, has_stamps=True)
-    number = _rotation()
-    say(hint := f"`make test-all ROTATION={number}` repeats this choice of slow tests.")
-    code = run(stages.of_all(number), folder, has_stamps=False)
-    say(hint)
-    return code
+        return _run_release(folder)
+    if command == "shards":
+        return run_shards(_shards(), folder)
+    if command == "list":
+        say("\n".join(shard.name for shard in _shards()))
+    else:
+        _store_durations(folder)
+    return 0
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""The stages of `make test-all`, and the shards of `make test-release`."""
+"""The stages of `make test-release`, and the shards, which together have every case."""
 
 from pathlib import Path
 from typing import NamedTuple
 
-from tiers import durations
+from tiers import rotation
 
 ROOT = Path(__file__).parents[4]
 SELECTIONS = {
@@ -13,78 +13,60 @@ SELECTIONS = {
     "test-slow": "slow and not quiet",
 }
 """The marks by which the Makefile divides the cases of `.venv`."""
-SLOW_JOBS = 3
-MOST_SECONDS = 30 * 60
-"""No shard should take longer."""
-_PLANNED_SECONDS = 15 * 60
-"""Untimed cases and a noisy machine need the rest of that limit."""
 _WHEEL_PYTHONS = ("3.10", "3.11", "3.12", "3.13")
+_MAIN_PROGRAMS = "PROGRAMS=trl hydra", "KEYWORDS=different_samples and not torchrun"
+"""One run of the Trainer, and one of Lightning."""
+_FURTHER_HOSTS = [
+    f"tests/unchanged/qsgd/test_scripts.py::{test}"
+    for test in ("test_drawn", "test_habits_keep_their_meaning[abab]", "test_habits_through")
+]
+"""A release leaves these out with the newest torch, because one process would run them all."""
 
 
 class Stage(NamedTuple):
     name: str
     words: tuple[str, ...]
     """The arguments of make."""
-    paths: tuple[str, ...] = ("tests",)
-    """The files and folders that have its tests."""
 
 
-def _target(name, *paths):
-    return Stage(name, (name,), paths or ("tests",))
+def _target(name, *variables):
+    return Stage(name, (name, *variables))
 
 
-def _of_ci_and_quiet():
-    main_cases = Stage("test-cuda", ("test-cuda", "CASES=not slow"))
+def _of_ci_and_promises():
     return [
         _target("test"),
         _target("test-rest"),
-        main_cases,
-        _target("test-quiet"),
+        _target("test-cuda", "CASES=not slow"),
+        # The stages above have run their other cases.
+        Stage("test-promises", ("test-slow", f"FILES={' '.join(rotation.PROMISES)}")),
     ]
 
 
-def of_all(rotation):
-    """Return the stages of `make test-all`."""
-    return [*_of_ci_and_quiet(), Stage("test-slow", ("test-slow", f"ROTATION={rotation}"))]
+def of_release(number):
+    """Return the stages of `make test-release`, with this part of the slow tests."""
+    return [
+        *_of_ci_and_promises(),
+        _target("test-newest", f"WITHOUT={' '.join(_FURTHER_HOSTS)}"),
+        _target("test-wheels"),
+        _target("test-programs", *_MAIN_PROGRAMS),
+        _target("test-slow", f"ROTATION={number}"),
+    ]
 
 
-def slow_files():
-    """Return lists of test files that together are all but Slurm's, each for one shard."""
-    seconds = durations.by_scope(durations.expected("test-slow"))
-    files = sorted(path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py"))
-    shards, planned = [[]], 0.0
-    for scope in dict.fromkeys(map(durations.scope_of, files)):
-        # pytest would collect a file of these folders if it were named.
-        if scope.startswith(("tests/cluster/", "tests/cuda/")):
-            continue
-        if planned and planned + seconds[scope] > SLOW_JOBS * _PLANNED_SECONDS:
-            shards.append([])
-            planned = 0.0
-        shards[-1].append(scope)
-        planned += seconds[scope]
-    return shards
-
-
-def of_release():
-    """Return the shards of `make test-release`."""
-    shards = _of_ci_and_quiet()
-    for number, files in enumerate(slow_files(), start=1):
-        words = "test-slow", f"FILES={' '.join(files)}"
-        shards.append(Stage(f"test-slow-{number}", words, tuple(files)))
-    shards.append(_target("test-slurm", "tests/cluster"))
+def shards(parts):
+    """Return all shards, if the slow tests have so many parts."""
+    found = [_target("test-patches"), _target("test-newest"), *_of_ci_and_promises()]
+    found += [Stage(f"test-slow-{n}", ("test-slow", f"ROTATION={n}")) for n in range(1, parts + 1)]
+    found += [_target("test-quiet"), _target("test-slurm"), _target("test-lowest")]
     # Each file on emulated hosts takes minutes.
-    on_hosts = sorted((ROOT / "tests/cuda/hosts").glob("test_*.py"))
-    halves = [[path.relative_to(ROOT).as_posix() for path in on_hosts[n::2]] for n in range(2)]
-    for number, files in enumerate(halves, start=1):
-        words = "test-cuda", "CASES=slow", f"TESTS={' '.join(files)}"
-        shards.append(Stage(f"test-cuda-slow-{number}", words, tuple(files)))
-    words = "test-cuda", "CASES=slow", "WITHOUT=tests/cuda/hosts"
-    shards.append(Stage("test-cuda-slow-3", words))
+    on_hosts = sorted(path.relative_to(ROOT) for path in ROOT.glob("tests/cuda/hosts/test_*.py"))
+    choices = [f"TESTS={' '.join(map(str, on_hosts[n::2]))}" for n in range(2)]
+    for number, choice in enumerate([*choices, "WITHOUT=tests/cuda/hosts"], start=1):
+        found.append(Stage(f"test-cuda-slow-{number}", ("test-cuda", "CASES=slow", choice)))
     for wanted in sorted(ROOT.glob("tests/support/programs/requirements/*.txt")):
         words = "test-programs", f"PROGRAMS={wanted.stem}"
-        paths = ("tests/netlab/test_programs.py",)
-        shards.append(Stage(f"test-programs-{wanted.stem}", words, paths))
-    shards += [_target("test-lowest"), _target("test-newest")]
+        found.append(Stage(f"test-programs-{wanted.stem}", words))
     for version in _WHEEL_PYTHONS:
-        shards.append(Stage(f"test-wheels-{version}", ("test-wheels", f"VERSIONS={version}"), ()))
-    return shards
+        found.append(Stage(f"test-wheels-{version}", ("test-wheels", f"VERSIONS={version}")))
+    return found

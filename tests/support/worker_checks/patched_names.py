@@ -1,0 +1,85 @@
+"""Print those names in the registry of patches that these packages lack, as a list in JSON."""
+
+import json
+import sys
+from fnmatch import filter as matching
+from pkgutil import resolve_name
+
+from torch.distributed.fsdp import FSDPModule
+
+from arignote.base.internals.registry import REASONS
+
+DIST = "torch.distributed"
+C10D = f"{DIST}.distributed_c10d"
+PL = "lightning.pytorch"
+ZERO = "deepspeed.runtime.zero"
+PLACES = {
+    "torch": [
+        *("torch.autograd", C10D, f"{DIST}.utils", f"{DIST}.launcher.api", f"{DIST}.fsdp"),
+        *(f"{DIST}.tensor._api", f"{DIST}.tensor.experimental"),
+        *(f"{DIST}.checkpoint{name}" for name in ("", ".default_planner", ".state_dict_saver")),
+    ],
+    "torch._register_comm_hook": [DIST],
+    "Optimizer": ["torch.optim:Optimizer"],
+    "GradScaler": ["torch.amp:GradScaler"],
+    **{name: [f"{DIST}:{name}"] for name in ("TCPStore", "ProcessGroupGloo", "Work", "Reducer")},
+    "*Rendezvous*": [f"{DIST}.elastic.rendezvous.dynamic_rendezvous:DynamicRendezvousHandler"],
+    "DistributedDataParallel": ["torch.nn.parallel:DistributedDataParallel"],
+    "*DataLoaderIter": ["torch.utils.data.dataloader:_SingleProcessDataLoaderIter"],
+    "_BaseDataLoaderIter": ["torch.utils.data.dataloader:_BaseDataLoaderIter"],
+    "DataLoader": ["torch.utils.data:DataLoader"],
+    "SyncBatchNorm": ["torch.nn:SyncBatchNorm"],
+    "FSDPModule": [f"{DIST}.fsdp:FSDPModule"],
+    "FSDPState": [f"{DIST}.fsdp._fully_shard._fsdp_state:FSDPState"],
+    "DeviceMesh": [f"{DIST}.device_mesh:DeviceMesh"],
+    "DTensor": [f"{DIST}.tensor:DTensor"],
+    "ShardingPropagator": [f"{DIST}.tensor:DTensor._op_dispatcher.sharding_propagator"],
+    "GenerationMixin": ["transformers:GenerationMixin"],
+    "Trainer.train": ["transformers:Trainer"],
+    "TrainerState": ["transformers:TrainerState"],
+    "accelerate": ["accelerate.utils.launch", "accelerate.commands.config.config_args"],
+    "Trainer": [f"{PL}:Trainer"],
+    "*Connector": [f"{PL}.trainer.connectors.accelerator_connector:_AcceleratorConnector"],
+    "_SignalConnector": [f"{PL}.trainer.connectors.signal_connector:_SignalConnector"],
+    "*Loop": [f"{PL}.loops:_{name}Loop" for name in ("TrainingEpoch", "Evaluation", "Fit")],
+    "Strategy": [f"{PL}.strategies:Strategy"],
+    "Fabric": ["lightning.fabric:Fabric"],
+    "deepspeed": ["deepspeed.launcher.runner", "deepspeed.comm", "deepspeed.utils.groups"],
+    "DeepSpeedEngine": ["deepspeed.runtime.engine:DeepSpeedEngine"],
+    "PipelineEngine": ["deepspeed.runtime.pipe.engine:PipelineEngine"],
+    "DeepSpeedZeroOptimizer*": [f"{ZERO}.stage3:DeepSpeedZeroOptimizer_Stage3"],
+    "Init": [f"{ZERO}.partition_parameters:Init"],
+    "GatheredParameters": [f"{ZERO}.partition_parameters:GatheredParameters"],
+    "safetensors": ["safetensors", "safetensors.torch"],
+    "numba": ["numba.core.environment"],
+    "Process": ["psutil:Process"],
+    **{
+        name: [name]
+        for name in ["builtins", "fcntl", "io", "os", "platform", "shutil", "sqlite3", "sys"]
+    },
+    "multiprocessing": ["multiprocessing.util"],
+    "SourceFileLoader": ["importlib.machinery:SourceFileLoader"],
+    "Popen": ["subprocess:Popen"],
+    "_Environ": ["os:environ"],
+}
+"""Where an owner of the registry is found, or one of its names."""
+ELSEWHERE = {"BaseTrainer", "Model", "ultralytics", "TrlParser"}
+"""Only the environments of `make test-programs` have these owners."""
+# Torch 2.13 has no such wait yet.
+ABSENT = set() if hasattr(FSDPModule, "finalize_backward") else {"wait_for_gradient_reduction"}
+
+
+def is_there(owner, name):
+    places = PLACES.get(f"{owner}.{name}") or PLACES[owner]
+    return any(matching(dir(resolve_name(place)), name) for place in places)
+
+
+if __name__ == "__main__":
+    missing = [
+        f"{owner}.{name}"
+        for targets in REASONS.values()
+        for owner, names in targets.items()
+        for name in names.split()
+        if owner not in ELSEWHERE and name not in ABSENT and not is_there(owner, name)
+    ]
+    sys.stdout.write(f"\n{json.dumps(missing)}\n")
