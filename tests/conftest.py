@@ -20,11 +20,13 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import extended
+import hangs
 import hypothesis
 import psutil
 import pytest
 import supplied_timings
 import torch
+from limits import WAIT_SECONDS
 from thread_communicator import run_threads, thread_comms
 from tiers import durations, rotation
 from warm_start import pool, stub
@@ -99,6 +101,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Fill Numba's cache, and start the pool of warm processes, which those of xdist share."""
+    config.pluginmanager.register(hangs)
     # Otherwise the first test of each rule would see the line about the wait for Numba.
     for loops in () if hasattr(config, "workerinput") else (precompile.QSGD, precompile.TRICKLE):
         if not loops.are_cached():
@@ -225,15 +228,10 @@ class CommandLine:
             start_new_session=True,
         )
 
-    def __call__(self, *arguments: str, code: int = 0, timeout: float = 120) -> Ended:
+    def __call__(self, *arguments: str, code: int = 0) -> Ended:
         """Run it to its end, which must come with exit code `code`."""
         process = self.start(*arguments)
-        try:
-            out, err = process.communicate(timeout=timeout)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            out, err = process.communicate()
-            raise AssertionError(f"still running after {timeout} s: {out}\n{err}") from None
+        out, err = process.communicate()
         assert process.returncode == code, f"exit code {process.returncode}\n{out}\n{err}"
         return Ended(process.returncode, out, err)
 
@@ -282,7 +280,7 @@ def nothing_leaks(request: pytest.FixtureRequest) -> Iterator[None]:
     ours = [t for t in threading.enumerate() if t not in threads and not t.daemon]
     # torch.compile keeps a pool of its own.
     assert ours == [] or request.node.get_closest_marker("compiles"), f"threads leaked: {ours}"
-    wait_until(lambda: not worker_processes(processes, MODULES), 10, "worker processes leaked")
+    wait_until(lambda: not worker_processes(processes, MODULES), "worker processes leaked")
 
 
 @pytest.fixture(autouse=True)
@@ -319,16 +317,16 @@ def worker_processes(
     return found
 
 
-def wait_until(condition: Callable[[], object], seconds: float, what: str) -> None:
+def wait_until(condition: Callable[[], object], what: str) -> None:
     """Poll until `condition` holds, or fail."""
-    deadline = time.monotonic() + seconds
+    deadline = time.monotonic() + WAIT_SECONDS
     while not condition():
-        assert time.monotonic() < deadline, f"not within {seconds:g} s: {what}"
+        assert time.monotonic() < deadline, f"not within {WAIT_SECONDS:g} s: {what}"
         time.sleep(0.02)
 
 
 @pytest.fixture(name="wait_until")
-def wait_until_fixture() -> Callable[[Callable[[], object], float, str], None]:
+def wait_until_fixture() -> Callable[[Callable[[], object], str], None]:
     """`wait_until`, for tests in other files."""
     return wait_until
 

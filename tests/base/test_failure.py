@@ -9,6 +9,7 @@ import sys
 import threading
 
 import pytest
+from limits import WAIT_SECONDS
 
 from arignote.base import failure
 from arignote.base.control import CONTROL_VARIABLE
@@ -71,14 +72,14 @@ def test_many_at_once(control):
     barrier = threading.Barrier(8)
 
     def work(rank):
-        barrier.wait(10)
+        barrier.wait(WAIT_SECONDS)
         write_report(describe(UserError(f"from {rank}" * 1000), rank))
 
     threads = [threading.Thread(target=work, args=(rank,)) for rank in range(8)]
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(10)
+        thread.join(WAIT_SECONDS)
     report = read(control)
     assert report.message == f"from {report.rank}" * 1000
     assert [path.name for path in control.iterdir()] == [failure.FAILURE_FILE]

@@ -26,7 +26,7 @@ print("found" if fork_server.connect(sys.argv[1]) else "not found")
 @pytest.fixture
 def servers(tmp_path, monkeypatch):
     """The servers that have been started; they are ended after the test."""
-    (tmp_path / "stand_in.py").write_text("import time\ntime.sleep(300)\n")
+    (tmp_path / "stand_in.py").write_text("import time\ntime.sleep(3600)\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setattr(fork_server, "FORK_SERVER", "stand_in")
     monkeypatch.delenv(fork_server.SHARED_SERVER, raising=False)
@@ -149,5 +149,5 @@ def test_a_server_that_ends_by_itself_leaves_nothing(temporary, tmp_path, monkey
     )
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setattr(fork_server, "FORK_SERVER", "impatient")
-    assert start_server("run", os.environ).wait(120) == 0
+    assert start_server("run", os.environ).wait() == 0
     assert not list(temporary.iterdir())

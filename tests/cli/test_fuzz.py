@@ -29,6 +29,7 @@ from random import Random
 import click
 import matplotlib.font_manager  # noqa: F401 - the first time it starts a process
 import pytest
+from limits import WAIT_SECONDS
 
 from arignote.base.errors import ArignoteError
 from arignote.cli import arignote, main
@@ -39,7 +40,7 @@ from arignote.launch import command
 
 CASES = int(os.environ.get("ARIGNOTE_FUZZ_CASES", "250"))
 SEED = os.environ.get("ARIGNOTE_FUZZ_SEED", "0")
-SECONDS, BYTES = 60, 2**31
+BYTES = 2**31
 """What a case may take; memory beyond what this process has before."""
 
 MANIFEST_FILE = "run/checkpoints/step-00000002/manifest.json"
@@ -220,7 +221,7 @@ def bounded() -> Iterator[None]:
     soft, hard = resource.getrlimit(resource.RLIMIT_AS)
     pages = int(Path("/proc/self/statm").read_text().split()[0])
     resource.setrlimit(resource.RLIMIT_AS, (pages * resource.getpagesize() + BYTES, hard))
-    signal.setitimer(signal.ITIMER_REAL, SECONDS)
+    signal.setitimer(signal.ITIMER_REAL, WAIT_SECONDS)
     try:
         yield
     finally:

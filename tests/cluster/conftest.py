@@ -19,7 +19,6 @@ TESTS = Path(__file__).parents[1]
 LAB = "SLURMLAB"
 """Set by scripts/slurmlab: how many nodes there are."""
 MPICH = Path(sys.prefix) / "mpich" / "bin" / "mpiexec"
-RUN_SECONDS = 400
 """How long one run may take, even on a busy machine."""
 
 NET = """\
@@ -52,20 +51,16 @@ class User:
 
     def run(self, *command: str, code: int = 0) -> str:
         """Run a command to its end; what it prints."""
-        try:
-            done = subprocess.run(
-                command,
-                cwd=self.folder,
-                env=self.environment,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                text=True,
-                timeout=RUN_SECONDS,
-                check=False,
-            )
-        except subprocess.TimeoutExpired as error:
-            raise AssertionError(f"still running after {RUN_SECONDS} s: {error.output}") from None
+        done = subprocess.run(
+            command,
+            cwd=self.folder,
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+        )
         assert done.returncode == code, f"exit code {done.returncode}\n{done.stdout}"
         return done.stdout
 

@@ -9,8 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 DOCS = Path(__file__).parents[2] / "docs"
 NAMES = {
     "node1:4": "h1:1",
@@ -35,7 +33,6 @@ def commands(page: str, pattern: str) -> list[str]:
     return found
 
 
-@pytest.mark.timeout(900)
 def test_clusters(user: Any) -> None:
     (user.folder / "hosts.txt").write_text("h1 slots=1\nh2 slots=1\n")
     shutil.copy(DOCS.parent / "examples/ddp_digits.py", user.folder / "train.py")
@@ -55,7 +52,7 @@ def test_resize(user: Any, wait_until: Any) -> None:
     with ThreadPoolExecutor() as pool:
         running = pool.submit(user.run, "sh", "-c", f"echo $$ > pid; exec {train}", code=143)
         try:
-            wait_until(lambda: events.exists() and '"begin"' in events.read_text(), 120, "a start")
+            wait_until(lambda: events.exists() and '"begin"' in events.read_text(), "a start")
             for command in commands("runs.md", ".* resize "):
                 user.run("sh", "-c", command)
         finally:

@@ -6,8 +6,6 @@ import re
 import time
 from typing import Any
 
-import pytest
-
 STEPS = 60
 
 
@@ -23,7 +21,6 @@ def trained_a_step(user: Any, run: str) -> bool:
     return events.exists() and '"event": "step"' in events.read_text()
 
 
-@pytest.mark.timeout(1500)
 def test_a_time_limit_does_not_change_a_bit(user: Any, undisturbed: Any) -> None:
     # Slurm sends its signal within the minute before 3:45: before the run's 240 s are over.
     user.environment["STEP_SECONDS"] = "4"
@@ -40,7 +37,6 @@ def test_a_time_limit_does_not_change_a_bit(user: Any, undisturbed: Any) -> None
     assert summary["weights_sha256"] == undisturbed(2, STEPS)
 
 
-@pytest.mark.timeout(1200)
 def test_a_signal_requeues_the_job_which_resumes_with_other_workers(user: Any) -> None:
     user.environment["STEP_SECONDS"] = "1"
     job = submitted(user, "-n", "2", "--steps", "40", "--out", "run")
@@ -59,7 +55,6 @@ def test_a_signal_requeues_the_job_which_resumes_with_other_workers(user: Any) -
     assert (user.summary("run")["status"], user.summary("run")["steps"]) == ("finished", 40)
 
 
-@pytest.mark.timeout(1200)
 def test_the_same_run_submitted_with_more_workers_goes_on(user: Any) -> None:
     user.arignote("train", "net.py:Net", "-n", "2", "--steps", "4", "--out", "run")
     job = submitted(user, "-n", "3", "--nodes", "2", "--steps", "8", "--out", "run")

@@ -18,8 +18,6 @@ TRAIN = ("train", "net.py:Net", "--steps", str(STEPS), "--out", "run")
 BY_MPIRUN = ("--set", "launch.launcher=mpirun")
 TWO, UNEVEN = "-N 2 -n 2", "-N 2 -n 3"
 
-pytestmark = pytest.mark.timeout(1200)
-
 
 def started_by(user: Any, within: str, *more: str) -> str:
     """The name of the launcher, and its --mpi."""

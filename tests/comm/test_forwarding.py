@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch.distributed as dist
+from limits import WAIT_SECONDS
 from torch_launch import free_port
 
 from arignote.base import internals
@@ -124,7 +125,9 @@ def test_a_launcher_that_connects_to_a_port_in_use_says_so(monkeypatch):
     monkeypatch.setenv("ARIGNOTE_CONNECT", "tunnel")
 
     def connect(*_, **__):
-        while "if this is the first host, that port is already in use" not in said.get(timeout=60):
+        while "if this is the first host, that port is already in use" not in said.get(
+            timeout=WAIT_SECONDS
+        ):
             pass
 
     with socket.create_server(("127.0.0.1", 0)) as other:

@@ -15,7 +15,7 @@ def test_several_gathers_end_without_a_wait(wait_until):
         gathers, wire = Gathers(comm, 10), torch.zeros(2, 3, 200_000, dtype=torch.uint8)
         wire[:, comm.rank] = torch.tensor([[1], [11]]) + comm.rank
         started = [gathers.start(gathers.plan(rows)) for rows in wire]
-        wait_until(lambda: not any(one.requests for one in started), 20, "the polls end them")
+        wait_until(lambda: not any(one.requests for one in started), "the polls end them")
         found = wire.clone()
         for gather in started:
             gathers.wait(gather, "a test")
@@ -35,9 +35,9 @@ def test_the_time_between_two_messages_leaves_out_when_their_sender_began(wait_u
     for seconds, gather in ((100.0, header), (103.0, body)):
         now[0] = seconds
         (arrival,) = gather.arrivals
-        wait_until(lambda a=arrival: a.missing_at == now[0], 20, "a poll misses the message")
+        wait_until(lambda a=arrival: a.missing_at == now[0], "a poll misses the message")
         second.send(rows[0, 1], 0, 1)
-        wait_until(lambda a=arrival: a.complete_at == now[0], 20, "a poll finds the message")
+        wait_until(lambda a=arrival: a.complete_at == now[0], "a poll finds the message")
     now[0] = 500.0
     for gather in (header, body):
         gathers.wait(gather, "a test")
@@ -52,9 +52,9 @@ def test_one_thread_polls_for_the_whole_run_and_ends_with_it(wait_until):
         threads = set()
         for _ in range(5):
             gather = gathers.start(plan)
-            wait_until(lambda one=gather: not one.requests, 20, "a poll ends it")
+            wait_until(lambda one=gather: not one.requests, "a poll ends it")
             gathers.wait(gather, "a test")
-            wait_until(lambda: gathers._is_idle, 20, "the thread rests")
+            wait_until(lambda: gathers._is_idle, "the thread rests")
             threads.add(gathers._thread)
         (thread,) = threads
         assert thread.is_alive()

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from limits import WAIT_SECONDS
 
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.comm import gloo_messages
@@ -40,7 +41,7 @@ def on_workers(size, work):
     store = dist.HashStore()
 
     def worker(rank):
-        comm = join_gloo(Rendezvous(rank, size, store=store), 60.0)
+        comm = join_gloo(Rendezvous(rank, size, store=store), WAIT_SECONDS)
         try:
             return work(comm)
         finally:
@@ -113,7 +114,7 @@ def test_one_test_finds_all_pieces_of_a_channel_that_have_arrived(wait_until):
         for requests in (receives, sends):
             requests[0].done()
             transfers = [request.transfer for request in requests]
-            wait_until(lambda ours=transfers: all(one.is_done for one in ours), 20, "all are seen")
+            wait_until(lambda ours=transfers: all(one.is_done for one in ours), "all are seen")
         comm.wait(receives, "the pieces")
         assert not any(request.done() for request in late)
         comm.synchronize("the late pieces")

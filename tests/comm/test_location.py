@@ -137,6 +137,6 @@ def test_binding_takes_all_threads_and_children_along(tmp_path):
         "child.communicate(b'\\n')\n"
     )
     done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True
+        [sys.executable, "-c", program], capture_output=True, text=True, check=True
     )
     assert done.stdout.strip() == str([[cpu]] * 3)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from limits import WAIT_SECONDS
 from thread_communicator import run_threads, thread_comms
 
 from arignote.base.errors import LostWorkerError, UserError
@@ -68,7 +69,7 @@ def test_late_worker_is_named_while_the_others_wait(
             process.kill()
         assert found is not None, line
         os.kill(int(found[1]), signal.SIGCONT)
-        err = process.communicate(timeout=40)[1]
+        err = process.communicate()[1]
     assert re.fullmatch(after, err)
     assert process.returncode == 0
 
@@ -119,7 +120,7 @@ def test_watchdog_acts_only_after_the_deadline() -> None:
         time.sleep(0.05)
     assert expired == []
     with watchdog.guard("a slow call", 0.05):
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + WAIT_SECONDS
         while not expired and time.monotonic() < deadline:
             time.sleep(0.01)
     assert expired == ["a slow call"]
@@ -135,8 +136,6 @@ def test_a_job_of_the_wrong_size(monkeypatch: pytest.MonkeyPatch, tmp_path: Path
         monkeypatch.setenv(name, str(tmp_path))
     # As when mpirun and mpi4py belong to different MPIs: each process is a job of its own.
     code = "from arignote.comm.mpi import join_mpi; join_mpi(expected_size=2, timeout_seconds=5)"
-    done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False
-    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert UserError.__name__ in done.stderr
     assert "2 workers were started but MPI_COMM_WORLD has size 1" in done.stderr

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import torch
+from limits import WAIT_SECONDS
 from thread_communicator import run_threads, thread_comms
 
 from arignote.base.errors import LostWorkerError, UserError
@@ -95,7 +96,7 @@ def test_an_error_of_the_thread_reaches_the_main_thread(where: str) -> None:
             return
         server = RequestServer(box, broken, clients=1)
         server.start()
-        assert noticed.wait(10)
+        assert noticed.wait(WAIT_SECONDS)
         with pytest.raises(RuntimeError, match="a fault with 1"):
             server.join() if where == "join" else Client(box, [0], server).request(0, ())
 
@@ -103,11 +104,14 @@ def test_an_error_of_the_thread_reaches_the_main_thread(where: str) -> None:
 
 
 def test_a_client_that_does_not_say_goodbye_is_named() -> None:
+    closed = threading.Event()
+
     def work(comm: Communicator) -> None:
         box = Mailbox(comm)
         if comm.rank == 0:
             server = RequestServer(box, message_checks.Doubler().handle, clients=2)
             server.start()
+            assert closed.wait(WAIT_SECONDS)
             match = r"^worker 2 \(host .*, pid \d+\) did not finish within 0\.3 s"
             with pytest.raises(LostWorkerError, match=match):
                 server.join()
@@ -115,6 +119,7 @@ def test_a_client_that_does_not_say_goodbye_is_named() -> None:
             box.gone.add(2)
         if comm.rank == 1:
             Client(box, [0]).close("it")
+            closed.set()
 
     run_threads(thread_comms(3, timeout_seconds=0.3), work)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 import pytest
+from limits import WAIT_SECONDS
 from thread_communicator import run_threads, thread_comms
 
 from arignote.comm.base import Communicator
@@ -32,7 +33,7 @@ def test_parts(size: int, servers: int) -> None:
         assert groups.one_host
         # A server waits for as long as the workers take; they have deadlines.
         assert (comm.timeout_seconds > 1e6) == groups.is_server
-        assert groups.workers.timeout_seconds == 20
+        assert groups.workers.timeout_seconds == WAIT_SECONDS
 
     run_threads(thread_comms(size), work)
 

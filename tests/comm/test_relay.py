@@ -49,9 +49,8 @@ def stack():
 
 
 @pytest.fixture
-def relay(stack, monkeypatch):
+def relay(stack):
     """The address of a relay in this process, in front of a real store."""
-    monkeypatch.setattr(server, "ADMIT_SECONDS", 1.0)
     inner = socket.create_server((LOOPBACK, 0))
     port = inner.getsockname()[1]
     store = dist.TCPStore(LOOPBACK, port, is_master=True, master_listen_fd=inner.detach())
@@ -84,7 +83,8 @@ def test_only_the_admitted_addresses_pass_and_few_strangers_get_a_line(capfd):
     assert capfd.readouterr().err.count("the master port has refused") == 3
 
 
-def test_strays_are_dropped_while_the_store_works(relay, stack):
+def test_strays_are_dropped_while_the_store_works(relay, stack, monkeypatch):
+    monkeypatch.setattr(server, "ADMIT_SECONDS", 1.0)
     messages = [b"", b"\0", b"arig", b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 5000]
     for text in (b"{", b"[" * 500, b"[1, 2, 3, 4]", b'["unknown", "pair", "", 1.0]', b"\xff"):
         messages.append((greeting.ANSWER + text).ljust(greeting.BYTES))
@@ -120,7 +120,7 @@ def test_a_silent_host_is_named_and_cut_off(relay, stack, monkeypatch, wait_unti
         if worker == "live":
             live = end
     assert read_all(live) == b""
-    wait_until(lambda: lines, 60, "the line")
+    wait_until(lambda: lines, "the line")
     assert lines[0].startswith("the connection from b to the master port has been silent for 1 s")
 
 
@@ -133,8 +133,8 @@ def test_a_silence_within_the_limit_gets_two_lines_and_cuts_nothing(
     monkeypatch.setattr(streams, "NOTICE_SECONDS", 0.2)
     heartbeat = stack.enter_context(dial(relay, Greeting("w", "", "b", 600.0), 60))
     one, other = (stack.enter_context(dial(relay, Greeting("w", "pair"), 60)) for _ in range(2))
-    wait_until(lambda: lines, 60, "the line")
-    wait_until(lambda: heartbeat.send(b".") and len(lines) > 1, 60, "the second line")
+    wait_until(lambda: lines, "the line")
+    wait_until(lambda: heartbeat.send(b".") and len(lines) > 1, "the second line")
     assert "nothing from b" in lines[0] and "600 s" in lines[0] and "again from b" in lines[1]
     one.sendall(b"x")
     assert other.recv(1) == b"x"
@@ -167,5 +167,5 @@ def test_the_last_bytes_of_a_killed_worker_arrive_and_nothing_is_left(stack, wai
         first += peer.recv(1 << 16)
     time.sleep(1.5)
     assert first + read_all(peer) == bytes(range(256)) * 200_000
-    wait_until(lambda: all(map(has_ended, children)), 60, "the end of the relay and the forwarder")
+    wait_until(lambda: all(map(has_ended, children)), "the end of the relay and the forwarder")
     socket.create_server((LOOPBACK, port)).close()

@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from limits import WAIT_SECONDS
 from thread_communicator import run_threads, thread_comms
 
 from arignote.base.errors import LostWorkerError
@@ -41,7 +42,7 @@ if how == "adds":
 else:
     with locks.held(0, "it"):
         print("ready", flush=True)
-        time.sleep(60)
+        time.sleep(3600)
 """
 
 
@@ -80,7 +81,7 @@ def test_processes_exclude_each_other(shared: tuple[str, np.ndarray]) -> None:
         for child in children:
             ready(child)
         for child in children:
-            child.communicate("go\n", timeout=60)
+            child.communicate("go\n")
     finally:
         for child in children:
             end(child)
@@ -105,7 +106,7 @@ def test_a_stopped_holder_is_named_and_a_killed_one_releases_its_lock(
         with pytest.raises(LostWorkerError, match=message), locks.held(0, "the counter"):
             pass
         os.kill(child.pid, signal.SIGKILL)
-        comm.timeout_seconds = 20.0
+        comm.timeout_seconds = WAIT_SECONDS
         # The holder's death frees the lock. Otherwise this would raise at the deadline.
         with locks.held(0, "the counter"):
             pass

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch.distributed as dist
+from limits import WAIT_SECONDS
 
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.comm import agreement, gloo, interfaces, rendezvous, waiting
@@ -83,7 +84,7 @@ def test_a_late_worker_is_named_once_and_may_still_come(monkeypatch, said):
     store = dist.HashStore()
     with ThreadPoolExecutor(1) as pool:
         first = pool.submit(wait_for_workers, Rendezvous(0, 2, store=store), 60.0)
-        line = said.get(timeout=60)
+        line = said.get(timeout=WAIT_SECONDS)
         wait_for_workers(Rendezvous(1, 2, store=store), 60.0)
         assert len(first.result().peers) == 2
     assert line.startswith("waiting for worker 1 ")

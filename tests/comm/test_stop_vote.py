@@ -3,6 +3,7 @@
 import threading
 
 import pytest
+from limits import WAIT_SECONDS
 from thread_communicator import run_threads, thread_comms
 
 from arignote.comm import stop_vote
@@ -52,7 +53,7 @@ def test_nobody_waits_for_a_worker_that_is_still_in_the_previous_batch(monkeypat
     def work(notes, rank):
         vote = StopVote(notes, 0)
         for _ in range(10):
-            assert rank == 0 or begun.acquire(timeout=30)
+            assert rank == 0 or begun.acquire(timeout=WAIT_SECONDS)
             assert not vote.is_last_batch("a test", wants_stop=False)
             if rank == 0:
                 begun.release()

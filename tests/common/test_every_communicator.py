@@ -82,7 +82,7 @@ WHAT = {
     indirect=["mpi_cli"],
 )
 def test_mpi(mpi_cli: Any, size: int) -> None:
-    ended = mpi_cli("run", "-n", str(size), str(PROGRAMS / "mpi_checks.py"), timeout=220)
+    ended = mpi_cli("run", "-n", str(size), str(PROGRAMS / "mpi_checks.py"))
     library = "MPICH" if "ARIGNOTE_MPIRUN" in mpi_cli.environment else "Open MPI"
     assert re.search(rf"^checked with {size} workers, {library}.*: {WHAT[size]}$", ended.out, re.M)
 

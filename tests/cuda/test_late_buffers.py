@@ -25,7 +25,7 @@ def change(module, rank, step):
 def train(device):
     """Return worker 1's buffers after each step, and the waits after the first looks."""
     modules, sides, history = [], [], []
-    for comm in thread_comms(2, timeout_seconds=60):
+    for comm in thread_comms(2):
         comm.thread_multiple = True
         module = nn.Module()
         module.register_buffer("flags", torch.tensor([True, False, True]))

@@ -12,6 +12,7 @@ from pathlib import Path
 import cuda_stand_in
 import pytest
 import torch
+from limits import WAIT_SECONDS
 from torch import nn
 
 NCCL_PROGRAM = Path(__file__).with_name("programs") / "plain_nccl.py"
@@ -21,7 +22,7 @@ NCCL_PROGRAM = Path(__file__).with_name("programs") / "plain_nccl.py"
 def held(stream):
     """Stop `stream` within this context, so that no outcome depends on timing."""
     release = threading.Event()
-    wait = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_void_p)(lambda _: release.wait(60))
+    wait = ctypes.CFUNCTYPE(ctypes.c_bool, ctypes.c_void_p)(lambda _: release.wait(WAIT_SECONDS))
     cuda_stand_in.runtime().cudaLaunchHostFunc(ctypes.c_void_p(stream.cuda_stream), wait, None)
     try:
         yield

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import torch
+from limits import WAIT_SECONDS
 from thread_communicator import run_threads, thread_comms
 from torch import nn
 
@@ -239,7 +240,7 @@ def test_finish_ends_the_thread(wait_until: Any) -> None:
 
     run_threads(thread_comms(2), work)
     assert during == [2, 2]
-    wait_until(lambda: len(exchange_threads()) == before, 5, "a thread of the overlap is left")
+    wait_until(lambda: len(exchange_threads()) == before, "a thread of the overlap is left")
 
 
 @pytest.mark.parametrize(
@@ -272,7 +273,7 @@ def test_wrong_calls(begins: int, backwards: int, samples: int, message: str) ->
 
 
 def quiet(thread: threading.Thread) -> None:
-    thread.join(20)
+    thread.join(WAIT_SECONDS)
     assert not thread.is_alive()
 
 

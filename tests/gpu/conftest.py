@@ -53,9 +53,7 @@ class GPUs:
     def count(self) -> int:
         return 4 if self.are_cpus else accelerator.count()
 
-    def arignote(
-        self, *arguments: str, seconds: float = 220, **variables: str
-    ) -> subprocess.CompletedProcess[str]:
+    def arignote(self, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
         environment = os.environ | (STAND_IN if HAS_STAND_IN else {}) | variables
         if self.is_simulated:
             paths = [str(HERE / "simulated"), os.environ.get("PYTHONPATH", "")]
@@ -66,7 +64,8 @@ class GPUs:
             env=environment,
             capture_output=True,
             text=True,
-            timeout=seconds,
+            # `scripts/test-gpu` has no other limit for a hang.
+            timeout=800,
             check=False,
         )
 

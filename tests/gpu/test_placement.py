@@ -34,7 +34,7 @@ print(json.dumps([asdict(found), sorted(os.sched_getaffinity(0))]))
 def test_a_worker_is_bound_near_its_gpu() -> None:
     # In a new process, because this binds it.
     done = subprocess.run(
-        [sys.executable, "-c", LOCATE], capture_output=True, text=True, timeout=120, check=True
+        [sys.executable, "-c", LOCATE], capture_output=True, text=True, timeout=800, check=True
     )
     found, affinity = json.loads(done.stdout)
     assert (found["device"], bool(found["name"]), bool(found["identity"])) == ("cuda:0", True, True)

@@ -229,12 +229,11 @@ def test_recovery_with_default_settings(real):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_the_doctor_trains_over_every_route_and_with_the_defaults(real):
     command = ("doctor", "--train", "-n", "2", "--json")
     paths = [str(Path(__file__).with_name("short_timing")), os.environ.get("PYTHONPATH")]
     variables = {"PYTHONPATH": os.pathsep.join(filter(None, paths))} if real.are_cpus else {}
-    done = real.arignote(*command, seconds=580, **NO_DELAY, **variables)
+    done = real.arignote(*command, **NO_DELAY, **variables)
     assert done.returncode == 0, done.stdout + done.stderr
     found = json.loads(done.stdout)
     routes, runs = found["routes"], found["runs"]

@@ -27,7 +27,7 @@ def train(model, optimizer, batches):
 def attached(width=3, **options):
     model = nn.Linear(width, width)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
-    return model, optimizer, arignote.attach(model, optimizer, timeout_seconds=60, **options)
+    return model, optimizer, arignote.attach(model, optimizer, **options)
 
 
 def agree(model):
@@ -148,7 +148,7 @@ def check_dropped_models_are_freed():
 def check_a_subprocess_is_no_worker():
     code = "import arignote; arignote.print(arignote.rank(), arignote.size())"
     if arignote.is_main():
-        child = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=100)
+        child = subprocess.run([sys.executable, "-c", code], capture_output=True, timeout=280)
         assert child.stdout.split()[:1] == [b"0"], child
     arignote.barrier()
 
@@ -168,7 +168,7 @@ class Ranks:
 def check_loader_processes_do_not_join(start="fork"):
     *_, replica = attached()
     first = 2 * arignote.rank()
-    loader = DataLoader(Ranks(), 2, num_workers=1, multiprocessing_context=start, timeout=100)
+    loader = DataLoader(Ranks(), 2, num_workers=1, multiprocessing_context=start, timeout=280)
     assert [batch.tolist() for batch in replica.shard(loader)] == [[first, first + 1]]
     replica.detach()
 

@@ -39,7 +39,6 @@ def weights(folder):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not find_spec("peft"), reason="needs transformers and peft")
-@pytest.mark.timeout(600)
 def test_three_workers_equal_one_process(cli, distilgpt2) -> None:
     # 11 lines in steps of 6: in the second step, the last worker has a smaller batch.
     common = [str(EXAMPLE), "--model", distilgpt2, "--epochs", "2"]
@@ -55,7 +54,7 @@ def test_three_workers_equal_one_process(cli, distilgpt2) -> None:
     assert losses[1] < losses[0]
     wanted = weights(cli.folder / "1")
     change = (wanted - weights(cli.folder / "start")).norm()
-    printed = cli("run", "-n", "3", *common, "--batch-size", "2", "--out", "3", timeout=250).out
+    printed = cli("run", "-n", "3", *common, "--batch-size", "2", "--out", "3").out
     error = float((weights(cli.folder / "3") - wanted).norm() / change)
     assert error < 1e-4, f"the workers are off by {error:.2g} of the change"
     found = [float(loss) for loss in re.findall(r"loss (\S+)", printed)]

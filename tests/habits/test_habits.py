@@ -107,7 +107,6 @@ def is_central(one):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_every_other_habit_once(cli) -> None:
     with Workers(3, cli) as workers:
         check_fixed(judged_on(workers), [one for one in fixed_examples() if not is_central(one)])

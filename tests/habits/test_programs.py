@@ -14,6 +14,6 @@ PROGRAM = Path(__file__).with_name("programs.py")
 @pytest.mark.parametrize(("workers", "kinds"), [("2", "check"), ("3", "check|slow")])
 def test_programs(cli, workers, kinds) -> None:
     names = re.findall(rf"^def ((?:{kinds})_\w+)\(", PROGRAM.read_text(), re.MULTILINE)
-    printed = cli("run", "-n", workers, str(PROGRAM), *names, timeout=200).out
+    printed = cli("run", "-n", workers, str(PROGRAM), *names).out
     assert names
     assert re.findall(r"^holds: (\w+)$", printed, re.MULTILINE) == names

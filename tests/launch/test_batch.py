@@ -65,7 +65,7 @@ class Job:
         if number:
             assert process.stdout.readline() == "ready\n"
             subprocess.run(["bash", "-c", f"kill -{number} {process.pid}"], check=True)
-        err = process.communicate(timeout=30)[1]
+        err = process.communicate()[1]
         asked = self.folder / "asked"
         return process.returncode, asked.read_text() if asked.exists() else "", err
 

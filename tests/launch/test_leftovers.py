@@ -33,7 +33,7 @@ worker = (
     "import mmap, os, sys, time\\n"
     "file = open('/dev/shm/' + sys.argv[1] + str(os.getpid()), 'w+b')\\n"
     "file.write(bytes(4096)); file.flush(); memory = mmap.mmap(file.fileno(), 0)\\n"
-    "time.sleep(1); print(os.getpid(), flush=True); time.sleep(60)"
+    "time.sleep(1); print(os.getpid(), flush=True); time.sleep(3600)"
 )
 # A shell stands for mpirun, whose child the worker is. It looks like one that was forked by a
 # server that a stub had to start.
@@ -55,7 +55,7 @@ def test_nothing_is_left_of_a_killed_launcher(tmp_path, wait_until):
         launcher.kill()
     with suppress(ProcessLookupError):
         os.kill(worker, signal.SIGKILL)
-    wait_until(lambda: not (segment.exists() or list(tmp_path.iterdir())), 60, "clean folders")
+    wait_until(lambda: not (segment.exists() or list(tmp_path.iterdir())), "clean folders")
 
 
 def test_only_segments_of_an_mpi_are_removed(tmp_path, monkeypatch):
@@ -131,4 +131,4 @@ def test_without_a_control_folder_a_claim_lasts_as_long_as_its_process(counters,
     with subprocess.Popen(command, start_new_session=True, **pipes) as worker:
         assert worker.stdout.readline() == b"\n" and mine.exists()
         os.killpg(worker.pid, signal.SIGKILL)
-    wait_until(lambda: not mine.exists(), 60, "the file's removal")
+    wait_until(lambda: not mine.exists(), "the file's removal")

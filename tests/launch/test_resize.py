@@ -9,6 +9,7 @@ import threading
 import time
 
 import pytest
+from limits import WAIT_SECONDS
 
 from arignote.base.errors import ArignoteError, UserError
 from arignote.base.failure import Report
@@ -44,7 +45,7 @@ def left(folder):
 
 
 class TestAsking:
-    def refused(self, folder, error=UserError, timeout_seconds=20.0):
+    def refused(self, folder, error=UserError, timeout_seconds=WAIT_SECONDS):
         with pytest.raises(error) as caught:
             ask(folder, {"workers": 4}, timeout_seconds=timeout_seconds)
         return str(caught.value).replace(str(folder), "RUN"), caught.value.exit_code
@@ -108,7 +109,7 @@ class TestAsking:
 
         def later(status, message):
             def work():
-                wait_until((running / REQUEST).exists, 20, "a request")
+                wait_until((running / REQUEST).exists, "a request")
                 request = resize._read(running / REQUEST, Request)
                 other = Answer(id="other", status="resized", message="of another")
                 (running / ANSWER).write_text(other.model_dump_json())
@@ -121,12 +122,15 @@ class TestAsking:
             threads[0].start()
 
         yield later
-        threads[0].join(20)
+        threads[0].join(WAIT_SECONDS)
         assert left(running) == []
 
     def test_the_answer_is_returned(self, running, answers):
         answers("resized", "2 -> 4 workers")
-        assert ask(running, {"workers": 4}, timeout_seconds=20) == f"{running}: 2 -> 4 workers"
+        assert (
+            ask(running, {"workers": 4}, timeout_seconds=WAIT_SECONDS)
+            == f"{running}: 2 -> 4 workers"
+        )
 
     @pytest.mark.parametrize(("status", "code"), [("refused", 2), ("failed", 1)])
     def test_a_failed_request_raises(self, running, answers, status, code):

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
+from limits import WAIT_SECONDS
 
 from arignote.base import control
 from arignote.config.settings import Launch
@@ -58,7 +59,7 @@ def send(wait_until):
     def later(*steps):
         def work():
             for condition, number in steps:
-                wait_until(condition, 20, "the child's file")
+                wait_until(condition, "the child's file")
                 os.kill(os.getpid(), number)
 
         thread = threading.Thread(target=work, daemon=True)
@@ -67,7 +68,7 @@ def send(wait_until):
 
     yield later
     for thread in threads:
-        thread.join(20)
+        thread.join(WAIT_SECONDS)
         assert not thread.is_alive()
 
 
@@ -162,7 +163,7 @@ def test_errors_from_other_hosts_are_shown_once(screen):
 
 def test_after_a_report_the_remaining_processes_are_ended(screen, monkeypatch):
     monkeypatch.setattr("arignote.launch.supervise._AFTER_FAILURE_SECONDS", 0.2)
-    outcome = run(screen, REPORT + "time.sleep(60)")
+    outcome = run(screen, REPORT + "time.sleep(3600)")
     assert outcome.exit_code < 0  # by a signal, not at the end of its sleep
     assert outcome.report.message == "no such thing"
 
@@ -175,13 +176,13 @@ if not os.fork():
     os._exit(0)
 child = subprocess.Popen([sys.executable, "-c", "import signal, time, sys\\n"
     "signal.signal(signal.SIGTERM, signal.SIG_IGN)\\n"
-    "open(sys.argv[1] + '.child', 'w').close()\\ntime.sleep(120)", sys.argv[1]])
+    "open(sys.argv[1] + '.child', 'w').close()\\ntime.sleep(3600)", sys.argv[1]])
 with open(sys.argv[1] + ".tmp", "w") as file:
     file.write(f"{os.getpid()} {child.pid}")
 while not os.path.exists(sys.argv[1] + ".child"):
     time.sleep(0.02)
 os.rename(sys.argv[1] + ".tmp", sys.argv[1])
-time.sleep(120)
+time.sleep(3600)
 """
 
 
@@ -219,7 +220,7 @@ def wait_for(name):
 if len(sys.argv) == 3:
     (folder / "pid").write_text(str(os.getpid()))
     (folder / "pid").rename(folder / "server")
-    time.sleep(60)
+    time.sleep(3600)
 elif os.fork():
     wait_for("server")
 else:
@@ -277,11 +278,11 @@ def test_a_process_is_alive_until_its_last_thread_has_ended(wait_until):
     command = [sys.executable, "-c", f"{code}ctypes.CDLL(None).pthread_exit(None)"]
     with psutil.Popen(command, stdin=subprocess.PIPE) as child:
         try:
-            wait_until(lambda: child.status() == psutil.STATUS_ZOMBIE, 60, "its first thread's end")
+            wait_until(lambda: child.status() == psutil.STATUS_ZOMBIE, "its first thread's end")
             assert _is_alive(child)
         finally:
             child.kill()
-        wait_until(lambda: not _is_alive(child), 60, "its end")
+        wait_until(lambda: not _is_alive(child), "its end")
 
 
 GRACEFUL = """
@@ -290,7 +291,7 @@ def leave(number, frame):
     print("saved", flush=True)
     if len(sys.argv) > 2:
         open(sys.argv[2], "w").close()
-        time.sleep(120)
+        time.sleep(3600)
     sys.exit(0)
 signal.signal(signal.SIGUSR1, leave)
 open(sys.argv[1], "w").close()
@@ -349,7 +350,7 @@ def test_signals_between_two_starts_are_kept(screen):
         run(screen, "print(1)", asked=asked)
         os.kill(os.getpid(), signal.SIGTERM)
         assert asked == [signal.SIGTERM]
-        outcome = run(screen, "import time; time.sleep(60)", asked=asked)
+        outcome = run(screen, "import time; time.sleep(3600)", asked=asked)
         assert outcome.asked_to_stop == signal.SIGTERM
     assert signal.getsignal(signal.SIGTERM) == handler
 
@@ -367,7 +368,7 @@ def test_a_start_timeout_names_the_missing_ranks(screen, clock_waits_for, tmp_pa
     code = (
         "import sys, time; from arignote.base import control\n"
         "control.mark(control.joining(control.own_rank()))\n"
-        "open(sys.argv[1], 'w').close(); time.sleep(120)"
+        "open(sys.argv[1], 'w').close(); time.sleep(3600)"
     )
     marked = clock_waits_for(tmp_path / "marked")
     outcome = run(screen, code, marked, local_processes=3, settings={"start_timeout_seconds": 0.1})
@@ -408,7 +409,7 @@ def test_outside_the_main_thread_signals_are_left_alone(screen):
     outcomes = []
     thread = threading.Thread(target=lambda: outcomes.append(run(screen, "print(1)")))
     thread.start()
-    thread.join(20)
+    thread.join(WAIT_SECONDS)
     assert outcomes[0].exit_code == 0
     assert screen.out == ["1"]
 
@@ -435,7 +436,7 @@ def test_the_start_timeout_of_a_script_begins_when_a_worker_joins(screen):
 def test_processes_left_after_the_end_are_killed_and_not_reported(screen, monkeypatch):
     monkeypatch.setattr("arignote.launch.supervise._AFTER_END_SECONDS", 0.3)
     screen.ended = True
-    stays = "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); time.sleep(60)"
+    stays = "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); time.sleep(3600)"
     outcome = run(screen, stays)
     assert (outcome.exit_code, outcome.death, outcome.report) == (-signal.SIGKILL, None, None)
 
@@ -514,6 +515,6 @@ def test_typed_text_also_comes_from_a_terminal_that_does_not_control_us(monkeypa
     ):
         monkeypatch.setattr(sys, "stdin", stdin)
         user.write(b"yes\n\x04")
-        wait_until(lambda: _pass_on_keyboard(pipe) or pipe.closed, 30, "the end of the input")
+        wait_until(lambda: _pass_on_keyboard(pipe) or pipe.closed, "the end of the input")
     with os.fdopen(reading, "rb") as worker:
         assert worker.read() == b"yes\n"

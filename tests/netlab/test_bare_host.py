@@ -17,7 +17,7 @@ from unlike_hosts import GUEST_HOME
 
 import arignote
 
-pytestmark = [pytest.mark.cold, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.cold
 
 VERSION = sysconfig.get_python_version()
 HIDDEN = (

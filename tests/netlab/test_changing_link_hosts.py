@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from torch_launch import TORCHRUN
 
-pytestmark = [pytest.mark.slow, pytest.mark.quiet, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.quiet]
 
 SCRIPT = str(Path(__file__).parents[1] / "support/worker_checks/changing_link.py")
 # Ten times the rate is too little: a shorter delay uses up a part of it, and the sizes have steps,
@@ -36,7 +36,7 @@ def over_gloo(netlab):
 
 @pytest.mark.parametrize("command", [over_mpi, over_gloo])
 def test_the_messages_shrink_with_the_link_and_grow_again(netlab, command):
-    ended = netlab("2", "20mbit", "--", *command(netlab), timeout=380)
+    ended = netlab("2", "20mbit", "--", *command(netlab))
     sizes = {int(step or 0): float(size) for step, size in LINE.findall(ended.err)}
 
     def size_at(step):

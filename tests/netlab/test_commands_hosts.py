@@ -15,7 +15,6 @@ CUDA_VISIBLE_DEVICES=0 accelerate launch --num_processes 1 {PROGRAM} accelerate
 
 @pytest.mark.cold
 @pytest.mark.simulated_gpu
-@pytest.mark.timeout(600)
 def test_each_worker_gets_its_own_device(lab):
     (lab.project / "train.sh").write_text(SCRIPT)
     run = f"{sys.executable} -m arignote run --hosts localhost:2,b:2 --rule qsgd"

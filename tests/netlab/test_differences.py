@@ -7,7 +7,7 @@ import sys
 import pytest
 from unlike_hosts import HOME
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.slow
 RUN = f"{shlex.quote(sys.executable)} -m arignote run --hosts localhost,b --rule auto"
 START = """
 import glob, os, subprocess, sys, tempfile, time, torch, torch.distributed as dist

@@ -33,7 +33,7 @@ def test_another_version_and_a_missing_host_are_found(netlab: Any) -> None:
     mount = f"ssh h1 mount --bind {own} {shared}"
     options = "--json --hosts h0:1,h1:1,h9:1 --timeout 90 --set launch.launcher=mpirun"
     command = f"{mount} && exec {DOCTOR} {options}"
-    ended = netlab("2", "1gbit", "--", "sh", "-c", command, code=1, timeout=200)
+    ended = netlab("2", "1gbit", "--", "sh", "-c", command, code=1)
     found = json.loads(ended.out)
     assert [found["hosts"][host]["node"] for host in ("h0", "h1")] == ["h0", "h1"]
     assert found["hosts"]["h9"] is None

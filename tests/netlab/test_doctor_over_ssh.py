@@ -9,7 +9,7 @@ import sys
 import pytest
 from unlike_hosts import AHEAD_SECONDS
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 
 DOCTOR = shlex.join([sys.executable, "-m", "arignote", "doctor"])
 

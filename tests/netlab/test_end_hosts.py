@@ -20,7 +20,7 @@ def test_four_workers_on_a_full_link_end_every_time(netlab):
     variables += f" PYTHONPATH={netlab.environment['PYTHONPATH']}"
     host = f"env {variables} {sys.executable} {SCRIPTS}/many_ends.py"
     both = f"ssh h1 {host} 1 {RUNS} & {host} 0 {RUNS}; wait $!"
-    ended = netlab("2", "1mbit", "--", "sh", "-ec", both, timeout=100 + 40 * RUNS)
+    ended = netlab("2", "1mbit", "--", "sh", "-ec", both)
     assert ended.out.count("has ended run") == 2 * RUNS
 
 
@@ -40,5 +40,5 @@ def test_that_is_so_over_mpi_too(netlab):
     netlab.environment["TIMEOUT_SECONDS"] = "8"
     run = sys.executable, "-m", "arignote", "run", "--hosts=h0:1,h1:1", "--rule=trickle"
     script = str(SCRIPTS / "apart.py"), "host_vanishes"
-    assert VANISHED in netlab("2", "1gbit", "--", *run, *script, code=1, timeout=200).err
+    assert VANISHED in netlab("2", "1gbit", "--", *run, *script, code=1).err
     assert (netlab.folder / "saved").exists()

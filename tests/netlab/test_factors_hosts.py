@@ -46,7 +46,7 @@ arignote.print(weights_sha256(model.state_dict()))
 
 def lab(netlab, *commands):
     lines = "\n".join(f"{ARIGNOTE} {command}" for command in commands)
-    return netlab("3", "100mbit", "--", "sh", "-ec", lines, timeout=280)
+    return netlab("3", "100mbit", "--", "sh", "-ec", lines)
 
 
 @pytest.mark.slow
@@ -91,7 +91,6 @@ def test_workers_that_are_killed_at_random_change_no_bit(netlab) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.usefixtures("distilgpt2")
 def test_distilgpt2_sends_at_most_a_third_of_the_bytes_of_ddp(netlab) -> None:
     program = Path(__file__).parents[2] / "benchmarks/factor_bytes.py"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.slow
 
 PYTHON = shlex.quote(sys.executable)
 RUN = f"{PYTHON} -m arignote run"

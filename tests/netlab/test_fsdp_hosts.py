@@ -52,19 +52,19 @@ def under_torchrun(netlab, rate, variables="", script=""):
     host = f"cd {netlab.folder}; env ARIGNOTE_RULE=bsp {variables} {launcher} --master-addr h0"
     script = script or f"{CASES} {' '.join(NAMES)}"
     both = f"ssh h1 '{host} --node-rank 1 {script}' & {host} --node-rank 0 {script}; wait $!"
-    return netlab("2", rate, "--", "sh", "-ec", both, timeout=220)
+    return netlab("2", rate, "--", "sh", "-ec", both)
 
 
 def test_over_mpi_with_a_run_folder(netlab):
     run = sys.executable, "-m", "arignote", "run", "--hosts=h0:2,h1:2", "--rule=bsp", "--out=run"
-    netlab("2", "1gbit", "--", *run, str(CASES), *NAMES, timeout=220)
+    netlab("2", "1gbit", "--", *run, str(CASES), *NAMES)
     assert (netlab.folder / "run/summary.json").exists()
 
 
 def test_what_bsp_sends_over_mpi(netlab):
     run = sys.executable, "-m", "arignote", "run", "--hosts=h0:1,h1:1", "--rule=bsp"
     names = "reduce_dtypes", "pass_for_each_unit", "no_overlap", "drift_of_last_worker"
-    netlab("2", "1gbit", "--", *run, str(CASES.with_name("exchanges.py")), *names, timeout=220)
+    netlab("2", "1gbit", "--", *run, str(CASES.with_name("exchanges.py")), *names)
 
 
 def test_through_one_port_on_a_slow_link_with_a_run_folder(netlab):
@@ -85,7 +85,7 @@ def test_qsgd_over_mpi(netlab):
     run = sys.executable, "-m", "arignote", "run", "--hosts=h0:1,h1:1", "--rule=qsgd"
     run += ("--set=launch.launcher=mpirun",)
     names = "like_one_process", "sent_during_backward", "drift"
-    netlab("2", "1gbit", "--", *run, str(CASES.with_name("rounded.py")), *names, timeout=220)
+    netlab("2", "1gbit", "--", *run, str(CASES.with_name("rounded.py")), *names)
 
 
 @pytest.mark.quiet

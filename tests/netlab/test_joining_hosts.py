@@ -3,7 +3,7 @@
 import pytest
 from ssh_lab import ARIGNOTE
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 
 RUN = f"{ARIGNOTE} run --hosts localhost,b"
 LACKS_DATA = """

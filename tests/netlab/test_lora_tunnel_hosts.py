@@ -16,7 +16,6 @@ from ssh_lab import require_ssh
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(900),
     pytest.mark.skipif(find_spec("peft") is None, reason="`make test-all` installs peft"),
 ]
 
@@ -36,7 +35,7 @@ def on_hosts(netlab, folder, command, setup="true"):
     for n in range(2):
         whole = shlex.quote(f"{enter} N={n}; {unlike_hosts.typed_on(n, command)}; echo finished")
         lines.append(f"ssh h{n} {whole} > {folder}/out{n} 2>&1 &")
-    netlab("2", "1gbit", "--", "sh", "-ec", "\n".join([*lines, "wait"]), timeout=500)
+    netlab("2", "1gbit", "--", "sh", "-ec", "\n".join([*lines, "wait"]))
     outs = [(folder / f"out{n}").read_text() for n in range(2)]
     assert all("\nfinished\n" in out for out in outs), "\n".join(outs)
     return outs

@@ -12,7 +12,7 @@ import pytest
 
 from arignote.models.digits import DigitsCNN
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(500)]
+pytestmark = pytest.mark.slow
 
 # A short timeout in the settings would also hold while the workers start or restart, which takes
 # longer on a busy machine. So it only holds from the third batch until the host is lost.
@@ -106,7 +106,7 @@ def run_script(netlab, out, hosts, kill="", death="SIGKILL", code=0):
     command = f"{sys.executable} -m arignote run --restarts=2 -n 2 --hosts {hosts} --out {out}"
     passed = """--set 'launch.environment=["KILL", "DEATH", "LAB"]'"""
     line = f"{variables} {command} {passed} {script}"
-    done = netlab("4", "1gbit", "--", "sh", "-c", line, code=code, timeout=200)
+    done = netlab("4", "1gbit", "--", "sh", "-c", line, code=code)
     assert "arignote-mark" not in done.err
     return [*map(int, re.findall(r"from step (\d+)", done.out))], done.err
 

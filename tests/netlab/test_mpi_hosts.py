@@ -63,7 +63,7 @@ def test_the_main_job_reaches_98_percent(mpi_lab, mpi, rule):
     left = "ls -d $TOP/tmp?/arignote-sockets* $TOP/tmp?/ompi* $TOP/tmp?/prte* 2> /dev/null"
     printed = mpi_lab(
         f"""note run {TRAIN} digits-cnn --rule {rule} --out run
-        for _ in $(seq 300); do [ -z "$({left})" ] && break; sleep 0.1; done; {left}""",
+        for _ in $(seq 2800); do [ -z "$({left})" ] && break; sleep 0.1; done; {left}""",
         mpi=mpi,
     )
     assert printed == ""
@@ -76,7 +76,6 @@ def test_the_main_job_reaches_98_percent(mpi_lab, mpi, rule):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("mpi", MPIS)
 def test_an_own_model_downloads_once_on_each_disk_and_outlives_a_kill(mpi_lab, mpi):
     train = f"{ARIGNOTE} train train.py:Net --hosts localhost:2,b:2"

@@ -115,7 +115,7 @@ def test_no_answer_comes_before_the_round_trip_is_over(netlab: Any, hosts: int) 
     ask, last = f"{sys.executable} {program}", f"h{hosts - 1}"
     command = f"{SAY_FOLDER} {ask} h1; ssh {last} {ask} h{hosts - 2}"
     process = netlab.start(str(hosts), "100mbit", "--delay", "50", "--", "sh", "-c", command)
-    out, error = process.communicate(timeout=60)
+    out, error = process.communicate()
     if "install vde-wirefilter" in error:
         pytest.skip(error.strip())
     assert (process.returncode, error) == (0, "")
@@ -143,7 +143,7 @@ def test_a_delay_that_cannot_be_emulated_is_refused(
 
 @pytest.mark.parametrize("code", [0, 5])
 def test_nothing_is_left_when_the_command_ends(netlab: Any, code: int) -> None:
-    leave = "setsid sleep 600 & ssh h1 sleep 600 & exit"
+    leave = "setsid sleep 3600 & ssh h1 sleep 3600 & exit"
     ended = netlab("2", "1gbit", "--", "sh", "-c", f"{SAY_FOLDER} {leave} {code}", code=code)
     assert ended.err == ""
     assert_gone(ended.out.strip())
@@ -151,12 +151,12 @@ def test_nothing_is_left_when_the_command_ends(netlab: Any, code: int) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_nothing_is_left_when_netlab_is_stopped(netlab: Any, wait_until: Any, number: int) -> None:
-    command = f"{SAY_FOLDER} ssh h1 sleep 600 & exec sleep 601"
+    command = f"{SAY_FOLDER} ssh h1 sleep 3600 & exec sleep 3601"
     process = netlab.start("2", "1gbit", "--", "sh", "-c", command)
     folder = process.stdout.readline().strip()
-    wait_until(lambda: {"sleep 600", "sleep 601"} <= set(processes_in(folder)), 10, "sleepers")
+    wait_until(lambda: {"sleep 3600", "sleep 3601"} <= set(processes_in(folder)), "sleepers")
     process.send_signal(number)
-    process.communicate(timeout=30)
+    process.communicate()
     assert process.returncode == 128 + number
     assert_gone(folder)
 
@@ -166,7 +166,7 @@ def test_a_command_may_take_long_to_stop(netlab: Any) -> None:
     process = netlab.start("1", "1gbit", "--", "sh", "-c", command)
     assert process.stdout.readline() == "ready\n"
     process.terminate()
-    process.communicate(timeout=30)
+    process.communicate()
     assert process.returncode == 9
 
 
@@ -175,14 +175,14 @@ def test_what_a_killed_netlab_leaves_is_removed_by_the_next(netlab: Any, wait_un
     text = netlab.script.read_text().replace('Path("/tmp")', f"Path({str(netlab.folder)!r})")
     netlab.script = netlab.folder / "netlab"
     netlab.script.write_text(text)
-    command = f"{SAY_FOLDER} setsid sleep 600 & ssh h1 sleep 601 & exec sleep 602"
+    command = f"{SAY_FOLDER} setsid sleep 3600 & ssh h1 sleep 3601 & exec sleep 3602"
     process = netlab.start("2", "1gbit", "--", "sh", "-c", command)
     folder = process.stdout.readline().strip()
-    sleepers = {"sleep 600", "sleep 601", "sleep 602"}
-    wait_until(lambda: sleepers <= set(processes_in(folder)), 10, "sleepers")
+    sleepers = {"sleep 3600", "sleep 3601", "sleep 3602"}
+    wait_until(lambda: sleepers <= set(processes_in(folder)), "sleepers")
     process.kill()
-    process.communicate(timeout=30)
-    wait_until(lambda: not processes_in(folder), 10, "processes outlive their netlab")
+    process.communicate()
+    wait_until(lambda: not processes_in(folder), "processes outlive their netlab")
     assert Path(folder).exists()
     netlab("1", "1gbit", "--", "true")
     assert_gone(folder, netlab.folder)
@@ -193,7 +193,7 @@ def test_two_labs_at_once_are_separate(netlab: Any) -> None:
     first = netlab.start("2", "1gbit", "--", "sh", "-c", wait)
     folder = first.stdout.readline().strip()
     second = netlab("2", "1gbit", "--", "sh", "-c", f"{SAY_FOLDER} ssh h1 hostname; touch go")
-    out, _ = first.communicate(timeout=30)
+    out, _ = first.communicate()
     assert (first.returncode, out) == (0, "h1\n")
     other, name = second.out.split()
     assert name == "h1"

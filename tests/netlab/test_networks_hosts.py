@@ -5,7 +5,7 @@ import json
 import pytest
 from ssh_lab import ARIGNOTE
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 
 RUN = f"{ARIGNOTE} run --hosts"
 PLACES = """

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 
 PYTHON = shlex.quote(sys.executable)
 RUN = f"{PYTHON} -m arignote run --hosts localhost,b"

@@ -18,7 +18,6 @@ from torch_launch import hide_mpi
 from unchanged_runs import DRIVER, names
 
 pytestmark = [
-    pytest.mark.timeout(900),
     pytest.mark.skipif(shutil.which("nft") is None, reason="nftables is not installed"),
 ]
 slow = pytest.mark.slow
@@ -60,7 +59,7 @@ def on_hosts(netlab, command, setup="true", *, hosts=2, then="wait", code=0):
         whole = shlex.quote(f"{enter} N={n}; {typed}; echo exit $?")
         lines.append(f"ssh h{n} {whole} > out{n} 2>&1 &")
     lines += [then, f'while [ -n "$({RELAYS})" ]; do sleep 0.1; done']
-    netlab(str(hosts), "1gbit", "--", "sh", "-ec", "\n".join(lines), timeout=400)
+    netlab(str(hosts), "1gbit", "--", "sh", "-ec", "\n".join(lines))
     outs = [(folder / f"out{n}").read_text() for n in range(hosts)]
     for out in outs:
         assert code is None or f"exit {code}\n" in out, "\n".join(outs)

@@ -16,7 +16,6 @@ from emulated_hosts import Netlab
 from ssh_lab import ARIGNOTE, Lab, require_ssh
 from unlike_hosts import GUEST_ID
 
-pytestmark = pytest.mark.timeout(900)
 slow = pytest.mark.slow
 
 RUN = f"{ARIGNOTE} run --hosts localhost,b"
@@ -175,7 +174,7 @@ def test_twenty_drawn_outages(tmp_path):
         lines += ["said 'step 0 of'; touch $TOP/started", *cuts, "finish"]
         with ThreadPoolExecutor(1) as pool:
             with starting:
-                ended = pool.submit(lab, "\n".join(lines), SCRIPT, rate="40mbit", timeout=2000)
+                ended = pool.submit(lab, "\n".join(lines), SCRIPT, rate="40mbit")
                 while not (ended.done() or (folder / "started").exists()):
                     time.sleep(0.2)
             hits = re.findall(r"cut (\w+) after (\d+)", ended.result())

@@ -7,7 +7,7 @@ import sys
 import pytest
 from unlike_hosts import GUEST, HOME
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 
 RUN = f"{shlex.quote(sys.executable)} -m arignote run --hosts localhost,b --set launch.launcher=ssh"
 SCRIPT = """

@@ -42,7 +42,7 @@ def on_own_disks(netlab, command, code=0, **disks):
             (netlab.folder / folder).mkdir(exist_ok=True)
         mounts.append(f"ssh {host} mount --bind $PWD/{name} $PWD/disk")
     line = "\n".join([*mounts, command])
-    return netlab(str(len(disks)), "1gbit", "--", "sh", "-ec", line, code=code, timeout=300)
+    return netlab(str(len(disks)), "1gbit", "--", "sh", "-ec", line, code=code)
 
 
 def summary(run: Path):
@@ -55,7 +55,6 @@ def epochs(run: Path):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_a_run_goes_on_from_the_disk_of_any_host(netlab, train):
     start = f"{ARIGNOTE} train digits-mlp --exchange asa:fp32 --out disk/run"
     start += " --set launch.threads=1 --set schedule.name=constant"
@@ -76,7 +75,6 @@ def test_a_run_goes_on_from_the_disk_of_any_host(netlab, train):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
 def test_a_spare_host_replaces_a_lost_one(netlab):
     program = runpy.run_path(str(Path(__file__).with_name("test_lost_host.py")))["PROGRAM"]
     (netlab.folder / "lose.py").write_text(program)
@@ -96,7 +94,6 @@ def test_worker_0_must_see_the_folder_of_the_launcher(netlab):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_a_script_and_its_curves_go_on_where_worker_0_has_a_new_disk(netlab):
     (netlab.folder / "mine.py").write_text(SCRIPT)
     run = f"{ARIGNOTE} run --hosts h0,h1 --out"

@@ -47,7 +47,7 @@ def under_torchrun(netlab, hosts, per_host, rate, variables, steps, script=SCRIP
     command += f" --nproc-per-node={per_host} --node-rank={{}} train.py {steps}"
     others = [f"ssh h{n} {shlex.quote(command.format(n))} &" for n in range(1, hosts)]
     lines = " ".join([*others, command.format(0), "; wait"])
-    return netlab(str(hosts), rate, "--", "sh", "-ec", lines, timeout=230)
+    return netlab(str(hosts), rate, "--", "sh", "-ec", lines)
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_auto_hands_over_over_mpi(netlab):
     (netlab.folder / "train.py").write_text(STEADY)
     run = sys.executable, "-m", "arignote", "run", "--hosts", "h0:2,h1:1", "--rule", "auto"
     run += "--set", "launch.launcher=mpirun"
-    ended = netlab("2", "3mbit", "--", *run, "train.py", "12", timeout=230)
+    ended = netlab("2", "3mbit", "--", *run, "train.py", "12")
     assert "over to bsp/trickle after " in ended.err
 
 
@@ -96,7 +96,7 @@ def test_our_launcher_starts_it_over_mpi(netlab):
     run = sys.executable, "-m", "arignote", "run", "--hosts", "h0:2,h1:1", "--rule", "qsgd:bits=4"
     run += "--set", "launch.launcher=mpirun"
     # On a faster link, its measurement would take more bytes than these steps.
-    ended = netlab("2", "10mbit", "--", *run, "train.py", "40", timeout=230)
+    ended = netlab("2", "10mbit", "--", *run, "train.py", "40")
     assert json.loads(ended.out)[1] < WEIGHTS * 0.6 and "in 4 bits" in ended.err
 
 

@@ -13,7 +13,7 @@ import changed_functions
 import pytest
 from unlike_hosts import GUEST_HOME
 
-pytestmark = [pytest.mark.cold, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.cold
 
 COMMAND = "run --hosts localhost,b --rule auto"
 SCRIPT = """

@@ -46,7 +46,6 @@ def test_each_recorded_page_has_its_scene_and_its_output():
 
 @pytest.mark.slow
 @pytest.mark.cold
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("page", SCENES)
 def test_a_page_shows_what_its_commands_print(netlab, page):
     netlab.environment[STEP_VARIABLE] = str(SCENES[page].step_seconds)

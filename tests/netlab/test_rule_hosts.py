@@ -9,7 +9,6 @@ from unchanged_runs import DRIVER, FRAMEWORKS, PLAIN, RULES, check_against_torch
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(800)
 @pytest.mark.parametrize(
     ("hosts", "workers", "jobs"),
     [
@@ -21,5 +20,5 @@ from unchanged_runs import DRIVER, FRAMEWORKS, PLAIN, RULES, check_against_torch
 )
 def test_the_weights_of_torchrun(netlab, hosts, workers, jobs):
     run = [sys.executable, "-m", "arignote", "run", "--hosts", hosts, "--rule", "bsp"]
-    netlab("2", "1gbit", "--", *run, DRIVER, *jobs, timeout=400)
+    netlab("2", "1gbit", "--", *run, DRIVER, *jobs)
     check_against_torchrun(netlab.folder, netlab.environment, workers, jobs)

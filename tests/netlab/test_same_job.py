@@ -8,7 +8,7 @@ import pytest
 import supplied_timings
 import torch
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.slow
 
 PYTHON = shlex.quote(sys.executable)
 ON_TWO = f"{PYTHON} -m arignote run --hosts localhost,b --rule qsgd:bits=32"

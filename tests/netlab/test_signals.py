@@ -38,7 +38,7 @@ def run(lab: Any, name: str, change: str, *arguments: str) -> int:
     code = f"{PRELUDE}\n{change}\nsys.exit(script['main']())"
     command = [sys.executable, "-c", code, str(SCRIPTS / name), *arguments]
     options = {"cwd": lab.folder, "env": lab.environment, "start_new_session": True}
-    return subprocess.run(command, timeout=60, check=False, **options).returncode
+    return subprocess.run(command, check=False, **options).returncode
 
 
 def test_netlab_passes_on_a_signal_that_comes_while_it_starts_the_command(netlab: Any) -> None:

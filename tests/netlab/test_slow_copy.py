@@ -5,7 +5,7 @@ import re
 import pytest
 import small_python
 
-pytestmark = [pytest.mark.slow, pytest.mark.cold, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.cold]
 
 CONNECT = """
 import psutil

@@ -41,7 +41,7 @@ for step in range(9):
 )
 def test_the_line_appears_once(netlab, command, option):
     (netlab.folder / "loop.py").write_text(SCRIPT)
-    ended = netlab("2", "5mbit", "--", "sh", "-c", f"{ARIGNOTE} {command} 2>&1", timeout=280)
+    ended = netlab("2", "5mbit", "--", "sh", "-c", f"{ARIGNOTE} {command} 2>&1")
     (line,) = [line for line in ended.out.splitlines() if "wait for the link" in line]
     assert f"times the speed of one machine: {option} " in line
 
@@ -50,6 +50,6 @@ def test_the_line_appears_once(netlab, command, option):
 def test_without_a_rule_a_script_hears_what_it_sends(netlab):
     (netlab.folder / "loop.py").write_text(SCRIPT.replace("200, 200, 3", "200, 1250, 3"))
     command = f"{ARIGNOTE} run {HOSTS} loop.py ddp"
-    ended = netlab("2", "1gbit", "--", *shlex.split(command), timeout=280)
+    ended = netlab("2", "1gbit", "--", *shlex.split(command))
     assert ended.err.count("DDP averages 3 MB of gradients between the hosts") == 1
     assert "for 24 ms or more at 1 Gbit/s" in ended.err and "add --rule auto" in ended.err

@@ -11,7 +11,7 @@ import sys
 import pytest
 from ssh_lab import PLAIN
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 
 PYTHON = shlex.quote(sys.executable)
 RUN = f"{PYTHON} -m arignote run"
@@ -199,7 +199,9 @@ def test_no_process_stays_and_the_files_of_the_user_are_unchanged(lab, fault, co
     theirs.mkdir(parents=True)
     (theirs / "train.py").write_text("theirs")
     (lab.project / "notes.txt").write_text("mine")
-    stubborn = "import subprocess; subprocess.Popen(['setsid', 'sh', '-c', 'sleep 999 # train.py'])"
+    stubborn = (
+        "import subprocess; subprocess.Popen(['setsid', 'sh', '-c', 'sleep 3600 # train.py'])"
+    )
     lab(
         f"""
         list() {{ for n in 0 1; do $ON h$n ls -AI "torchinductor*" /tmp /dev/shm; done; }}
@@ -268,7 +270,7 @@ def test_mpi_behind_a_firewall_names_the_way_over_ssh(lab):
     lab(
         f"""cp train.py $TOP; cd $TOP
         {RUN} --hosts h0,h1 --rule bsp train.py > run.log 2>&1 & run=$!
-        note wait timeout 60 sh -c 'until grep -q launcher=ssh run.log; do sleep 0.2; done'
+        note wait timeout 280 sh -c 'until grep -q launcher=ssh run.log; do sleep 0.2; done'
         kill $run; wait $run; exit 0""",
         has_mpi=True,
     )

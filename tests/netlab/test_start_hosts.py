@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from torch_launch import TORCHRUN, hide_mpi
 
-pytestmark = pytest.mark.timeout(400)
 slow = pytest.mark.slow
 needs_nft = pytest.mark.skipif(shutil.which("nft") is None, reason="nftables is not installed")
 
@@ -69,7 +68,7 @@ def on_hosts(netlab, first, second=None, *, setup="true", until="^exit ", rate="
         whole = f"N={number}; {enter}; OMP_NUM_THREADS=1 {command}; echo exit $?"
         lines.append(f"ssh h{number} {shlex.quote(whole)} > out{number} 2>&1 &")
     lines += [f"until grep -qsE '{until}|^exit ' out{n}; do sleep 0.2; done" for n in (0, 1)]
-    netlab("2", rate, "--", "sh", "-ec", "\n".join(lines), timeout=300)
+    netlab("2", rate, "--", "sh", "-ec", "\n".join(lines))
     return [(netlab.folder / f"out{number}").read_text() for number in (0, 1)]
 
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch_launch import TORCHRUN, hide_mpi
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(800)]
+pytestmark = pytest.mark.slow
 
 TESTS = Path(__file__).parents[1]
 LOOP = str(TESTS / "support/worker_checks/launched.py")
@@ -30,7 +30,7 @@ def torchrun(netlab, name, *arguments, workers=(1, 1), **variables):
         command += [f"--node-rank={rank}", "--master-addr=h0", f"--nproc-per-node={count}"]
         lines.append(f"cd {shlex.quote(str(folder))} && {shlex.join([*command, *arguments])}")
     both = f"ssh h1 {shlex.quote(lines[1])} & {lines[0]}; wait $!"
-    return netlab("2", "1gbit", "--", "sh", "-ec", both, timeout=500)
+    return netlab("2", "1gbit", "--", "sh", "-ec", both)
 
 
 def digests(ended):
@@ -49,7 +49,7 @@ def test_a_killed_worker_resumes_with_the_bits_of_mpi(netlab):
     variants += ["bsp@asa:int8", "local-sgd:period=4"]
     run = sys.executable, "-m", "arignote", "run", "--hosts=h0:2,h1:1", "--set=launch.threads=1"
     run += "--set=launch.link_mbit=1000", "--set=launch.bind=false"
-    over_mpi = netlab("2", "1gbit", "--", *run, LOOP, "plain", *variants, timeout=300)
+    over_mpi = netlab("2", "1gbit", "--", *run, LOOP, "plain", *variants)
     script = "--max-restarts=2", LOOP, "killed", *variants
     resumed = torchrun(netlab, "killed", *script, workers=(2, 1), ARIGNOTE_LINK_MBIT="1000")
     assert resumed.out.count("resumed at step 10") >= 2

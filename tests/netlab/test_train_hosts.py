@@ -16,7 +16,6 @@ SETTINGS = f"--steps {STEPS} --exchange {EXCHANGE} --set launch.threads=1 --rule
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("mpi", "hosts", "option"),
     [("openmpi", 2, "--hosts h0:2,h1:2"), ("mpich", 4, "--hostfile hosts")],
@@ -61,6 +60,6 @@ def test_killed_workers_leave_no_folder_of_a_loader_on_any_host(netlab: Any, opt
     # The path of a socket must be short.
     with TemporaryDirectory(dir="/tmp") as temporary:
         left = f"ls {temporary} | grep pymp-"
-        lines = f"{run}; for _ in $(seq 300); do {left} > /dev/null || exit 0; sleep 0.1; done"
+        lines = f"{run}; for _ in $(seq 2800); do {left} > /dev/null || exit 0; sleep 0.1; done"
         netlab.environment["TMPDIR"] = temporary
         assert "2 folders" in netlab("2", "1gbit", "--", "sh", "-c", f"{lines}; exit 1").out

@@ -8,7 +8,7 @@ from ssh_lab import ARIGNOTE
 
 from arignote.models.digits import DigitsMLP
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.slow
 
 TRAIN = f"{ARIGNOTE} train held.py:Net --hosts localhost,b --set launch.threads=1"
 TRAIN += " --set launch.bind=false --epochs 2"
@@ -57,7 +57,7 @@ def test_the_run_ends_with_the_undisturbed_weights(mpi_lab, mpi, outage):
         {back}
         wait $run; echo "exit $?" >> $TOP/disturbed.log
     """
-    mpi_lab(lines, mpi=mpi, timeout=800)
+    mpi_lab(lines, mpi=mpi)
     mpi_lab.log("calm")
     said = mpi_lab.log("disturbed")
     assert "went on from" not in said

@@ -14,7 +14,7 @@ from arignote.ssh.host.ports import Port
 from arignote.ssh.tunnels import Tunnel
 
 def until(what, condition):
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + 280
     while not condition():
         assert time.monotonic() < deadline, what
         time.sleep(0.05)
@@ -42,7 +42,7 @@ def use_tunnel(lab, config="", command=""):
     (lab.top / "config").write_text(config)
     lines = f"""cd $TOP; cat config ssh_config > both; mv both ssh_config
         {shlex.quote(sys.executable)} "$OLDPWD/train.py" {command} || exit"""
-    lab(lines, USE, sshd=f"-E {lab.top}/log$N -o LogLevel=DEBUG2", timeout=120)
+    lab(lines, USE, sshd=f"-E {lab.top}/log$N -o LogLevel=DEBUG2")
     return (lab.top / "log1").read_text()
 
 

@@ -13,7 +13,7 @@ if os.environ["RANK"] == "1":
         time.sleep(0.5)
         os.kill(os.getpid(), signal.SIGKILL)
 elif not restarted:
-    time.sleep(60)
+    time.sleep(3600)
 """
 
 

@@ -9,8 +9,6 @@ import pytest
 from arignote.recorder.events import read_events
 from arignote.tools.views.history import read_histories
 
-pytestmark = pytest.mark.timeout(600)
-
 ARIGNOTE = f"{shlex.quote(sys.executable)} -m arignote"
 STEPS, WEIGHTS = 50, 256 * 256
 SCRIPT = f"""

@@ -28,7 +28,7 @@ print(os.getppid(), [one.pid for one in psutil.Process().parents()])
 atexit.register(lambda: print("exit handler", hasattr(sys, "last_value")))
 threading.Thread(target=lambda: (threading.main_thread().join(), print("thread"))).start()
 """
-WAITS = IS_WARM + "import os, time; print(os.getpid(), flush=True); time.sleep(200)"
+WAITS = IS_WARM + "import os, time; print(os.getpid(), flush=True); time.sleep(3600)"
 
 
 @pytest.fixture(autouse=True)
@@ -88,7 +88,7 @@ def test_a_signal_reaches_the_fork(environment, wait_until, number):
         fork = int(process.stdout.readline())
         process.send_signal(number)
     assert process.returncode == -number
-    wait_until(lambda: has_ended(fork), 60, "the fork's end")
+    wait_until(lambda: has_ended(fork), "the fork's end")
 
 
 def test_a_launcher_finds_the_fork_and_takes_it_along(environment, wait_until):
@@ -101,7 +101,7 @@ print(out.readline(), out.readline(), *(one.pid for one in psutil.Process().chil
     is_warm, fork, *family = start(environment, "-c", launcher, worker).communicate()[0].split()
     assert is_warm == "True"
     assert fork in family
-    wait_until(lambda: all(has_ended(int(pid)) for pid in family), 60, "the worker's end")
+    wait_until(lambda: all(has_ended(int(pid)) for pid in family), "the worker's end")
 
 
 @pytest.mark.parametrize("reason", ["option", "variable", "module"])
@@ -128,7 +128,7 @@ def test_nothing_outlives_the_pool(environment, wait_until):
         assert process.stdout.readline() == "True\n"
         family = set(psutil.Process().children(recursive=True)) - before
     process.communicate()
-    wait_until(lambda: all(has_ended(one.pid) for one in family), 60, "the end of all")
+    wait_until(lambda: all(has_ended(one.pid) for one in family), "the end of all")
     assert not Path(folder).exists()
 
 

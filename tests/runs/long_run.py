@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from limits import WAIT_SECONDS
+
 LONG = (
     *("--data", "synthetic:3x16x16,10,train=4000,validation=64", "--batch-size", "16"),
     *("--set", "recorder.every_seconds=0.05", "--set", "checkpoint.every_steps=20"),
@@ -19,9 +21,7 @@ def start(
     command += ("--set", "launch.grace_seconds=3600.0", "--out", "run", *more)
     process = cli.start(*command)
     try:
-        wait_until(
-            lambda: process.poll() is not None or reached(cli.folder / "run", 25), 60, "step 25"
-        )
+        wait_until(lambda: process.poll() is not None or reached(cli.folder / "run", 25), "step 25")
     except BaseException:
         process.kill()
         raise
@@ -35,6 +35,6 @@ def finish(process: Any) -> str:
     The limit only catches a hang. It is below the run's own deadlines, so those cannot end the run.
     """
     try:
-        return str(process.communicate(timeout=100)[1])
+        return str(process.communicate(timeout=WAIT_SECONDS)[1])
     finally:
         process.kill()

@@ -114,9 +114,9 @@ def test_a_script_that_checks_for_stop_requests_ends_by_itself(cli: Any, wait_un
     assert process.stdin
     process.stdin.write("hello\n")
     process.stdin.flush()
-    wait_until(lambda: trains(cli), 60, "training")
+    wait_until(lambda: trains(cli), "training")
     process.send_signal(signal.SIGUSR1)
-    out, _ = process.communicate(timeout=60)
+    out, _ = process.communicate()
     assert (process.returncode, out) == (0, "line> stopped alike: True; read hello\n")
 
 
@@ -134,7 +134,7 @@ def test_worker_0_reads_the_terminal_and_ctrl_c_reaches_all(mpi_cli: Any, wait_u
     while not shown.endswith(b"line> "):
         shown += os.read(terminal, 1024)
     os.write(terminal, b"hello\n")
-    wait_until(lambda: trains(mpi_cli), 60, "training")
+    wait_until(lambda: trains(mpi_cli), "training")
     os.write(terminal, b"\x03")
     with suppress(OSError):  # Linux's way to say that all have closed it.
         while text := os.read(terminal, 1024):

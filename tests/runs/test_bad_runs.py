@@ -73,11 +73,11 @@ def test_workers_that_never_join(cli: Any) -> None:
     fake = cli.folder / "mpirun"
     fake.write_text(
         '#!/bin/sh\nif [ "$1" = --version ]; then echo "mpirun (Open MPI) 5.0.0"; exit 0; fi\n'
-        "exec sleep 60\n"
+        "exec sleep 3600\n"
     )
     fake.chmod(0o755)
     settings = ("--set", f"launch.mpirun={fake}", "--set", "launch.start_timeout_seconds=1.5")
-    ended = cli(*DIGITS, "-n", "2", *settings, code=1, timeout=20)
+    ended = cli(*DIGITS, "-n", "2", *settings, code=1)
     assert "the 2 workers did not all start within 1.5 s" in one_line(ended)
 
 

@@ -35,9 +35,9 @@ def test_an_interrupted_comparison_with_ddp(
     command = ("compare", "digits-mlp", "--data", data, "--epochs", "15")
     ddp, bsp = (cli.folder / f"runs/compare/{rule}-auto-n2-seed0" for rule in ("ddp", "bsp"))
     process = cli.start(*command)
-    wait_until(lambda: (ddp / "checkpoints/best.json").exists(), 120, "ddp has saved nothing")
+    wait_until(lambda: (ddp / "checkpoints/best.json").exists(), "ddp has saved nothing")
     os.killpg(process.pid, signal.SIGINT)  # as Ctrl-C does
-    assert process.wait(timeout=20) == 130
+    assert process.wait() == 130
     process.communicate()
     assert worker_processes() == []
     out = cli(*command).out

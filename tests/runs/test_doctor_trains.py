@@ -18,9 +18,8 @@ WITHOUT_MPI = (
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_every_route_for_cpus_is_right(mpi_cli):
-    lines = mpi_cli("doctor", "--train", timeout=580).out.splitlines()
+    lines = mpi_cli("doctor", "--train").out.splitlines()
     results = dict(map(str.strip, line.split("|")[1:3]) for line in lines[4:12])
     right = dict.fromkeys(("auto", "shm", "asa", "ring", "hier", "allreduce"), "right")
     assert results == right | dict.fromkeys(("ipc", "nccl"), "not available")
@@ -35,7 +34,7 @@ def test_every_route_for_cpus_is_right(mpi_cli):
 
 @pytest.mark.slow
 def test_one_machine_hands_over_without_mpi(cli):
-    lines = cli("doctor", "--train", "--set", "launch.mpirun=none", timeout=220).out.splitlines()
+    lines = cli("doctor", "--train", "--set", "launch.mpirun=none").out.splitlines()
     runs = dict(map(str.strip, line.split("|")[1:3]) for line in lines[4:8])
     assert runs == dict.fromkeys(WITHOUT_MPI, "right")
     assert lines[-1] == "nothing is wrong"

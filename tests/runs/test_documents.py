@@ -206,7 +206,6 @@ test_doctor_trains.py."""
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1500)
 def test_commands_for_one_machine(cli: Any) -> None:
     write_example_files(cli.folder)
     cli("train", "my_model.py:MyNet", "-n", "2", "--epochs", "2", "--out", "runs/mine")
@@ -222,7 +221,7 @@ def test_commands_for_one_machine(cli: Any) -> None:
             briefly += ["--epochs=5"] if line.startswith("chaos digits") else ()
             # A script that gets its rule from the command line is one for DDP.
             command = re.sub(r"(--rule .+) train\.py", r"\1 examples/ddp_digits.py", line)
-            cli(*shlex.split(command), *briefly, timeout=300)
+            cli(*shlex.split(command), *briefly)
 
 
 def command_lines(page: Path) -> Iterator[str]:

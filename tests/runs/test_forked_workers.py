@@ -27,7 +27,7 @@ def running(cli: Any, wait_until: Any, reached: Any) -> Iterator[tuple[Any, list
     with process:
         try:
             wait_until(
-                lambda: process.poll() is not None or reached(cli.folder / "run", 5), 60, "step 5"
+                lambda: process.poll() is not None or reached(cli.folder / "run", 5), "step 5"
             )
             assert process.poll() is None, process.communicate()
             events = read_events(cli.folder / "run")
@@ -53,7 +53,7 @@ def test_they_save_on_sigterm(running: Any, cli: Any, summary_of: Any) -> None:
     (server,) = {worker.ppid() for worker in workers}
     assert "arignote.launch.forkserver.server" in psutil.Process(server).cmdline()
     process.send_signal(signal.SIGTERM)
-    err = process.communicate(timeout=30)[1]
+    err = process.communicate()[1]
     assert process.returncode == 128 + signal.SIGTERM
     steps = summary_of(cli.folder / "run")["steps"]
     assert f"stopped by SIGTERM, saved at step {steps}" in err
@@ -68,7 +68,7 @@ def test_a_killed_process_ends_the_run(running: Any, worker_processes: Any, vict
     (stub,) = (one for one in stubs if one.environ()["OMPI_COMM_WORLD_RANK"] == "1")
     pids = {"worker": workers[1].pid, "stub": stub.pid, "server": workers[1].ppid()}
     os.kill(pids[victim], signal.SIGKILL)
-    err = process.communicate(timeout=30)[1]
+    err = process.communicate()[1]
     assert process.returncode == 1
     (line,) = err.strip().splitlines()
     # All workers die with the server that forked them.

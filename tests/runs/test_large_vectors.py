@@ -16,5 +16,5 @@ def test_in_many_pieces(mpi_cli):
 def test_more_than_two_gib(cli):
     if psutil.virtual_memory().available < 10 * 2**30:
         pytest.skip("this needs 10 GiB of memory")
-    ended = cli("run", "-n", "2", PROGRAM, str(2**31 + 4100), timeout=220)
+    ended = cli("run", "-n", "2", PROGRAM, str(2**31 + 4100))
     assert ended.out.count("right") == 2

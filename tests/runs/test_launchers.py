@@ -108,7 +108,6 @@ def test_every_synchronous_rule_in_a_ddp_script(cli):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(800)
 def test_ddp_scripts_end_with_the_weights_of_ddp(cli):
     jobs = names(RULES, PLAIN) + names(["bsp"], FRAMEWORKS[:1])
     ended = run_launcher(cli, *two_by_torchrun(), DRIVER, *jobs, ARIGNOTE_RULE="bsp")

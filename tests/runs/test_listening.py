@@ -15,7 +15,7 @@ from mpi4py import MPI
 
 MPI.COMM_WORLD.Barrier()
 Path(f"joined-{MPI.COMM_WORLD.rank}").touch()
-time.sleep(300)
+time.sleep(3600)
 """
 LOOPBACK = ("0100007F", "00000000000000000000000001000000")
 
@@ -33,10 +33,10 @@ def test_a_run_on_one_host_listens_on_loopback_only(mpi_cli: Any, wait_until: An
 
     try:
         joined = lambda: len(list(mpi_cli.folder.glob("joined-*"))) == 4  # noqa: E731
-        wait_until(joined, 60, "workers that have joined")
+        wait_until(joined, "workers that have joined")
         # The launchers of both MPIs do listen.
         assert places()
-        wait_until(lambda: {at.partition(":")[0] for at in places()} <= {*LOOPBACK}, 10, "loopback")
+        wait_until(lambda: {at.partition(":")[0] for at in places()} <= {*LOOPBACK}, "loopback")
     finally:
         process.terminate()
         process.communicate()

@@ -39,9 +39,7 @@ def start(cli: Any, wait_until: Any, reached: Any, *command: str) -> Any:
     """A run that has come to its third step."""
     process = cli.start(*command, "--out", "run", "--set", "recorder.every_seconds=0.01")
     try:
-        wait_until(
-            lambda: process.poll() is not None or reached(cli.folder / "run", 3), 60, "step 3"
-        )
+        wait_until(lambda: process.poll() is not None or reached(cli.folder / "run", 3), "step 3")
     except BaseException:
         process.kill()
         raise
@@ -67,7 +65,7 @@ def test_a_killed_loader_changes_nothing(
     victims = [server.children()[0] for server in servers(worker_processes)]
     for victim in victims:
         os.kill(victim.pid, signal.SIGKILL)
-    out, err = process.communicate(timeout=120)
+    out, err = process.communicate()
     assert process.returncode == 0, err
     alone, run = (summary_of(cli.folder / name) for name in ("alone", "run"))
     assert run["weights_sha256"] == alone["weights_sha256"]
@@ -88,13 +86,13 @@ def test_a_killed_worker_leaves_no_loaders(
     family = [server, *server.children()]
     assert len(family) == 3
     os.kill(server.ppid(), signal.SIGKILL)
-    process.communicate(timeout=60)
+    process.communicate()
     assert process.returncode
-    wait_until(lambda: not any(p.is_running() for p in family), 10, "the loaders are gone")
+    wait_until(lambda: not any(p.is_running() for p in family), "the loaders are gone")
     # Some may belong to a test that runs at the same time.
     left = set(shared.iterdir()) - before
     left = left.difference(*map(mapped_segments, psutil.pids()))
-    wait_until(lambda: not any(path.exists() for path in left), 60, f"{left} are gone")
+    wait_until(lambda: not any(path.exists() for path in left), f"{left} are gone")
 
 
 @pytest.mark.slow

@@ -34,8 +34,6 @@ def test_dropout_and_loaders_are_those_of_plain_workers(cli):
 @pytest.mark.slow
 def test_processes_leave_for_good_and_join(cli):
     kinds = "--kind=leave", "--kind=join", "--kills=4", "--runs=2"
-    done = cli(
-        "chaos", f"{MODELS}:Noisy", "--logical-workers=6", "-n3", "--epochs=12", *kinds, timeout=220
-    )
+    done = cli("chaos", f"{MODELS}:Noisy", "--logical-workers=6", "-n3", "--epochs=12", *kinds)
     assert "2 like the undisturbed one" in done.out
     assert "3 -> 2 workers" in done.out

@@ -57,7 +57,6 @@ def test_two_workers_train(cli: Any, summary_of: Any, model: str, rule: str) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", ["jax", "pytensor"], indirect=True)
-@pytest.mark.timeout(360)
 def test_a_resumed_run_ends_with_the_same_weights(cli: Any, summary_of: Any, model: str) -> None:
     check_training(cli, summary_of, model, "bsp")
     cli(

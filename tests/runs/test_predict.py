@@ -11,7 +11,7 @@ import pytest
 @pytest.mark.slow
 @pytest.mark.parametrize(("model", "kind"), [("resnet50", "dense"), ("lstm", "embedding")])
 def test_a_model_of_the_zoo_needs_no_data(cli: Any, model: str, kind: str) -> None:
-    ended = cli("predict", model, "--exchanges=auto", "--seconds=1", "--json", timeout=200)
+    ended = cli("predict", model, "--exchanges=auto", "--seconds=1", "--json")
     costs = json.loads(ended.out)["costs"]
     assert costs["codecs"]["fp32"]["wire_bytes"] == pytest.approx(4 * costs["parameters"])
     assert kind in [one for _, _, one, rows in costs["gradients"] if rows]

@@ -105,11 +105,11 @@ def test_ctrl_c_just_after_a_death_saves_the_state_in_memory(
     endless = ("--epochs", "100000", "--set", "checkpoint.every_epochs=0")
     with cli.start("train", "digits-mlp", "-n", "2", "--out", "run", *endless) as process:
         run = cli.folder / "run"
-        wait_until(lambda: any(e["event"] == "epoch" for e in read_events(run)), 60, "an epoch")
+        wait_until(lambda: any(e["event"] == "epoch" for e in read_events(run)), "an epoch")
         os.kill(read_events(run)[0]["peers"][1]["pid"], signal.SIGKILL)
         time.sleep(seconds)
         process.send_signal(signal.SIGINT)
-        errors = process.communicate(timeout=60)[1]
+        errors = process.communicate()[1]
     saved = re.search(r"stopped by SIGINT, saved at step (\d+)", errors)
     assert saved, errors
     assert int(saved[1]) > 11

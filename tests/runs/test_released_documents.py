@@ -284,7 +284,7 @@ def test_command(cli, folder_of, monkeypatch, release, line):
         if package in line and find_spec(package) is None:
             pytest.skip(f"needs {package}")
     shorter = [options for pattern, options in SHORTER.items() if re.search(pattern, line)]
-    printed = cli(*shlex.split(" ".join([line, *shorter])), timeout=200).out
+    printed = cli(*shlex.split(" ".join([line, *shorter]))).out
     assert "finished" in printed or not line.startswith("train")
     if "plain_loop" in line:
         assert float(re.search(r"n = 2: accuracy (\S+),", printed)[1]) > 0.97

@@ -69,7 +69,7 @@ def start(cli: Any, wait_until: Any) -> Iterator[Callable[..., Any]]:
         process = cli.start("train", "net.py:Net", "--out", "run", *more)
         started.append(process)
         begun = lambda: process.poll() is not None or of_kind(cli.folder, "begin")  # noqa: E731
-        wait_until(begun, 200, "the beginning")
+        wait_until(begun, "the beginning")
         assert process.poll() is None, process.communicate()
         return process
 
@@ -82,7 +82,7 @@ def start(cli: Any, wait_until: Any) -> Iterator[Callable[..., Any]]:
 def resize(cli: Any, workers: int, *, code: int = 0) -> Any:
     """Ask for this number of workers, and wait for the answer."""
     patient = ("--timeout", "200")
-    return cli("resize", "run", "-n", str(workers), *patient, code=code, timeout=220)
+    return cli("resize", "run", "-n", str(workers), *patient, code=code)
 
 
 def of_kind(folder: Path, kind: str) -> list[dict[str, Any]]:
@@ -104,7 +104,7 @@ def test_resize_from_two_to_three_to_one(
         said = resize(cli, workers).out
         assert re.fullmatch(rf"run: {before} -> {now} at step \d+, paused for \d+\.\d s\n", said)
     (cli.folder / "go").touch()
-    out, err = process.communicate(timeout=120)
+    out, err = process.communicate()
     assert (process.returncode, err) == (0, "")
     assert "resize: 2 -> 3 workers at step " in out
     assert "3 workers instead of 2; global batch 48 instead of 32" in out
@@ -131,7 +131,7 @@ def test_a_worker_killed_after_it_joined(cli: Any, start: Any, worker_processes:
     resize(cli, 2)
     victim = of_kind(cli.folder, "start")[-1]["peers"][1]
     os.kill(victim["pid"], signal.SIGKILL)
-    _, err = process.communicate(timeout=120)
+    _, err = process.communicate()
     assert process.returncode == 1
     wanted = f"worker 1 (host {victim['host']}, pid {victim['pid']}) was killed by SIGKILL"
     assert wanted in err.strip().splitlines()[-1]
@@ -151,12 +151,12 @@ def test_a_start_that_fails_and_a_stop_meanwhile(
     assert f"run was not resized: {why}; it continues with 1 worker, paused for " in said
     assert [e["problem"] for e in of_kind(cli.folder, "resize")] == ["", why]
     resizing = cli.start("resize", "run", "-n", "3")
-    wait_until((cli.folder / "run" / REQUEST).exists, 120, "the request")
+    wait_until((cli.folder / "run" / REQUEST).exists, "the request")
     process.send_signal(signal.SIGTERM)
-    out, err = process.communicate(timeout=120)
+    out, err = process.communicate()
     assert process.returncode == 128 + signal.SIGTERM
     assert "stopped by SIGTERM" in err
     assert f"resize: {why}; back to 1 worker" in out
-    assert "run was not resized: the run has ended" in resizing.communicate(timeout=120)[1]
+    assert "run was not resized: the run has ended" in resizing.communicate()[1]
     assert resizing.returncode == 1
     assert worker_processes() == []

@@ -38,7 +38,7 @@ if __name__ == "__main__":
         names.append(os.path.dirname((listener := multiprocessing.connection.Listener()).address))
     Path(f"{os.getpid()}.new").write_text(json.dumps(names))
     os.rename(f"{os.getpid()}.new", f"{os.getpid()}.json")
-    time.sleep(200)
+    time.sleep(3600)
 """
 ENDS = ["killed worker", "Ctrl-C", "lost launcher"]
 
@@ -48,7 +48,7 @@ def check(cli, wait_until, end, *options):
     options += "-n2", "--rule=bsp", "--set=launch.grace_seconds=1"
     with cli.start("run", *options, "train.py", end) as run:
         try:
-            wait_until(lambda: len(list(cli.folder.glob("*.json"))) == 2, 150, "both workers")
+            wait_until(lambda: len(list(cli.folder.glob("*.json"))) == 2, "both workers")
             notes = list(cli.folder.glob("*.json"))
             files = [Path("/dev/shm", one) for n in notes for one in json.loads(n.read_text())]
             assert all(map(Path.exists, files))
@@ -58,12 +58,13 @@ def check(cli, wait_until, end, *options):
                 os.kill(int(notes[0].stem), signal.SIGKILL)
             else:
                 run.send_signal(signal.SIGINT if end == "Ctrl-C" else signal.SIGKILL)
-            _, err = run.communicate(timeout=60)
+            _, err = run.communicate()
         finally:
             run.kill()
     assert "resource_tracker" not in err and ("cannot take over" in err) == (end == "refusal")
-    seconds = 30 if end == "lost launcher" else 0
-    wait_until(lambda: not any(map(Path.exists, files)), seconds, f"{files} are removed: {err}")
+    if end == "lost launcher":
+        wait_until(lambda: not any(map(Path.exists, files)), f"{files} are removed: {err}")
+    assert not any(map(Path.exists, files)), err
 
 
 def slow_except(fast, ends):

@@ -75,7 +75,7 @@ def test_a_dead_worker_is_named_although_the_others_lose_their_loaders(cli):
 
 @slow
 def test_chaos_takes_a_script(cli):
-    done = cli("chaos", "--kills=2", "--kind=kill", "-n2", SCRIPT, "saves", timeout=200)
+    done = cli("chaos", "--kills=2", "--kind=kill", "-n2", SCRIPT, "saves")
     assert "weights equal: yes" in done.out
     assert not (cli.folder / "saved").exists()
 

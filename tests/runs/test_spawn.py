@@ -36,7 +36,7 @@ FOREVER = """
 def forever():
     arignote.barrier()
     arignote.print("begun", end="\\r")
-    time.sleep(1000)
+    time.sleep(3600)
 """
 
 
@@ -47,7 +47,7 @@ def caller(cli: Any, wait_until: Any) -> Iterator[Any]:
     with tempfile.TemporaryDirectory() as name:
         cli.environment["TMPDIR"] = name
         yield cli
-        wait_until(lambda: not processes_of(cli), 30, "processes are left")
+        wait_until(lambda: not processes_of(cli), "processes are left")
         # Torch creates the folder for its compiler's cache.
         assert [path for path in Path(name).iterdir() if "torchinductor" not in path.name] == []
 
@@ -77,7 +77,7 @@ def run(caller: Any, code: str) -> tuple[str, str]:
     """Run `code`, which must succeed, and return its stdout and stderr."""
     with start(caller, code) as process:
         try:
-            out, err = (text.decode() for text in process.communicate(timeout=200))
+            out, err = (text.decode() for text in process.communicate())
         finally:
             process.kill()
     assert process.returncode == 0, f"{out}\n{err}"
@@ -161,12 +161,12 @@ def test_the_workers_end_with_the_caller(caller: Any, number: int, wait_until: A
             segments = [path for one in processes_of(caller) for path in mapped_segments(one.pid)]
         finally:
             os.killpg(process.pid, number)
-        _, err = process.communicate(timeout=60)
+        _, err = process.communicate()
     if number == signal.SIGINT:
         assert err.endswith(b"\nKeyboardInterrupt\n")
         assert processes_of(caller) == []
     assert segments
-    wait_until(lambda: not any(path.exists() for path in segments), 30, "shared memory is left")
+    wait_until(lambda: not any(path.exists() for path in segments), "shared memory is left")
 
 
 @pytest.mark.parametrize(
@@ -222,7 +222,7 @@ FAILURES = {
         "(?s)WorkerError worker 0 on .*KeyError: .*",
     ),
     "launcher ended": (
-        "lambda: (os.kill(os.getppid(), signal.SIGTERM), time.sleep(100)), 1",
+        "lambda: (os.kill(os.getppid(), signal.SIGTERM), time.sleep(3600)), 1",
         "ArignoteError spawn: the workers were ended from outside, .*",
     ),
 }
@@ -288,7 +288,7 @@ def run_with_kernel(caller: Any, code: str) -> str:
 def test_the_notebook(caller: Any) -> None:
     code = f"""
 import nbclient, nbformat
-notebook = nbclient.execute(nbformat.read({str(NOTEBOOK)!r}, as_version=4), timeout=180)
+notebook = nbclient.execute(nbformat.read({str(NOTEBOOK)!r}, as_version=4), timeout=None)
 for cell in notebook.cells:
     print(*(output.text for output in cell.get("outputs", ())), sep="", end="")
 """
@@ -309,7 +309,7 @@ def execute(code):
     def interrupt(message):
         if "begun" in message["content"].get("text", ""):
             manager.interrupt_kernel()
-    return client.execute_interactive(code, output_hook=interrupt, timeout=90)["content"]
+    return client.execute_interactive(code, output_hook=interrupt)["content"]
 
 try:
     reply = execute({IMPORTS + FOREVER + "arignote.spawn(forever)"!r})

@@ -121,7 +121,7 @@ def test_a_worker_in_an_endless_loop_is_named_soon(cli: Any, rule: str) -> None:
         line = process.stderr.readline()
         # Then it goes on, and the run is no worse for it.
         (cli.folder / "go").touch()
-        err = process.communicate(timeout=60)[1]
+        err = process.communicate()[1]
     peer = peers(cli.folder / "run")[1]
     wanted = rf"waiting for worker 1 \(host {peer['host']}, pid {peer['pid']}\) at .+ since \d\d:"
     assert re.search(wanted, line), line + err
@@ -154,7 +154,7 @@ def test_nothing_is_left_behind_whoever_is_killed(
         shared |= mapped_segments(worker())
         os.kill(victim(), signal.SIGKILL)
         again = lambda n=number: sum(e["event"] == "begin" for e in read_events(run)) > n  # noqa: E731
-        wait_until(again, 60, f"the restart after {victim}")
+        wait_until(again, f"the restart after {victim}")
     shared |= mapped_segments(worker())
     assert shared
     last = mpirun()
@@ -163,13 +163,13 @@ def test_nothing_is_left_behind_whoever_is_killed(
     os.kill(last, signal.SIGKILL)
     process.communicate()
     # With the last process go its sockets, and the memory that has no name.
-    wait_until(lambda: not of_this_test(), 20, "the end of all processes")
+    wait_until(lambda: not of_this_test(), "the end of all processes")
     # torch keeps what it has compiled there.
     assert [path for path in temporary.iterdir() if not path.name.startswith("torch")] == []
     assert not any(segment.exists() for segment in shared)
     # Some may belong to a test that runs at the same time.
     left = set(Path("/tmp").glob("hydra_hwloc_xmlfile_*")) - topologies
-    wait_until(lambda: not any(path.exists() for path in left), 150, f"{left} are gone")
+    wait_until(lambda: not any(path.exists() for path in left), f"{left} are gone")
 
 
 def of_this_test() -> list[psutil.Process]:
@@ -192,10 +192,10 @@ def test_a_second_signal_ends_the_run_at_once(
     # One worker cannot come to the step after which all stop.
     os.kill(peer["pid"], signal.SIGSTOP)
     status = Path(f"/proc/{peer['pid']}/status")
-    wait_until(lambda: "(stopped)" in status.read_text(), 60, "the stop of the worker")
+    wait_until(lambda: "(stopped)" in status.read_text(), "the stop of the worker")
     process.send_signal(signal.SIGINT)
     # Two signals that arrive together count as one, so wait until the first was passed on.
-    wait_until(lambda: re.search(r"ShdPnd:\s+0*[^0\s]", status.read_text()), 60, "the first signal")
+    wait_until(lambda: re.search(r"ShdPnd:\s+0*[^0\s]", status.read_text()), "the first signal")
     process.send_signal(signal.SIGINT)
     err = finish(process)
     assert process.returncode == 130

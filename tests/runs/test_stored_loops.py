@@ -20,13 +20,12 @@ for version in {versions!r}:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(620)
 def test_an_own_loop_resumes_to_the_weights_of_each_release(cli):
     folders = [stored.unpack(version, cli.folder / version) for version in LOOPS]
     helpers = str(stored.FORMATS.parent / "support/helpers")
     script = WITH_THE_OLD_TRICKLE.format(helpers=helpers, versions=list(LOOPS))
     (cli.folder / "patched.py").write_text(script)
-    cli("run", "-n", "2", "--set", "launch.threads=1", "patched.py", "resume", timeout=600)
+    cli("run", "-n", "2", "--set", "launch.threads=1", "patched.py", "resume")
     for folder in folders:
         undisturbed = sorted((folder / "whole").iterdir())
         assert len(undisturbed) == LOOPS[folder.name]

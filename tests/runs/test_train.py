@@ -85,7 +85,7 @@ def test_python_interface_of_theano_mpi(cli: Any, summary_of: Any) -> None:
         "rule.wait()\n"
     )
     command = [sys.executable, "start.py"]
-    subprocess.run(command, cwd=cli.folder, env=cli.environment, check=True, timeout=60)
+    subprocess.run(command, cwd=cli.folder, env=cli.environment, check=True)
     assert summary_of(cli.folder / "run")["workers"] == 2
 
 

@@ -152,7 +152,7 @@ class Site:
         """Return stdout and stderr."""
         with self.start(script, *options, **given) as process:
             try:
-                out, err = process.communicate(timeout=120)
+                out, err = process.communicate()
             finally:
                 process.kill()
         assert process.returncode == code, f"{out}\n{err}"

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from fcntl import ioctl
 
 import pytest
+from limits import WAIT_SECONDS
 
 READS = "print('read', rank, (Path.home() / 'corpus/a').read_text())"
 QUESTION = "me@b lacks ~/corpus (6 B). Copy it and start again? [y/N] "
@@ -28,7 +29,7 @@ def at_terminal(site, script, *options, typed_before=b"", is_foreground=True, **
             ioctl(0, termios.TIOCSCTTY)
 
     def shown(until="\0"):
-        text, deadline = "", time.monotonic() + 300
+        text, deadline = "", time.monotonic() + WAIT_SECONDS
         while until not in text and select.select([keys], [], [], deadline - time.monotonic())[0]:
             try:
                 text += os.read(keys, 4096).decode().replace("\r", "")
@@ -41,7 +42,7 @@ def at_terminal(site, script, *options, typed_before=b"", is_foreground=True, **
         os.close(terminal)
         try:
             yield run, shown, keys
-            run.wait(60)
+            run.wait()
         finally:
             run.kill(), os.close(keys)
 

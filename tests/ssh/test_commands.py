@@ -41,7 +41,7 @@ def start(site):
 def finish(site, process, code=0):
     with process:
         try:
-            out, err = process.communicate(timeout=120)
+            out, err = process.communicate()
         finally:
             process.kill()
     assert process.returncode == code, f"{out}\n{err}"
@@ -152,10 +152,10 @@ def test_a_request_to_stop_reaches_the_script_below_a_shell(site, start, wait_un
         "import os, signal, sys, time\nfrom pathlib import Path\n"
         "signal.signal(signal.SIGUSR1, lambda *_: sys.exit())\n"
         "try:\n    Path(os.environ['HOMES'], 'ready' + os.environ['RANK']).touch()\n"
-        "    time.sleep(100)\nfinally:\n    Path('saved' + os.environ['RANK']).touch()"
+        "    time.sleep(3600)\nfinally:\n    Path('saved' + os.environ['RANK']).touch()"
     )
     process = start("train.sh")
-    wait_until(lambda: len(list(site.homes.glob("ready*"))) == 2, 60, "the workers' start")
+    wait_until(lambda: len(list(site.homes.glob("ready*"))) == 2, "the workers' start")
     process.send_signal(number)
     finish(site, process, code)
     assert {"saved0", "saved1"} <= set(site.files())

@@ -141,7 +141,7 @@ def test_the_stack_of_the_watchdog_is_hidden_if_another_worker_has_caused_it(cap
 
 
 def test_the_advice_follows_the_traceback(site):
-    script = f"if rank:\n    raise RuntimeError({FULL!r})\ntime.sleep(100)"
+    script = f"if rank:\n    raise RuntimeError({FULL!r})\ntime.sleep(3600)"
     _, err = site.run(script, code=1)
     assert "starting 2 workers: 1 on localhost (CPU), 1 on me@b (CPU)" in err
     assert "Traceback" in err and err.endswith("--rule auto --shares 2,1\n")

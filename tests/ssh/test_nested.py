@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.cold, pytest.mark.timeout(500)]
+pytestmark = pytest.mark.cold
 
 SCRIPT = """
 import json, os, signal, subprocess, sys, time, torch, torch.distributed as dist
@@ -45,7 +45,7 @@ def run(cli, tmp_path):
         (tmp_path / "train.py").write_text(SCRIPT + more + END)
         (tmp_path / "train.sh").write_text(lines)
         words = "run", "-n2", *options, "train.sh"
-        return cli(*words, code=code, timeout=400) if waits else cli.start(*words)
+        return cli(*words, code=code) if waits else cli.start(*words)
 
     yield run
     assert not [*temporary.glob("torchelastic*"), *temporary.glob("arignote-*")]
@@ -178,16 +178,16 @@ def test_a_request_to_stop_reaches_the_script(cli, run, wait_until, launcher, nu
 signal.signal(signal.SIGUSR1, lambda *_: sys.exit())
 try:
     Path(f"ready-{rank}").touch()
-    time.sleep(450)
+    time.sleep(3600)
 finally:
     time.sleep(1)
     Path(f"saved-{rank}").touch()
 """
     lines = f"set -e\n{launcher} train.py\ntouch next"
     with run(lines, "--set=launch.grace_seconds=250", more=more, waits=False) as process:
-        wait_until(lambda: len(list(cli.folder.glob("ready-*"))) == 2, 150, "the training")
+        wait_until(lambda: len(list(cli.folder.glob("ready-*"))) == 2, "the training")
         process.send_signal(number)
-        _, err = process.communicate(timeout=320)
+        _, err = process.communicate()
     assert process.returncode == code, err
     assert len(list(cli.folder.glob("saved-*"))) == 2
     assert (cli.folder / "next").exists() == (code == 0)

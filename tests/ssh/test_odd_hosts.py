@@ -51,7 +51,7 @@ def test_our_own_crash_shows_its_traceback(site, when, host):
     process, code, exit_code = CRASHES[when]
     home = "b" if host == "me@b" else "shared"
     site.customize(ON_HOST.format(home=home, process=process, code=code))
-    _, err = site.run("time.sleep(100)", "--set=launch.copy_gb=0", code=exit_code)
+    _, err = site.run("time.sleep(3600)", "--set=launch.copy_gb=0", code=exit_code)
     assert err.count(f"our process on {host} has failed:\nTraceback") == 1, err
     assert re.search(r"\n  File .*arignote/ssh/.*, in bug\n", err, re.DOTALL), err
     assert re.match(f"arignote: error: .* on {host} .*our bug", err.splitlines()[-1]), err
@@ -71,20 +71,20 @@ def test_a_crash_of_the_wrapper_shows_its_traceback(site, function):
 
 def test_a_crash_that_leaves_torchrun_waiting_is_shown_at_once(site):
     (site.project.parent / "modules/torch/distributed/run.py").write_text(
-        "import threading, time; threading.Thread(target=lambda: 1 / 0).start(); time.sleep(1000)"
+        "import threading, time; threading.Thread(target=lambda: 1 / 0).start(); time.sleep(3600)"
     )
     with site.start("") as run:
         assert any(line.startswith("ZeroDivisionError") for line in run.stderr)
         run.terminate()
-        run.communicate(timeout=100)
+        run.communicate()
 
 
 def test_a_segmentation_fault_of_the_agent_shows_where_it_was(site):
     code = "import ctypes, resource; resource.setrlimit(resource.RLIMIT_CORE, (0, 0))"
     code += "; os.mkfifo = lambda _: ctypes.string_at(0)"
     site.customize(ON_HOST.format(home="b", process=AGENT, code=code))
-    with site.start("time.sleep(100)") as run:
-        _, err = run.communicate(timeout=100)
+    with site.start("time.sleep(3600)") as run:
+        _, err = run.communicate()
     assert re.search("Segmentation fault.*streams.py.*has crashed", err, re.DOTALL), err
 
 
@@ -98,7 +98,7 @@ def test_a_traceback_of_a_login_script_is_not_ours(site):
     noise = "Traceback (most recent call last):\n  File conda\nKeyError: 1"
     ssh = site.bin / "ssh"
     ssh.write_text(ssh.read_text().replace("os.chdir(home)", f"os.write(2, {noise.encode()!r})"))
-    script = "import psutil; rank and psutil.Process().parents()[2].terminate(); time.sleep(100)"
+    script = "import psutil; rank and psutil.Process().parents()[2].terminate(); time.sleep(3600)"
     _, err = site.run(script, code=1)
     assert "Traceback" not in err and "connection to me@b has broken" in err
 

@@ -178,7 +178,7 @@ def test_a_restart_brings_the_folder_that_the_run_has_created(site, disk):
 if start:
     sys.exit(read(f"{sys.argv[1]}/step") != "7")
 rank or write(f"{sys.argv[1]}/step", "7")
-meet("saved"), rank and os.kill(os.getpid(), signal.SIGKILL), time.sleep(100)
+meet("saved"), rank and os.kill(os.getpid(), signal.SIGKILL), time.sleep(3600)
 """
     site.run(READ + script, "--restarts=1", arguments=[f"{disk}/new"])
 

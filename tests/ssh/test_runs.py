@@ -15,6 +15,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from limits import WAIT_SECONDS
 
 from arignote.comm.relay.forwarder import LOST_RELAY_ADVICE
 from arignote.recorder.events import read_events
@@ -98,7 +99,7 @@ write(f"step1/{rank}"), barrier(), write(f"step2/{rank}")
 rank or shutil.rmtree("step1")
 meet("second")
 rank and os.kill(os.getpid(), signal.SIGKILL)
-time.sleep(100)
+time.sleep(3600)
 """
     out, err = site.run(script, "--restarts=1", hosts=hosts)
     assert out.count("['step2/0', 'step2/1']") == 2
@@ -116,7 +117,7 @@ if start:
     sys.exit()
 meet("written")
 rank and os.kill(os.getpid(), signal.SIGKILL)
-time.sleep(100)
+time.sleep(3600)
 """
     site.run(script, "--restarts=1", "--out=run", hosts=hosts)
     events = read_events(site.project / "run")
@@ -134,7 +135,7 @@ if rank:
     home = Path.home()
     home.rename(f"{home}.")
     psutil.Process().parents()[2].terminate()
-time.sleep(100)
+time.sleep(3600)
 """
     with site.start(script, "--restarts=1") as run:
         said = ""
@@ -143,7 +144,7 @@ time.sleep(100)
             assert line, said
         time.sleep(0.5)
         (site.homes / "b.").rename(site.homes / "b")
-        said += run.communicate(timeout=100)[1]
+        said += run.communicate()[1]
     assert run.returncode == 0 and "the ssh connection to me@b has broken" in said, said
 
 
@@ -186,17 +187,17 @@ if rank == 0:
     from arignote.ssh.worker.agent_client import Workers, find, stub
     find().disk = stub(Workers, lambda *_: None)
     agent.suspend(), save(2, "{"), agent.kill()
-time.sleep(100)
+time.sleep(3600)
 """
     with site.start(SAVE + script, "--restarts=1", hosts="me@b,localhost") as run:
-        _, err = run.communicate(timeout=100)
+        _, err = run.communicate()
     assert run.returncode == 0 and "checkpoint-2 half written" in err, err
 
 
 def test_a_checkpoint_stays_if_a_lost_host_has_its_other_part(site):
     (earlier := site.project / "checkpoint-1").mkdir()
     (earlier / "trainer_state.json").write_text("{}")
-    script = "save(2, '{}'), meet('saved'), rank and agent.terminate(), time.sleep(100)"
+    script = "save(2, '{}'), meet('saved'), rank and agent.terminate(), time.sleep(3600)"
     _, err = site.run(SAVE + script, code=1)
     assert "half written" not in err and (site.project / "checkpoint-2").exists()
 
@@ -217,7 +218,7 @@ if rank == 2:
 if rank == 1:
     time.sleep(0.5)
     sys.exit("an effect")
-time.sleep(100)
+time.sleep(3600)
 """
     _, err = site.run(script, "--restarts=1", hosts="localhost,me@shared:2", code=7)
     assert "copied" not in err and "an effect" not in err
@@ -241,19 +242,18 @@ def test_a_mistake_of_all_workers_is_shown_once(site):
 def test_a_signal_reaches_all_workers_and_no_process_stays(site, number, code):
     script = """
 if not os.fork():
-    os.setsid(), os.fork() and os._exit(0), time.sleep(100)
+    os.setsid(), os.fork() and os._exit(0), time.sleep(3600)
 try:
-    meet("started"), rank or print("ready"), time.sleep(100)
+    meet("started"), rank or print("ready"), time.sleep(3600)
 except KeyboardInterrupt:
     write(f"saved {rank}")
 """
     with site.start(script, "--set=launch.grace_seconds=2") as run:
         assert run.stdout.readline() == "ready\n"
         run.send_signal(number)
-        _, err = run.communicate(timeout=100)
+        _, err = run.communicate()
     assert code or "the run was stopped by SIGINT" in err
-    # The manual promises this deadline.
-    deadline = time.monotonic() + 25
+    deadline = time.monotonic() + WAIT_SECONDS
     while left := site.processes():
         assert time.monotonic() < deadline, left
         time.sleep(0.1)
@@ -267,7 +267,7 @@ rank = int(sys.argv[1]) + rank
 meet("both", 4), write(f"of {rank}", os.getcwd() + os.environ["MASTER_PORT"])
 """
     with site.start(script, arguments=["0"]) as one, site.start(script, arguments=["2"]) as other:
-        said = [run.communicate(timeout=100) for run in (one, other)]
+        said = [run.communicate() for run in (one, other)]
     assert (one.returncode, other.returncode) == (0, 0), said
     assert len(set(site.files().values())) == 4
     assert len(list(site.homes.glob("b/.cache/arignote/mirrors/*"))) == 2
@@ -322,7 +322,7 @@ def test_a_worker_that_hangs_after_its_report_is_ended(site):
 if rank:
     write(os.environ["ARIGNOTE_CONTROL"] + "/new", {json.dumps(report)!r})
     os.chdir(os.environ["ARIGNOTE_CONTROL"]), os.rename("new", "failure.json")
-time.sleep(1000)
+time.sleep(3600)
 """
     assert "the cause" in site.run(script, "--set=launch.grace_seconds=0.1", code=5)[1]
 

@@ -106,7 +106,7 @@ def test_ssh_bears_the_silence_that_it_is_given():
 def test_a_probe_tells_the_agent_from_a_later_process_with_its_id(wait_until):
     def found(pid, start):
         probe = Probe("localhost", Identity(pid, start), is_remote=False)
-        wait_until(probe.poll, 60, "the probe")
+        wait_until(probe.poll, "the probe")
         result = probe.poll()
         probe.close()
         return result
@@ -159,7 +159,7 @@ while name != "new" and not Path(os.environ["HOMES"], "end").exists():
 """
 
     def processes_of(name):
-        wait_until((site.homes / name).exists, 100, "the worker")
+        wait_until((site.homes / name).exists, "the worker")
         return [psutil.Process(int(pid)) for pid in (site.homes / name).read_text().split()]
 
     with site.start(script, arguments=["suspended"]) as suspended:
@@ -172,14 +172,14 @@ while name != "new" and not Path(os.environ["HOMES"], "end").exists():
         suspended.send_signal(signal.SIGSTOP)
         try:
             with site.start(script, arguments=["new"]) as new:
-                said = new.communicate(timeout=100)[1]
+                said = new.communicate()[1]
             assert new.returncode == 0, said
             assert not worker.is_running() and all(one.is_running() for one in spared)
         finally:
             os.close(held)
             suspended.send_signal(signal.SIGCONT)
             (site.homes / "end").touch()
-        said = suspended.communicate(timeout=100)[1]
+        said = suspended.communicate()[1]
     assert suspended.returncode == 0, said
     assert site.files() == {"of killed": "saved", "of suspended": "saved"}
 
@@ -200,7 +200,7 @@ write(f"of {rank}"), barrier()
         (site.homes / "suspended").touch()
         time.sleep(channel.SILENT_SECONDS + 5)
         run.send_signal(signal.SIGCONT)
-        out, err = run.communicate(timeout=200)
+        out, err = run.communicate()
     assert run.returncode == 0 and "is back after it was suspended" in err, err
     assert "has been silent" not in err and site.files().keys() == {"of 0", "of 1"}
     assert [out.count(f"{rank} line ") for rank in range(2)] == [20_000] * 2
@@ -211,12 +211,12 @@ def test_ctrl_c_ends_a_run_whose_host_is_silent_whatever_the_grace(site):
 import psutil
 signal.signal(signal.SIGINT, signal.SIG_IGN)
 rank and psutil.Process().parents()[2].suspend()
-meet("silent"), rank or print("ready"), time.sleep(1000)
+meet("silent"), rank or print("ready"), time.sleep(3600)
 """
     with site.start(script, "--set=launch.grace_seconds=1000") as run:
         assert run.stdout.readline() == "ready\n"
         run.send_signal(signal.SIGINT)
-        err = run.communicate(timeout=100)[1]
+        err = run.communicate()[1]
     assert run.returncode == 130 and "me@b is silent, so its workers may still run" in err, err
     assert "has not come back" in err
 
@@ -225,12 +225,12 @@ def test_a_failure_is_named_while_another_host_is_silent(site):
     script = """
 import psutil
 rank and psutil.Process().parents()[2].suspend()
-meet("silent"), rank and time.sleep(1000), time.sleep(4), sys.exit(7)
+meet("silent"), rank and time.sleep(3600), time.sleep(4), sys.exit(7)
 """
     with site.start(script) as run:
         assert any("exit code 7; we wait for me@b's files" in line for line in run.stderr)
         run.send_signal(signal.SIGINT)
-        run.communicate(timeout=100)
+        run.communicate()
     assert run.returncode == 130
 
 

@@ -134,7 +134,7 @@ def test_only_sshs_own_words_refuse_a_tunnel(monkeypatch, wait_until, line, is_r
     says = ["sh", "-c", 'echo "$0" >&2', line]
     monkeypatch.setattr(tunnels, "ssh_command", lambda *_, **__: says)
     tunnel = tunnels.Tunnel(AgentConnection("b", Mock()), "-R", 4000, 4000)
-    wait_until(lambda: tunnel._process.poll() == 0, 30, "the stand-in for ssh has not ended")
+    wait_until(lambda: tunnel._process.poll() == 0, "the stand-in for ssh has not ended")
     refusal = tunnel.refusal()
     tunnel.close()
     assert refusal == (line if is_refusal else "")

@@ -8,6 +8,7 @@ from itertools import chain
 from typing import Any
 
 import pytest
+from limits import WAIT_SECONDS
 
 from arignote.data.sharding import worker_batch
 from arignote.trainer import scheduler
@@ -188,8 +189,8 @@ def test_a_slow_worker_trains_on_fewer_batches(
         if self.comm.rank == 1:
             # A batch of this worker lasts until the others have run out of parts.
             slow_began.set()
-            wait_until(lambda: min(finished_blocks[::2]) > finished_blocks[1], 60, "the others")
-        assert slow_began.wait(60)
+            wait_until(lambda: min(finished_blocks[::2]) > finished_blocks[1], "the others")
+        assert slow_began.wait(WAIT_SECONDS)
         return forward(self, batch)
 
     monkeypatch.setattr(scheduler.DynamicScheduler, "_take", counted)

@@ -8,6 +8,7 @@ from itertools import chain, pairwise
 from typing import Any
 
 import pytest
+from limits import WAIT_SECONDS
 from thread_communicator import run_threads, thread_comms
 
 from arignote.comm.base import Communicator
@@ -67,7 +68,7 @@ def test_a_stop_request_ends_after_a_whole_step(size: int, hosts: Any) -> None:
         def train(step: int, part: int) -> bool:
             trained.append((step, part))
             # Otherwise one thread might train everything before another one runs.
-            assert step <= 4 or stopped.wait(20)
+            assert step <= 4 or stopped.wait(WAIT_SECONDS)
             return (step, part) == (4, size // 2)
 
         scheduler._counter.stop = stop_and_tell  # type: ignore[method-assign]
@@ -96,8 +97,8 @@ def test_a_slow_worker_trains_on_fewer_parts_and_delays_nobody(wait_until: Any) 
         def train(step: int, part: int) -> bool:
             if comm.rank == 1:
                 slow_began.set()
-                wait_until(lambda: sum(trained) == 59, 60, "all other parts")
-            assert slow_began.wait(60)
+                wait_until(lambda: sum(trained) == 59, "all other parts")
+            assert slow_began.wait(WAIT_SECONDS)
             trained[comm.rank] += 1
             return False
 
@@ -125,10 +126,10 @@ def test_how_many_parts_a_slow_worker_leaves_to_others(wait_until: Any) -> None:
         def train(step: int, part: int) -> bool:
             # Worker 0 trains on ten parts while worker 1 trains on one.
             if comm.rank == 0 and trained[0] - 10 * trained[1] == 10:
-                wait_until(lambda: trained[0] < 10 * trained[1] + 10, 20, "a part of worker 1")
+                wait_until(lambda: trained[0] < 10 * trained[1] + 10, "a part of worker 1")
             if comm.rank == 1:
                 wait_until(
-                    lambda: trained[0] >= 10 * trained[1] + 10 or sum(trained) >= 79, 20, "10 parts"
+                    lambda: trained[0] >= 10 * trained[1] + 10 or sum(trained) >= 79, "10 parts"
                 )
             trained[comm.rank] += 1
             return False

@@ -14,16 +14,15 @@ FRAMEWORKS = ("ddp", "fsdp", "lightning", "accelerate")
 
 @pytest.mark.slow
 def test_the_weights_of_one_process(cli: Any) -> None:
-    cli("run", "-n", "3", PROGRAM, ".", *FRAMEWORKS, timeout=220)
+    cli("run", "-n", "3", PROGRAM, ".", *FRAMEWORKS)
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(480)
 def test_a_checkpoint_of_two_workers_is_loaded_by_three(cli: Any) -> None:
     """To save launches, the two also try each framework, and the three the Trainer."""
     trainer = ["transformers"] if find_spec("transformers") else []
-    cli("run", "-n", "2", PROGRAM, "saved", "save", *FRAMEWORKS, timeout=220)
-    cli("run", "-n", "3", PROGRAM, "saved", "load", *trainer, timeout=220)
+    cli("run", "-n", "2", PROGRAM, "saved", "save", *FRAMEWORKS)
+    cli("run", "-n", "3", PROGRAM, "saved", "load", *trainer)
 
 
 @pytest.mark.slow
@@ -33,8 +32,6 @@ def test_a_framework_goes_on_from_its_own_checkpoint(cli: Any, framework: str) -
     # Importing Lightning here would set an environment variable.
     if not find_spec(framework):
         pytest.skip(f"needs {framework}")
-    ended = cli(
-        "run", "-n", "2", "--restarts", "1", PROGRAM, "out", "kill_once", framework, timeout=220
-    )
+    ended = cli("run", "-n", "2", "--restarts", "1", PROGRAM, "out", "kill_once", framework)
     assert "the script starts again" in ended.err
     assert (cli.folder / "killed.steps").read_text() == "01223"

@@ -17,7 +17,7 @@ def hold(cli: Any, program: str, size: int, backends: str, pattern: str = "") ->
     """Run the checks of a program whose names match, and see that none was left out."""
     path = PROGRAMS / program
     names = re.findall(r"^def (check_\w+)", path.read_text(), re.MULTILINE)
-    out = cli("run", "-n", str(size), str(path), backends, pattern, timeout=400).out
+    out = cli("run", "-n", str(size), str(path), backends, pattern).out
     expected = [name for name in names if re.search(pattern, name)]
     assert re.findall(r"holds over arignote: (\w+)", out) == expected != []
 
@@ -28,7 +28,6 @@ def test_what_scripts_expect_of_a_group(cli: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(420)
 @pytest.mark.parametrize("program", ["group_habits.py", "torch_features.py"])
 def test_all_checks_hold_over_both_backends(cli: Any, program: str) -> None:
     hold(cli, program, 3, "arignote,gloo")
@@ -41,10 +40,9 @@ def test_what_scripts_expect_of_a_group_under_mpich(mpi_cli: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(960)
 def test_the_suite_of_torch(cli: Any, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("expecttest")
-    cli("run", "-n", "3", str(PROGRAMS / "torch_suite.py"), ".", "arignote,gloo", timeout=900)
+    cli("run", "-n", "3", str(PROGRAMS / "torch_suite.py"), ".", "arignote,gloo")
     gloo, ours = (
         json.loads((cli.folder / f"{backend}.json").read_text()) for backend in ("gloo", "arignote")
     )

@@ -42,7 +42,6 @@ LIGHTNING = [
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("framework", "starts"),
     [("accelerate", ACCELERATE), ("transformers", TRAINER), ("lightning", LIGHTNING)],
@@ -58,7 +57,7 @@ def test_a_recipe_ends_with_the_undisturbed_weights(cli: Any, framework: str, st
         cli.folder.mkdir()
         (cli.folder / "recipe.py").write_text(helpers + RECIPES[framework])
         restarts = ("--restarts", str(len(deaths)))
-        cli("run", "-n", "2", *restarts, PROGRAM, framework, *deaths, timeout=600)
+        cli("run", "-n", "2", *restarts, PROGRAM, framework, *deaths)
     calm, disturbed = (torch.load(folder / "weights.pt") for folder in folders)
     torch.testing.assert_close(disturbed, calm, rtol=0, atol=0)
     # A script that began anew each time would have the same weights.

@@ -6,6 +6,7 @@ import threading
 from pathlib import Path
 
 import pytest
+from limits import WAIT_SECONDS
 from torch_launch import run_launcher
 
 from arignote.compat.torch_backend.work import WorkQueue
@@ -15,13 +16,13 @@ GPU = Path(__file__).parents[2] / "gpu"
 
 def test_an_operation_that_starts_while_the_queue_closes_runs_after_the_others(wait_until):
     queue, release, order = WorkQueue(None, 10), threading.Event(), []
-    queue.run(lambda: order.append(release.wait(10)), [])
+    queue.run(lambda: order.append(release.wait(WAIT_SECONDS)), [])
     closing = threading.Thread(target=queue.close)
     closing.start()
-    wait_until(lambda: queue._thread.is_stopped, 10, "the queue does not close")
+    wait_until(lambda: queue._thread.is_stopped, "the queue does not close")
     threading.Timer(0.05, release.set).start()
     queue.run(lambda: order.append("late"), [])
-    wait_until(lambda: order == [True, "late"], 10, "the operation is lost")
+    wait_until(lambda: order == [True, "late"], "the operation is lost")
     closing.join()
     queue.close()
 

@@ -34,7 +34,7 @@ class Hosts:
         lines = [export, f"echo {shlex.quote(export)} >> $TOP/disk1/.bashrc"]
         if way == "directly":
             lines.append("for n in 0 1; do $ON h$n nft flush ruleset; done")
-        self._lab("\n".join([*lines, f"note run {PYTHON} {words}"]), "", rate=rate, timeout=1100)
+        self._lab("\n".join([*lines, f"note run {PYTHON} {words}"]), "", rate=rate)
         return self._lab.log("run", code)
 
     def run(self, words, *, names="localhost,b", way="directly", **machines):

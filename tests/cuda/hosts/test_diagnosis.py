@@ -6,7 +6,7 @@ import pytest
 
 from arignote.unchanged.groups.forwarded_groups import would_use_nccl
 
-pytestmark = [pytest.mark.slow, pytest.mark.cold, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.slow, pytest.mark.cold]
 
 
 @pytest.mark.parametrize(

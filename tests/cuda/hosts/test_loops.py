@@ -5,7 +5,7 @@ Cases with a delay let the streams fall behind the host, so a missing wait gives
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.cold, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.slow, pytest.mark.cold]
 
 TUNNEL = "through an ssh tunnel"
 DDP = ["ddp", "ddp_fp16", "ddp_accumulating", "ddp_finalized_by_hand"]

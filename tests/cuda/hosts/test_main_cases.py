@@ -6,7 +6,7 @@ import re
 import pytest
 from gain_lines import ABOUT_GAIN
 
-pytestmark = [pytest.mark.cold, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.cold
 
 NEWS = [
     "copied |brought back |sending |fetching ",

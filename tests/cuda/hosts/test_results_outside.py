@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.cold, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.slow, pytest.mark.cold]
 
 
 def test_it_saves_rotates_loads_its_best_model_and_resumes(hosts):

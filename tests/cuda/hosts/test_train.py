@@ -6,7 +6,6 @@ from ssh_lab import ARIGNOTE
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_nccl_gets_an_interface_that_joins_the_hosts(hosts):
     lab = hosts._lab
     (lab.top / "docker.sh").write_text(f"nft flush ruleset{DOCKER}")

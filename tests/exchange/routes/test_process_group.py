@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import torch
+from limits import WAIT_SECONDS
 from thread_communicator import run_threads, thread_comms
 
 from arignote.base import accelerator
@@ -153,7 +154,7 @@ def test_a_worker_that_does_not_come() -> None:
         route.connect(CPU)
         vector = torch.zeros(7)
         if comm.rank == 1:
-            expired.wait(20)
+            expired.wait(WAIT_SECONDS)
             return
         with pytest.raises(LostWorkerError, match=r"^gloo: a test has failed: .*Timed out"):
             Exchange(route, FP32()).mean_(vector, what="a test")

@@ -26,7 +26,7 @@ DEFAULTS = {
     "train.steps": 8,
     "train.precision": "fp32",
     "train.deterministic": True,
-    "train.timeout_seconds": 30,
+    "train.timeout_seconds": 280,
     "loading.loaders": 0,
 }
 

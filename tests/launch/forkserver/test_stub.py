@@ -52,6 +52,6 @@ def test_the_server_refuses_other_users() -> None:
         number = listener.fileno()
         server = subprocess.Popen([sys.executable, "-c", SERVER, str(number)], pass_fds=[number])
     other = [sys.executable, "-c", CONNECT.format(user=NOBODY)]
-    done = subprocess.run(other, capture_output=True, text=True, cwd="/", timeout=30, check=True)
+    done = subprocess.run(other, capture_output=True, text=True, cwd="/", check=True)
     assert done.stdout == "b''\n"
-    assert server.wait(30) == 0
+    assert server.wait() == 0

@@ -82,7 +82,6 @@ def test_a_kernel_that_is_missing_or_wrong_gets_one_line(build, reason, monkeypa
 
 
 @needs_triton
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "check",
     [
@@ -99,7 +98,6 @@ def test_the_triton_kernel(check, tmp_path):
 
 @needs_triton
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("gpu", GPUS)
 def test_the_triton_kernels_compile(gpu, tmp_path):
     check_kernels(f"compiles {GPUS[gpu]}", tmp_path)

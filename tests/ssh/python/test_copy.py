@@ -143,7 +143,7 @@ def test_a_copy_goes_on_after_broken_connections_and_a_kill(bare):
     write(bare.packages, {"large.bin": os.urandom(10**6).hex() * 100})
     carried = cut(bare, 10**6, 10**8, -(10**8))
     with bare.start("", fast) as run:
-        _, err = run.communicate(timeout=200)
+        _, err = run.communicate()
     assert run.returncode == -9 and "has broken; the copy will go on" in err
     assert not bare.copies()
     script = "import hashlib, site; print(rank, hashlib.md5(Path(*site.getsitepackages()[:1],"
@@ -170,11 +170,11 @@ import email.mime.text
         os.utime(copy / "used", (1, 1))
         install(bare.packages, "extra")
         with bare.start(script, arguments=["now"]) as third:
-            assert re.search(SENT, third.communicate(timeout=200)[1]) and third.returncode == 0
+            assert re.search(SENT, third.communicate()[1]) and third.returncode == 0
         assert copy in bare.copies()
     finally:
         (bare.homes / "go").touch()
-        said = [run.communicate(timeout=100) for run in runs]
+        said = [run.communicate() for run in runs]
     assert [run.returncode for run in runs] == [0, 0], said
 
 

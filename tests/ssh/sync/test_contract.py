@@ -102,7 +102,7 @@ if rank:
         open(".cache/tokens")
     finally:
         posix.open("out/model.pt", os.O_RDONLY)
-time.sleep(100)
+time.sleep(3600)
 """
     _, err = run(site, script, code=1)
     assert "me@b had not fetched out/model.pt yet" in err and "has missed .cache/tokens" in err
@@ -294,7 +294,7 @@ rank or os.rename("partial", "done")
 barrier()
 # Linux may give a signal to any thread, and prefers the one that is named.
 rank and (write("late"), os.kill(psutil.Process().parents()[2].threads()[1].id, 15))
-time.sleep(100)
+time.sleep(3600)
 """
     run(site, script, "--restarts=1")
     assert sorted(site.files()) == ["awaited", "done/0", "done/1", "late"]

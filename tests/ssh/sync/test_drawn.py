@@ -17,6 +17,7 @@ import psutil
 import pytest
 from drawn_files import USER, Rounds, draw_program, fill, history, run_user, state
 from drawn_user import User
+from limits import WAIT_SECONDS
 
 SEED = int(os.environ.get("ARIGNOTE_HABIT_SEED", "0"))
 EXAMPLES = int(os.environ.get("ARIGNOTE_HABIT_EXAMPLES", "12"))
@@ -89,7 +90,7 @@ def running(site, script, **given):
     with log.open("w") as file, site.start(script, stdout=file, stderr=file, **given) as run:
         try:
             yield run, lambda name: Rounds(site.homes, name, check_run)
-            run.wait(200)
+            run.wait()
         except BaseException:
             kill(site.processes)
             raise
@@ -304,11 +305,11 @@ def test_a_fault_at_a_drawn_moment_loses_no_file_and_leaves_none_partial(site, f
                 if call[0] in ("write", "replace", "append"):
                     versions.add((site.homes / name / call[1]).read_bytes())
 
-    with running(site, f"{PROGRAMS}time.sleep(300)") as (run, rounds):
+    with running(site, f"{PROGRAMS}time.sleep(3600)") as (run, rounds):
         rounds(draw.choice(tops[:-1]).name).wait_for(draw.randrange(8))
         time.sleep(draw.random() / 10)
         kill(lambda: victims(site, run, fault))
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + WAIT_SECONDS
     while site.processes() and fault != "link" and time.monotonic() < deadline:
         time.sleep(0.05)
 

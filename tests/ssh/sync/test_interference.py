@@ -44,7 +44,7 @@ def running(site, script, code=0, **given):
 
         try:
             yield reach
-            site.err = run.communicate(timeout=100)[1]
+            site.err = run.communicate()[1]
         finally:
             run.kill()
     assert run.returncode == code, site.err
@@ -148,7 +148,7 @@ def test_after_a_lost_host_a_start_fetches_its_shard_or_refuses(site):
 Path(os.environ["HOMES"], "stalled").touch()
 write(f"last/shard{rank}.pt", "2" + LARGE), meet("saved")
 rank and agent.terminate()
-time.sleep(100)
+time.sleep(3600)
 """
     with running(site, SAVES + script, code=1):
         pass
@@ -165,7 +165,7 @@ meet("saved")
 if rank:
     write("closed", "whole")
     (file := open("last/shard1.pt", "wb", 0)).write(b"2"), os.kill(os.getpid(), signal.SIGKILL)
-time.sleep(100)
+time.sleep(3600)
 """
     _, err = site.run(PRELUDE + SAVES + script, code=1)
     files = site.files()

@@ -15,13 +15,13 @@ STALLS = """
 import sys, time
 if "agent" in " ".join(sys.orig_argv) and os.path.exists(os.environ["HOMES"] + "/stalled"):
     from arignote.ssh.sync.service import Service
-    Service.read = lambda *_: time.sleep(100)
+    Service.read = lambda *_: time.sleep(3600)
 """
 SCRIPT = """
 shard = Path(sys.argv[1], f"shard_{rank}.bin")
 print(rank, "has", shard.read_text(), flush=True)
 if sys.argv[2:]:
-    write(shard, "2"), meet("saved"), time.sleep(100)
+    write(shard, "2"), meet("saved"), time.sleep(3600)
 """
 
 
@@ -92,7 +92,7 @@ def test_without_shards_the_run_starts_and_a_later_one_fetches_the_files(site):
 
 def test_a_run_with_another_new_path_leaves_the_files_where_they_are(site, disk):
     site.customize(STALLS), (site.homes / "stalled").touch()
-    script = "rank and write(f'{sys.argv[2]}/only', 'of b'), time.sleep(100)"
+    script = "rank and write(f'{sys.argv[2]}/only', 'of b'), time.sleep(3600)"
     with site.start(script, arguments=["--out", f"{disk}/first"]) as run:
         while not any(b"closed" in file.read_bytes() for file in site.homes.rglob("journal")):
             assert run.poll() is None, run.stderr.read()
@@ -110,7 +110,7 @@ def test_a_run_with_another_new_path_leaves_the_files_where_they_are(site, disk)
 
 def test_the_note_of_a_living_run_is_ignored(site):
     with saving(site), site.start(SCRIPT, hosts="localhost,me@c", arguments=["last"]) as second:
-        _, err = second.communicate(timeout=100)
+        _, err = second.communicate()
         assert second.returncode == 0 and len(list(site.project.glob(".arignote/runs/*"))) == 1, err
 
 

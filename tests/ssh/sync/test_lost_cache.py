@@ -32,14 +32,14 @@ def site(site):
     ],
 )
 def test_without_its_records_a_mirror_changes_nothing(site, cleared):
-    _, err = site.run(f"{SAVED}rank and ({cleared})\ntime.sleep(100)", code=1)
+    _, err = site.run(f"{SAVED}rank and ({cleared})\ntime.sleep(3600)", code=1)
     assert site.files() == OF_USER | OF_RUN and (site.project / "train.py").exists()
     assert "somebody has deleted" in err and "Traceback" not in err, err
 
 
 def test_a_restart_gets_a_new_mirror(site):
     again = "if start: sys.exit(Path('out/large.pt').read_text() != 'x' * 200_000)"
-    script = f"{again}{SAVED}rank and remove(Path.home() / '.cache/arignote')\ntime.sleep(100)"
+    script = f"{again}{SAVED}rank and remove(Path.home() / '.cache/arignote')\ntime.sleep(3600)"
     site.run(script, "--restarts=1")
     assert site.files() == OF_USER | OF_RUN
 

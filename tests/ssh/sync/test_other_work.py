@@ -86,7 +86,7 @@ def test_a_file_is_closed_although_a_forked_child_has_its_descriptor(site, waits
 own, theirs = f"part{{rank}}", f"part{{1 - rank}}"
 with open(own, "wb") as file:
     if not (child := os.fork()):
-        time.sleep(100), os._exit(0)
+        time.sleep(3600), os._exit(0)
     file.write(b"begun"), file.flush(), barrier()
     assert theirs not in os.listdir()
     barrier(), file.write(b", and whole")

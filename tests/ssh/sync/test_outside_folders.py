@@ -197,7 +197,7 @@ while len(list(Path(os.environ["HOMES"]).glob("both-*"))) < 4:
     runs = [site.start(script, arguments=[f"{disk}/data", name]) for name in "12"]
     for run in runs:
         with run:
-            _, err = run.communicate(timeout=100)
+            _, err = run.communicate()
         assert run.returncode == 0 and "data/index, which is no named path" in err, err
     assert [path.name for path in (disk / "data").iterdir()] == ["x"]
 

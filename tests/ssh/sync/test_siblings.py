@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
+from limits import WAIT_SECONDS
 
 WORDS = "--out", "{}/run"
 
@@ -178,7 +179,7 @@ if rank:
     for file in files:
         file.write("2"), file.close()
     (homes / "closed").touch()
-time.sleep(300)
+time.sleep(3600)
 """
     today = site.environment["PYTHONPATH"]
     if commit:
@@ -204,7 +205,7 @@ time.sleep(300)
 
 
 def wait_until(process, is_there):
-    deadline = time.monotonic() + 300
+    deadline = time.monotonic() + WAIT_SECONDS
     while not is_there():
         assert time.monotonic() < deadline and (process is None or process.poll() is None)
         time.sleep(0.02)

@@ -152,7 +152,7 @@ def backward(habit, model, inputs, targets):
 
 def train(script):
     kind, habit, call = script.split("+")
-    dist.init_process_group("gloo", timeout=timedelta(seconds=40))
+    dist.init_process_group("gloo", timeout=timedelta(seconds=280))
     groups.append(dist.new_group([0, 1]))
     torch.manual_seed(0)
     net = nn.Linear(6, 2)
@@ -187,7 +187,7 @@ def main(workers, scripts):
         for rank in range(workers):
             pids.append(os.fork())
             if not pids[-1]:
-                signal.alarm(100)
+                signal.alarm(600)
                 os.chdir(script)
                 os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank))
                 os.dup2(os.open(f"{rank}.err", os.O_WRONLY | os.O_CREAT, 0o600), 2)

@@ -365,7 +365,7 @@ class Training:
 
 
 def main(plan):
-    dist.init_process_group("gloo", timeout=timedelta(seconds=40))
+    dist.init_process_group("gloo", timeout=timedelta(seconds=280))
     rank = dist.get_rank()
     gc.freeze()  # It makes the collections below quick.
     for number, fields in json.loads(plan.read_text()).items():

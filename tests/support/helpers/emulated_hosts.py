@@ -57,7 +57,7 @@ class Netlab:
             text=True,
         )
 
-    def __call__(self, *arguments: str, code: int = 0, timeout: float = 230) -> Ended:
+    def __call__(self, *arguments: str, code: int = 0, timeout: float | None = None) -> Ended:
         """Run it to its end, which must come with exit code `code`."""
         process = self.start(*arguments)
         try:
@@ -72,7 +72,7 @@ class Netlab:
 
 @functools.cache
 def _refusal() -> str:
-    error = Netlab(TESTS).start("2", "1gbit", "--", "true").communicate(timeout=60)[1].strip()
+    error = Netlab(TESTS).start("2", "1gbit", "--", "true").communicate()[1].strip()
     return error if re.search(REFUSALS, error) else ""
 
 

@@ -147,7 +147,7 @@ def _on_unlike_hosts(netlab, scene, files, commands, *, is_timed):
         *(f"note {n} bash -c {shlex.quote(_COLUMNS + line)}" for n, line in enumerate(commands)),
     ]
     options = {"hosts": scene.hosts, "rate": scene.rate, "has_mpi": scene.has_mpi}
-    lab("\n".join(lines), scene.script, timeout=850, **options)
+    lab("\n".join(lines), scene.script, **options)
     for number, command in enumerate(commands):
         code = re.search(r"# exits with (\d+)", command)
         yield lab.log(str(number), int(code[1]) if code else 0)
@@ -164,7 +164,6 @@ def _in_a_clone(netlab, commands):
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             text=True,
-            timeout=280,
             check=False,
         )
         assert ended.returncode == 0, f"{command}\n{ended.stdout}"

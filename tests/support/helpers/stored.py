@@ -16,6 +16,7 @@ from typing import Any
 from unittest.mock import patch
 
 import torch
+from limits import WAIT_SECONDS
 
 from arignote.config import load
 from arignote.config.model_source import find_model
@@ -130,9 +131,9 @@ def train(
     (folder / "config.toml").write_text(write(settings))
     find_model(settings.run.model).load()
     workers = settings.launch.workers
-    comms = thread_comms(workers, 20.0, hosts=hosts or "a" * workers)
+    comms = thread_comms(workers, hosts=hosts or "a" * workers)
     where = run_threads(comms, lambda comm: locate(comm, settings.launch))
-    lock, barrier = threading.RLock(), threading.Barrier(workers, timeout=20)
+    lock, barrier = threading.RLock(), threading.Barrier(workers, timeout=WAIT_SECONDS)
 
     def alone(function: Callable[..., Any]) -> Callable[..., Any]:
         """torch's generator belongs to the whole process."""

@@ -16,23 +16,37 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 import torch
+from limits import WAIT_SECONDS
 
 from arignote.base.errors import LostWorkerError
 from arignote.comm.base import Communicator, LinkRate, Peer, Request, ScalarsRequest
 from script import Script, Text
 
 T = TypeVar("T")
+_MOST_LATE_SECONDS = 20.0
+"""A thread that polls never seems to rest on a busy machine."""
 
 
 class EndedError(Exception):
-    """This worker has waited without a deadline, and another has failed."""
+    """This worker has waited without a short deadline, and another has failed."""
+
+
+def _a_thread_works(besides: set[threading.Thread]) -> bool:
+    """Return whether another thread of this process runs, or waits for a core."""
+    for thread in set(threading.enumerate()) - besides:
+        with suppress(OSError):
+            if ") R " in Path(f"/proc/self/task/{thread.native_id}/stat").read_text():
+                return True
+    return False
 
 
 class Hub:
@@ -42,6 +56,7 @@ class Hub:
         self.size = size
         self.script = script
         self.has_failed = False
+        self._overdue: set[threading.Thread] = set()
         self.changed = threading.Condition(threading.RLock())
         self.collectives: dict[int, Collective] = {}
         """By number; only those that some thread has not joined yet."""
@@ -70,12 +85,28 @@ class Hub:
             self.script.wait_until(condition, lost)
             return
         with self.changed:
-            if timeout_seconds == threading.TIMEOUT_MAX:
-                self.changed.wait_for(lambda: condition() or self.has_failed)
-                if not condition():
+            if timeout_seconds >= WAIT_SECONDS:
+                if self.changed.wait_for(lambda: condition() or self.has_failed, timeout_seconds):
+                    if condition():
+                        return
                     raise EndedError
-            elif not self.changed.wait_for(condition, timeout_seconds):
-                raise LostWorkerError(f"{lost()} within {timeout_seconds:g} s")
+            elif self.changed.wait_for(condition, timeout_seconds) or self._comes_late(condition):
+                return
+        raise LostWorkerError(f"{lost()} within {timeout_seconds:g} s")
+
+    def _comes_late(self, condition: Callable[[], bool]) -> bool:
+        """Go on waiting while other threads work, so that a busy machine loses no worker."""
+        end, at_rest = time.monotonic() + _MOST_LATE_SECONDS, 0
+        self._overdue.add(threading.current_thread())
+        try:
+            # A thread that waits for a lock of ours, or for Python's, seems to rest for a moment.
+            while at_rest < 5 and time.monotonic() < end:
+                if self.changed.wait_for(condition, 0.002):
+                    return True
+                at_rest = 0 if _a_thread_works(besides=self._overdue) else at_rest + 1
+            return False
+        finally:
+            self._overdue.remove(threading.current_thread())
 
     def join(self, number: int, rank: int, item: Any) -> Collective:
         """Contribute `item` to collective `number`."""
@@ -283,7 +314,7 @@ class ThreadCommunicator(Communicator):
 
 def thread_comms(
     size: int,
-    timeout_seconds: float = 20.0,
+    timeout_seconds: float = WAIT_SECONDS,
     hosts: Sequence[str] = (),
     script: Script | None = None,
 ) -> list[ThreadCommunicator]:
@@ -311,6 +342,8 @@ def run_threads(
     """
     if isinstance(comms[0], ThreadCommunicator) and comms[0].script is not None:
         return comms[0].script.run([(comm.rank, partial(work, comm)) for comm in comms])
+    if isinstance(comms[0], ThreadCommunicator):
+        comms[0]._hub.has_failed = False
     with ThreadPoolExecutor(len(comms)) as pool:
         futures: list[Future[T]] = []
         for comm in comms:
@@ -328,7 +361,7 @@ def run_threads(
 
 
 def _ending_endless_waits(work: Callable[[Communicator], T], comm: Communicator) -> T:
-    """After a failure, a launcher would end the workers that wait without a deadline."""
+    """After a failure, a launcher would end the workers that wait without a short deadline."""
     try:
         return work(comm)
     except Exception:

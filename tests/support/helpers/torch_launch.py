@@ -55,7 +55,6 @@ def run_launcher(cli, *command, code=0, **variables):
         env=environment_of(cli, **variables),
         capture_output=True,
         text=True,
-        timeout=220,
         check=False,
     )
     assert done.returncode == code, f"exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
@@ -79,7 +78,7 @@ def started_workers(cli, size, *arguments, prefixes=None, **variables):
         stack.callback(process.kill)
 
         def wait():
-            process.wait(220)
+            process.wait()
             out.seek(0)
             err.seek(0)
             return subprocess.CompletedProcess(command, process.returncode, out.read(), err.read())

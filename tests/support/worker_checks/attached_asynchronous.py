@@ -17,7 +17,7 @@ model: nn.Module = nn.Linear(8, 1)
 if "tiny" in sys.argv:
     data, model = data[:, :1], nn.Linear(1, 1, bias=False)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-replica = arignote.attach(model, optimizer, rule=sys.argv[1], timeout_seconds=30)
+replica = arignote.attach(model, optimizer, rule=sys.argv[1])
 loader = DataLoader(TensorDataset(data, wanted), batch_size=8, shuffle=True)
 samples = 0
 for _ in range(3):

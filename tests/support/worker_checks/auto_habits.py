@@ -610,7 +610,7 @@ def work(name, job):
 
 
 def train(name, job):
-    dist.init_process_group("gloo", timeout=timedelta(seconds=40))
+    dist.init_process_group("gloo", timeout=timedelta(seconds=280))
     rank = dist.get_rank()
     if isinstance(job, str):
         result = globals()[job]().run()

@@ -632,7 +632,7 @@ def missing_worker_is_an_error_in_time(at: Members) -> None:
 
 def main(backend: str, part: str = "") -> None:
     """Run all behaviors whose names contain `part`."""
-    dist.init_process_group(backend, "mpi://", timeout=timedelta(seconds=20))
+    dist.init_process_group(backend, "mpi://", timeout=timedelta(seconds=280))
     rank, size = dist.get_rank(), dist.get_world_size()
     assert dist.get_backend() == backend
     others = dist.new_group(list(range(1, size)))

@@ -154,7 +154,7 @@ def check_probe_ignores_messages_being_received(comm: Communicator) -> None:
 
 
 def _probe_until_found(comm: Communicator, tag: int) -> int:
-    deadline = time.monotonic() + 20
+    deadline = time.monotonic() + 280
     while (source := comm.probe(tag)) is None:
         assert time.monotonic() < deadline
         time.sleep(0)

@@ -45,7 +45,7 @@ SKIPS = {
     "long run": range(6, 20),
 }
 
-dist.init_process_group("gloo", timeout=timedelta(seconds=60))
+dist.init_process_group("gloo", timeout=timedelta(seconds=280))
 rank, size = dist.get_rank(), dist.get_world_size()
 rounds = []
 

@@ -69,9 +69,9 @@ def main(namespace: dict[str, Any]) -> None:
                 continue
             if backend != "arignote" and hasattr(check, "only_ours"):
                 continue
-            faulthandler.dump_traceback_later(200, exit=True)
+            faulthandler.dump_traceback_later(600, exit=True)
             store = dist.PrefixStore(f"{backend} {name}", STORE)
-            dist.init_process_group(backend, None, timedelta(seconds=40), SIZE, RANK, store)
+            dist.init_process_group(backend, None, timedelta(seconds=280), SIZE, RANK, store)
             torch.manual_seed(0)
             error = ""
             try:

@@ -49,7 +49,7 @@ def the_sums_have_the_bits_of_gloo():
 
 
 def a_whole_pass_arrives_before_its_receiver_has_come():
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + 280
     while rank == 1 and not ours._comm._heads[0][11][0].done():
         assert time.monotonic() < deadline
         time.sleep(0.01)

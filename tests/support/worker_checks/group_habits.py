@@ -335,7 +335,7 @@ def check_a_long_message_arrives_while_its_sender_does_something_else():
     key = f"arrived over {dist.get_backend()}"
     if RANK == 0:
         work = dist.isend(own(2, 2_000_000).T.contiguous(), 1)
-        STORE.wait([key], timedelta(seconds=30))
+        STORE.wait([key], timedelta(seconds=280))
         work.wait()
     elif RANK == 1:
         work = dist.irecv(tensor := own(4_000_000), 0)

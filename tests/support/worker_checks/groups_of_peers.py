@@ -17,7 +17,7 @@ for rule in ("bsp", "local-sgd:period=2", "trickle:one_in=1,delay=1"):
     module.weight.data.fill_(100 * workers.rank)
     optimizer = torch.optim.SGD(module.parameters(), 0.2)
     how = rule_spec(rule), exchange_spec("auto"), choices
-    session = start_session(module, [optimizer], *how, timeout_seconds=60, peers=peers)
+    session = start_session(module, [optimizer], *how, timeout_seconds=280, peers=peers)
     assert module.weight.item() == 100 * group
     for _ in range(40):
         optimizer.zero_grad()

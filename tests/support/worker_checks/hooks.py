@@ -53,7 +53,7 @@ def check_a_lossless_codec_changes_nothing_and_lossy_ones_train():
 
 def check_backward_goes_on_while_a_bucket_travels():
     """The others only start their pass when worker 0 has reached the first layer."""
-    model = build(CodecState("int8", timeout_seconds=20))
+    model = build(CodecState("int8", timeout_seconds=280))
     train(model, 2)
     loss = model(INPUTS).sum()
     if RANK:

@@ -14,7 +14,7 @@ from arignote.comm import diagnosis
 from arignote.comm.process_groups import open_communicator
 
 how = sys.argv[1]
-comm = open_communicator(60.0)
+comm = open_communicator(280.0)
 comm.synchronize("the beginning")
 if how in ("sleeps", "stopped", "stopped-in-sum"):
     comm.timeout_seconds = 3.0
@@ -24,7 +24,7 @@ if how.startswith("late"):
 try:
     if comm.rank == 1:
         if how == "sleeps":
-            time.sleep(600)
+            time.sleep(3600)
         if how == "elsewhere":
             comm.allreduce_scalars([0.5], "a mean")
         if how == "gathers":

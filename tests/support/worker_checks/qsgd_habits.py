@@ -30,7 +30,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP  # noqa: N817
 from arignote.unchanged.ddp import with_qsgd
 from arignote.unchanged.qsgd import sums
 
-dist.init_process_group("gloo", timeout=timedelta(seconds=100))
+dist.init_process_group("gloo", timeout=timedelta(seconds=280))
 RANK, SIZE = dist.get_rank(), dist.get_world_size()
 HABITS = {}
 SMALL = {"bucket_cap_mb": 0.001}

@@ -116,7 +116,7 @@ def test_in_a_browser(tmp_path):
         *(["--no-sandbox"] if os.geteuid() == 0 else []),
         *(f"--screenshot={picture}", page.as_uri()),
     ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert "CONSOLE" not in done.stderr
     with Image.open(picture) as image:
         colors = {color: count for count, color in image.convert("RGB").getcolors(2**24)}

@@ -8,6 +8,7 @@ from itertools import pairwise
 
 import pytest
 import torch
+from limits import WAIT_SECONDS
 from thread_communicator import run_threads, thread_comms
 from torch import nn
 
@@ -396,7 +397,7 @@ def test_sends_move_on_while_worker_0_is_elsewhere():
     comm.send = lambda buffer, to, tag: Send()
     broadcast = follow(holder(), comm, set())
     broadcast.after_step(1, 0)
-    assert was_polled.wait(20)
+    assert was_polled.wait(WAIT_SECONDS)
 
 
 def test_the_module_is_not_kept_alive():

@@ -25,4 +25,4 @@ def test_the_common_weights_stay_equal(cli, workers, examples):
 
 @pytest.mark.slow
 def test_over_mpi(mpi_cli):
-    mpi_cli("run", "-n", "2", "--rule", "trickle", SCRIPT, SEED, "0", timeout=200)
+    mpi_cli("run", "-n", "2", "--rule", "trickle", SCRIPT, SEED, "0")

@@ -154,9 +154,9 @@ def test_one_helper_runs_and_ends_with_its_starter(cache, wait_until, is_killed)
     with subprocess.Popen(command, **pipes) as starter:
         try:
             assert starter.stdout.readline()
-            wait_until(lambda: len(helpers(cache)) == 1, 30, "there is not one helper")
+            wait_until(lambda: len(helpers(cache)) == 1, "there is not one helper")
             starter.kill() if is_killed else starter.stdin.close()
-            wait_until(lambda: not helpers(cache), 30, "the helper stays")
+            wait_until(lambda: not helpers(cache), "the helper stays")
             assert not TRICKLE.are_cached()
         finally:
             os.close(loader_reads)

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from limits import WAIT_SECONDS
 from thread_communicator import run_threads, thread_comms
 from torch_launch import run_workers
 
@@ -60,9 +61,11 @@ def test_a_worker_that_hangs_says_so_and_one_that_has_failed_ends_the_run(monkey
     monkeypatch.setattr(warmup, "_backend", lambda *_: "gloo")
 
     def hang(*_):
-        while not said.get(timeout=60).startswith("worker 1 waits for the first collective"):
+        while not said.get(timeout=WAIT_SECONDS).startswith(
+            "worker 1 waits for the first collective"
+        ):
             pass
-        assert ended.wait(60)
+        assert ended.wait(WAIT_SECONDS)
         raise SystemExit
 
     def work(comm):
@@ -71,4 +74,4 @@ def test_a_worker_that_hangs_says_so_and_one_that_has_failed_ends_the_run(monkey
             warmup.try_group(group, torch.device("cpu"), comm, "the wrap")
         ended.set()
 
-    run_threads(thread_comms(2, timeout_seconds=100), work)
+    run_threads(thread_comms(2), work)

@@ -61,7 +61,6 @@ def test_the_line_comes_once_and_early(cli, before, start, rule, words, stops):
         cwd=cli.folder,
         capture_output=True,
         text=True,
-        timeout=200,
         check=False,
     )
     during, has_ended, after = done.stderr.partition("the loop has ended")

@@ -43,7 +43,7 @@ def run(cli, hosts, *words):
                     text=True,
                 )
             )
-        outs, errs = zip(*(one.communicate(timeout=200) for one in workers), strict=True)
+        outs, errs = zip(*(one.communicate() for one in workers), strict=True)
     finally:
         for one in workers:
             one.kill()

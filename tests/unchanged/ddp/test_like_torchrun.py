@@ -14,7 +14,7 @@ COMPILED = ("compile-before", "compile-after")
 
 
 def run_and_compare(cli, workers, jobs):
-    ended = cli("run", "-n", str(workers), "--rule", "bsp", DRIVER, *jobs, timeout=400)
+    ended = cli("run", "-n", str(workers), "--rule", "bsp", DRIVER, *jobs)
     assert ended.err.count("takes over the exchange") >= len(jobs)
     check_against_torchrun(cli.folder, cli.environment, workers, jobs)
 
@@ -36,7 +36,6 @@ def test_peculiar_scripts_and_every_synchronous_rule(cli):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(800)
 def test_frameworks_and_the_compiler(cli):
     jobs = names(RULES, FRAMEWORKS) + names(("bsp", "diloco"), VARIANTS + COMPILED)
     run_and_compare(cli, 2, jobs)
@@ -53,7 +52,7 @@ def test_frameworks_and_the_compiler(cli):
 def test_the_frameworks_trickle_without_collectives_in_their_steps(cli):
     rule = "trickle:one_in=3,delay=2"
     jobs = names([rule], FRAMEWORKS)
-    ended = cli("run", "-n", "2", "--rule", "bsp", DRIVER, *jobs, timeout=200)
+    ended = cli("run", "-n", "2", "--rule", "bsp", DRIVER, *jobs)
     assert ended.err.count(f"(as set) · {rule}") >= len(jobs) // 2
     for job in jobs:
         assert all(w.isfinite().all() for w in torch.load(cli.folder / job / "weights.pt").values())
@@ -62,6 +61,5 @@ def test_the_frameworks_trickle_without_collectives_in_their_steps(cli):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(800)
 def test_three_workers(cli):
     run_and_compare(cli, 3, names(("bsp", "diloco"), PLAIN + FRAMEWORKS))

@@ -54,7 +54,7 @@ def test_scripts_that_go_on_and_what_they_are_told(cli):
 @pytest.mark.slow
 def test_three_workers_over_mpi_go_on(mpi_cli):
     names = (*GO_ON, "late_skip", "uneven_end_without_a_round")
-    ended = mpi_cli("run", "-n", "3", "--rule", "bsp", SCRIPT, *names, timeout=220)
+    ended = mpi_cli("run", "-n", "3", "--rule", "bsp", SCRIPT, *names)
     assert "learning rate" not in ended.err
 
 

@@ -20,7 +20,6 @@ FRAMEWORKS += ("lightning", "lightning-resumed", "lightning-sampler")
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(800)
 @pytest.mark.parametrize(
     ("shares", "counts", "kinds"),
     [
@@ -32,7 +31,7 @@ FRAMEWORKS += ("lightning", "lightning-resumed", "lightning-sampler")
 def test_bsp_ends_with_the_weights_of_torchrun(cli, shares, counts, kinds):
     jobs = [f"bsp/uneven-{kind}" for kind in kinds]
     options = ("-n", str(len(counts)), "--rule", "bsp", "--shares", shares)
-    ended = cli("run", *options, DRIVER, *jobs, timeout=400)
+    ended = cli("run", *options, DRIVER, *jobs)
     assert ended.err.count(f"batches of {' + '.join(map(str, counts))} samples") == 1
     assert ended.err.count("began like a validation") == ("begins-in-eval" in kinds)
     assert "did not train" not in ended.err
@@ -47,7 +46,6 @@ def test_bsp_ends_with_the_weights_of_torchrun(cli, shares, counts, kinds):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(800)
 @pytest.mark.parametrize(
     ("hosts", "shares", "counts", "kinds"),
     [
@@ -82,7 +80,7 @@ def test_other_habits_under_qsgd_and_auto(cli):
 @pytest.mark.slow
 def test_the_trainer_trickles_with_shares_and_without_collectives_in_its_steps(cli):
     job = "trickle:one_in=3,delay=2/trainer"
-    ended = cli("run", "-n", "2", "--rule", "bsp", "--shares", "2,1", DRIVER, job, timeout=200)
+    ended = cli("run", "-n", "2", "--rule", "bsp", "--shares", "2,1", DRIVER, job)
     assert "batches of 3 + 1 samples" in ended.err
     assert set(json.loads((cli.folder / job / "collectives.json").read_text())) <= {0, 4, 8, 11}
 

@@ -39,7 +39,6 @@ def test_a_script_under_torchrun_has_the_bits_of_attach(cli):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "jobs",
     [

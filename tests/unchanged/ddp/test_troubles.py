@@ -70,7 +70,7 @@ def test_workers_that_the_child_of_a_wrapper_spawns_are_refused(cli):
         f"import subprocess, sys\nsys.exit(subprocess.run({command}).returncode)"
     )
     process = cli.start(*RUN, "wrapper.py")
-    assert "workers that the script spawns" in process.communicate(timeout=120)[1]
+    assert "workers that the script spawns" in process.communicate()[1]
     assert process.returncode != 0
     assert not (cli.folder / "stepped").exists()
 

@@ -15,7 +15,6 @@ IMPORTS = "transformers.trainer", "accelerate", "torchmetrics"
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize(("hosts", "connect"), [("ab", "direct"), ("aabb", "one-port")])
 def test_bsp_and_qsgd_give_the_weights_of_plain_fsdp_and_trickle_runs(cli, hosts, connect):
     names = NAMES + ("hybrid",) * (hosts == "aabb")

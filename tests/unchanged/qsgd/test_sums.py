@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import torch.distributed as dist
+from limits import WAIT_SECONDS
 from torch.overrides import TorchFunctionMode
 
 from arignote.base import accelerator
@@ -48,7 +49,7 @@ class Member:
         def wait():
             self.waits += 1
             for rank, part in enumerate(output.split(received)):
-                data = self._box(rank, self.rank(), number).get(timeout=60)
+                data = self._box(rank, self.rank(), number).get(timeout=WAIT_SECONDS)
                 memoryview(part.numpy()).cast("B")[:] = data
             kept.clear()
 
@@ -251,7 +252,7 @@ def test_under_gloo_a_short_message_leaves_before_its_receiver_has_come(over_rea
         channel = over_gloo.connect(group, [1 - group.rank()], CPU)
         arriving = torch.zeros(1, 5)
         if group.rank():
-            assert has_left.wait(10)
+            assert has_left.wait(WAIT_SECONDS)
             channel.exchange(torch.ones(1, 5), arriving).wait()
         else:
             group.send([torch.ones(5)], 1, channel._tag).wait()

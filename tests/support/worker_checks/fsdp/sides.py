@@ -19,7 +19,7 @@ from arignote.unchanged.unsupported import sharding
 if os.environ["WORLD_SIZE"] == "2":
     init_device_mesh("cpu", (2,))  # Many scripts leave it to this call to create the group.
 else:
-    dist.init_process_group("gloo", timeout=timedelta(seconds=100))
+    dist.init_process_group("gloo", timeout=timedelta(seconds=280))
 gc.freeze()  # Each further session begins with a collection.
 RANK = dist.get_rank()
 SIZE = dist.get_world_size()

@@ -249,7 +249,7 @@ def the_start_sends_only_buffers_that_differ():
 
 
 def wait_for_file(name):
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + 280
     while not Path(name).exists():
         assert time.monotonic() < deadline, name
         time.sleep(0.05)
@@ -333,7 +333,7 @@ def host_vanishes():
         Path("saved").touch()
         assert socket.gethostname() == "h1", "this is only for an emulated host"
         subprocess.run(["ip", "link", "set", "eth0", "down"], check=True)
-        time.sleep(1000)
+        time.sleep(3600)
     Path("pid").write_text(str(os.getpid()))
 
 

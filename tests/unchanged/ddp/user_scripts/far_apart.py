@@ -50,7 +50,7 @@ def train(**place):
     say(f"digest {hashlib.sha256(repr(weights).encode()).hexdigest()} of {dist.get_rank()}")
     if "saves-long" in HABITS and rank:
         Path("saving").touch()
-        time.sleep(300)
+        time.sleep(3600)
 
 
 def spawned(local_rank):

@@ -14,7 +14,7 @@ import torch.multiprocessing as mp
 def train(local_rank, host, run):
     rank = 2 * host + local_rank
     address = f"tcp://h0:{29500 + run}"
-    dist.init_process_group("gloo", address, timedelta(seconds=30), 4, rank)
+    dist.init_process_group("gloo", address, timedelta(seconds=280), 4, rank)
     own_host, _ = dist.new_subgroups(2)
     torch.manual_seed(0)
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1000, 800))

@@ -63,7 +63,7 @@ def train_or_linger(index):
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     try:
         busy.touch()
-        time.sleep(60)
+        time.sleep(3600)
     finally:
         Path("interrupted").touch()
 
@@ -73,7 +73,7 @@ if __name__ == "__main__":
         torch.multiprocessing.spawn(train, nprocs=2)
     elif trouble.endswith("-late"):
         # One worker's children are enough, and the MPI launcher ends the other worker.
-        time.sleep(60 * int(os.environ["RANK"]))
+        time.sleep(3600 * int(os.environ["RANK"]))
         method = trouble.removesuffix("-late")
         torch.multiprocessing.start_processes(train_or_linger, nprocs=2, start_method=method)
     else:
