@@ -131,7 +131,8 @@ def test_the_shards_have_every_case_once(every_case):
     assert sorted(case for cases in (*found, *parts) for case in cases) == sorted(every_case)
     # The shards above skip these.
     programs = {case for case in every_case if case.startswith("tests/netlab/test_programs.py")}
-    assert set().union(*collected_by(shards, "test-programs")) == programs
+    names = [one.words[1].partition("=")[2] for one in shards if one.words[0] == "test-programs"]
+    assert collected("test-programs", f"PROGRAMS={' '.join(names)}") == programs
 
 
 def test_the_shards_on_the_stand_in_have_every_file_on_hosts():

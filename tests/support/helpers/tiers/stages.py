@@ -13,6 +13,7 @@ SELECTIONS = {
     "test-slow": "slow and not quiet",
 }
 """The marks by which the Makefile divides the cases of `.venv`."""
+_CUDA_HOSTS = "tests/cuda/hosts"
 _WHEEL_PYTHONS = ("3.10", "3.11", "3.12", "3.13")
 _MAIN_PROGRAMS = "PROGRAMS=trl hydra", "KEYWORDS=different_samples and not torchrun"
 """One run of the Trainer, and one of Lightning."""
@@ -60,9 +61,9 @@ def shards(parts):
     found += [Stage(f"test-slow-{n}", ("test-slow", f"ROTATION={n}")) for n in range(1, parts + 1)]
     found += [_target("test-quiet"), _target("test-slurm"), _target("test-lowest")]
     # Each file on emulated hosts takes minutes.
-    on_hosts = sorted(path.relative_to(ROOT) for path in ROOT.glob("tests/cuda/hosts/test_*.py"))
+    on_hosts = sorted(path.relative_to(ROOT) for path in (ROOT / _CUDA_HOSTS).glob("test_*.py"))
     choices = [f"TESTS={' '.join(map(str, on_hosts[n::2]))}" for n in range(2)]
-    for number, choice in enumerate([*choices, "WITHOUT=tests/cuda/hosts"], start=1):
+    for number, choice in enumerate([*choices, f"WITHOUT={_CUDA_HOSTS}"], start=1):
         found.append(Stage(f"test-cuda-slow-{number}", ("test-cuda", "CASES=slow", choice)))
     for wanted in sorted(ROOT.glob("tests/support/programs/requirements/*.txt")):
         words = "test-programs", f"PROGRAMS={wanted.stem}"
