@@ -31,6 +31,7 @@ PRIVATE = re.compile(r"_[A-Za-z]\w*")
 NOT_OF_TORCH = {
     *("_exit", "_getframe", "_run_exitfuncs", "_inheriting", "_replace", "_fields"),  # Python
     *("_Enhance", "_FabricOptimizer", "_parameter_names"),  # Pillow, Lightning and Horovod
+    *("_asdict", "_current_frames"),  # Python too
     "_instances",  # tqdm
     "_n_gpu",  # a key in the checkpoints of Transformers
     *("_ARIGNOTE_COMPLETE", "_arignote_replicas", "_terms"),  # ours, but only in strings

@@ -32,7 +32,7 @@ from arignote.ssh.worker import paths, subprocesses
 files = ["a/1.pt", "a/2.pt", "b c/3.pt", "d.pt"]
 for command in json.loads(sys.argv[1]) if rank else ():
     asked = []
-    paths.paths().agent.disk.fetch = lambda path, waits: asked.append(path and f"{path}/")
+    paths.paths().agent.disk.fetch = lambda path, waits, need: asked.append(path and f"{path}/")
     start = subprocesses._starting(lambda *_, **__: None, subprocesses._of_popen)
     start(None, command, shell=isinstance(command, str))
     print("=", *(file for file in files if f"{file}/".startswith(tuple(asked))))
