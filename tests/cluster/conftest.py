@@ -19,7 +19,6 @@ TESTS = Path(__file__).parents[1]
 LAB = "SLURMLAB"
 """Set by scripts/slurmlab: how many nodes there are."""
 MPICH = Path(sys.prefix) / "mpich" / "bin" / "mpiexec"
-"""How long one run may take, even on a busy machine."""
 
 NET = """\
 import os, time

@@ -330,6 +330,17 @@ def test_the_same_class_to_idx_settles_it(caplog):
     assert validated(*sets) == [0, 1] and not caplog.text
 
 
+def test_a_class_to_idx_counts_if_only_one_set_has_it(caplog):
+    train = labeled([0], "abc", class_to_idx={"a": 2, "b": 0, "c": 1})
+    assert validated(train, labeled([0, 1], "bc")) == [0, 1] and not caplog.text
+
+
+@pytest.mark.parametrize("labels", [[[0, 1, 0], [0, 1, 1]], [0.0, 1.0]])
+def test_flags_and_floats_are_no_class_numbers(labels, caplog):
+    sets = (labeled(map(torch.tensor, labels), names) for names in ("abc", "bc"))
+    assert validated(*sets) == labels and "no class numbers" in caplog.text
+
+
 def test_the_evidence_about_a_subset_comes_from_the_whole_set():
     train = Subset(labeled([0], "abcd"), [0])
     assert validated(train, Subset(labeled([0, 1, 2], "acd"), [2, 1])) == [3, 2]

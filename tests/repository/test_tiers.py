@@ -80,7 +80,8 @@ def test_the_makefile_has_the_stages_and_their_marks():
 
 
 def test_each_file_that_reads_a_stored_release_tests_a_promise():
-    reads = re.compile(r"^(import|from) (releases|stored|stored_mirror)\b|formats/releases", re.M)
+    imports = r"^(import|from) (releases|stored|stored_mirror)\b"
+    reads = re.compile(f'{imports}|formats/releases|"git", "archive"', re.M)
     files = [file for file in ROOT.glob("tests/**/test_*.py") if reads.search(file.read_text())]
     names = {file.relative_to(ROOT).as_posix() for file in files if not file.samefile(__file__)}
     assert names and [name for name in names if not rotation.is_promise(f"{name}::")] == []

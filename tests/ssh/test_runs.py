@@ -238,8 +238,16 @@ def test_a_mistake_of_all_workers_is_shown_once(site):
     assert err.count("Traceback") == 1 and "of every host have ended" in err
 
 
-@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 0), (signal.SIGKILL, -9)])
-def test_a_signal_reaches_all_workers_and_no_process_stays(site, number, code):
+@pytest.mark.parametrize(
+    ("number", "code", "seconds"),
+    [
+        (signal.SIGINT, 0, WAIT_SECONDS),
+        (signal.SIGKILL, -9, WAIT_SECONDS),
+        # The manual promises this time.
+        pytest.param(signal.SIGKILL, -9, 25, marks=[pytest.mark.slow, pytest.mark.quiet]),
+    ],
+)
+def test_a_signal_reaches_all_workers_and_no_process_stays(site, number, code, seconds):
     script = """
 if not os.fork():
     os.setsid(), os.fork() and os._exit(0), time.sleep(3600)
@@ -253,7 +261,7 @@ except KeyboardInterrupt:
         run.send_signal(number)
         _, err = run.communicate()
     assert code or "the run was stopped by SIGINT" in err
-    deadline = time.monotonic() + WAIT_SECONDS
+    deadline = time.monotonic() + seconds
     while left := site.processes():
         assert time.monotonic() < deadline, left
         time.sleep(0.1)

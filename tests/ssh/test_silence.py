@@ -13,6 +13,7 @@ from unittest.mock import Mock
 
 import psutil
 import pytest
+from limits import WAIT_SECONDS
 
 from arignote.comm.relay.server import ABOUT_PORT, HEARS_AGAIN, HEARS_NOTHING
 from arignote.ssh import channel, login, tags
@@ -216,7 +217,7 @@ meet("silent"), rank or print("ready"), time.sleep(3600)
     with site.start(script, "--set=launch.grace_seconds=1000") as run:
         assert run.stdout.readline() == "ready\n"
         run.send_signal(signal.SIGINT)
-        err = run.communicate()[1]
+        err = run.communicate(timeout=WAIT_SECONDS)[1]
     assert run.returncode == 130 and "me@b is silent, so its workers may still run" in err, err
     assert "has not come back" in err
 
@@ -230,7 +231,7 @@ meet("silent"), rank and time.sleep(3600), time.sleep(4), sys.exit(7)
     with site.start(script) as run:
         assert any("exit code 7; we wait for me@b's files" in line for line in run.stderr)
         run.send_signal(signal.SIGINT)
-        run.communicate()
+        run.communicate(timeout=WAIT_SECONDS)
     assert run.returncode == 130
 
 

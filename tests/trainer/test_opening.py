@@ -216,3 +216,11 @@ def test_a_collective_that_data_does_not_call_leaves_the_turns(cli):
 def test_a_loader_may_ask_for_its_rank_and_call_a_barrier(cli):
     (cli.folder / "net.py").write_text(WAITS_ITSELF % "barrier")
     cli("train", "net.py:Net", "-n", "2", "--loaders", "1")
+
+
+@pytest.mark.slow
+@pytest.mark.cold
+def test_a_loader_may_call_a_collective_of_mpi4py(mpi_cli):
+    (mpi_cli.folder / "net.py").write_text(IN_A_HELPER)
+    (mpi_cli.folder / "helper.py").write_text(f"def meet(*_):\n    {MEETINGS['request']}\n")
+    assert "finished" in mpi_cli("train", "net.py:Net", "-n", "2", "--loaders", "1").out

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import zlib
 from collections.abc import Mapping
 
 CONTROL_VARIABLE = "ARIGNOTE_CONTROL"
@@ -43,6 +44,22 @@ JOINED_VARIABLE = "ARIGNOTE_JOINED"
 """By it a worker's children know that they must not join the run; see `session/children.py`."""
 _RANKS = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "SLURM_PROCID")
 """The variables in which launchers tell a process its rank."""
+_OF_PMI = ("PMIX_NAMESPACE", "PMI_FD", "PMI_PORT")
+OF_JOB = (CONTROL_VARIABLE, *_OF_PMI, "SLURM_STEP_ID", "ARIGNOTE_STARTED")
+"""Variables that change if a worker starts a whole run of its own with a launcher of MPI."""
+
+
+def checksum(*variables: str) -> int:
+    """Return a checksum of the values of some variables."""
+    return zlib.crc32(repr([os.environ.get(name) for name in variables]).encode())
+
+
+def leave_mpi_job(joined: str) -> None:
+    """Let a worker's child be alone if it initializes MPI. `joined` is the worker's variable."""
+    for name in [name for name in os.environ if name.startswith((*_OF_PMI, "PMIX_SERVER_"))]:
+        del os.environ[name]
+    pid, _, *rest = joined.split()
+    os.environ[JOINED_VARIABLE] = " ".join([pid, str(checksum(*OF_JOB)), *rest])
 
 
 def of_control_folder(

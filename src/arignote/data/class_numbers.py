@@ -37,7 +37,7 @@ def renumbering(
     ours, theirs = _stated(train), _stated(validation)
     is_stated = bool(ours and theirs)
     if not is_stated:
-        ours, theirs = _listed(train), _listed(validation)
+        ours, theirs = ours or _listed(train), theirs or _listed(validation)
     if not ours or theirs.items() <= ours.items():
         return {}
     if getattr(validation, "target_transform", None) is not None:
@@ -45,7 +45,7 @@ def renumbering(
             "its target_transform must give them the training set's numbers; if it does, give "
             "both sets the same class_to_idx"
         )
-    if not (is_stated or [name for name in ours if name in theirs] == list(theirs)):
+    if not (is_stated or _are_in_order(theirs, ours)):
         return _keep(_REMEDY)
 
     count = max(count, max(ours.values()) + 1)
@@ -64,7 +64,9 @@ def renumbering(
     labels = {label for label in labels if 0 <= label < count}
     # With `labels.unique()` as the classes, each name is its own label.
     are_names = not is_stated and {*map(str, labels)} == theirs.keys()
-    if not labels or are_names or not labels <= {*theirs.values()}:
+    if not labels:
+        return _keep("they are no class numbers, so check that they mean the same in both sets")
+    if are_names or not labels <= {*theirs.values()}:
         return _keep("they do not follow its own classes, so give both the same class_to_idx")
     name = next(name for name, own in theirs.items() if own in changes)
     logger.warning(
@@ -74,6 +76,12 @@ def renumbering(
         extra=ONCE,
     )
     return changes
+
+
+def _are_in_order(some: dict[str, int], numbers: dict[str, int]) -> bool:
+    """Return whether `numbers` has all names of `some`, in the same order."""
+    names = sorted(some, key=some.__getitem__)
+    return sorted(numbers.keys() & some, key=numbers.__getitem__) == names
 
 
 def _stated(dataset: Any) -> dict[str, int]:

@@ -122,7 +122,8 @@ class TorchData(Dataset):
         names = () if isinstance(classes, (str, int)) else tuple(classes)
         ours, theirs = map(_whole, self._splits.values())
         self.classes = tuple(map(str, names or classes_of(ours)))
-        self._numbers = renumbering(ours, theirs, len(self.classes), lambda: _labels_in(theirs))
+        count = len(self.classes)
+        self._numbers = renumbering(ours, theirs, count, lambda: _labels_in(theirs, count))
         first = self.train_batch(np.zeros(1, np.int64), seed=0, epoch=0)
         if not (self.classes or first.targets.is_floating_point() or isinstance(first, DictBatch)):
             raise UserError(
@@ -223,8 +224,8 @@ def _whole(dataset: Any) -> Any:
     return _whole(dataset.dataset) if type(dataset) is Subset else dataset
 
 
-def _labels_in(dataset: Any) -> set[int]:
-    """Return the targets of a data set that are whole numbers."""
+def _labels_in(dataset: Any, count: int) -> set[int]:
+    """Return the targets of a data set that are whole numbers, and no flags for `count` classes."""
     reader = getattr(type(dataset).__getitem__, "__module__", "")
     if reader == "torchvision.datasets.folder":
         # This saves decoding every picture.
@@ -236,9 +237,8 @@ def _labels_in(dataset: Any) -> set[int]:
             # A Subset may leave a broken item out. Otherwise it is reported when its turn comes.
             with suppress(Exception):
                 targets = as_batch(_collated([dataset[index]])).targets
-                labels.update(
-                    () if targets.is_floating_point() else np.unique(targets.cpu()).tolist()
-                )
+                found = set() if targets.is_floating_point() else {*targets.unique().tolist()}
+                labels |= set() if targets.shape == (1, count) and found <= {0, 1} else found
     return labels
 
 

@@ -13,19 +13,16 @@ import multiprocessing
 import os
 import signal
 import threading
-import zlib
 from multiprocessing.util import register_after_fork
 from typing import NamedTuple
 
-from arignote.base.env_vars import JOINED_VARIABLE
+from arignote.base.env_vars import JOINED_VARIABLE, OF_JOB, checksum
 from arignote.base.orphans import die_with_parent
 from arignote.comm.process_groups import rendezvous_without_mpi, started_by_mpi
 from arignote.comm.rendezvous import size_in_variables
 
 STARTED = "ARIGNOTE_STARTED"
 """`launch/ranks.py` sets this to the process id of the script that `arignote run` starts."""
-_JOB = ("ARIGNOTE_CONTROL", "PMIX_NAMESPACE", "PMI_FD", "PMI_PORT", "SLURM_STEP_ID", STARTED)
-"""Variables that change if a worker starts a whole run of its own with a launcher of MPI."""
 _TORCHRUN = "TORCHELASTIC_ERROR_FILE"
 """A variable that changes if a worker starts torchrun."""
 _PLACE = ("RANK", "WORLD_SIZE", "LOCAL_RANK")
@@ -45,13 +42,9 @@ of_trainer: Identity | None = None
 """That of a worker of `arignote train`, whose model may ask for it while the others wait."""
 
 
-def _checksum(*variables: str) -> int:
-    return zlib.crc32(repr([os.environ.get(name) for name in variables]).encode())
-
-
 def announce(identity: Identity) -> None:
     """Tell the children of this process its id, its job, its torchrun and its `Identity`."""
-    numbers = os.getpid(), _checksum(*_JOB), _checksum(_TORCHRUN), *identity
+    numbers = os.getpid(), checksum(*OF_JOB), checksum(_TORCHRUN), *identity
     os.environ[JOINED_VARIABLE] = " ".join(map(str, numbers))
 
 
@@ -80,10 +73,10 @@ def _joined_parent() -> Identity | None:
     if JOINED_VARIABLE not in os.environ:
         return None
     pid, job, torchrun, *identity = map(int, os.environ[JOINED_VARIABLE].split())
-    if pid == os.getpid() or job != _checksum(*_JOB):
+    if pid == os.getpid() or job != checksum(*OF_JOB):
         return None
     # The workers of a new torchrun may only meet over gloo. In MPI, they have their parent's rank.
-    if torchrun != _checksum(_TORCHRUN) and size_in_variables() > 1 and not started_by_mpi():
+    if torchrun != checksum(_TORCHRUN) and size_in_variables() > 1 and not started_by_mpi():
         return None
     return Identity(*identity)
 

@@ -34,4 +34,4 @@ def explaining_one_sample(sampler: Sampler, consumed: int) -> Iterator[None]:
 
 def _remedy(sampler: Sampler) -> str:
     size = sampler.batch_size_without_single_samples()
-    return f"start again with --batch-size {size}" if size else "use fewer workers, or more samples"
+    return f"use --batch-size {size}" if size else "use fewer workers, or more samples"

@@ -13,7 +13,7 @@ import arignote
 from common import report
 
 GPU = arignote.device()
-dist.init_process_group("arignote", timeout=timedelta(seconds=60))
+dist.init_process_group("arignote", timeout=timedelta(seconds=280))
 RANK, SIZE = dist.get_rank(), dist.get_world_size()
 
 

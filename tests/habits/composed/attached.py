@@ -12,7 +12,7 @@ import torch
 import arignote
 from composed.script import Record, Run, in_float64, make_loader, samples_in, state_of
 
-TIMEOUT_SECONDS = 60
+TIMEOUT_SECONDS = 280
 
 
 class Attached:

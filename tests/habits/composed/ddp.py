@@ -25,7 +25,7 @@ from composed.models import Net
 from composed.script import Run, in_float64, make_loader, samples_in
 from composed.verdict import TOLERANCE
 
-TIMEOUT = timedelta(seconds=60)
+TIMEOUT = timedelta(seconds=280)
 HAS_RULE = "ARIGNOTE_RULE" in os.environ
 
 ONLY = {

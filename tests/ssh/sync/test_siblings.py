@@ -135,6 +135,16 @@ rank and os.system(f"echo new > '{out}.h5'; {sys.executable} -SIc 'import os, sy
     assert b"PRIVATE" not in site.traces_on()
 
 
+@pytest.mark.parametrize("name", ["run.log", "run.csv"])
+def test_a_listed_file_is_kept_if_a_shell_appends_to_it(site, disk, name):
+    make(disk, {"run/a": "", name: "mine\n"})
+    script = f"""
+rank and __import__("glob").glob(out + "*") and os.system(f"echo new >> {{out}}{name[3:]}")
+"""
+    err = run(site, disk, script)
+    assert "mine\n" in site.files().values() and f"has overwritten {disk}/{name}" in err
+
+
 def test_a_named_sibling_and_the_working_folder_keep_their_own_cycles(site, disk):
     make(disk, {"run/a": "", "run_best": "1"})
     site.project = site.project.rename(disk / "run_code")

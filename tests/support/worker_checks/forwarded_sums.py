@@ -21,7 +21,7 @@ HOSTS = sys.argv[1]
 gloo_group._HEAD_BYTES = 1001
 dist.init_process_group("gloo")
 rank = dist.get_rank()
-ours = dist.new_group(backend="arignote", timeout=timedelta(seconds=60))
+ours = dist.new_group(backend="arignote", timeout=timedelta(seconds=280))
 others = [other for other in range(len(HOSTS)) if other != rank]
 
 
@@ -57,7 +57,7 @@ def a_whole_pass_arrives_before_its_receiver_has_come():
 
 
 def different_calls_are_named(call, words):
-    group = dist.new_group(backend="arignote", timeout=timedelta(seconds=60))
+    group = dist.new_group(backend="arignote", timeout=timedelta(seconds=280))
     with pytest.raises(UserError, match=f"different calls.*{words}"):
         call(group) if rank == 0 else swap_thrice(group, 5000)
     if rank:

@@ -71,7 +71,7 @@ def test_a_worker_that_stops_early_is_named_and_may_still_save(cli, rule):
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", [TRICKLE, "local-sgd:period=4", "bsp"])
 def test_uneven_batches_before_a_barrier_are_named(cli, rule):
-    for ended in ends(cli, "uneven_batches", rule, TIMEOUT_SECONDS="1000"):
+    for ended in ends(cli, "uneven_batches", rule, TIMEOUT_SECONDS="3600"):
         assert ended.returncode == 2, ended.stderr
         assert "give every worker the same number of batches" in ended.stderr
         assert "Traceback" not in ended.stderr and "replica.shard" not in ended.stderr

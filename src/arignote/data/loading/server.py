@@ -24,7 +24,7 @@ import numpy as np
 
 from arignote.base import log
 from arignote.base.channel import Message, receive, send
-from arignote.base.env_vars import JOINED_VARIABLE
+from arignote.base.env_vars import leave_mpi_job
 from arignote.base.errors import ArignoteError, DataError
 from arignote.base.log import logger
 from arignote.base.orphans import die_with_parent
@@ -80,7 +80,7 @@ def _open(given: Message) -> Dataset:
     settings = Settings(**given["settings"])
     if given["joined"]:
         # This process was started before its worker joined, and the user's code may ask for a rank.
-        os.environ[JOINED_VARIABLE] = given["joined"]
+        leave_mpi_job(given["joined"])
     opened: Callable[[], Dataset]
     if given["own_data"]:
         model: Any = find_model(settings.run.model).load()()

@@ -98,11 +98,14 @@ class Siblings:
 
     def take(self, change: Change) -> Change:
         """Return a mirror's change as the broker must see it. Compiled code claims nothing."""
-        if change.entry and change.path in self.show(change.path):
+        if change.entry and self._is_hidden(change.path):
+            is_new = change.path in self.show(change.path)
             old = self._home.version_at(change.path)
-            if old.is_file:
-                # On one disk, the write would have replaced that file.
+            # After a listing, the mirror knows the name, but a shell still appends to nothing.
+            if old.is_file and change.path not in self._sent.get(change.disk, ()):
                 self.unseen.add(old.content_id)
+            if old.is_file and is_new:
+                # On one disk, the write would have replaced that file.
                 return change._replace(base=old.content_id, has_read_base=True)
         return change
 

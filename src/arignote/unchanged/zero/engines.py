@@ -15,8 +15,7 @@ from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
-from arignote.base import failure
-from arignote.base import rule_names as control
+from arignote.base import failure, rule_names
 from arignote.base.internals import deepspeed
 from arignote.comm.waiting import say
 from arignote.session.record import of_process
@@ -34,7 +33,7 @@ _building: list[bool] = []
 
 
 def _has_qsgd() -> bool:
-    return control.is_qsgd(os.environ.get(control.RULE_VARIABLE))
+    return rule_names.is_qsgd(os.environ.get(rule_names.RULE_VARIABLE))
 
 
 def begin_init(original: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
@@ -88,7 +87,9 @@ def train(original: Callable[..., Any], engine: Any, /, *arguments: Any, **optio
 
 def _obstacle_of(given: dict[str, Any]) -> Obstacle | None:
     if not _has_qsgd():
-        advice = f"use {rule_option(control.AUTO_RULE)}, or run the script without {rule_option()}"
+        advice = (
+            f"use {rule_option(rule_names.AUTO_RULE)}, or run the script without {rule_option()}"
+        )
         return Obstacle("DeepSpeed", advice)
     if not hosts.are_several():
         return None

@@ -11,8 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from arignote.base import accelerator, internals
-from arignote.base import rule_names as control
+from arignote.base import accelerator, internals, rule_names
 from arignote.base.internals import deepspeed
 from arignote.session.process import process
 from arignote.unchanged.auto import trial
@@ -141,7 +140,7 @@ class Mean:
         self._drift = Drift(route.group, device)
         name = f"DeepSpeed({type(self._engine.module).__name__})"
         self._report = Report(name, self._choice, route.hosts, prints=workers.rank == 0)
-        if control.is_auto(control.running_rule()):
+        if rule_names.is_auto(rule_names.running_rule()):
             trial.stay(self._report, "")
 
     def _count_step(self) -> None:

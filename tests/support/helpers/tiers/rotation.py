@@ -16,6 +16,7 @@ PROMISES = (
     "tests/runs/test_stored.py",
     "tests/runs/test_stored_ddp_script.py",
     "tests/runs/test_stored_loops.py",
+    "tests/ssh/sync/test_siblings.py",
     "tests/ssh/test_released_mirror.py",
 )
 """The folders and files that test the two promises."""
