@@ -17,7 +17,7 @@ from arignote.ssh.disk import hub_cache, privacy
 from arignote.ssh.files import missing, shards
 from arignote.ssh.files.argument_paths import is_folder, real_path
 from arignote.ssh.files.outside_roots import Measured, measure, one_root
-from arignote.ssh.files.path_names import PathNames
+from arignote.ssh.files.path_names import PathNames, is_in_mirror
 from arignote.ssh.files.unshared import HERE, MissingPath, Unshared, Use
 from arignote.ssh.host.command import is_shell_script
 from arignote.ssh.hosts import Hosts
@@ -132,6 +132,15 @@ class Differences:
         if len(named) > _MOST_LINES or any(map(path.is_relative_to, covered)):
             return
         shown, folder = with_tilde(path), path.parent if self._may_copy(path.parent) else path
+        is_beside_named = missed.use.how == LISTS and is_in_mirror(missed.use.path)
+        if is_beside_named and not (is_written or self.may_advise(path.parent)):
+            # A pattern for a named path lists its folder, whose other files may be private.
+            named.append(path.parent)
+            self._say(
+                f"{host} has listed {with_tilde(path.parent)}, but only sees the named paths in "
+                "it: if the program needs others, name them with --copy"
+            )
+            return
         whole = folder if is_written else self._whole_of(missed)
         named.append(whole)
         if len(named) > _MOST_LINES:

@@ -139,10 +139,18 @@ rank and os.system(f"echo new > '{out}.h5'; {sys.executable} -SIc 'import os, sy
 def test_a_listed_file_is_kept_if_a_shell_appends_to_it(site, disk, name):
     make(disk, {"run/a": "", name: "mine\n"})
     script = f"""
-rank and __import__("glob").glob(out + "*") and os.system(f"echo new >> {{out}}{name[3:]}")
+rank and __import__("glob").glob(out + "*") and os.system(f"echo new >> '{{out}}{name[3:]}'")
 """
     err = run(site, disk, script)
     assert "mine\n" in site.files().values() and f"has overwritten {disk}/{name}" in err
+    assert "lacks" not in err
+
+
+def test_a_pattern_in_a_personal_folder_names_none_of_its_files(site, disk):
+    folder = disk / "Documents"
+    make(folder, {"run/a": "", "run PRIVATE.xlsx": "", "PRIVATE.pdf": ""})
+    err = run(site, folder, "rank and __import__('glob').glob(out + '*')")
+    assert "PRIVATE" not in err and f"has listed {folder}, but only sees" in err
 
 
 def test_a_named_sibling_and_the_working_folder_keep_their_own_cycles(site, disk):

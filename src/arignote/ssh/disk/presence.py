@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from arignote.ssh.disk.listing import CACHES, is_log
 from arignote.ssh.disk.privacy import is_secret
+from arignote.ssh.worker.placeholders import is_placeholder
 
 _MOST_NAMES = 20_000
 _PART_BYTES = 16_384
@@ -65,5 +66,7 @@ def _names_in(folder: Path, since_ns: int) -> dict[str, bool] | None:
         name = entry.name
         if counts(name):
             with suppress(OSError):
-                names[name] = entry.stat().st_ctime_ns >= since_ns
+                # A placeholder is a link that leads nowhere, but the program finds its file.
+                is_lazy = entry.is_symlink() and is_placeholder(str(Path(entry).readlink()))
+                names[name] = not is_lazy and entry.stat().st_ctime_ns >= since_ns
     return names

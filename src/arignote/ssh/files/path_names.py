@@ -53,5 +53,10 @@ def _is_mirror(folder: Path) -> bool:
     return folder.match("mirrors/*/work/*")
 
 
+def is_in_mirror(path: str) -> bool:
+    """Return whether another host's path lies in one of its copies of the user's folders."""
+    return any(map(_is_mirror, Path(path).parents))
+
+
 def _moved(path: Path, pairs: list[tuple[Path, Path]]) -> list[str]:
     return [str(to / path.relative_to(here)) for to, here in pairs if path.is_relative_to(here)]

@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any
 
 from arignote.config.settings import Launch
-from arignote.launch_common.variables import for_other_hosts, secrets_left
+from arignote.launch_common.variables import for_other_hosts, is_secret, names_secret, secrets_left
 from arignote.ssh.connection import Event
 from arignote.ssh.console import Console
 from arignote.ssh.protocol.events import Mark
@@ -42,6 +42,7 @@ class Misses:
 
     def __init__(self, settings: Launch, console: Console) -> None:
         self._console, self._names = console, list(settings.environment)
+        self._offered = list(settings.environment)
         self.by_host: dict[str, dict[str, None]] = defaultdict(dict)
 
     def hear(self, event: Event) -> None:
@@ -56,8 +57,11 @@ class Misses:
             self._names.append(name)
             self._console.say(
                 f"the program reads {name}, which is set here but not on {event.host}; to send "
-                f"it, add {Remedy(environment=self._names)}"
+                f"it, add {Remedy(environment=[*self._offered, name])}"
             )
+            # Whoever pastes the advice for a later variable must not send a secret with it.
+            if not (is_secret(name, os.environ[name]) or names_secret(name)):
+                self._offered.append(name)
 
 
 @cache
