@@ -95,7 +95,8 @@ def collected(*words):
     arguments = re.findall(r"python -m pytest (.*)", lines.replace("\\\n", ""))[-1]
     command = f"set -f; {sys.executable} -m pytest {arguments} -n0 --cold --collect-only"
     listed = subprocess.check_output(command, shell=True, cwd=ROOT, text=True)
-    return {line for line in listed.splitlines() if line.startswith("tests/")}
+    # `make test-slurm` has the whole folder tests/cluster, and the other commands skip its cases.
+    return {line for line in listed.splitlines() if re.match("tests/(?!cluster/)", line)}
 
 
 def collected_by(chosen, *targets):
