@@ -23,13 +23,14 @@ KNOW_THE_WORD = {
     "compat/horovod/__init__.py",  # a function of Horovod
     "base/topology.py",  # the name in torch's version.py
     "base/internals/tensors.py",  # private names of torch
-    "launch/variables.py",  # the settings of the driver that other hosts get
+    "launch_common/variables.py",  # the settings of the driver that other hosts get
     *("ssh/worker/wrapper.py", "ssh/python/program.py"),  # the driver's variables, without torch
     # These check the driver and its files, without torch.
     *("ssh/python/compatibility.py", "ssh/python/libraries.py"),
     *("ssh/checks.py", "ssh/facts.py", "ssh/protocol/agent.py", "ssh/host/environment.py"),
     *("ssh/python/triton_module.py", "ssh/worker/outside_uses.py"),
     "unchanged/frameworks/ultralytics.py",  # it only has DDP on such devices
+    "base/internals/deepspeed.py",  # what the option --include of its command sets
     "unchanged/precompile.py",  # the name in torch's version.py
     "unchanged/frameworks/accelerate.py",  # the name in torch's version.py
     "compat/torch_backend/__init__.py",  # runs inside `import torch`, so it imports nothing else

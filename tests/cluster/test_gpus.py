@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.slow
 
 SHOW = """\
 import os, platform
-from arignote.launch.slurm_gpus import has_own_gpus
+from arignote.launch_common.slurm_gpus import has_own_gpus
 
 gpus, threads = os.environ.get("CUDA_VISIBLE_DEVICES", "all"), os.environ["OMP_NUM_THREADS"]
 kind = "bound" if has_own_gpus(os.environ) else "free"

@@ -10,12 +10,13 @@ from types import SimpleNamespace
 
 import pytest
 import torch.distributed as dist
+from limits import WAIT_SECONDS
 
+from arignote import worker_entry
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.comm import agreement, gloo, interfaces, rendezvous, waiting
 from arignote.comm.base import Peer
 from arignote.comm.rendezvous import Members, Rendezvous, wait_for_workers
-from arignote.compat import torch_backend
 
 PEERS = (Peer(0, "a", 1), Peer(1, "b", 2))
 
@@ -83,7 +84,7 @@ def test_a_late_worker_is_named_once_and_may_still_come(monkeypatch, said):
     store = dist.HashStore()
     with ThreadPoolExecutor(1) as pool:
         first = pool.submit(wait_for_workers, Rendezvous(0, 2, store=store), 60.0)
-        line = said.get(timeout=60)
+        line = said.get(timeout=WAIT_SECONDS)
         wait_for_workers(Rendezvous(1, 2, store=store), 60.0)
         assert len(first.result().peers) == 2
     assert line.startswith("waiting for worker 1 ")
@@ -114,7 +115,7 @@ def test_a_job_without_a_rule_keeps_torchs_init_process_group(monkeypatch):
     monkeypatch.setattr(dist, "register_rendezvous_handler", lambda *_: None)
     original = dist.init_process_group
     threads = set(threading.enumerate())
-    torch_backend.register()
+    worker_entry.register()
     assert dist.init_process_group is original
     assert set(threading.enumerate()) <= threads
 

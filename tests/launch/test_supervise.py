@@ -13,15 +13,18 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
+from limits import WAIT_SECONDS
 
-from arignote.base import control
+from arignote.base import control, env_vars
 from arignote.config.settings import Launch
 from arignote.launch.command import Launched
+from arignote.launch.family import _is_alive
 from arignote.launch.flavors.base import Death, Direct
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm
-from arignote.launch.signals import stop_signals
-from arignote.launch.supervise import Supervisor, _is_alive, _pass_on_keyboard
+from arignote.launch.keyboard import pass_on_keyboard
+from arignote.launch.supervise import Supervisor
+from arignote.launch_common.signals import stop_signals
 
 
 class RecordingScreen:
@@ -58,7 +61,7 @@ def send(wait_until):
     def later(*steps):
         def work():
             for condition, number in steps:
-                wait_until(condition, 20, "the child's file")
+                wait_until(condition, "the child's file")
                 os.kill(os.getpid(), number)
 
         thread = threading.Thread(target=work, daemon=True)
@@ -67,7 +70,7 @@ def send(wait_until):
 
     yield later
     for thread in threads:
-        thread.join(20)
+        thread.join(WAIT_SECONDS)
         assert not thread.is_alive()
 
 
@@ -79,6 +82,7 @@ def clock_waits_for(monkeypatch):
         clock = SimpleNamespace(time=time.time, sleep=time.sleep)
         clock.monotonic = lambda: time.monotonic() if path.exists() else 0.0
         monkeypatch.setattr("arignote.launch.supervise.time", clock)
+        monkeypatch.setattr("arignote.launch.family.time", clock)
         return path
 
     return stop
@@ -99,8 +103,8 @@ def test_a_child_has_no_stdin_and_knows_the_control_folder(screen):
     run(
         screen,
         "import os, sys\n"
-        f"print(repr(sys.stdin.read()), os.path.isdir(os.environ['{control.CONTROL_VARIABLE}']))\n"
-        f"print(os.environ['{control.CONTROL_VARIABLE}'])",
+        f"print(repr(sys.stdin.read()), os.path.isdir(os.environ['{env_vars.CONTROL_VARIABLE}']))\n"
+        f"print(os.environ['{env_vars.CONTROL_VARIABLE}'])",
     )
     assert screen.out[0] == "'' True"
     assert not Path(screen.out[1]).exists()
@@ -162,7 +166,7 @@ def test_errors_from_other_hosts_are_shown_once(screen):
 
 def test_after_a_report_the_remaining_processes_are_ended(screen, monkeypatch):
     monkeypatch.setattr("arignote.launch.supervise._AFTER_FAILURE_SECONDS", 0.2)
-    outcome = run(screen, REPORT + "time.sleep(60)")
+    outcome = run(screen, REPORT + "time.sleep(3600)")
     assert outcome.exit_code < 0  # by a signal, not at the end of its sleep
     assert outcome.report.message == "no such thing"
 
@@ -175,13 +179,13 @@ if not os.fork():
     os._exit(0)
 child = subprocess.Popen([sys.executable, "-c", "import signal, time, sys\\n"
     "signal.signal(signal.SIGTERM, signal.SIG_IGN)\\n"
-    "open(sys.argv[1] + '.child', 'w').close()\\ntime.sleep(120)", sys.argv[1]])
+    "open(sys.argv[1] + '.child', 'w').close()\\ntime.sleep(3600)", sys.argv[1]])
 with open(sys.argv[1] + ".tmp", "w") as file:
     file.write(f"{os.getpid()} {child.pid}")
 while not os.path.exists(sys.argv[1] + ".child"):
     time.sleep(0.02)
 os.rename(sys.argv[1] + ".tmp", sys.argv[1])
-time.sleep(120)
+time.sleep(3600)
 """
 
 
@@ -194,7 +198,7 @@ def test_a_stop_leaves_nothing_behind(screen, send, tmp_path, number, monkeypatc
     if signal.getsignal(number) == signal.SIG_IGN:  # The tests may run under nohup.
         signal.signal(number, signal.SIG_DFL)
         request.addfinalizer(lambda: signal.signal(number, signal.SIG_IGN))
-    monkeypatch.setattr("arignote.launch.supervise._TERMINATE_SECONDS", 0.2)
+    monkeypatch.setattr("arignote.launch.family._TERMINATE_SECONDS", 0.2)
     # Workers that have not joined get no time to save.
     screen.joined = False
     ready = tmp_path / "pids"
@@ -219,7 +223,7 @@ def wait_for(name):
 if len(sys.argv) == 3:
     (folder / "pid").write_text(str(os.getpid()))
     (folder / "pid").rename(folder / "server")
-    time.sleep(60)
+    time.sleep(3600)
 elif os.fork():
     wait_for("server")
 else:
@@ -241,7 +245,7 @@ def test_a_fork_server_outlives_the_workers_even_if_it_was_seen_before_its_exec(
         for pid in pids:
             (tmp_path / str(pid)).touch()
 
-    monkeypatch.setattr("arignote.launch.supervise.Leftovers.note", note)
+    monkeypatch.setattr("arignote.launch.leftovers.Leftovers.note", note)
     monkeypatch.setattr("arignote.launch.supervise._LOOK_SECONDS", 0.0)
     assert run(screen, LATE_SERVER, tmp_path).exit_code == 0
     server = int((tmp_path / "server").read_text())
@@ -264,7 +268,8 @@ def test_killed_workers_may_take_long_to_end(screen, send, tmp_path, monkeypatch
 
     clock = SimpleNamespace(monotonic=lambda: now[0], sleep=sleep, time=time.time)
     monkeypatch.setattr("arignote.launch.supervise.time", clock)
-    monkeypatch.setattr("arignote.launch.supervise._is_alive", is_alive)
+    monkeypatch.setattr("arignote.launch.family.time", clock)
+    monkeypatch.setattr("arignote.launch.family._is_alive", is_alive)
     screen.joined = False
     send(((tmp_path / "pids").exists, signal.SIGTERM))
     run(screen, STUBBORN, tmp_path / "pids", local_processes=2)
@@ -277,11 +282,11 @@ def test_a_process_is_alive_until_its_last_thread_has_ended(wait_until):
     command = [sys.executable, "-c", f"{code}ctypes.CDLL(None).pthread_exit(None)"]
     with psutil.Popen(command, stdin=subprocess.PIPE) as child:
         try:
-            wait_until(lambda: child.status() == psutil.STATUS_ZOMBIE, 60, "its first thread's end")
+            wait_until(lambda: child.status() == psutil.STATUS_ZOMBIE, "its first thread's end")
             assert _is_alive(child)
         finally:
             child.kill()
-        wait_until(lambda: not _is_alive(child), 60, "its end")
+        wait_until(lambda: not _is_alive(child), "its end")
 
 
 GRACEFUL = """
@@ -290,7 +295,7 @@ def leave(number, frame):
     print("saved", flush=True)
     if len(sys.argv) > 2:
         open(sys.argv[2], "w").close()
-        time.sleep(120)
+        time.sleep(3600)
     sys.exit(0)
 signal.signal(signal.SIGUSR1, leave)
 open(sys.argv[1], "w").close()
@@ -349,7 +354,7 @@ def test_signals_between_two_starts_are_kept(screen):
         run(screen, "print(1)", asked=asked)
         os.kill(os.getpid(), signal.SIGTERM)
         assert asked == [signal.SIGTERM]
-        outcome = run(screen, "import time; time.sleep(60)", asked=asked)
+        outcome = run(screen, "import time; time.sleep(3600)", asked=asked)
         assert outcome.asked_to_stop == signal.SIGTERM
     assert signal.getsignal(signal.SIGTERM) == handler
 
@@ -365,9 +370,9 @@ def test_workers_that_have_not_joined_get_no_time_to_save(screen, send, tmp_path
 def test_a_start_timeout_names_the_missing_ranks(screen, clock_waits_for, tmp_path):
     screen.joined = False
     code = (
-        "import sys, time; from arignote.base import control\n"
-        "control.mark(control.joining(control.own_rank()))\n"
-        "open(sys.argv[1], 'w').close(); time.sleep(120)"
+        "import sys, time; from arignote.base import control, env_vars\n"
+        "control.mark(control.joining(env_vars.own_rank()))\n"
+        "open(sys.argv[1], 'w').close(); time.sleep(3600)"
     )
     marked = clock_waits_for(tmp_path / "marked")
     outcome = run(screen, code, marked, local_processes=3, settings={"start_timeout_seconds": 0.1})
@@ -408,17 +413,17 @@ def test_outside_the_main_thread_signals_are_left_alone(screen):
     outcomes = []
     thread = threading.Thread(target=lambda: outcomes.append(run(screen, "print(1)")))
     thread.start()
-    thread.join(20)
+    thread.join(WAIT_SECONDS)
     assert outcomes[0].exit_code == 0
     assert screen.out == ["1"]
 
 
 def test_a_nested_launch_has_its_own_control_folder(monkeypatch):
-    added = control.variables("/x", {}, on_one_host=True)
+    added = env_vars.of_control_folder("/x", {}, on_one_host=True)
     assert len(added) > 1
     for name, value in {**added, "OTHER": "1"}.items():
         monkeypatch.setenv(name, value)
-    environment = control.without_variables(os.environ)
+    environment = env_vars.without_variables(os.environ)
     assert added.keys().isdisjoint(environment)
     assert environment["OTHER"] == "1"
 
@@ -435,7 +440,7 @@ def test_the_start_timeout_of_a_script_begins_when_a_worker_joins(screen):
 def test_processes_left_after_the_end_are_killed_and_not_reported(screen, monkeypatch):
     monkeypatch.setattr("arignote.launch.supervise._AFTER_END_SECONDS", 0.3)
     screen.ended = True
-    stays = "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); time.sleep(60)"
+    stays = "import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); time.sleep(3600)"
     outcome = run(screen, stays)
     assert (outcome.exit_code, outcome.death, outcome.report) == (-signal.SIGKILL, None, None)
 
@@ -491,7 +496,7 @@ def test_the_control_folder_avoids_a_tmpdir_that_shows_another_owner(screen, tmp
     real = control.is_own_folder
     monkeypatch.setattr(control, "is_own_folder", lambda p: p.parent != tmp_path and real(p))
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    run(screen, f"import os; print(os.environ['{control.CONTROL_VARIABLE}'])")
+    run(screen, f"import os; print(os.environ['{env_vars.CONTROL_VARIABLE}'])")
     assert screen.out[0].startswith("/tmp/arignote-")
     assert not list(tmp_path.iterdir())
 
@@ -514,6 +519,6 @@ def test_typed_text_also_comes_from_a_terminal_that_does_not_control_us(monkeypa
     ):
         monkeypatch.setattr(sys, "stdin", stdin)
         user.write(b"yes\n\x04")
-        wait_until(lambda: _pass_on_keyboard(pipe) or pipe.closed, 30, "the end of the input")
+        wait_until(lambda: pass_on_keyboard(pipe) or pipe.closed, "the end of the input")
     with os.fdopen(reading, "rb") as worker:
         assert worker.read() == b"yes\n"

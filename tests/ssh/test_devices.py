@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from arignote.base import failure, topology, wording
-from arignote.launch.gpu_advice import for_error
-from arignote.launch.hosts import Host
+from arignote.launch_common.gpu_advice import for_error
+from arignote.launch_common.hosts import Host
 from arignote.session.changed_batches import ChangedBatches
 from arignote.ssh import checks
 from arignote.ssh.console import Console
@@ -141,7 +141,7 @@ def test_the_stack_of_the_watchdog_is_hidden_if_another_worker_has_caused_it(cap
 
 
 def test_the_advice_follows_the_traceback(site):
-    script = f"if rank:\n    raise RuntimeError({FULL!r})\ntime.sleep(100)"
+    script = f"if rank:\n    raise RuntimeError({FULL!r})\ntime.sleep(3600)"
     _, err = site.run(script, code=1)
     assert "starting 2 workers: 1 on localhost (CPU), 1 on me@b (CPU)" in err
     assert "Traceback" in err and err.endswith("--rule auto --shares 2,1\n")

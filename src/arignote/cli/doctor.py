@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from arignote.base.control import RULE_VARIABLE
 from arignote.base.errors import UserError
+from arignote.base.rule_names import RULE_VARIABLE
 from arignote.cli.options import given_layers, set_options, where_options
 from arignote.cli.run import ssh_job
 from arignote.compat.reports import doctor_keys
@@ -231,7 +231,7 @@ def _echo_advice(advice: Sequence[str]) -> int:
 def _try_training(given: dict[str, Any], timeout: float, *, as_json: bool) -> int:
     from arignote.base.topology import count_gpus
     from arignote.config.load import resolve
-    from arignote.launch.hosts import allocation_layer
+    from arignote.launch_common.hosts import allocation_layer
     from arignote.tools.doctor import over_ssh, self_test
     from arignote.tools.doctor.launching import asks_for_mpi
     from arignote.tools.doctor.report_file import write_report

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
-from arignote.base import control, outage
+from arignote.base import env_vars, outage
 from arignote.base.devices import DEVICES_VARIABLE, any_accelerator
 from arignote.base.errors import UserError
 from arignote.comm.link_rate import LINK_VARIABLE
@@ -27,11 +27,11 @@ from arignote.launch.flavors.base import Direct, Flavor, Job
 from arignote.launch.flavors.mpich import MPICH, RENAMED_MPICH, IntelMPI
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm, usable_pmi, wanted_pmi
-from arignote.launch.hosts import is_here, refuse_inside_srun
-from arignote.launch.mpirun import find_mpirun
-from arignote.launch.placement import Placement, devices_here, place
-from arignote.launch.slurm_gpus import for_daemons
-from arignote.launch.variables import asked_variables, for_other_hosts, secrets_left
+from arignote.launch_common.hosts import is_here, refuse_inside_srun
+from arignote.launch_common.mpirun import find_mpirun
+from arignote.launch_common.placement import Placement, devices_here, place
+from arignote.launch_common.slurm_gpus import for_daemons
+from arignote.launch_common.variables import asked_variables, for_other_hosts, secrets_left
 
 NO_MPI = (
     "no MPI found (no mpirun or mpiexec beside this Python or on PATH): "
@@ -89,7 +89,7 @@ def prepare(
     found = find_launcher(settings)
     if placement.warning:
         _warn_once(placement.warning)
-    environment = {**found.flavor.environment, **control.without_variables(os.environ)}
+    environment = {**found.flavor.environment, **env_vars.without_variables(os.environ)}
     if found.flavor.has_launcher and not isinstance(found.flavor, Slurm):
         environment = for_daemons(environment, placement.gpus)
     variables = dict(variables or {})

@@ -18,15 +18,15 @@ from ipaddress import IPv4Interface, ip_address
 from pathlib import Path
 from typing import NamedTuple
 
-from arignote.base.control import RELAY_VARIABLE
+from arignote.base.env_vars import RELAY_VARIABLE
 from arignote.base.network import interface_addresses
 from arignote.config.settings import Launch
 from arignote.launch.command import Launched
 from arignote.launch.flavors.openmpi import OpenMPI
 from arignote.launch.flavors.slurm import Slurm
 from arignote.launch.host_probe import chosen_interfaces
-from arignote.launch.hosts import Allocation, find_allocation, is_here
 from arignote.launch.network_trial import Candidate, NoAnswerError, Probed, Probes, probes_on
+from arignote.launch_common.hosts import Allocation, find_allocation, is_here
 
 
 class Mpi(NamedTuple):

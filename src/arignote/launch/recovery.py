@@ -15,9 +15,9 @@ from abc import ABC, abstractmethod
 from contextlib import closing
 from pathlib import Path
 
-from arignote.base.control import RUN_VARIABLE
+from arignote.base.env_vars import RUN_VARIABLE
 from arignote.base.errors import ArignoteError, UserError, failed
-from arignote.base.fork_server import SHARED_SERVER, end_server, start_server
+from arignote.base.fork_server import SHARED_SERVER, STUB, end_server, start_server
 from arignote.config.settings import Launch
 from arignote.launch.command import Launched
 from arignote.launch.ending import reason
@@ -26,10 +26,10 @@ from arignote.launch.forkserver.step import READY
 from arignote.launch.forkserver.stub import REPLACEABLE
 from arignote.launch.host_setup import NO_ANSWER, find_setup
 from arignote.launch.hostcheck import silent_hosts
-from arignote.launch.hosts import named_hosts
+from arignote.launch.outcome import Outcome
 from arignote.launch.output import Screen
-from arignote.launch.placement import STUB
-from arignote.launch.supervise import Outcome, Supervisor
+from arignote.launch.supervise import Supervisor
+from arignote.launch_common.hosts import named_hosts
 from arignote.recorder.events import append_event
 
 _ENDING_SECONDS = 10

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from arignote.base.errors import UserError, shorten
-from arignote.launch.hosts import Host
+from arignote.launch_common.hosts import Host
 from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.disk.amount import Amount
@@ -21,17 +21,17 @@ from arignote.ssh.disk.old_placeholders import repair
 from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.tree import Scan, Tree
 from arignote.ssh.files import missing, refusals, shards
-from arignote.ssh.files.host_paths import HostPaths
 from arignote.ssh.files.hub_copies import HubCopies
 from arignote.ssh.files.mirror_set import MirrorSet
-from arignote.ssh.files.outside_paths import OutsidePaths
 from arignote.ssh.files.run_notes import Noted, RunNote
 from arignote.ssh.files.trainer_saves import TrainerSaves
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
+from arignote.ssh.outside.choice import OutsidePaths
+from arignote.ssh.outside.host_paths import HostPaths
 from arignote.ssh.sync.interrupted import InterruptedRuns
 from arignote.ssh.sync.recovery import recover, recover_all
-from arignote.ssh.sync.sessions import Sessions
+from arignote.ssh.sync.session_set import SessionSet
 
 _MOST_NAMED = 20
 
@@ -54,7 +54,7 @@ class Folders:
         self._use_outside_for([])
         self._saves = TrainerSaves(hosts, console, self._copies)
         self._hub = HubCopies(hosts, console, job.words, self._variables_for, self._most_gb)
-        self._sessions: Sessions | None = None
+        self._sessions: SessionSet | None = None
         self.has_missed = threading.Event()
         """See `OfRun`."""
         self._setups: dict[str, dict[str, Any]] = {}
@@ -182,7 +182,7 @@ class Folders:
         self._note.begun_ns, self._note.workers = file_time_ns(), sum(host.slots for host in placed)
         self._note.save(self._noted())
         own = self.host_paths.ordered()
-        self._sessions = Sessions(
+        self._sessions = SessionSet(
             self._hosts, self._console, copies, self._ranks, own, self._most_gb, self.has_missed
         )
         self._setups = self._sessions.serve_workers(

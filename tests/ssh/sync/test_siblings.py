@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
+from limits import WAIT_SECONDS
 
 WORDS = "--out", "{}/run"
 
@@ -134,6 +135,24 @@ rank and os.system(f"echo new > '{out}.h5'; {sys.executable} -SIc 'import os, sy
     assert b"PRIVATE" not in site.traces_on()
 
 
+@pytest.mark.parametrize("name", ["run.log", "run.csv"])
+def test_a_listed_file_is_kept_if_a_shell_appends_to_it(site, disk, name):
+    make(disk, {"run/a": "", name: "mine\n"})
+    script = f"""
+rank and __import__("glob").glob(out + "*") and os.system(f"echo new >> '{{out}}{name[3:]}'")
+"""
+    err = run(site, disk, script)
+    assert "mine\n" in site.files().values() and f"has overwritten {disk}/{name}" in err
+    assert "lacks" not in err
+
+
+def test_a_pattern_in_a_personal_folder_names_none_of_its_files(site, disk):
+    folder = disk / "Documents"
+    make(folder, {"run/a": "", "run PRIVATE.xlsx": "", "PRIVATE.pdf": ""})
+    err = run(site, folder, "rank and __import__('glob').glob(out + '*')")
+    assert "PRIVATE" not in err and f"has listed {folder}, but only sees" in err
+
+
 def test_a_named_sibling_and_the_working_folder_keep_their_own_cycles(site, disk):
     make(disk, {"run/a": "", "run_best": "1"})
     site.project = site.project.rename(disk / "run_code")
@@ -178,7 +197,7 @@ if rank:
     for file in files:
         file.write("2"), file.close()
     (homes / "closed").touch()
-time.sleep(300)
+time.sleep(3600)
 """
     today = site.environment["PYTHONPATH"]
     if commit:
@@ -204,7 +223,7 @@ time.sleep(300)
 
 
 def wait_until(process, is_there):
-    deadline = time.monotonic() + 300
+    deadline = time.monotonic() + WAIT_SECONDS
     while not is_there():
         assert time.monotonic() < deadline and (process is None or process.poll() is None)
         time.sleep(0.02)

@@ -24,9 +24,10 @@ import numpy as np
 
 from arignote.base import log
 from arignote.base.channel import Message, receive, send
-from arignote.base.control import JOINED_VARIABLE, die_with_parent
+from arignote.base.env_vars import leave_mpi_job
 from arignote.base.errors import ArignoteError, DataError
 from arignote.base.log import logger
+from arignote.base.orphans import die_with_parent
 from arignote.config.data_spec import parse_data_spec
 from arignote.config.model_source import find_model
 from arignote.config.registry import DATA
@@ -79,7 +80,7 @@ def _open(given: Message) -> Dataset:
     settings = Settings(**given["settings"])
     if given["joined"]:
         # This process was started before its worker joined, and the user's code may ask for a rank.
-        os.environ[JOINED_VARIABLE] = given["joined"]
+        leave_mpi_job(given["joined"])
     opened: Callable[[], Dataset]
     if given["own_data"]:
         model: Any = find_model(settings.run.model).load()()

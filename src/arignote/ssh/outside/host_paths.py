@@ -8,11 +8,11 @@ from typing import Any
 
 from arignote.ssh.disk.privacy import why_never
 from arignote.ssh.files.argument_paths import Named, is_folder, paths_in, rewritten
-from arignote.ssh.files.outside_paths import OutsidePaths
 from arignote.ssh.files.outside_roots import OutsideRoot
 from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import moved
+from arignote.ssh.outside.choice import OutsidePaths
 from arignote.ssh.worker.protocol import WORKING
 
 
@@ -94,7 +94,7 @@ class HostPaths:
         """Return the arguments of `agent_client.Agent` for a host's workers.
 
         Args:
-            served: those of `Sessions.serve_workers`, if any folder has mirrors.
+            served: those of `SessionSet.serve_workers`, if any folder has mirrors.
             has_cycle: whether the working folder has mirrors.
         """
         root, originals = self._folders[name], self._originals(name)
