@@ -237,8 +237,9 @@ def _labels_in(dataset: Any, count: int) -> set[int]:
             # A Subset may leave a broken item out. Otherwise it is reported when its turn comes.
             with suppress(Exception):
                 targets = as_batch(_collated([dataset[index]])).targets
-                found = set() if targets.is_floating_point() else {*targets.unique().tolist()}
-                labels |= set() if targets.shape == (1, count) and found <= {0, 1} else found
+                if not targets.is_floating_point():
+                    found = {*np.unique(targets.cpu()).tolist()}
+                    labels |= set() if targets.shape == (1, count) and found <= {0, 1} else found
     return labels
 
 
