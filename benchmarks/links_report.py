@@ -4,7 +4,7 @@
 
 It prints all tables, and draws the charts beside the results. In each PAGE, it rewrites what stands
 between `<!-- links: NAME -->` and `<!-- end -->`. The names are sizes, curve, ceiling, loss, whole,
-small_batch, trial, goals, machine, headline and jobs. What is not measured yet is left out.
+small_batch, trial, goals, machine and jobs. What is not measured yet is left out.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Time one fine-tuning recipe on one machine, and with half of its accumulation on two hosts.
 
-    python benchmarks/same_job.py measure DATA [RUN...] [--before PYTHON]
+    python benchmarks/same_job.py measure DATA [RUN...]
     python benchmarks/same_job.py profile DATA [--python PYTHON]
     python benchmarks/same_job.py table
     python benchmarks/same_job.py headline
@@ -10,7 +10,6 @@ runs need root, sshd, transformers and two idle cores. `fine_tune.py` has the re
 
 `measure` times whole commands, and appends each to the results. It leaves out those that are there
 already, so it can be stopped at any time. A RUN is a job or a round of one, such as auto or auto/2.
-The job "before" is `auto` in the environment of another version.
 
 `profile` lets `auto` and the limit take turns of four steps, since this machine's speed drifts
 too much to compare the steps of whole runs.
@@ -52,14 +51,13 @@ TITLES = {
     "alone": "one idle machine",
     "limit": "the limit",
     "auto": "`auto`",
-    "before": "`auto` before tuning",
     "fp16": "fp16 hook",
     "ddp": "DDP (calculated)",
 }
 PLAN = (
-    *("before/1", "limit/1", "auto/1", "alone/1"),
-    *("auto/2", "limit/2", "before/2", "fp16/2"),
-    *("before/3", "limit/3", "auto/3", "ddp/3"),
+    *("limit/1", "auto/1", "alone/1"),
+    *("auto/2", "limit/2", "fp16/2"),
+    *("limit/3", "auto/3", "ddp/3"),
 )
 """A run is compared with the limit of its round."""
 TURN_STEPS, LEAD_TURNS, TURNS = 4, 3, 4
@@ -85,7 +83,7 @@ def command_of(job: str, data: Path, python: str, steps: int, mode: str = "") ->
         return f"{python} {script}"
     if job == "limit":
         return f"{python} {script} & {python} {script}; wait $!"
-    if job in ("auto", "before"):
+    if job == "auto":
         return f"{python} -m arignote run --hosts localhost,b --rule auto {script}"
     torchrun = f"OMP_NUM_THREADS=1 {python} -m torch.distributed.run --nnodes=2 --master-addr=h0"
     second = shlex.quote(f"cd ~/project; {torchrun} --node-rank=1 {script}")
@@ -135,7 +133,7 @@ def whole_command(job: str, data: Path, python: str) -> Result:
     source = subprocess.check_output([python, "-c", "import arignote; print(*arignote.__path__)"])
     describe = "git", "describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"
     commit = subprocess.check_output(describe, cwd=source.strip(), text=True).strip()
-    output, launched, ended = in_lab(command, data, is_copied=job in ("auto", "before"))
+    output, launched, ended = in_lab(command, data, is_copied=job == "auto")
     first = workers_in(output)[0]
     ends = [round(reading[0] - launched, 2) for reading in first["readings"][::3]]
     return {
@@ -178,17 +176,14 @@ _results = click.option("--results", type=click.Path(path_type=Path), default=RE
 @main.command()
 @_data
 @click.argument("runs", nargs=-1, type=click.Choice([*TITLES, *PLAN]), metavar="[RUN]...")
-@click.option("--before", help="The Python of a clone of the version to compare with.")
 @_results
-def measure(data: Path, runs: tuple[str, ...], before: str | None, results: Path) -> None:
+def measure(data: Path, runs: tuple[str, ...], results: Path) -> None:
     """Make the runs that the results lack."""
-    for python in filter(None, (sys.executable, before)):
-        subprocess.run([python, "-c", _FILL_CACHES], check=True)
+    subprocess.run([sys.executable, "-c", _FILL_CACHES], check=True)
     for run in PLAN:
         job = run.partition("/")[0]
-        python = before if job == "before" else sys.executable
-        if python and run not in stored(results) and (not runs or {run, job} & set(runs)):
-            result = {"run": run} | whole_command(job, data, python)
+        if run not in stored(results) and (not runs or {run, job} & set(runs)):
+            result = {"run": run} | whole_command(job, data, sys.executable)
             with results.open("a") as file:
                 file.write(json.dumps(result) + "\n")
             click.echo(f"{run}: {result['seconds']} s, loss {result['loss']}")
@@ -234,13 +229,13 @@ def headline(results: Path) -> None:
 
     def speedup(job: str) -> str:
         runs = [result for run, result in found.items() if run.startswith(f"{job}/")]
-        return spread([whole_seconds(alone) / whole_seconds(run) for run in runs], ".1f")
+        return f"{median(whole_seconds(alone) / whole_seconds(run) for run in runs):.1f}"
 
     losses = [result["loss"] for run, result in found.items() if run.startswith("auto/")]
     gap = max(abs(loss / alone["loss"] - 1) for loss in losses)
     click.echo(
-        f"**On a link of {RATE.removesuffix('mbit')} Mbit/s, two hosts are {speedup('auto')} times "
-        "as fast as one idle machine** in fine-tuning distilgpt2 with the same global batch.\n"
+        f"**Two hosts are about {speedup('auto')} times as fast as one idle machine** in "
+        "fine-tuning distilgpt2 with the same global batch.\n"
         f"Their final loss is within {100 * gap:.1f} % of its own. DDP's fp16 hook has "
         f"{speedup('fp16')} times that machine's speed, and plain DDP a calculated "
         f"{speedup('ddp')}."

@@ -26,6 +26,8 @@ _GPU_JOBS = {
 """The trained weights of published jobs, and the seconds of their steps."""
 GPU_RATIOS = {name: 32 * weights / 1e9 / step for name, (weights, step) in _GPU_JOBS.items()}
 """Their R at 1 Gbit/s."""
+TOO_LARGE_FOR_TRICKLE = ("Qwen2.5 1.5B, 4090",)
+"""Even in bf16 it takes 15.4 GB, and `trickle` 7.7 more. With 4 bits, a step waits 6.5 s."""
 
 
 @dataclass(frozen=True)

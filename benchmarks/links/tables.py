@@ -11,6 +11,7 @@ from links.figures import (
     GPU_RATIOS,
     TASK_TITLES,
     TITLES,
+    TOO_LARGE_FOR_TRICKLE,
     Kind,
     Results,
     beside_ddp,
@@ -201,8 +202,8 @@ def small_batch(results: Results) -> str:
     has_reached = all(one["reached"] is not None for pair in pairs for one in pair)
     loss = f"{spread(to_loss)} to DDP's loss" if has_reached else "a run has missed DDP's loss"
     return (
-        "The last row took turns with further runs of the row above it, on another day and with "
-        f"later code. Over those, its speedup is {spread(in_samples)} in samples, and {loss}."
+        "The last row has a control of its own: further runs of the row above it, with which it "
+        f"took turns. Over those, its speedup is {spread(in_samples)} in samples, and {loss}."
     )
 
 
@@ -308,24 +309,6 @@ def machine(results: Results) -> str:
     return " ".join(dict.fromkeys(sentences))
 
 
-def headline(results: Results) -> str:
-    """The sentences that sum up the GPT's whole commands. Both speeds come from the same runs."""
-    to_loss = [speedups(results, AUTO, one, seconds_to_loss) for one in (ONE, DDP, plan.TUNED)]
-    # A run that has missed the loss must not silently drop out of a range.
-    if any(len(one) < len(plan.SEEDS) for one in to_loss):
-        return ""
-    over_one, over_ddp, over_powersgd = (spread(one, ".1f") for one in to_loss)
-    samples = spread(speedups(results, AUTO, ONE, whole_seconds), ".1f")
-    return (
-        f"**On a slow link, two hosts bring a small GPT within {100 * plan.LOSS_TOLERANCE:g} % of "
-        f"DDP's final loss {over_one} times as fast as one idle machine with the same global "
-        f"batch.**\nThey process {samples} times its samples per second. They reach that loss "
-        f"{over_ddp} times as fast as DDP, and {over_powersgd} times as fast as tuned PowerSGD.\n"
-        "These are medians and ranges of whole commands, with their start, in version "
-        f"{_versions(whole_runs(results, AUTO).values())}."
-    )
-
-
 def jobs(_: Results) -> str:
     """The README's calculated table of published jobs on two GPUs."""
 
@@ -334,10 +317,13 @@ def jobs(_: Results) -> str:
         step = 1 / speed_of_other
         return [name, _ratio(ratio), _ratio(2 / max(step, step / 3 + ratio)), advice]
 
-    rows = [
-        row(name, ratio, 1, "use `auto`" if ratio > 1 else "DDP may be enough")
-        for name, ratio in GPU_RATIOS.items()
-    ]
+    def advice_for(name: str, ratio: float) -> str:
+        if name in TOO_LARGE_FOR_TRICKLE:
+            room = "24 GB [leave no room](docs/gpus.md#memory) for `trickle`"
+            return f"probably slower than one machine: {room}"
+        return "use `auto`" if ratio > 1 else "DDP may be enough"
+
+    rows = [row(name, ratio, 1, advice_for(name, ratio)) for name, ratio in GPU_RATIOS.items()]
     advice = "little gain: at most 1.25, with [shares](docs/recipes/unlike-gpus.md)"
     pair = "ResNet-50, 4090 and a GPU of a quarter its speed"
     rows.append(row(pair, GPU_RATIOS["ResNet-50, 4090"], 0.25, advice))
@@ -346,5 +332,5 @@ def jobs(_: Results) -> str:
 
 def tables_of(results: Results) -> dict[str, str]:
     """Return all tables and sentences by their names."""
-    parts = sizes, curve, ceiling, loss, whole, small_batch, trial, goals, machine, headline, jobs
+    parts = sizes, curve, ceiling, loss, whole, small_batch, trial, goals, machine, jobs
     return {part.__name__: part(results) for part in parts}

@@ -31,9 +31,11 @@ NEWS = (
     "starting ",
     "they connect ",
     "the gradients travel ",
-    "auto keeps ",
+    "the run was too short to choose the bits",
     "2 hosts train ",
-    "if your settings are for one machine",
+    "the global batch is ",
+    "half of one machine's ",
+    "Accelerate advances the scheduler ",
     "brought back ",
 )
 """How the lines begin that only say what the run does."""

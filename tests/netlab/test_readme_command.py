@@ -52,7 +52,7 @@ dist.destroy_process_group()
 NEWS = (
     r"(\[worker 1 on b\] )?(\[Gloo\] Rank|arignote: (copied|brought back|(send|fetch)ing \d"
     r"|starting 2|they connect|this step waits for Numba|waiting for worker . to join"
-    r"|the gradients travel|auto keeps))"
+    r"|the gradients travel|the run was too short))"
 )
 """All that a good run may say: what travels, how the workers connect, and what `auto` finds."""
 CHOICE = "the gradients travel unchanged, because the link is fast enough"

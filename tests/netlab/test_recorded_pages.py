@@ -6,10 +6,10 @@ import pytest
 from recorded_pages import ROOT, SCENES, commands_in, play
 from supplied_timings import STEP_VARIABLE
 
-CHOICE = r"arignote: (the gradients travel|auto hands) "
+CHOICE = r"arignote: (the gradients travel|auto hands|the run was too short) "
 VARYING = (
     rf"{CHOICE}|.*(of a step|'s speed:)|arignote: (brought back|sending|this step waits|waiting)"
-    r"|  (torch|GPUs|C compiler) |the workers connect|step \d+ ·|[^a-zA-Z]*$"
+    r"|  (torch|GPUs|C compiler) |real\s|the workers connect|step \d+ ·|[^a-zA-Z]*$"
 )
 """The lines that follow from the times or the machine of a recording, and those of a chart."""
 MEASURED = r"\b[0-9a-f]{64}\b|(?<![=\d])(?<!point-)\d[\d.,e-]* ?([kMG]?(B|bit/s)|[mµ]s|files?)?"

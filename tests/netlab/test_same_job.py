@@ -94,8 +94,9 @@ def test_the_advice_gives_one_machines_weights(train, script):
     _, alone = train(script, PYTHON, "alone")
     said, doubled = train(script, ON_TWO, "doubled")
     assert "times as many samples per second" in said
-    advice = "set (.*) to keep its global batch; without that, the 18 steps will not end sooner"
-    _, advised = train(script, ON_TWO, "advised", re.search(advice, said)[1])
+    name = re.search(r"half of one machine's (\w+), or else", said)[1]
+    said, advised = train(script, ON_TWO, "advised", f"{name}=4")
+    assert re.findall(rf"arignote: .*{name}=(\d+)", said) == ["8"]
     assert are_equal(advised, alone) and not are_equal(doubled, alone)
 
 

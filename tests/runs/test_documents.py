@@ -33,12 +33,14 @@ from arignote.launch.train import check
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
-BENCHMARK_PAGES = sorted((ROOT / "docs/benchmarks").glob("*.md"))
+MOVED = [page for page in ROOT.glob("docs/**/*.md") if "This page has moved to" in page.read_text()]
+"""These only keep an address."""
+PAGES = [ROOT / "README.md", *sorted({*(ROOT / "docs").glob("*.md")} - {*MOVED})]
+BENCHMARK_PAGES = sorted({*(ROOT / "docs/benchmarks").glob("*.md")} - {*MOVED})
 RECIPES = sorted((ROOT / "docs/recipes").glob("*.md"))
 DEVELOPMENT_PAGES = sorted((ROOT / "docs/development").glob("*.md"))
 BESIDE_THE_CODE = "ARCHITECTURE.md", "CONTRIBUTING.md", "tests/README.md", "benchmarks/README.md"
-ALL_PAGES = [*PAGES, *RECIPES, *BENCHMARK_PAGES, *DEVELOPMENT_PAGES]
+ALL_PAGES = [*PAGES, *RECIPES, *BENCHMARK_PAGES, *DEVELOPMENT_PAGES, *MOVED]
 ALL_PAGES += map(ROOT.joinpath, BESIDE_THE_CODE)
 OWN_LOOP = ROOT / "docs/own-loop.md"
 EXAMPLE = "examples/plain_loop.py"
@@ -121,7 +123,7 @@ logits, targets, loss = images.view(4, 6, 2), labels.view(4, 6), loss_fn(images,
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "page",
-    ["docs/own-loop", "docs/loop-reference", "docs/frameworks", "docs/from-horovod"],
+    ["docs/own-loop", "docs/loop-reference", "docs/mpi-backend", "docs/from-horovod"],
 )
 def test_fragments(cli: Any, page: str) -> None:
     text = (ROOT / f"{page}.md").read_text()
@@ -196,11 +198,11 @@ def test_torchvision_and_albumentations(cli: Any) -> None:
 def unmarked_commands() -> list[str]:
     """What follows `arignote` in the commands of the pages; marked blocks have their own tests."""
     text = "".join(page.read_text() for page in PAGES)
-    text = re.sub(r"-->\n```.*?```", "", text, flags=re.S).replace("\\\n", " ")
+    text = re.sub(r"-->\n```.*?```|```text.*?```", "", text, flags=re.S).replace("\\\n", " ")
     return list(dict.fromkeys(re.findall(r"^(?:\$ )?arignote ([^#\n]*)", text, re.M)))
 
 
-ELSEWHERE = r"--host|--nnodes|^resize|^submit|/shared|my_transforms|^doctor --train *$"
+ELSEWHERE = r"--host|--help|--nnodes|^resize|^submit|/shared|my_transforms|^doctor --train *$"
 """Commands covered by tests/cluster, tests/netlab, `test_torchvision_and_albumentations` or
 test_doctor_trains.py."""
 
@@ -249,7 +251,7 @@ def test_commands_in_the_pages_parse(tmp_path: Path, monkeypatch: pytest.MonkeyP
     monkeypatch.chdir(tmp_path)
     for page in (*PAGES, *RECIPES):
         for line in command_lines(page):
-            if found := re.search(r"(?<!/)\barignote ([^|>&]*)", line):
+            if (found := re.search(r"(?<!/)\barignote ([^|>&]*)", line)) and "--help" not in line:
                 # `run` would take an unknown option for the script.
                 assert not parsed(shlex.split(found[1])).params.get("script", "").startswith("-")
 
@@ -298,7 +300,9 @@ def test_commands_in_the_benchmark_pages_pass_their_checks(
         np.save(f"arrays/y_{split}.npy", np.arange(8) % 2)
     tables, lines = refresh.find_tables(), [x for p in BENCHMARK_PAGES for x in command_lines(p)]
     assert tables.keys() == {*SHORTENED, "prediction-theano-mpi"}
-    assert len(lines) > 8
+    within_text = r"`((?:python|arignote)[^`]* (?:benchmarks/|examples/snap)[^`]*)`"
+    lines += [f"$ {x}" for page in PAGES for x in re.findall(within_text, page.read_text())]
+    assert len(lines) > 20
     for words in map(shlex.split, lines):
         assert words[0] == "$"
         assert not words[1].startswith("scripts/") or (ROOT / words[1]).exists()
@@ -445,8 +449,9 @@ def texts_in(file: Path) -> Iterator[str]:
             yield node.value
 
 
-def test_the_page_of_errors_quotes_real_messages() -> None:
-    entries = re.findall(r"^- .*", (ROOT / "docs/errors.md").read_text(), re.M)
+def test_the_manual_quotes_real_messages() -> None:
+    section = (ROOT / "docs/troubleshooting.md").read_text().partition("## Other messages")[2]
+    entries = re.findall(r"^- .*", section, re.M)
     texts = {text for file in (ROOT / "src").rglob("*.py") for text in texts_in(file)}
     assert entries
     for entry in entries:
@@ -552,8 +557,23 @@ def test_the_first_pages_are_short_and_full_of_examples() -> None:
         assert 1000 * examples >= 8 * len(text.split()), page
 
 
-def test_settings_page_is_fresh() -> None:
-    script = ROOT / "scripts/write-settings"
+def test_each_page_of_the_reference_for_run_begins_with_an_example() -> None:
+    section = (ROOT / "zensical.toml").read_text().partition("Reference: run")[2].partition("]")[0]
+    pages = re.findall(r"docs/[\w-]+\.md", section)
+    assert len(pages) > 10
+    for page in pages:
+        assert len((ROOT / page).read_text().partition("```")[0].split()) < 30, page
+
+
+def test_no_page_links_to_a_moved_one() -> None:
+    for page in ALL_PAGES:
+        targets = re.findall(r"\]\(([^)#]+\.md)", page.read_text())
+        assert not {(page.parent / target).resolve() for target in targets} & {*MOVED}, page
+
+
+@pytest.mark.parametrize("name", ["settings", "commands"])
+def test_a_generated_page_is_fresh(name: str) -> None:
+    script = ROOT / f"scripts/write-{name}"
     done = subprocess.run([sys.executable, str(script), "--check"], check=False)
     assert done.returncode == 0
 

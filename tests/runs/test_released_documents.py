@@ -378,3 +378,9 @@ def test_fragments(cli, folder_of, release, page):
     if script:
         (cli.folder / "fragments.py").write_text(f"{SETUP}{script}\narignote.print('done')\n")
         assert cli("run", "-n", "2", "fragments.py").out.endswith("done\n")
+
+
+@pytest.mark.skipif(not HAS_HISTORY, reason="needs git's history")
+def test_the_pages_of_0_9_0_and_later_keep_their_addresses():
+    for release in RELEASES[RELEASES.index("bd396e4a") :]:
+        assert [page for page in texts(release) if not (ROOT / page).exists()] == []

@@ -15,6 +15,7 @@ from arignote.ssh.python.differences import Differences
 
 BIG, SMALL = "NVIDIA GeForce RTX 4090", "NVIDIA GeForce RTX 3060"
 FULL = "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB"
+RULE = {"ARIGNOTE_RULE": "auto"}
 TWO = [Host("localhost", 1), Host("b", 1)]
 
 
@@ -90,12 +91,14 @@ def test_the_advice_names_an_installer_that_the_host_has(host, packages, command
 
 
 def test_a_lack_of_memory_gets_shares_only_if_another_card_may_have_room():
-    assert for_error(FULL, 1, TWO, has_rule=True).endswith("as with --shares 2,1")
-    assert for_error(FULL, 1, [Host("localhost", 2)], has_rule=True).endswith("--shares 2,1")
-    assert for_error(FULL, 0, TWO, has_rule=False).endswith("--rule auto --shares 1,2")
-    everywhere = for_error(FULL, 1, TWO, has_rule=True, full=["localhost"])
+    assert for_error(FULL, 1, TWO, RULE).endswith("as with --shares 2,1")
+    assert for_error(FULL, 1, [Host("localhost", 2)], RULE).endswith("--shares 2,1")
+    assert for_error(FULL, 0, TWO, {}).endswith("--rule auto --shares 1,2")
+    given = for_error(FULL, 1, TWO, RULE | {"ARIGNOTE_SHARES": "2,1"})
+    assert given.endswith("or that worker's share") and "--" not in given
+    everywhere = for_error(FULL, 1, TWO, RULE, full=["localhost"])
     assert "lower the batch size" in everywhere and "shares" not in everywhere
-    assert for_error("MemoryError", 1, TWO, has_rule=True) == ""
+    assert for_error("MemoryError", 1, TWO, RULE) == ""
 
 
 def test_after_a_hand_over_a_lack_of_memory_names_qsgd(monkeypatch):
@@ -116,9 +119,9 @@ def test_a_lack_of_memory_is_blamed_on_the_shares_only_if_the_batch_has_grown(mo
 
 def test_the_global_rank_as_a_device_gets_advice():
     error = "torch.AcceleratorError: CUDA error: invalid device ordinal"
-    assert "LOCAL_RANK" in for_error(error, 1, TWO, has_rule=True)
-    assert "write b:1" in for_error(error, 2, [TWO[0], Host("b", 2)], has_rule=True, gpus=1)
-    assert for_error(error, 0, TWO, has_rule=True) == ""
+    assert "LOCAL_RANK" in for_error(error, 1, TWO, RULE)
+    assert "write b:1" in for_error(error, 2, [TWO[0], Host("b", 2)], RULE, gpus=1)
+    assert for_error(error, 0, TWO, RULE) == ""
 
 
 def test_a_lost_peer_may_pass_under_nccl_too():
@@ -126,18 +129,47 @@ def test_a_lost_peer_may_pass_under_nccl_too():
     assert failure.describe(error, 0).may_pass
 
 
+LOST = b"NCCL error: remote process exited or there was a network error\n"
+STACKS = {
+    "watchdog": b"[rank0]:[E102 1.0 ProcessGroupNCCL.cpp:9] " + LOST,
+    "store": b"[rank0]:[W102 1.0 TCPStore.cpp:9] recvValue failed\nException raised from recv\n",
+    "exception": b"[rank0]: Traceback (most recent call last):\n[rank0]: DistBackendError: " + LOST,
+    "own": b"[rank0]: Traceback (most recent call last):\n[rank0]: KeyError: 3\n",
+}
+
+
 @pytest.mark.parametrize("culprit", [0, 1, None])
-def test_the_stack_of_the_watchdog_is_hidden_if_another_worker_has_caused_it(capsys, culprit):
+@pytest.mark.parametrize("kind", STACKS)
+@pytest.mark.parametrize("hold", ["holds_errors", "holds_stack"])
+def test_a_stack_is_hidden_if_another_worker_has_caused_it(capsys, culprit, kind, hold):
     now = [0.0]
     console = Console(lambda: now[0])
-    console.printed("a", 0, 2, b"loss\n[rank0]:[E102 1.0 ProcessGroupNCCL.cpp:9] remote exited\n")
+    console.printed("a", 0, 2, b"loss\n" + STACKS[kind])
     console.printed("a", 0, 2, b"frame #0: c10::Error\n")
     console.refresh()
     assert "".join(capsys.readouterr()) == "loss\n"
-    console.holds_errors, now[0] = culprit is not None, 60.0
+    setattr(console, hold, culprit is not None)
+    now[0] = 60.0
     console.refresh()
     console.finish(lambda _, rank: rank == culprit)
-    assert ("frame #0" in "".join(capsys.readouterr())) == (culprit != 1)
+    assert ("frame #0" in "".join(capsys.readouterr())) == (culprit != 1 or kind == "own")
+
+
+@pytest.mark.parametrize(("text", "is_late"), [(LOST, True), (b"double free\n", False)])
+def test_an_abort_after_the_end_of_another_worker_gets_no_advice_to_restart(site, text, is_late):
+    script = f"""
+ended = os.path.join(os.environ["HOMES"], "pid")
+if rank:
+    os.symlink(f"/proc/{{os.getpid()}}", ended)
+    sys.exit()
+while not os.path.islink(ended) or os.path.exists(ended):
+    time.sleep(0.1)
+os.write(2, {text!r})
+os.abort()
+"""
+    _, err = site.run(script, code=1)
+    last = err.splitlines()[-1]
+    assert ("after worker 1 had ended" in last) == is_late and ("--restarts" in last) != is_late
 
 
 def test_the_advice_follows_the_traceback(site):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from fractions import Fraction
 
 from arignote.base.errors import quantity, shorten
 
@@ -84,21 +85,25 @@ def gradients_travel(
     amount = f"{sent_bytes / 1e6:,.1f} MB" if sent_bytes >= 999e3 else f"{sent_bytes / 1e3:.3g} kB"
     size = f": {amount} in a step" if math.isfinite(sent_bytes) else ""
     rule = f"qsgd:bits={bits}"
+    if obstacle:
+        kept = _kept(model, rule, obstacle)
+        return f"the gradients travel {how}, and each step waits for them; {kept}"
     if obstacle is not None:
-        travel = f"the gradients travel {how}"
-        if obstacle:
-            line = f"{travel}; auto keeps {model} with {rule}, because {obstacle}"
-            return line if len(line) <= TWO_ROWS else auto_stays(model, rule, obstacle)
-        line = f"{travel}{'' if is_fixed else why}{size} (auto keeps {model} with {rule})"
+        line = f"the gradients travel {how}{'' if is_fixed else why}{size} ({_kept(model, rule)})"
         return _fit(line, model=model)
     line = f"the gradients of {model} travel {how}{size}{'' if is_fixed else why} ({rule})"
     return _fit(line, model=model)
 
 
-def auto_stays(model: str, rule: str, obstacle: str | None) -> str:
-    """Return the line for a model that stays with qsgd."""
-    reason = f", because {obstacle}" if obstacle else ""
-    return _fit(f"auto keeps {model} with {rule}{reason}", model=model)
+def ended_before_choice(model: str, obstacle: str | None) -> str:
+    """Return the line for a training that has ended while qsgd still tried the bits."""
+    meaning = "the run was too short to choose the bits: its steps have used 4 or more"
+    line = f"{meaning}, and all hosts have the same weights ({_kept(model, 'qsgd', obstacle)})"
+    return line if obstacle else _fit(line, model=model)
+
+
+def _kept(model: str, rule: str, obstacle: str | None = None) -> str:
+    return f"auto keeps {model} with {rule}" + (f", because {obstacle}" if obstacle else "")
 
 
 def auto_hands_over(model: str, rule: str, steps: int, share: float | None) -> str:
@@ -141,36 +146,52 @@ def trickle_sends(
 # What the run gains
 
 
-def gain(hosts: int, factor: float, samples: tuple[int, int], cause: Sequence[str]) -> list[str]:
+def gain(hosts: int, factor: float, batch: str, cause: Sequence[str]) -> list[str]:
     """Return the line with the estimated gain, and another with its cause if it is poor.
 
     Args:
-        samples: those of a step on all hosts, and on this one alone; 0 if they are unknown.
+        batch: the result of `global_batch`; empty if that is unknown, or has a line of its own.
         cause: what costs most with its remedy, and then details; empty if the gain is good.
     """
     rate = f"{_times(factor)} as many samples per second"
     line = f"{hosts} hosts train on {rate} as this one alone (estimated)"
-    batch = f"; a step has {samples[0]:,} samples instead of {samples[1]:,}" if samples[0] else ""
-    return [_fit(line, batch), *([_fit(*cause)] if cause else [])]
+    return [_fit(line, batch and f"; {batch}"), *([_fit(*cause)] if cause else [])]
 
 
-def same_batch(settings: str, steps: int) -> list[str]:
-    """Return the advice to keep one machine's global batch, if there is anything to say.
+def global_batch(samples: int, *factors: str) -> str:
+    """Return the samples of a step with their factors; 0 stands for an unknown number."""
+    product = " x ".join(factors)
+    if not samples:
+        return f"the global batch is {product}"
+    return f"the global batch is {samples:,}" + (product and f" ({product})")
+
+
+def beside_one_machine(batch: str, settings: str, accumulation: str, part: Fraction) -> list[str]:
+    """Return the lines that compare the global batch with that of one machine.
+
+    We cannot see whether the user has divided the batch already. So they only state what is true
+    either way, and name no value to set.
 
     Args:
-        settings: those that do so; empty if the batch does not divide evenly.
-        steps: their number if that is fixed, or 0.
+        batch: the result of `global_batch`.
+        settings: those with which one machine has this global batch; empty if there are none.
+        accumulation: the name of that setting.
+        part: the first host's part of all workers.
     """
-    condition = "if your settings are for one machine"
-    late = f"the {steps:,} steps will not end sooner"
-    if not settings:
-        advice = "choose a global batch that all workers can divide evenly"
-        return [f"{condition}, {late}: {advice}"] * bool(steps)
-    line = f"{condition}, set {settings} to keep its global batch"
-    if not steps:
-        return [line]
-    whole = f"{line}; without that, {late}"
-    return [whole] if len(whole) <= TWO_ROWS else [line, f"without those settings, {late}"]
+    share = "half" if part == Fraction(1, 2) else str(part)
+    return [
+        _fit(batch, settings and f", as on one machine with {settings}"),
+        f"{share} of one machine's {accumulation}, or else {share} of its batch size, gives that "
+        "machine's global batch",
+    ]
+
+
+def scheduler_repeats(workers: int) -> str:
+    """Return the line for a scheduler that a script has passed to Accelerate's `prepare`."""
+    return (
+        "Accelerate advances the scheduler once for each worker, so a schedule or a warmup that "
+        f"lasts N steps has the length {workers} x N"
+    )
 
 
 def _times(factor: float) -> str:
@@ -188,8 +209,8 @@ def about_shares(factor: float, *, knows_loader: bool) -> list[str]:
     return [needs, f" for up to {_times(factor)}", ", if memory allows"]
 
 
-TOO_FEW_FOR_SHARES = "use a larger batch, and then shares"
-NO_SHARES = "FSDP needs hosts of the same speed"
+TOO_FEW_FOR_SHARES = "no shares divide this batch better, so that needs a larger one"
+NO_SHARES = "FSDP and DeepSpeed need hosts of the same speed"
 _LONGER_STEPS = {
     "transformers.trainer": "raise gradient_accumulation_steps",
     "lightning.pytorch.": "raise accumulate_grad_batches",
@@ -197,6 +218,7 @@ _LONGER_STEPS = {
     "lightning.fabric.": "accumulate with fabric.no_backward_sync",
     "lightning_fabric.": "accumulate with fabric.no_backward_sync",
     "accelerate.": "raise gradient_accumulation_steps, with accumulate()",
+    "deepspeed.": "raise gradient_accumulation_steps",
 }
 """The advice for each framework. One that builds on another comes before it."""
 
@@ -244,6 +266,14 @@ SAME_NUMBER_OF_BATCHES = (
     "workers share, such as an all_reduce of the loss"
 )
 SAME_COLLECTIVES = "all workers must call the same collectives"
+
+
+def call_too_many(rank: int) -> str:
+    """Return why a worker has failed that has waited for one which had ended well."""
+    return (
+        f"it has called a collective after worker {rank} had ended; {SAME_COLLECTIVES}, and one "
+        "that evaluates alone must call the module within DDP's wrapper"
+    )
 
 
 # Weights that should be equal

@@ -52,8 +52,9 @@ def arignote(context: click.Context) -> None:
     \b
         arignote run --hosts localhost,b --rule auto train.py
 
-    The script may use DDP, FSDP2, the Hugging Face Trainer, Accelerate or Lightning, and stays as
-    it is. The rule auto compresses what crosses a slow link. `doctor` checks the machines.
+    The script may use DDP, FSDP2, DeepSpeed, the Hugging Face Trainer, Accelerate or Lightning,
+    and stays as it is. The rule auto compresses what crosses a slow link. `doctor` checks the
+    machines.
 
     Over MPI, `run` also starts a loop that calls arignote.attach, and `train` supplies the loop for
     a model. Most other commands serve those runs.

@@ -16,7 +16,6 @@ from arignote.base.env_vars import RELAY_VARIABLE, RESTARTED_VARIABLE, RUN_VARIA
 from arignote.base.errors import UserError, failed
 from arignote.base.fork_server import STUB
 from arignote.base.network import is_loopback_name, route_to
-from arignote.base.rule_names import RULE_VARIABLE
 from arignote.config.settings import Launch, Settings
 from arignote.config.shares import as_likely_cause
 from arignote.launch import ranks
@@ -162,8 +161,7 @@ def run_script(
         # Placing the workers also checks this host's free memory.
         with suppress(UserError):
             hosts = place(settings).hosts or [Host("localhost", settings.workers)]
-            has_rule = RULE_VARIABLE in launched.environment
-            advice = gpu_advice.for_error(report.message, report.rank, hosts, has_rule=has_rule)
+            advice = gpu_advice.for_error(report.message, report.rank, hosts, launched.environment)
             report.likely_cause = report.likely_cause or advice
         raise_report(outcome)
     if outcome.overdue:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
+from arignote.base.env_vars import SHARES_VARIABLE
+from arignote.base.rule_names import RULE_VARIABLE
 from arignote.launch_common.hosts import Host
 
 _NO_MEMORY = re.compile(r"(CUDA|HIP)( error:)? out of memory|OutOfMemoryError|_ALLOC_FAILED")
@@ -20,14 +22,15 @@ def for_error(
     error: str,
     rank: int,
     hosts: Sequence[Host],
+    variables: Mapping[str, str],
     *,
-    has_rule: bool,
     gpus: int = 0,
     full: Collection[str] = (),
 ) -> str:
     """Return the advice for a worker's error, or an empty text.
 
     Args:
+        variables: those that the workers have got, with the rule and the shares.
         gpus: the number on that worker's host; 0 if it is unknown.
         full: the hosts on which a GPU is known to be out of memory.
     """
@@ -52,9 +55,12 @@ def for_error(
     smaller = "lower the batch size for each device"
     if all(are_full):
         return f"the GPU is out of memory: {smaller}, and accumulate gradients to make up for it"
+    line = f"the GPU of worker {rank} on {name} is out of memory: {smaller}"
+    if variables.get(SHARES_VARIABLE):
+        return f"{line}, or that worker's share"
     shares = ",".join("1" if is_full else "2" for is_full in are_full)
+    rule = "" if RULE_VARIABLE in variables else "--rule auto "
     return (
-        f"the GPU of worker {rank} on {name} is out of memory: {smaller}; if only that card is too "
-        f"small, then give the others more, as with {'' if has_rule else '--rule auto '}"
+        f"{line}; if only that card is too small, then give the others more, as with {rule}"
         f"--shares {shares}"
     )

@@ -73,7 +73,7 @@ class Attempt:
                 self._console.say(line)
         self._watch(asked)
         if self.failures and not self.has_succeeded:
-            self.cause = first_cause(self.failures, self._names)
+            self.cause = self._marks.explain(first_cause(self.failures, self._names))
         self._wait_for_silent_hosts()
         self._hosts.obeyed = len(asked)
         # A script's helpers, such as an upload of its curves, may finish.
@@ -119,7 +119,7 @@ class Attempt:
             self.failures += [failure for failure in self._breaks() if failure not in self.failures]
             if any(failure.how is FailureKind.REPORTED for failure in self.failures):
                 # A thread or NCCL may keep that worker from ever ending.
-                reported_at = reported_at or now
+                reported_at, self._console.holds_stack = reported_at or now, True
                 if now - reported_at > _REPORTED_GRACES * self._grace_seconds:
                     return
             if any(

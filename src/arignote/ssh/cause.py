@@ -45,6 +45,8 @@ class Failure:
     why: str = ""
     is_common: bool = False
     """Whether the workers of all hosts have failed in this way, so that no host is to blame."""
+    outlived: int | None = None
+    """The rank of a worker that had ended well, if this one has failed for its absence."""
 
     @property
     def error(self) -> str:
@@ -94,6 +96,9 @@ class Failure:
                 f"{name} has ended with the exit code 0 without joining the process group, and "
                 f"{self.why} in init_process_group"
             )
+        if self.outlived is not None:
+            how = "has failed" if self.code > 0 else killed_by(-self.code)
+            return f"{name} {how}, because {wording.call_too_many(self.outlived)}"
         if self.code > 0:
             ended = f"{'have' if self.is_common else 'has'} ended with the exit code {self.code}"
             return f"{name} {ended}{self.why and f': {self.why}'}"

@@ -17,6 +17,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from arignote.base.failure import has_lost_peer
 from arignote.base.wording import ALONE, TWO_ROWS
 from arignote.ssh.log_dedup import Repeats, continues
 
@@ -29,10 +30,11 @@ _PROGRESS_SECONDS = {True: 0.2, False: 10.0}
 """The time between two reports of a transfer's progress, on a terminal (True) and in a file."""
 _ESTIMATE_SECONDS = 3.0
 _AFTER_BAR = re.compile(rb"([\r\b\x1b][^\r\n]*?)(arignote: )")
-_OF_WATCHDOG = re.compile(
+_STACK = re.compile(
     rb"(\[rank0\]: ?)?\[E\d+ [\d:.]+ \w+\.cpp:|terminate called after throwing"
+    rb"|\[rank0\]: Traceback|(\[rank0\]: ?)?\[W\d+ [^\n]*\nException raised from "
 )
-"""So torch begins a C++ stack. It prints one on each worker if any other worker has failed."""
+"""So torch begins a stack. It prints one on each worker if any other worker has failed."""
 _MOST_BYTES = 1 << 16
 _ERASE = b"\r\x1b[K"
 
@@ -90,7 +92,7 @@ class Console:
         self._open_since = 0.0
         self._sources: dict[tuple[str, int, int], _Source] = defaultdict(_Source)
         self._stack: list[tuple[str, int, bytes]] = []
-        """What worker 0 has printed since the start of a C++ stack, with its host and stream."""
+        """What worker 0 has printed since the start of a stack, with its host and stream."""
         self._stack_since = 0.0
         self._repeats = Repeats()
         self._remarks: list[str] = []
@@ -99,6 +101,8 @@ class Console:
         self._crashes: set[str] = set()
         self._show_progress: Callable[[], None] = lambda: None
         self.holds_errors = False
+        self.holds_stack = False
+        """Whether a worker has failed, although it may still run."""
 
     def say(self, line: str) -> None:
         """Print a line that begins with `arignote:`."""
@@ -133,17 +137,22 @@ class Console:
         source.times += [self._clock()] * len(lines)
 
     def _printed_by_first(self, host: str, descriptor: int, data: bytes) -> None:
-        """Hold a C++ stack back like another worker's lines, since it may only follow a failure."""
+        """Hold a stack back like another worker's lines, since it may only follow a failure."""
         if descriptor == 1 and not self._terminal.merged:
             self._pass_through(descriptor, data)
             return
         if not self._stack:
-            found = _OF_WATCHDOG.search(data)
+            found = _STACK.search(data)
             start = found.start() if found else len(data)
             self._pass_through(descriptor, data[:start])
             data, self._stack_since = data[start:], self._clock()
         if data:
             self._stack.append((host, descriptor, data))
+
+    def _has_own_error(self) -> bool:
+        """Return whether worker 0 has raised an exception that no lost worker explains."""
+        text = b"".join(data for _, _, data in self._stack)
+        return b"Traceback" in text[:20] and not has_lost_peer(text.decode(errors="replace"))
 
     def _release_stack(self) -> None:
         for _, descriptor, data in self._stack:
@@ -154,7 +163,7 @@ class Console:
         """Show the held lines that have waited long enough, and a transfer's progress."""
         now = self._clock()
         self._show_progress()
-        if not self.holds_errors and now - self._stack_since > _HOLD_SECONDS:
+        if not (self.holds_errors or self.holds_stack) and now - self._stack_since > _HOLD_SECONDS:
             self._release_stack()
         if any(self._open.values()) and now - self._open_since < _LINE_SECONDS:
             return
@@ -168,7 +177,7 @@ class Console:
         Args:
             shows_errors_of: whether to show the stderr of the worker with this host and rank.
         """
-        if self._stack and shows_errors_of(self._stack[0][0], 0):
+        if self._stack and (shows_errors_of(self._stack[0][0], 0) or self._has_own_error()):
             self._release_stack()
         self._stack.clear()
         self._end_lines()
@@ -177,7 +186,7 @@ class Console:
                 self._release(key, [*source.take(), *filter(None, [_last_state(source.rest)])])
         self._sources.clear()
         self._repeats = Repeats()
-        self.holds_errors = False
+        self.holds_errors = self.holds_stack = False
 
     def note_transfer(self, what: str, way: str, size: int) -> None:
         """Keep a finished transfer for `summarize`; `way` is like "to b"."""

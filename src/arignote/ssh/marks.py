@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import signal
 from collections import Counter
 from dataclasses import replace
 
@@ -37,6 +38,16 @@ class Marks:
         failure = self._failure_in(host, *mark)
         self._mention_lone_launcher()
         return failure
+
+    def explain(self, cause: Failure) -> Failure:
+        """Return the run's cause, with the worker that has ended too early for it, if any."""
+        ended = [rank for rank, code in self.codes.items() if not code]
+        is_aborted = cause.code == -signal.SIGABRT and self._output.has_lost_peer(cause.rank or 0)
+        return (
+            replace(cause, outlived=ended[0])
+            if ended and (cause.is_effect or is_aborted)
+            else cause
+        )
 
     def _failure_in(self, host: str, name: str, text: str) -> Failure | None:
         if name.startswith(ENDED):

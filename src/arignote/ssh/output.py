@@ -7,6 +7,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable
 
+from arignote.base.failure import has_lost_peer
 from arignote.comm.relay.forwarder import LOST_RELAY_ADVICE
 from arignote.comm.relay.server import ABOUT_PORT, HEARS_AGAIN, HEARS_NOTHING
 from arignote.ssh.console import Console, Terminal
@@ -85,6 +86,10 @@ class Output:
     def error_of_worker(self, rank: int) -> str:
         """Return the error that a worker has printed last; empty if there is none."""
         return error_in(self._last_words[rank].decode(errors="replace"))
+
+    def has_lost_peer(self, rank: int) -> bool:
+        """Return whether gloo or NCCL has lately said on a worker that another one is gone."""
+        return has_lost_peer(self._last_words[rank].decode(errors="replace"))
 
     def stderr_of(self, host: str) -> str:
         """Return the end of what a host's workers have printed to stderr."""

@@ -26,7 +26,7 @@ from contextlib import closing, suppress
 from itertools import takewhile
 from pathlib import Path
 
-from arignote.base import control, rule_names, weight_marks, wording
+from arignote.base import control, weight_marks, wording
 from arignote.base.errors import (
     ArignoteError,
     UserError,
@@ -325,7 +325,7 @@ class Run:
             cause.error,
             first if cause.rank is None else cause.rank,
             self._placed,
-            has_rule=rule_names.RULE_VARIABLE in self._job.variables,
+            self._job.variables,
             gpus=self._hosts.by_name[cause.host].facts.visible_gpus if is_open else 0,
             full=[other.host for other in attempt.failures if gpu_advice.lacks_memory(other.error)],
         )
@@ -352,7 +352,7 @@ class Run:
             lost = [one for one in self._hosts.connections if one.is_remote and not one.is_open]
             if seconds := max((one.seconds_left for one in lost), default=0):
                 line += f"; its processes end by themselves within {seconds:g} s"
-            if cause.may_pass and not self._job.settings.restarts:
+            if cause.may_pass and cause.outlived is None and not self._job.settings.restarts:
                 line += "; --restarts N starts the script again"
             error = ArignoteError("; ".join([line, *advice]))
         error.exit_code = cause.exit_code

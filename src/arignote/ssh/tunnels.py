@@ -274,14 +274,13 @@ class ConnectionPlan:
         )
         if missing := [name for name, trial in found.items() if trial is None]:
             if self.mode == AUTO:
-                self.reason = (
-                    f"a firewall or NAT stops {missing[0]}; on a safe LAN, open a --master-port"
-                )
+                which = f"port {port}" if self._port else "a --master-port"
+                self.reason = f"a firewall or NAT stops {missing[0]}; on a safe LAN, open {which}"
                 return False
+            which = "that port" if self._port else "a port and name it with --master-port"
             raise UserError(
                 f"{missing[0]} does not reach port {port} of {first.name}, as "
-                f"{CONNECT_VARIABLE}={self.mode} needs: unset it, or admit a port and name it "
-                "with --master-port"
+                f"{CONNECT_VARIABLE}={self.mode} needs: unset it, or admit {which}"
             )
         reached = {name: trial.address for name, trial in found.items() if trial}
         if self.mode == AUTO and any(":" in address for address in reached.values()):

@@ -3,5 +3,5 @@
 ABOUT_GAIN = (
     r"\d+ hosts train on |\d+% of a step waits for the link|the exchange takes \d+%"
     r"|the program's own collectives take |.* has \d+% of .*'s speed: "
-    r"|if your settings are for one machine|without those settings"
+    r"|the global batch is |\S+ of one machine's |Accelerate advances the scheduler "
 )

@@ -20,8 +20,9 @@ COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n", re.MULTILINE)
 _FILE = re.compile(r"<!-- file: (\S+) -->\n```\w+\n(.*?)```", re.DOTALL)
 _OWN_LINES = r"(\[worker .*?\] )?(arignote: |FileNotFound)|epoch \d|accuracy |\{'train_runtime'"
 """Our lines and the example's, but not those of other libraries."""
-_CHOICE = "gradients travel|auto hands"
-_WITHOUT_GAIN = rf"(?!.*({_CHOICE}|hosts train on|of a step|your settings))({_OWN_LINES})"
+_CHOICE = "gradients travel|auto hands|too short to choose"
+_BATCH = "the global batch is|of one machine's"
+_WITHOUT_GAIN = rf"(?!.*({_CHOICE}|hosts train on|of a step|{_BATCH}))({_OWN_LINES})"
 """For a page that is not about speed."""
 
 DDP, TRAINER, ACCELERATE, LIGHTNING = (
@@ -86,27 +87,31 @@ class Scene:
     has_mpi: bool = False
 
 
+_FAR_ABOVE = {"rate": "20mbit", "step_seconds": 0.2}
+"""The Trainer's steps wait so long on this link that `auto` hands over in every recording."""
 SCENES = {
-    "README.md": Scene(),
-    "docs/two-machines.md": Scene(DDP, "10mbit", shown=r"\S|  (torch|GPUs|C comp|worker)"),
-    "docs/tutorial.md": Scene(hosts=0),
+    "README.md": Scene(**_FAR_ABOVE, shown=f"real|{_OWN_LINES}"),
+    "docs/two-machines.md": Scene(DDP, "3mbit", 0.05, shown=r"\S|  (torch|GPUs|C comp|worker)"),
+    "docs/tutorial.md": Scene(hosts=0, step_seconds=0.05),
     "docs/troubleshooting.md": Scene(
         _NAMES_ITS_TEXT,
         files={"evaluates.py": _PAUSES},
         before=f"{_TEXT_OUTSIDE}; {_alias('new', 'HostName h1', 'User unknown')}",
         shown=_WITHOUT_GAIN,
     ),
-    "docs/recipes/ddp.md": Scene(DDP, "10mbit", 0.05, shown=""),
-    "docs/recipes/trainer.md": Scene(),
-    "docs/recipes/accelerate.md": Scene(ACCELERATE, shown="accuracy "),
-    "docs/recipes/lightning.md": Scene(LIGHTNING),
+    "docs/recipes/ddp.md": Scene(DDP, "3mbit", 0.05, shown=""),
+    "docs/recipes/trainer.md": Scene(**_FAR_ABOVE),
+    "docs/recipes/accelerate.md": Scene(ACCELERATE, "1gbit", shown="accuracy |arignote: Accel"),
+    "docs/recipes/lightning.md": Scene(LIGHTNING, "1gbit"),
     "docs/recipes/outside.md": Scene(
         files={"fixed.py": _NAMES_ITS_TEXT}, before=_TEXT_OUTSIDE, shown=_WITHOUT_GAIN
     ),
-    "docs/recipes/sooner.md": Scene(shown=r"arignote: (2 hosts|if your)|\{'train_runtime'"),
+    "docs/recipes/sooner.md": Scene(
+        **_FAR_ABOVE, shown=rf"arignote: (2 hosts|.*({_BATCH}))|\{{'train_runtime'"
+    ),
     "docs/recipes/restart.md": Scene(_DIES + TRAINER, shown=_WITHOUT_GAIN),
     "docs/recipes/unlike-gpus.md": Scene(
-        rate="1gbit", load=_HALF_SPEED, shown=f"(?!.*({_CHOICE}|your settings))({_OWN_LINES})"
+        rate="1gbit", load=_HALF_SPEED, shown=f"(?!.*({_CHOICE}|{_BATCH}))({_OWN_LINES})"
     ),
     "docs/recipes/rented-machine.md": Scene(
         DDP,
@@ -115,6 +120,7 @@ SCENES = {
         has_firewall=True,
     ),
     "docs/recipes/laptop.md": Scene(DDP, "1gbit", before=_alias("a", "HostName h2"), hosts=3),
+    "docs/recipes/remote.md": Scene(DDP, "1gbit"),
     "docs/recipes/own-model.md": Scene(
         "",
         "1gbit",

@@ -42,36 +42,54 @@ def test_the_gain_is_over_the_first_host(reports, hosts, gain):
 def test_a_script_may_give_each_worker_a_batch_size_of_its_own():
     reports = [Report(1.0, weight=size, batch=size, samples=size) for size in (64, 32)]
     (line,) = verdict(reports, "ab", Remedies())
-    assert "1.5 times as many" in line and line.endswith("48 samples instead of 32")
+    assert "1.5 times as many" in line and line.endswith("the global batch is 48")
 
 
 def test_a_good_gain_names_no_cause():
     assert verdict([GOOD] * 2, "ab", Remedies()) == [
-        "2 hosts train on 1.9 times as many samples per second as this one alone (estimated); a "
-        "step has 64 samples instead of 32"
+        "2 hosts train on 1.9 times as many samples per second as this one alone (estimated); the "
+        "global batch is 64 (2 workers x 32)"
     ]
     assert verdict([GOOD._replace(samples=0)] * 2, "ab", Remedies())[0].endswith("(estimated)")
 
 
 @pytest.mark.parametrize(
-    ("hosts", "batch", "accumulation", "steps", "advice"),
+    ("hosts", "batch", "accumulation", "total", "alone", "part"),
     [
-        ("ab", 2, 8, 0, "set accumulation=4 to keep its global batch"),
-        ("aabb", 2, 8, 60, "set accumulation=4 .*; without that, the 60 steps will not end sooner"),
-        ("aab", 2, 3, 0, "set accumulation=2 to keep its global batch"),
-        ("ab", 8, 3, 0, "set batch=4 to keep its global batch"),
-        ("abcd", 2, 2, 0, "set batch=1 and accumulation=1 to keep its global batch"),
-        ("ab", 3, 1, 60, "the 60 steps will not end sooner: choose a global batch that .*"),
-        ("ab", 3, 1, 0, None),
-        ("ab", 0, 1, 0, None),
+        ("ab", 2, 8, "32 (2 workers x batch size 2 x accumulation 8)", "steps=16", "half"),
+        ("aabb", 8, 1, "32 (4 workers x batch size 8 x accumulation 1)", "steps=2", "half"),
+        ("aab", 2, 2, "12 (3 workers x batch size 2 x accumulation 2)", "steps=3", "2/3"),
+        ("aab", 3, 1, "9 (3 workers x batch size 3 x accumulation 1)", "", "2/3"),
+        ("abc", 0, 1, "3 workers x the batch size x accumulation 1", "steps=3", "1/3"),
     ],
 )
-def test_the_advice_keeps_the_first_hosts_global_batch(hosts, batch, accumulation, steps, advice):
-    recipe = Recipe(("batch", "accumulation"), batch, accumulation, steps)
-    _, *lines = verdict([GOOD] * len(hosts), hosts, Remedies(), (), recipe)
-    assert len(lines) == (advice is not None)
-    for line in lines:
-        assert re.fullmatch(f"if your settings are for one machine, {advice}", line)
+def test_the_global_batch_is_stated_with_its_factors(
+    hosts, batch, accumulation, total, alone, part
+):
+    recipe = Recipe(("batch", "steps"), batch, accumulation)
+    _, factors, setting = verdict([GOOD] * len(hosts), hosts, Remedies(), (), recipe)
+    assert factors == f"the global batch is {total}" + (
+        alone and f", as on one machine with {alone}"
+    )
+    assert setting.startswith(f"{part} of one machine's steps, or else {part} of its batch size")
+
+
+def test_whoever_has_halved_the_accumulation_finds_the_old_value_and_no_further_one():
+    before, after = (
+        verdict([GOOD] * 2, "ab", Remedies(), (), Recipe(("batch", "steps"), 2, steps))
+        for steps in (8, 4)
+    )
+    assert re.findall(r"steps=(\d+)", " ".join(after)) == ["8"] and after[2] == before[2]
+
+
+def test_shares_that_were_given_are_not_advised_again(monkeypatch):
+    monkeypatch.setenv("ARIGNOTE_SHARES", "2,1")
+
+    def advice(slowness):
+        reports = [Report(8.0 * slowness, 8.0 * slowness - 16, weight=16, batch=24)]
+        return verdict([*reports, Report(8.0 * slowness, weight=8, batch=24)], "ab", Remedies())[1:]
+
+    assert advice(2) == [] and "--shares 5,1 instead" in advice(5)[0]
 
 
 @pytest.mark.parametrize(
@@ -81,8 +99,8 @@ def test_the_advice_keeps_the_first_hosts_global_batch(hosts, batch, accumulatio
         ([SLOW, WAITING], "ab", (), "a has 50% of b's .* --shares 1,2 .* 3.0 times"),
         ([WAITING, WAITING, SLOW], "aab", (), "of worker 0's.* --shares 2,2,1 "),
         ([WAITING._replace(batch=0), SLOW], "ab", (), "2,1 and a DistributedSampler"),
-        ([WAITING._replace(batch=2), SLOW], "ab", (), "a larger batch"),
-        ([WAITING, SLOW], "ab", (False,), "FSDP needs"),
+        ([WAITING._replace(batch=2), SLOW], "ab", (), "needs a larger one"),
+        ([WAITING, SLOW], "ab", (False,), "FSDP and DeepSpeed need"),
         ([Report(1, 0.4, 0.35, 0.1)] * 2, "ab", (True, "X"), "35% .* waits for the link: use X$"),
         ([Report(1, 0.4, 0.35)] * 2, "ab", (), "waits for the link: use larger batches"),
         ([Report(1, 0.1, 0.1, 0.3)] * 2, "ab", (), "own collectives take 30%"),
@@ -100,10 +118,10 @@ def test_a_poor_gain_names_what_costs_most(reports, hosts, remedies, words):
 
 
 def test_two_pieces_of_advice_do_not_contradict_each_other():
-    recipe = Recipe(("per_device_train_batch_size", "gradient_accumulation_steps"), 2, 2, 1000)
+    recipe = Recipe(("per_device_train_batch_size", "gradient_accumulation_steps"), 2, 2)
     lines = verdict([Report(1, 0.4, 0.4)] * 4, "abcd", Remedies(), ["transformers.trainer"], recipe)
     assert lines[1].endswith("if the global batch may grow, raise gradient_accumulation_steps")
-    assert "gradient_accumulation_steps=1 to keep" in lines[2] and "1,000 steps" in lines[3]
+    assert lines[2].endswith("with gradient_accumulation_steps=8") and "1/4 of" in lines[3]
     assert all(len(f"arignote: {line}") <= 160 for line in lines)
 
 
@@ -160,7 +178,7 @@ def test_the_line_comes_soon_and_only_once(run):
     run.steps(5)
     run.steps(1, busy=60)  # This is an evaluation.
     run.steps(3)
-    assert run.gains() == ["2.0"] and "a step has 16 samples instead of 8" in run.lines[0]
+    assert run.gains() == ["2.0"] and "the global batch is 16 (2 workers x 8)" in run.lines[0]
     run.steps(56)
     run.begin()
     run.steps(64, wait=1.0, busy=0.0)
@@ -226,8 +244,24 @@ def test_the_link_is_blamed_only_for_what_it_explains(run, explained, words):
         ("accelerate.optimizer", "raise gradient_accumulation_steps, with accumulate()"),
         ("lightning.pytorch.core.optimizer", "accumulate_grad_batches"),
         ("lightning.fabric.wrappers", "no_backward_sync"),
+        ("deepspeed.runtime.zero.stage3", "raise gradient_accumulation_steps"),
     ],
 )
 def test_the_advice_has_the_words_of_the_framework_that_makes_the_steps(run, module, words):
     eval("run.steps(9, wait=9.0)", {"__name__": module, "run": run})
     assert words in run.lines[1] and len(f"arignote: {run.lines[1]}") <= 160
+
+
+@pytest.mark.parametrize(
+    ("options", "repeats"),
+    [({}, True), ({"split_batches": True}, False), ({"step_with_optimizer": False}, False)],
+)
+def test_a_scheduler_that_accelerate_repeats_gets_a_line(run, monkeypatch, options, repeats):
+    from accelerate import scheduler
+
+    # The patch would outlast the test, and the true step needs an Accelerator.
+    monkeypatch.setattr(scheduler.AcceleratedScheduler, "step", lambda _: None)
+    meters.on_repeated_scheduler_steps(run.meters[0].note_repeated_schedule)
+    scheduler.AcceleratedScheduler(None, [], **options).step()
+    run.steps(9)
+    assert any(line.endswith("has the length 2 x N") for line in run.lines) == repeats

@@ -42,8 +42,7 @@ def train(tmp_path, monkeypatch, capsys):
 
 
 def test_a_step_finds_the_settings_of_its_trainer(train):
-    assert train(3, 2)[0][1:] == (3, 2, 2)
-    assert train(3, 2, max_steps=-1)[0].steps == 0
+    assert train(3, 2)[0][1:] == (3, 2)
     assert train(3, 2, accelerator_config={"split_batches": True})[0] is None
     assert global_batch.of_caller() is None
 
@@ -64,11 +63,9 @@ class Model(lightning.LightningModule):
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters())
 
-for epochs, steps in (None, 6), (2, 6), (1, 0):
-    options = {"accumulate_grad_batches": 2, "accelerator": "cpu", "barebones": True}
-    trainer = lightning.Trainer(max_steps=6, max_epochs=epochs, **options)
-    trainer.fit(model := Model(), torch.utils.data.DataLoader(torch.ones(32, 2), 4))
-    assert model.recipe.steps == steps
+options = {"accumulate_grad_batches": 2, "accelerator": "cpu", "barebones": True}
+trainer = lightning.Trainer(max_steps=6, **options)
+trainer.fit(model := Model(), torch.utils.data.DataLoader(torch.ones(32, 2), 4))
 print(model.recipe.settings_for(1, 2), model.recipe.settings_for(1, 4), sep="; ")
 """
 

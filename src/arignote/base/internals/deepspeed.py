@@ -20,6 +20,7 @@ from arignote.base.lazy import torch
 Around = Callable[..., Any]
 """It replaces a function, and gets the original before the arguments."""
 
+ENGINE_MODULE = "deepspeed.runtime.engine"
 _ENGINE = "runtime.engine:DeepSpeedEngine"
 _PARTITIONS = "runtime.zero.partition_parameters"
 _STAGE_2 = "runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer"

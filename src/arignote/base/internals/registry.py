@@ -43,6 +43,7 @@ REASONS: dict[str, dict[str, str]] = {
         "_new_process_group_helper",
     },
     "The estimate of the gain times waits": {"*DataLoaderIter": "_next_data", "Work": "wait"},
+    "A run names Accelerate's repeated steps of a scheduler": {"AcceleratedScheduler": "step"},
     "Shares divide the batches": {
         "DataLoader": "__iter__",
         "_BaseDataLoaderIter": "__init__ __next__ _reset",

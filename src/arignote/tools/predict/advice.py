@@ -26,7 +26,7 @@ from arignote.tools.predict.formulas import (
 )
 
 ERROR = 0.25
-"""The relative error that we allow for; see docs/benchmarks/prediction.md."""
+"""The relative error that we allow for; see docs/predict.md."""
 _MOST_MEASURED = 4
 _TIE = 0.02
 """Choices that are this close to the fastest count as equally fast."""

@@ -1,4 +1,4 @@
-"""Find the settings of the Trainer or of Lightning that give a certain global batch.
+"""Find the settings of the Trainer, Lightning or DeepSpeed that give a certain global batch.
 
 We only name them. To change them would silently change a program that computes its own schedule.
 """
@@ -6,14 +6,15 @@ We only name them. To change them would silently change a program that computes 
 from __future__ import annotations
 
 import inspect
-import math
 from traceback import walk_stack
 from typing import Any, NamedTuple
 
+from arignote.base.internals import deepspeed
 from arignote.base.internals.lightning import PACKAGES
 
 _OF_TRAINER = "per_device_train_batch_size", "gradient_accumulation_steps"
 _OF_LIGHTNING = "the loader's batch_size", "accumulate_grad_batches"
+_OF_DEEPSPEED = "train_micro_batch_size_per_gpu", "gradient_accumulation_steps"
 
 
 class Recipe(NamedTuple):
@@ -24,8 +25,6 @@ class Recipe(NamedTuple):
     batch: int
     """0 if it is unknown."""
     accumulation: int
-    steps: int = 0
-    """The number of steps, if the settings fix that."""
 
     def settings_for(self, numerator: int, denominator: int) -> str:
         """Return the settings that multiply a step's samples by a fraction, or an empty text.
@@ -47,7 +46,7 @@ class Recipe(NamedTuple):
 def of_trainer(arguments: Any) -> Recipe:
     """Return the recipe in `TrainingArguments`."""
     sizes = arguments.per_device_train_batch_size, arguments.gradient_accumulation_steps
-    return Recipe(_OF_TRAINER, *sizes, max(arguments.max_steps, 0))
+    return Recipe(_OF_TRAINER, *sizes)
 
 
 def splits_batches(arguments: Any) -> bool:
@@ -60,6 +59,7 @@ def splits_batches(arguments: Any) -> bool:
 
 def of_caller() -> Recipe | None:
     """Return the recipe of the framework that makes this step, unless it splits batches."""
+    found = None
     for frame, _ in walk_stack(inspect.currentframe()):
         # To read a frame's variables keeps their values alive, so we leave the script's alone.
         module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_name
@@ -68,13 +68,20 @@ def of_caller() -> Recipe | None:
             return None if splits_batches(arguments) else of_trainer(arguments)
         if function == "fit" and module.removesuffix(".trainer.trainer") in PACKAGES:
             return _of_lightning(frame.f_locals["self"])
-    return None
+        # A framework around the engine writes its configuration, so that one's names come first.
+        if module.startswith("accelerate."):
+            found = None
+        elif module == deepspeed.ENGINE_MODULE and function in ("backward", "step"):
+            found = _of_deepspeed(frame.f_locals["self"])
+    return found
 
 
 def _of_lightning(trainer: Any) -> Recipe:
     batch = getattr(getattr(trainer.train_dataloader, "batch_sampler", None), "batch_size", 0)
-    accumulation, steps = trainer.accumulate_grad_batches, max(trainer.max_steps, 0)
-    epochs = math.inf if trainer.max_epochs in (None, -1) else trainer.max_epochs
-    if epochs * trainer.num_training_batches < steps * accumulation:
-        steps = 0  # The epochs end first.
-    return Recipe(_OF_LIGHTNING, batch if isinstance(batch, int) else 0, accumulation, steps)
+    known = batch if isinstance(batch, int) else 0
+    return Recipe(_OF_LIGHTNING, known, trainer.accumulate_grad_batches)
+
+
+def _of_deepspeed(engine: Any) -> Recipe:
+    sizes = engine.train_micro_batch_size_per_gpu(), engine.gradient_accumulation_steps()
+    return Recipe(_OF_DEEPSPEED, *sizes)

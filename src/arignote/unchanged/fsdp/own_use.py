@@ -124,15 +124,12 @@ def _lines_that_only_load(file: str) -> set[int]:
 
 
 def _line(name: str) -> str:
-    grid = hosts.grid()
     place = collectives.place_of("float" if name == "__float__" else name)
     used = "a parameter's mesh" if name == _MESH else "a worker's own shard"
     return (
-        f"{place} uses {used}, but here each of the {grid.peers.size} hosts has all shards, so a "
-        "norm, sum or gather over all workers counts each once for each host, and a parameter's "
-        "mesh has only this host's workers: use full_tensor(), or else parameter.device_mesh in "
-        "from_local, its get_group() in collectives and its get_local_rank() as the rank, but your "
-        "own mesh for data and losses; if the script does so already, all is right"
+        f"{place} reads {used}; each of the {hosts.grid().peers.size} hosts has all shards, so "
+        "a parameter's mesh has only this host's workers, and a sum over all workers counts each "
+        "shard once for each host (docs/fsdp.md#shards-by-hand)"
     )
 
 

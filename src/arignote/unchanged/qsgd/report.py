@@ -51,4 +51,4 @@ class Report:
     def at_end(self) -> None:
         """Print the choice of auto if the training has ended before that of the bits."""
         if self._prints and self._was_rounded is None:
-            say(wording.auto_stays(self.name, "qsgd", self.obstacle))
+            say(wording.ended_before_choice(self.name, self.obstacle))

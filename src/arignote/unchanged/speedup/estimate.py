@@ -9,12 +9,15 @@ so the least time that any worker spends in one of these two is what it really c
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
+from fractions import Fraction
 from functools import partial
 from statistics import fmean
 from typing import NamedTuple
 
 from arignote.base import wording
+from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.config.shares import divide, fastest_counts, ratio_text, shares_option
 from arignote.unchanged.frameworks.global_batch import Recipe
 from arignote.unchanged.qsgd.decision import trickle_pays
@@ -93,19 +96,31 @@ def verdict(
         callers: the modules that call the optimizer's step, which show the framework.
         recipe: that framework's settings, if we know them.
     """
-    gain = gain_of(reports, hosts)
-    counts = [report.samples for report in reports]
-    samples = round(fmean(counts)) if all(counts) else 0
-    alone = round(reports[0].samples * hosts.count(hosts[0]) / len(hosts))
     advice = wording.longer_steps(callers, is_sharded=not remedies.takes_shares)
     if recipe is not None:
         advice = wording.if_batch_may_grow(advice)
     cause = _cause(reports, hosts, remedies, advice)
-    lines = wording.gain(len(set(hosts)), gain, (samples, alone), cause)
+    gain = partial(wording.gain, len(set(hosts)), gain_of(reports, hosts))
+    counts = [report.samples for report in reports]
+    # A script may give each worker a batch size of its own, and we only know worker 0's settings.
+    if all(counts) and len(set(counts)) > 1:
+        return gain(wording.global_batch(round(fmean(counts))), cause)
     if recipe is not None:
-        settings = recipe.settings_for(hosts.count(hosts[0]), len(hosts))
-        lines += wording.same_batch(settings, recipe.steps)
-    return lines
+        return [*gain("", cause), *_about_batch(recipe, hosts)]
+    factors = f"{len(hosts)} workers", f"{counts[0] // len(hosts):,}"
+    return gain(wording.global_batch(counts[0], *factors) if all(counts) else "", cause)
+
+
+def _about_batch(recipe: Recipe, hosts: Sequence[str]) -> list[str]:
+    workers, own = len(hosts), hosts.count(hosts[0])
+    batch = wording.global_batch(
+        workers * recipe.batch * recipe.accumulation,
+        f"{workers} workers",
+        f"batch size {recipe.batch:,}" if recipe.batch else "the batch size",
+        f"accumulation {recipe.accumulation:,}",
+    )
+    settings = recipe.settings_for(workers, own)
+    return wording.beside_one_machine(batch, settings, recipe.names[1], Fraction(own, workers))
 
 
 def _cause(
@@ -151,7 +166,8 @@ def _slow_worker(reports: Sequence[Report], hosts: Sequence[str], remedies: Reme
         return [finding(wording.TOO_FEW_FOR_SHARES)]
     better = gain_of(reports, hosts) * step / (step - saved)
     details = wording.about_shares(better, knows_loader=bool(reports[0].batch))
-    return [finding(f"use {shares_option(ratio_text(ratio))}"), *details]
+    instead = " instead" if os.environ.get(SHARES_VARIABLE) else ""
+    return [finding(f"use {shares_option(ratio_text(ratio))}{instead}"), *details]
 
 
 def _seconds(counts: Sequence[int], speeds: Sequence[float]) -> float:

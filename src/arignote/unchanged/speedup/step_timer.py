@@ -25,8 +25,9 @@ from typing import Any, Literal, TypeVar
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from arignote.base import accelerator, env_vars, internals
+from arignote.base import accelerator, env_vars, internals, wording
 from arignote.base.file_traffic import FileTraffic
+from arignote.base.internals.accelerate import on_repeated_scheduler_steps
 from arignote.base.internals.ddp import ISEND, Collective, patch_of_waits
 from arignote.base.internals.loaders import patches_of_batches
 from arignote.comm.base import Communicator
@@ -111,6 +112,7 @@ class Meter:
         self._has_spoken = False
         self._callers: list[str] = []
         self._recipe: global_batch.Recipe | None = None
+        self._repeats_schedule = False
         self._reset()
 
     def _reset(self) -> None:
@@ -189,6 +191,10 @@ class Meter:
             self._batch = batches.size
             steps[-1].samples += batches.size
 
+    def note_repeated_schedule(self) -> None:
+        """Accelerate advances a scheduler once for each worker."""
+        self._repeats_schedule = True
+
     def after_step(self, owner: object, *_: object) -> None:
         """Note the step of an optimizer. If there are several, only the first one counts."""
         if torch.compiler.is_compiling() or self._source is None:
@@ -225,6 +231,8 @@ class Meter:
             facts = self._source.remedies, self._callers, self._recipe
             for line in estimate.verdict(totals, self._hosts(), *facts):
                 say(line)
+            if self._repeats_schedule:
+                say(wording.scheduler_repeats(self._workers.size))
 
     def _hosts(self) -> list[str]:
         """Return each worker's host, as the user has named it."""
@@ -333,6 +341,7 @@ def meter() -> Meter:
     register_optimizer_step_post_hook(created.after_step)
     for patch in patches_of_batches(created.note_batch):
         patch.hold()
+    on_repeated_scheduler_steps(created.note_repeated_schedule)
     collectives.timed = created.timed_collective
     process().last_words.append(created.speak)
     return created
