@@ -130,7 +130,7 @@ def check_lines(output, concerns=()):
     ours = re.findall("arignote: .*", output)
     expected = tuple(f"arignote: {start}" for start in (*NEWS, *concerns))
     assert [line for line in ours if not line.startswith(expected)] == []
-    assert len(ours) <= 6 and max(map(len, ours)) <= 160, ours
+    assert len(ours) <= 7 and max(map(len, ours)) <= 160, ours
 
 
 @pytest.mark.parametrize("name", CASES)

@@ -495,7 +495,7 @@ def test_wheel(cli: Any) -> None:
 def test_every_option_that_the_readme_names_exists() -> None:
     commands = [*arignote.commands.values(), *bench.commands.values()]
     known = {"--help", *(o for c in commands for parameter in c.params for o in parameter.opts)}
-    named = set(re.findall(r"(?<![\w-])--[a-z]+[a-z-]*", README))
+    named = set(re.findall(r"(?<![\w-])--[a-z]+[a-z-]*(?![\w-])", README))
     assert named - known == set()
 
 

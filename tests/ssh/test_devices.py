@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from arignote.base import failure, topology, wording
+from arignote.comm.nccl_setup import advice_for_wait
 from arignote.launch_common.gpu_advice import for_error
 from arignote.launch_common.hosts import Host
 from arignote.session.changed_batches import ChangedBatches
@@ -153,6 +154,19 @@ def test_a_stack_is_hidden_if_another_worker_has_caused_it(capsys, culprit, kind
     console.refresh()
     console.finish(lambda _, rank: rank == culprit)
     assert ("frame #0" in "".join(capsys.readouterr())) == (culprit != 1 or kind == "own")
+
+
+def test_what_the_script_prints_after_a_hidden_traceback_is_shown(capsys):
+    console = Console()
+    console.printed("a", 0, 2, STACKS["store"] + STACKS["exception"] + b"saved\n" + STACKS["own"])
+    console.finish(lambda _, rank: rank == 1)
+    assert "".join(capsys.readouterr()) == "saved\n" + STACKS["own"].decode()
+
+
+def test_the_advice_for_nccl_leaves_out_what_was_tried(monkeypatch):
+    monkeypatch.setenv("NCCL_P2P_DISABLE", "1")
+    advice = advice_for_wait(SimpleNamespace(host_count=2))
+    assert "NCCL_IB_DISABLE=1" in advice and "P2P" not in advice
 
 
 @pytest.mark.parametrize(("text", "is_late"), [(LOST, True), (b"double free\n", False)])

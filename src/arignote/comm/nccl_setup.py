@@ -123,11 +123,13 @@ def choose_interface(comm: Communicator, what: str, *, uses_nccl: bool) -> list[
 
 def advice_for_wait(comm: Communicator) -> str:
     """Return what to try if NCCL does not connect, although we have found no problem."""
-    advice = f"NCCL_DEBUG=INFO shows more; check {INTERFACE_VARIABLE}, or try NCCL_P2P_DISABLE=1"
-    if comm.host_count > 1:
-        # We cannot try whether the cards of two hosts reach each other.
-        advice += f" or NCCL_IB_DISABLE=1{OR_ONE_PORT}"
-    return advice
+    spans_hosts = comm.host_count > 1
+    # We cannot try whether the cards of two hosts reach each other.
+    names = ["NCCL_P2P_DISABLE", *["NCCL_IB_DISABLE"] * spans_hosts]
+    untried = " or ".join(f"{name}=1" for name in names if os.environ.get(name) != "1")
+    more = "" if os.environ.get("NCCL_DEBUG") == "INFO" else "NCCL_DEBUG=INFO shows more; "
+    advice = f"{more}check {INTERFACE_VARIABLE}" + (untried and f", or try {untried}")
+    return advice + OR_ONE_PORT * spans_hosts
 
 
 def _best_choice(workers: _Workers, uses_nccl: bool) -> tuple[_Choice, Setup]:

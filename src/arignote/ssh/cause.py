@@ -98,7 +98,7 @@ class Failure:
             )
         if self.outlived is not None:
             how = "has failed" if self.code > 0 else killed_by(-self.code)
-            return f"{name} {how}, because {wording.call_too_many(self.outlived)}"
+            return f"{name} {how}, probably because {wording.call_too_many(self.outlived)}"
         if self.code > 0:
             ended = f"{'have' if self.is_common else 'has'} ended with the exit code {self.code}"
             return f"{name} {ended}{self.why and f': {self.why}'}"

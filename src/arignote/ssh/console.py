@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 
 from arignote.base.failure import has_lost_peer
@@ -149,11 +150,6 @@ class Console:
         if data:
             self._stack.append((host, descriptor, data))
 
-    def _has_own_error(self) -> bool:
-        """Return whether worker 0 has raised an exception that no lost worker explains."""
-        text = b"".join(data for _, _, data in self._stack)
-        return b"Traceback" in text[:20] and not has_lost_peer(text.decode(errors="replace"))
-
     def _release_stack(self) -> None:
         for _, descriptor, data in self._stack:
             self._pass_through(descriptor, data)
@@ -177,9 +173,11 @@ class Console:
         Args:
             shows_errors_of: whether to show the stderr of the worker with this host and rank.
         """
-        if self._stack and (shows_errors_of(self._stack[0][0], 0) or self._has_own_error()):
-            self._release_stack()
-        self._stack.clear()
+        if self._stack and not shows_errors_of(self._stack[0][0], 0):
+            host, descriptor, _ = self._stack[0]
+            held = b"".join(data for _, _, data in self._stack)
+            self._stack = [(host, descriptor, _without_effects(held))]
+        self._release_stack()
         self._end_lines()
         for key, source in self._sources.items():
             if key[2] == 1 or shows_errors_of(*key[:2]):
@@ -308,6 +306,18 @@ def with_tilde(path: Path) -> str:
     """Return a path of the user's host for a message."""
     is_at_home = Path.home() in path.parents and Path.home() != Path(os.sep)
     return f"~/{path.relative_to(Path.home())}" if is_at_home else str(path)
+
+
+def _without_effects(held: bytes) -> bytes:
+    """Return what worker 0 has printed since a stack, without what follows from a lost worker."""
+    starts = [found.start() for found in _STACK.finditer(held)]
+    kept = b""
+    for start, end in pairwise([*starts, len(held)]):
+        # Only a traceback marks its lines, so only there can we tell what the script has added.
+        if (part := held[start:end]).startswith(b"[rank0]: Traceback"):
+            is_effect = has_lost_peer(part.decode(errors="replace"))
+            kept += re.sub(rb"(?m)^\[rank0\]:.*\n?", b"", part) if is_effect else part
+    return kept
 
 
 def _last_state(line: bytes) -> bytes:

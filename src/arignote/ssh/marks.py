@@ -43,11 +43,9 @@ class Marks:
         """Return the run's cause, with the worker that has ended too early for it, if any."""
         ended = [rank for rank, code in self.codes.items() if not code]
         is_aborted = cause.code == -signal.SIGABRT and self._output.has_lost_peer(cause.rank or 0)
-        return (
-            replace(cause, outlived=ended[0])
-            if ended and (cause.is_effect or is_aborted)
-            else cause
-        )
+        # A worker that has written a report has looked for the cause itself.
+        is_late = cause.report is None and (cause.is_effect or is_aborted)
+        return replace(cause, outlived=ended[0]) if ended and is_late else cause
 
     def _failure_in(self, host: str, name: str, text: str) -> Failure | None:
         if name.startswith(ENDED):

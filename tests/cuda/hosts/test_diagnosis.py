@@ -1,6 +1,7 @@
 """What a run and `arignote doctor` find out about two hosts with GPUs."""
 
 import json
+import re
 
 import pytest
 
@@ -56,6 +57,39 @@ def test_a_failure_on_b_ends_with_its_remedy_and_hides_the_stack_of_nccl(hosts, 
     (hosts.project / "fails.py").write_text(FAILS_ON_B)
     output = hosts.run(f"--rule qsgd:bits=32 fails.py {habit}", code=1)
     assert advice in output.splitlines()[-1] and "frame #" not in output, output
+
+
+ENDS_ON_B = """
+import atexit, os, signal, sys, time, torch, torch.distributed as dist
+dist.init_process_group("nccl")
+layers = torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers).cuda())
+for step in range(1000):
+    if (dist.get_rank(), step) == (1, 3):
+        exec(sys.argv[1])
+    (loss := model(torch.randn(4, 8).cuda()).sum()).backward()
+    loss.item()
+"""
+ENDS = {
+    "KeyError: 3": "{}[3]",
+    "worker 1 on b was killed by SIGKILL": "os.kill(os.getpid(), signal.SIGKILL)",
+    "worker 1 on b has ended with the exit code 3": "os._exit(3)",
+}
+
+
+@pytest.mark.parametrize("rule", ["", "--rule auto"])
+@pytest.mark.parametrize("cause", ENDS)
+def test_the_cause_on_b_is_the_only_error(hosts, cause, rule):
+    (hosts.project / "ends.py").write_text(ENDS_ON_B)
+    code = 3 if "code 3" in cause else 1
+    output = hosts.run(f"{rule} ends.py '{ENDS[cause]}'", code=code)
+    assert cause in output and not re.search(r"frame #|\[rank0\]|NCCL", output), output
+
+
+def test_a_collective_after_the_end_of_b_gets_no_advice_to_restart(hosts):
+    (hosts.project / "ends.py").write_text(ENDS_ON_B)
+    last = hosts.run("ends.py 'os._exit(0)'", code=1).splitlines()[-1]
+    assert "after worker 1 had ended" in last and "--restarts" not in last
 
 
 STOPS_ALONE = """

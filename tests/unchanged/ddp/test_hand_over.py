@@ -106,7 +106,9 @@ def check_one_choice(said):
     )
     others += "|first host has broadcast"  # The Trainer resumes FSDP from worker 0's weights.
     lines = [line for line in re.findall("arignote: .*", said) if not re.search(others, line)]
-    assert len(lines) == 1 and len(lines[0]) <= 160 and said.count("hosts train") <= 1, said
+    assert len(lines) == 1 and said.count("hosts train") <= 1, said
+    # The reason why auto cannot hand over may take a further row.
+    assert len(re.sub(r"(with qsgd\S*), because .*", r"\1", lines[0])) <= 160, said
 
 
 def check_kept(ended):

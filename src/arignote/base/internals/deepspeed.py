@@ -129,6 +129,11 @@ def settings_of(config: Any) -> dict[str, Any]:
     return dict(config._param_dict)
 
 
+def fixes_global_batch(engine: Any) -> bool:
+    """Return whether an engine's global batch is the same with any number of workers."""
+    return "train_batch_size" in settings_of(engine._config)
+
+
 @functools.cache
 def knows(setting: str) -> bool:
     """Return whether DeepSpeed's source has this name. Published configurations have others too."""

@@ -111,8 +111,7 @@ def about_datasets(host: str, error: str, names: PathNames) -> str:
 
 def about_kernels(host: str, error: str) -> str:
     """Return the advice if a worker lacks the kernels that Transformers downloads on a GPU."""
-    found = re.search(r'transformers/integrations/hub_kernels\.py", line \d+, in kernelize', error)
-    if not found or os.environ.get("USE_HUB_KERNELS") == "NO":
+    if not re.search(r'transformers/integrations/hub_kernels\.py", line \d+, in kernelize', error):
         return ""
     return (
         f"Transformers cannot load its kernels from the Hugging Face Hub on {host}: to train "

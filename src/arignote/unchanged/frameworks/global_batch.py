@@ -82,6 +82,8 @@ def _of_lightning(trainer: Any) -> Recipe:
     return Recipe(_OF_LIGHTNING, known, trainer.accumulate_grad_batches)
 
 
-def _of_deepspeed(engine: Any) -> Recipe:
+def _of_deepspeed(engine: Any) -> Recipe | None:
+    if deepspeed.fixes_global_batch(engine):
+        return None
     sizes = engine.train_micro_batch_size_per_gpu(), engine.gradient_accumulation_steps()
     return Recipe(_OF_DEEPSPEED, *sizes)

@@ -77,7 +77,7 @@ def first_use():
         use(weight)
         uses["to_local"](weight)
         (line,) = lines_of_own_use()
-        assert line.startswith(f"{name} (by_hand.py:{use.__code__.co_firstlineno}) uses "), line
+        assert line.startswith(f"{name} (by_hand.py:{use.__code__.co_firstlineno}) reads "), line
 
 
 def _even_model():
