@@ -146,7 +146,7 @@ def test_a_stack_is_hidden_if_another_worker_has_caused_it(capsys, culprit, kind
     now = [0.0]
     console = Console(lambda: now[0])
     console.printed("a", 0, 2, b"loss\n" + STACKS[kind])
-    console.printed("a", 0, 2, b"frame #0: c10::Error\n")
+    console.printed("a", 0, 2, b"[rank0]: frame #0: c10::Error\n")
     console.refresh()
     assert "".join(capsys.readouterr()) == "loss\n"
     setattr(console, hold, culprit is not None)

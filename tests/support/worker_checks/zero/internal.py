@@ -133,7 +133,9 @@ REFUSED = {
         network(), config_for(2, compute_grad_norm=False) | {"gradient_clipping": 0}
     ),
     "setting data_efficiency": with_settings(data_efficiency={"enabled": True}),
-    "torch_autocast in fp16": with_settings(torch_autocast={"enabled": True, "dtype": "float16"}),
+    "torch_autocast in fp16": lambda: with_settings(
+        torch_autocast={"enabled": True, "dtype": "float16"}
+    )().step(),
     "zero.Init with a group": own_group,
     "sparse gradients": sparse,
     "0.16.9, which is older than 0.17": other_version("0.16.9"),
@@ -150,7 +152,7 @@ def refusals():
             build()
         except UserError as error:
             lines[name] = str(error)
-    assert list(lines) == list(REFUSED)
+    assert list(lines) == list(REFUSED), REFUSED.keys() - lines
     off = {"compile": {"deepcompile": False}, "tensor_parallel": {"autotp_size": 1}}
     run_steps(with_settings(**off, data_efficiency={"enabled": False}, only_for_the_script=3)(), 1)
     sys.stderr.write(f"refused: {json.dumps(lines)}\n")
