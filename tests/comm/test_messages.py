@@ -89,6 +89,7 @@ def test_an_error_of_the_thread_reaches_the_main_thread(where: str) -> None:
     def work(comm: Communicator) -> None:
         box = Mailbox(comm)
         if comm.rank:
+            comm.timeout_seconds = 0.3
             client = Client(box, [0])
             with pytest.raises(LostWorkerError, match=r"worker 0 sent nothing for it within 0\.3"):
                 client.finish(client.request(0, ()), "it")
@@ -100,7 +101,7 @@ def test_an_error_of_the_thread_reaches_the_main_thread(where: str) -> None:
         with pytest.raises(RuntimeError, match="a fault with 1"):
             server.join() if where == "join" else Client(box, [0], server).request(0, ())
 
-    run_threads(thread_comms(2, timeout_seconds=0.3), work)
+    run_threads(thread_comms(2), work)
 
 
 def test_a_client_that_does_not_say_goodbye_is_named() -> None:
@@ -112,6 +113,7 @@ def test_a_client_that_does_not_say_goodbye_is_named() -> None:
             server = RequestServer(box, message_checks.Doubler().handle, clients=2)
             server.start()
             assert closed.wait(WAIT_SECONDS)
+            comm.timeout_seconds = 0.3
             match = r"^worker 2 \(host .*, pid \d+\) did not finish within 0\.3 s"
             with pytest.raises(LostWorkerError, match=match):
                 server.join()
@@ -121,7 +123,7 @@ def test_a_client_that_does_not_say_goodbye_is_named() -> None:
             Client(box, [0]).close("it")
             closed.set()
 
-    run_threads(thread_comms(3, timeout_seconds=0.3), work)
+    run_threads(thread_comms(3), work)
 
 
 def test_an_expected_message_of_a_worker_that_has_ended_its_loop() -> None:

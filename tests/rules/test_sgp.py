@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,7 @@ import gossip_setup as setup
 import numpy as np
 import pytest
 import torch
+from limits import WAIT_SECONDS
 from thread_communicator import run_threads, thread_comms
 
 from arignote.base.errors import LostWorkerError, UserError
@@ -219,16 +221,20 @@ def test_who_does_not_come_is_named() -> None:
 
 
 def test_who_ends_its_loop_early_is_named_at_once() -> None:
+    stepped = threading.Barrier(2, timeout=WAIT_SECONDS)
+
     def work(comm: Communicator) -> None:
         rule = setup.make("sgp", comm)
         replica = setup.with_arrays(rule)
         for _ in range(2):
             rule.step(replica, NOTHING)
+        stepped.wait()
         if comm.rank == 0:
+            comm.timeout_seconds = 0.2
             with pytest.raises(LostWorkerError):
                 rule.finish(replica)
         else:
             with pytest.raises(UserError, match=r"^worker 0 .* finished its loop .* at step 3"):
                 rule.step(replica, NOTHING)
 
-    run_threads(thread_comms(2, timeout_seconds=1), work)
+    run_threads(thread_comms(2), work)

@@ -91,7 +91,7 @@ _FAR_ABOVE = {"rate": "20mbit", "step_seconds": 0.2}
 """The Trainer's steps wait so long on this link that `auto` hands over in every recording."""
 SCENES = {
     "README.md": Scene(**_FAR_ABOVE, shown=f"real|{_OWN_LINES}"),
-    "docs/two-machines.md": Scene(DDP, "3mbit", 0.05, shown=r"\S|  (torch|GPUs|C comp|worker)"),
+    "docs/two-machines.md": Scene(DDP, "1gbit", 0.05, shown=r"\S|  (torch|GPUs|C comp|worker)"),
     "docs/tutorial.md": Scene(hosts=0, step_seconds=0.05),
     "docs/troubleshooting.md": Scene(
         _NAMES_ITS_TEXT,
@@ -99,7 +99,7 @@ SCENES = {
         before=f"{_TEXT_OUTSIDE}; {_alias('new', 'HostName h1', 'User unknown')}",
         shown=_WITHOUT_GAIN,
     ),
-    "docs/recipes/ddp.md": Scene(DDP, "3mbit", 0.05, shown=""),
+    "docs/recipes/ddp.md": Scene(DDP, "1gbit", 0.05, shown=""),
     "docs/recipes/trainer.md": Scene(**_FAR_ABOVE),
     "docs/recipes/accelerate.md": Scene(ACCELERATE, "1gbit", shown="accuracy |arignote: Accel"),
     "docs/recipes/lightning.md": Scene(LIGHTNING, "1gbit"),

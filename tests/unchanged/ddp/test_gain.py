@@ -262,6 +262,6 @@ def test_a_scheduler_that_accelerate_repeats_gets_a_line(run, monkeypatch, optio
     # The patch would outlast the test, and the true step needs an Accelerator.
     monkeypatch.setattr(scheduler.AcceleratedScheduler, "step", lambda _: None)
     meters.on_repeated_scheduler_steps(run.meters[0].note_repeated_schedule)
-    scheduler.AcceleratedScheduler(None, [], **options).step()
-    run.steps(9)
-    assert any(line.endswith("has the length 2 x N") for line in run.lines) == repeats
+    for _ in range(2):
+        scheduler.AcceleratedScheduler(None, [], **options).step()
+    assert [line.rpartition("length ")[2] for line in run.lines] == ["2 x N"] * repeats

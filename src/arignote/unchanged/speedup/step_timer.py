@@ -192,7 +192,10 @@ class Meter:
             steps[-1].samples += batches.size
 
     def note_repeated_schedule(self) -> None:
-        """Accelerate advances a scheduler once for each worker."""
+        """Say once that Accelerate advances a scheduler for each worker, if hosts were added."""
+        workers = self._workers
+        if not (self._repeats_schedule or workers.rank) and workers.host_count > 1:
+            say(wording.scheduler_repeats(workers.size))
         self._repeats_schedule = True
 
     def after_step(self, owner: object, *_: object) -> None:
@@ -231,8 +234,6 @@ class Meter:
             facts = self._source.remedies, self._callers, self._recipe
             for line in estimate.verdict(totals, self._hosts(), *facts):
                 say(line)
-            if self._repeats_schedule:
-                say(wording.scheduler_repeats(self._workers.size))
 
     def _hosts(self) -> list[str]:
         """Return each worker's host, as the user has named it."""

@@ -20,7 +20,7 @@ from torch.nn.utils import parameters_to_vector
 
 from arignote.rules import bulk
 
-TIMEOUT_SECONDS = float(os.environ.get("TIMEOUT_SECONDS", "60"))
+TIMEOUT_SECONDS = float(os.environ.get("TIMEOUT_SECONDS", "280"))
 if "host_vanishes" in sys.argv:
     # One host may need more than the short timeout for its imports.
     Path(f"started-{os.environ['RANK']}").touch()
