@@ -218,7 +218,7 @@ _LONGER_STEPS = {
     "lightning.fabric.": "accumulate with fabric.no_backward_sync",
     "lightning_fabric.": "accumulate with fabric.no_backward_sync",
     "accelerate.": "raise gradient_accumulation_steps, with accumulate()",
-    "deepspeed.": "raise gradient_accumulation_steps",
+    "deepspeed.": "raise gradient_accumulation_steps, and train_batch_size if you set it",
 }
 """The advice for each framework. One that builds on another comes before it."""
 
@@ -227,15 +227,10 @@ def longer_steps(callers: Sequence[str], *, is_sharded: bool) -> str:
     """Return how to exchange less often, if these modules call the optimizer's step."""
     for framework, advice in _LONGER_STEPS.items():
         if any(module.startswith(framework) for module in callers):
-            return advice
+            return f"if the global batch may grow, {advice}"
     if is_sharded:
         return "accumulate with set_requires_gradient_sync"
     return "use larger batches, or accumulate with no_sync"
-
-
-def if_batch_may_grow(advice: str) -> str:
-    """Return `longer_steps` for a user who is also told how to keep the global batch."""
-    return f"if the global batch may grow, {advice}"
 
 
 def exchange_costs(share: float, advice: str, *, is_link: bool) -> str:

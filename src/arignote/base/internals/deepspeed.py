@@ -129,9 +129,10 @@ def settings_of(config: Any) -> dict[str, Any]:
     return dict(config._param_dict)
 
 
-def fixes_global_batch(engine: Any) -> bool:
-    """Return whether an engine's global batch is the same with any number of workers."""
-    return "train_batch_size" in settings_of(engine._config)
+def derives_accumulation(engine: Any) -> bool:
+    """Return whether an engine calculates its accumulation from a fixed global batch."""
+    settings = settings_of(engine._config)
+    return "train_batch_size" in settings and "gradient_accumulation_steps" not in settings
 
 
 @functools.cache

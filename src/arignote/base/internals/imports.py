@@ -11,10 +11,29 @@ from typing import Any
 
 def after_import(name: str, then: Callable[[], object]) -> None:
     """Call `then` as soon as the module with this name has been executed, which may be now."""
-    if name in sys.modules:
-        then()
-    else:
+    spec = getattr(sys.modules.get(name), "__spec__", None)
+    if name not in sys.modules:
         sys.meta_path.insert(0, _AfterImport(name, then))
+    elif getattr(spec, "_initializing", False):
+        # This module is the one that imports torch, and so us. If it fails, it may come again.
+        _after_running_import(spec, functools.partial(after_import, name, then))
+    else:
+        then()
+
+
+def _after_running_import(spec: Any, then: Callable[[], object]) -> None:
+    """Call `then` when importlib notes in a module's spec that its execution has ended."""
+    plain = type(spec)
+
+    def note(self: Any, name: str, value: Any) -> None:
+        has_ended = name == "_initializing" and not value
+        if has_ended:
+            object.__setattr__(self, "__class__", plain)
+        plain.__setattr__(self, name, value)
+        if has_ended:
+            then()
+
+    spec.__class__ = type(plain.__name__, (plain,), {"__setattr__": note})
 
 
 class _AfterImport:

@@ -83,7 +83,7 @@ def _of_lightning(trainer: Any) -> Recipe:
 
 
 def _of_deepspeed(engine: Any) -> Recipe | None:
-    if deepspeed.fixes_global_batch(engine):
+    if deepspeed.derives_accumulation(engine):
         return None
     sizes = engine.train_micro_batch_size_per_gpu(), engine.gradient_accumulation_steps()
     return Recipe(_OF_DEEPSPEED, *sizes)

@@ -97,8 +97,6 @@ def verdict(
         recipe: that framework's settings, if we know them.
     """
     advice = wording.longer_steps(callers, is_sharded=not remedies.takes_shares)
-    if recipe is not None:
-        advice = wording.if_batch_may_grow(advice)
     cause = _cause(reports, hosts, remedies, advice)
     gain = partial(wording.gain, len(set(hosts)), gain_of(reports, hosts))
     counts = [report.samples for report in reports]
