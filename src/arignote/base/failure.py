@@ -35,7 +35,9 @@ ERROR_PREFIX = "arignote: error: "
 """The beginning of every error message for users."""
 LOST_LOADER = re.compile(r"DataLoader worker \(pid.*(killed by signal|exited unexpectedly)")
 """What torch says if a loader's process is gone. After a death, mpirun ends all of those."""
-_LOST_PEER = re.compile(r"Connection (closed|reset)|remote process exited|DistNetworkError")
+_LOST_PEER = re.compile(
+    r"Connection (closed|reset)|remote process exited|DistNetworkError|aborted after a previous"
+)
 _TRANSPORT = re.compile(r"gloo|NCCL|torch\.distributed\.Dist")
 _HANGS_UNDER_QSGD = re.compile("same number of batches|call the same collectives")
 _NO_MEMORY = re.compile("MemoryError|out of memory|allocate memory|ALLOC_FAILED")
