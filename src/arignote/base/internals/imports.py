@@ -23,7 +23,7 @@ def after_import(name: str, then: Callable[[], object]) -> None:
 
 def _after_running_import(spec: Any, then: Callable[[], object]) -> None:
     """Call `then` when importlib notes in a module's spec that its execution has ended."""
-    plain = type(spec)
+    plain: Any = type(spec)
 
     def note(self: Any, name: str, value: Any) -> None:
         has_ended = name == "_initializing" and not value
