@@ -206,7 +206,7 @@ def test_the_deepspeed_of_trl_waits_for_its_streams(lab, is_direct):
     ours, plain = (torch.load(lab.project / f"{name}.pt") for name in ("ours", "plain"))
     for case in cases:
         if case.startswith("waits"):
-            assert not is_direct or ours[case]["waits"] <= plain[case]["waits"], case
+            assert ours[case]["deepspeed"] and not (is_direct and ours[case]["arignote"]), case
         else:
             apart = (ours[case]["weights"] - plain[case]["weights"]).abs().max()
             assert apart <= (2e-3 if "fp16" in case else 1e-6), case

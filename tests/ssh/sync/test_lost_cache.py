@@ -86,6 +86,25 @@ barrier()
     assert site.files()["aside/localhost/out/of b"] == "saved"
 
 
+@pytest.mark.parametrize(
+    "before", ["os.remove('out/of b')", "os.rename('out/of b', 'moved')", "shutil.rmtree('out')"]
+)
+@pytest.mark.parametrize("deletion", ["remove", "os.remove"])
+def test_an_announcement_does_not_cover_a_file_that_arrives_later(site, before, deletion):
+    site.customize("import arignote.ssh.sync.deletions as d; d._ANNOUNCED_SECONDS = 3600")
+    script = f"""
+rank and {before}
+barrier()
+rank or write("out/of b", "new")
+barrier()
+rank and {deletion}("out/of b")
+barrier()
+"""
+    site.run(SAVED + script)
+    kept = [path for path, text in site.files().items() if text == "new"]
+    assert kept == ["aside/localhost/out/of b"] * (deletion == "remove")
+
+
 def test_an_append_waits_for_a_file_that_is_sent_again(site):
     script = "rank and (remove('notes/idea'), open('notes/idea', 'ab').write(b'!'))"
     site.run(SAVED + script)

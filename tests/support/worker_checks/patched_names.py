@@ -38,6 +38,7 @@ PLACES = {
     "Trainer.train": ["transformers:Trainer"],
     "TrainerState": ["transformers:TrainerState"],
     "accelerate": ["accelerate.utils.launch", "accelerate.commands.config.config_args"],
+    "AcceleratedScheduler": ["accelerate.scheduler:AcceleratedScheduler"],
     "Trainer": [f"{PL}:Trainer"],
     "*Connector": [f"{PL}.trainer.connectors.accelerator_connector:_AcceleratorConnector"],
     "_SignalConnector": [f"{PL}.trainer.connectors.signal_connector:_SignalConnector"],

@@ -37,12 +37,25 @@ class Deletions:
         self._is_intact, self._on_lost = is_intact, on_lost
         self._announced: dict[str, float] = {}
         """When each announcement ends. One for all that lies below a folder ends with a slash."""
+        self._arrived: set[str] = set()
+        """The files that have come from another host since an announcement of their paths."""
         self._settled_at = self._latest = 0.0
         self.unsettled: set[str] = set()
         self.is_over = False
 
     def announce(self, path: str) -> None:
         """A worker is about to delete or rename this path, or what lies below `folder/`."""
+        self._arrived.discard(path)
+        if path.endswith("/"):
+            self._arrived = {file for file in self._arrived if not file.startswith(path)}
+        self._renew(path)
+
+    def note_arrival(self, path: str) -> None:
+        """Another host's file has come, which no earlier announcement can have meant."""
+        if self.announcements_for(path):
+            self._arrived.add(path)
+
+    def _renew(self, path: str) -> None:
         now = time.monotonic()
         self._announced.pop(path, None)
         while self._announced and self._announced[oldest := next(iter(self._announced))] < now:
@@ -61,8 +74,9 @@ class Deletions:
 
     def is_announced(self, path: str) -> bool:
         """Return whether a worker has announced the deletion of this path."""
-        for name in (found := self.announcements_for(path)):
-            self.announce(name)
+        found = [] if path in self._arrived else self.announcements_for(path)
+        for name in found:
+            self._renew(name)
         return bool(found) or path.endswith(_OF_SQLITE)
 
     def settle(self, missing: Collection[str]) -> set[str]:

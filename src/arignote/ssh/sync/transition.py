@@ -284,6 +284,8 @@ class Transition:
         endpoint.note_synced(change._replace(entry=entry), change.entry)
         if endpoint.tails:
             endpoint.tails.after_whole(path, change.size)
+        if endpoint.deletions and change.is_file:
+            endpoint.deletions.note_arrival(path)
         self.arrived[path] = change.barriers
         self._deferred_at.pop(path.partition("/")[0], None)
 

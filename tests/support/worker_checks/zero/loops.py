@@ -14,6 +14,7 @@ import weakref
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
+from traceback import walk_stack
 
 import deepspeed
 import torch
@@ -273,15 +274,30 @@ def is_freed(stage):
 
 
 def waits(stage):
-    """On the stand-in for CUDA, count how often two late steps would block for the device."""
+    """On the stand-in for CUDA, count by package where two late steps would block for the device.
+
+    DeepSpeed's own number depends on the size of a partition, and on how late the device is.
+    """
     import cuda_stand_in
 
     run_steps(engine := engine_for(network(), config_for(stage)), 7)
-    before = cuda_stand_in.counts()
+    counts, seen = {"arignote": 0, "deepspeed": 0}, cuda_stand_in.counts().waits
+
+    def note(frame, event, _):
+        nonlocal seen
+        before, seen = seen, cuda_stand_in.counts().waits
+        if seen > before:
+            callers = walk_stack(frame.f_back if event == "call" else frame)
+            names = (one.f_globals["__name__"].partition(".")[0] for one, _ in callers)
+            if package := next((name for name in names if name in counts), None):
+                counts[package] += seen - before
+
+    sys.setprofile(note)
     run_steps(engine, 9)
-    count = torch.tensor((cuda_stand_in.counts() - before).waits, device=engine.device)
-    dist.all_reduce(count, dist.ReduceOp.MAX)
-    return {"waits": count.cpu()}
+    sys.setprofile(None)
+    most = torch.tensor([*counts.values()], device=engine.device)
+    dist.all_reduce(most, dist.ReduceOp.MAX)
+    return dict(zip(counts, most.cpu(), strict=True))
 
 
 def parsed(case):
