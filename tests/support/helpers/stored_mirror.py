@@ -80,7 +80,7 @@ if on_b:
     save("model"), save("new/only"), save(outside / "results/result")
     (file := open("open", "wb", 0)).write(b"open of step 2")
     journal = Path(os.readlink("/proc/self/cwd")).parents[1] / "journal"
-    lines, deadline = ('"closed", "new/only"', '"open", "open"'), time.monotonic() + WAIT_SECONDS
+    lines, deadline = ('"closed", "new/only"', '"open", "open"'), time.monotonic() + 280
     while not ((homes / "at transfer").exists() and all(n in journal.read_text() for n in lines)):
         if time.monotonic() > deadline:
             (homes / "stalled").unlink(), sys.exit("the files are not in flight")

@@ -17,6 +17,8 @@ UNTIMED_SECONDS = 100.0
 """The least that we expect of a slow case without a time. Few of the timed ones take longer."""
 SHARED_JOBS = "tests/gpu/"
 """The tests in this folder share their jobs, so they all run in one process of xdist."""
+_BY_RELEASE = re.compile(r"(tests/runs/test_released_documents\.py)::\w+(\[\w+)-")
+"""One process would need too long for this file, whose cases only share a release's folder."""
 
 
 class Row(NamedTuple):
@@ -32,6 +34,8 @@ class Result(NamedTuple):
 
 def scope_of(case):
     """Return the name of all cases that one process of xdist runs together with this one."""
+    if found := _BY_RELEASE.match(case):
+        return "".join(found.groups())
     return SHARED_JOBS if case.startswith(SHARED_JOBS) else case.partition("::")[0]
 
 
