@@ -17,7 +17,7 @@ UNTIMED_SECONDS = 100.0
 """The least that we expect of a slow case without a time. Few of the timed ones take longer."""
 SHARED_JOBS = "tests/gpu/"
 """The tests in this folder share their jobs, so they all run in one process of xdist."""
-_BY_RELEASE = re.compile(r"(tests/runs/test_released_documents\.py)::\w+(\[\w+)-")
+_BY_RELEASE = re.compile(r"(tests/runs/test_released_documents.py)::\w+(\[\w+)-")
 """One process would need too long for this file, whose cases only share a release's folder."""
 
 
