@@ -105,6 +105,18 @@ barrier()
     assert kept == ["aside/localhost/out/of b"] * (deletion == "remove")
 
 
+def test_an_announcement_does_not_cover_a_folder_that_takes_the_place(site):
+    site.customize("import arignote.ssh.sync.deletions as d; d._ANNOUNCED_SECONDS = 3600")
+    script = """
+rank and (write("next/model", "new"), shutil.rmtree("out"), os.rename("next", "out"))
+barrier()
+rank and remove("out/model")
+barrier()
+"""
+    site.run(SAVED + script)
+    assert site.files() == OF_USER | {"aside/localhost/out/model": "new"}
+
+
 def test_an_append_waits_for_a_file_that_is_sent_again(site):
     script = "rank and (remove('notes/idea'), open('notes/idea', 'ab').write(b'!'))"
     site.run(SAVED + script)

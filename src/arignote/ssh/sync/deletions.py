@@ -72,6 +72,11 @@ class Deletions:
         for name in self.announcements_for(path):
             del self._announced[name]
 
+    def withdraw_below(self, folder: str) -> None:
+        """A worker renames a folder to this path, so all that will lie below it is new."""
+        for name in [name for name in self._announced if name.startswith(f"{folder}/")]:
+            del self._announced[name]
+
     def is_announced(self, path: str) -> bool:
         """Return whether a worker has announced the deletion of this path."""
         found = [] if path in self._arrived else self.announcements_for(path)

@@ -225,6 +225,9 @@ class ForWorkers(FolderRequests):
             if target:
                 self._withdraw(target)
             if endpoint.deletions:
+                if target and is_folder:
+                    endpoint.refresh([""] if endpoint.watch.why_unwatched else [])
+                    endpoint.deletions.withdraw_below(target)
                 endpoint.deletions.announce(path)
                 if or_below:
                     endpoint.deletions.announce(f"{path}/")

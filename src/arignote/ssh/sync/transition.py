@@ -272,6 +272,9 @@ class Transition:
         if change.content_id == FOLDER:
             whole.mkdir(exist_ok=True)
             entry = entry_at(self._root, path)
+        elif endpoint.deletions and change.entry and change.content_id != old.content_id:
+            # The bytes of a placeholder are no new version.
+            endpoint.deletions.note_arrival(path)
         self._note(change, entry)
         return ""
 
@@ -284,8 +287,6 @@ class Transition:
         endpoint.note_synced(change._replace(entry=entry), change.entry)
         if endpoint.tails:
             endpoint.tails.after_whole(path, change.size)
-        if endpoint.deletions and change.is_file:
-            endpoint.deletions.note_arrival(path)
         self.arrived[path] = change.barriers
         self._deferred_at.pop(path.partition("/")[0], None)
 
