@@ -98,7 +98,7 @@ def gradients_travel(
 def ended_before_choice(model: str, obstacle: str | None) -> str:
     """Return the line for a training that has ended while qsgd still tried the bits."""
     meaning = "the run was too short to choose the bits: its steps have used 4 or more"
-    line = f"{meaning}, and all hosts have the same weights ({_kept(model, 'qsgd', obstacle)})"
+    line = f"{meaning}, and all hosts got the same gradients ({_kept(model, 'qsgd', obstacle)})"
     return line if obstacle else _fit(line, model=model)
 
 

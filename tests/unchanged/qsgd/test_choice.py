@@ -109,7 +109,7 @@ def test_auto_says_its_choice_although_the_training_ends_within_the_survey(capsy
     report.at_end()
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("arignote: the run was too short to choose the bits")
-    assert line.endswith("same weights (auto keeps DDP(Net) with qsgd, because it must)")
+    assert line.endswith("same gradients (auto keeps DDP(Net) with qsgd, because it must)")
 
 
 @pytest.mark.parametrize("model", ["DDP(Net)", "FSDP(XLMRobertaForSequenceClassification)"])
