@@ -10,10 +10,12 @@ import time
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
 import torch.distributed as dist
+from limits import WAIT_SECONDS
 
 from arignote.comm.relay import greeting, server, streams
 from arignote.comm.relay.greeting import Greeting, dial
@@ -27,7 +29,7 @@ master = socket.create_server(("127.0.0.1", 0))
 place = master.getsockname()
 relay = Child("arignote.comm.relay.server")
 relay.give("0", [master])
-forwarder = Forwarder(place, "a", "the way", 60)
+forwarder = Forwarder(place, "a", "the way", 600)
 listener = socket.create_server(("127.0.0.1", 0))
 own = socket.create_connection(listener.getsockname())
 forwarder.forward(listener, "pair")
@@ -84,14 +86,17 @@ def test_only_the_admitted_addresses_pass_and_few_strangers_get_a_line(capfd):
 
 
 def test_strays_are_dropped_while_the_store_works(relay, stack, monkeypatch):
+    # The store's client must not wait behind a connection that has said nothing yet.
+    stack.enter_context(socket.create_connection(relay, WAIT_SECONDS))
+    client = dist.TCPStore(*relay, timeout=timedelta(seconds=WAIT_SECONDS))
     monkeypatch.setattr(server, "ADMIT_SECONDS", 1.0)
     messages = [b"", b"\0", b"arig", b"GET / HTTP/1.1\r\n\r\n", b"\xff" * 5000]
     for text in (b"{", b"[" * 500, b"[1, 2, 3, 4]", b'["unknown", "pair", "", 1.0]', b"\xff"):
         messages.append((greeting.ANSWER + text).ljust(greeting.BYTES))
-    strays = [stack.enter_context(socket.create_connection(relay, 60)) for _ in messages]
+    strays = [stack.enter_context(socket.create_connection(relay, WAIT_SECONDS)) for _ in messages]
     for stray, message in zip(strays, messages, strict=True):
         stray.sendall(message)
-    client = dist.TCPStore(*relay, timeout=timedelta(seconds=60))
+    assert client.get("key") == b"value"
     assert [read_all(stray) for stray in strays] == [b""] * len(strays)
     assert client.get("key") == b"value"
 
@@ -99,13 +104,13 @@ def test_strays_are_dropped_while_the_store_works(relay, stack, monkeypatch):
 def test_too_many_strays_make_room(relay, stack, monkeypatch):
     monkeypatch.setattr(server, "ADMIT_SECONDS", 600.0)
     monkeypatch.setattr(server, "MOST_UNKNOWN", 10)
-    strays = [stack.enter_context(socket.create_connection(relay, 60)) for _ in range(30)]
+    strays = [stack.enter_context(socket.create_connection(relay, WAIT_SECONDS)) for _ in range(30)]
     assert read_all(strays[0]) == b""
-    dial(relay, Greeting(), 60).close()
+    dial(relay, Greeting(), WAIT_SECONDS).close()
 
 
 def test_another_version_is_told_ours(relay):
-    with socket.create_connection(relay, 60) as other:
+    with socket.create_connection(relay, WAIT_SECONDS) as other:
         other.sendall(b"arignote/9".ljust(greeting.BYTES))
         assert read_all(other) == greeting.ANSWER
 
@@ -114,14 +119,17 @@ def test_a_silent_host_is_named_and_cut_off(relay, stack, monkeypatch, wait_unti
     lines = []
     monkeypatch.setattr(server, "say", lines.append)
     monkeypatch.setattr(streams, "_BEAT_SECONDS", 0.05)
-    for worker, host, seconds in (("live", "", 600.0), ("silent", "b", 1.0)):
-        stack.enter_context(dial(relay, Greeting(worker, "", host, seconds), 60))
-        end = stack.enter_context(dial(relay, Greeting(worker, "pair"), 60))
+    skipped = []
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + sum(skipped))
+    monkeypatch.setattr(streams, "time", clock)
+    for worker, host, seconds in (("live", "", 1e9), ("silent", "b", 600.0)):
+        stack.enter_context(dial(relay, Greeting(worker, "", host, seconds), WAIT_SECONDS))
+        end = stack.enter_context(dial(relay, Greeting(worker, "pair"), WAIT_SECONDS))
         if worker == "live":
             live = end
+    line = "the connection from b to the master port has been silent for 600 s"
+    wait_until(lambda: skipped.append(700) or any(line in one for one in lines), "the line")
     assert read_all(live) == b""
-    wait_until(lambda: lines, "the line")
-    assert lines[0].startswith("the connection from b to the master port has been silent for 1 s")
 
 
 def test_a_silence_within_the_limit_gets_two_lines_and_cuts_nothing(
@@ -131,8 +139,10 @@ def test_a_silence_within_the_limit_gets_two_lines_and_cuts_nothing(
     monkeypatch.setattr(server, "say", lines.append)
     monkeypatch.setattr(streams, "_BEAT_SECONDS", 0.05)
     monkeypatch.setattr(streams, "NOTICE_SECONDS", 0.2)
-    heartbeat = stack.enter_context(dial(relay, Greeting("w", "", "b", 600.0), 60))
-    one, other = (stack.enter_context(dial(relay, Greeting("w", "pair"), 60)) for _ in range(2))
+    heartbeat = stack.enter_context(dial(relay, Greeting("w", "", "b", 600.0), WAIT_SECONDS))
+    one, other = (
+        stack.enter_context(dial(relay, Greeting("w", "pair"), WAIT_SECONDS)) for _ in range(2)
+    )
     wait_until(lambda: lines, "the line")
     wait_until(lambda: heartbeat.send(b".") and len(lines) > 1, "the second line")
     assert "nothing from b" in lines[0] and "600 s" in lines[0] and "again from b" in lines[1]
@@ -148,18 +158,18 @@ def has_ended(process):
 
 def test_the_last_bytes_of_a_killed_worker_arrive_and_nothing_is_left(stack, wait_until):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    variables = os.environ | {"PYTHONPATH": ""}
+    # Under our launcher, an idle relay would only give up after the heartbeat's 600 s.
+    variables = os.environ | {"PYTHONPATH": "", "ARIGNOTE_HOST_NAMES": "a"}
     worker = subprocess.Popen([sys.executable, "-c", WORKER], env=variables, **pipes)
     stack.enter_context(worker)
     stack.callback(worker.kill)
     port, *pids = map(int, worker.stdout.readline().split())
     children = [psutil.Process(pid) for pid in pids]
     assert not any("torch" in Path(f"/proc/{pid}/maps").read_text() for pid in pids)
-    stack.enter_context(dial((LOOPBACK, port), Greeting("peer", "", "", 600.0), 60))
-    peer = stack.enter_context(dial((LOOPBACK, port), Greeting("peer", "pair"), 60))
+    stack.enter_context(dial((LOOPBACK, port), Greeting("peer", "", "", 600.0), WAIT_SECONDS))
+    peer = stack.enter_context(dial((LOOPBACK, port), Greeting("peer", "pair"), WAIT_SECONDS))
     peer.sendall(b"the worker reads only one of these bytes")
-    # Less than the default of `_IDLE_SECONDS`, after which the relay would end anyway.
-    peer.settimeout(15)
+    peer.settimeout(WAIT_SECONDS)
     # A slow link leaves bytes in all buffers long after the death.
     peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
     first = bytearray()

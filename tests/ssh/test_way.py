@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from arignote.base.errors import UserError
 from arignote.ssh import tunnels
 from arignote.ssh.connection import AgentConnection
 from arignote.ssh.host import ports
@@ -19,7 +20,7 @@ def described(monkeypatch, *arguments, **options):
     return opened(monkeypatch, *arguments, **options)[0]
 
 
-def opened(monkeypatch, asked="auto", *, own=(), seen=(), is_blocked=False):
+def opened(monkeypatch, asked="auto", *, own=(), seen=(), is_blocked=False, port=0):
     """Host b has the addresses `own`, and its sshd has `seen` these."""
     monkeypatch.setattr(tunnels, "Tunnel", lambda one, *_: Mock(host=one.name))
 
@@ -37,10 +38,10 @@ def opened(monkeypatch, asked="auto", *, own=(), seen=(), is_blocked=False):
         return {one.name: job(one) for one in links if one.name in names}
 
     links = [link("localhost", ["10.0.0.1"], ()), link("b", ["10.0.0.2", *own], seen)]
-    chosen = tunnels.ConnectionPlan(SimpleNamespace(connections=links, each=each), asked, 0)
-    chosen.open()
-    words = chosen.describe()
-    chosen.close()
+    chosen = tunnels.ConnectionPlan(SimpleNamespace(connections=links, each=each), asked, port)
+    with closing(chosen):
+        chosen.open()
+        words = chosen.describe()
     return words, chosen.admitted
 
 
@@ -56,11 +57,22 @@ HOME = ["10.0.0.1", "10.0.0.2"]
         ({"own": ["2a01::1"], "seen": ["fd00::1", "fd00::2"]}, "b has the public address 2a01::1,"),
         ({"own": ["2a01::1"], "seen": []}, "b has the public address 2a01::1,"),
         ({"is_blocked": True}, "a firewall or NAT stops b; on a safe LAN, open a --master-port"),
+        (
+            {"is_blocked": True, "port": 4000},
+            "a firewall or NAT stops b; on a safe LAN, open port 4000",
+        ),
     ],
 )
 def test_a_tunnel_has_a_reason_and_never_advises_to_drop_the_relay(monkeypatch, given, cause):
     words = described(monkeypatch, **given)
     assert words.startswith(f"through an ssh tunnel, because {cause}") and "direct" not in words
+
+
+@pytest.mark.parametrize("port", [0, 4000])
+def test_a_blocked_port_only_suggests_the_option_if_it_was_not_given(monkeypatch, port):
+    with pytest.raises(UserError, match="b does not reach port 4000") as raised:
+        described(monkeypatch, "direct", is_blocked=True, port=port)
+    assert ("--master-port" in str(raised.value)) == (not port)
 
 
 def test_a_public_address_of_ipv6_does_not_count_at_home(monkeypatch):

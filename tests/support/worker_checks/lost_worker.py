@@ -5,8 +5,11 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import threading
 import time
+from pathlib import Path
 
+import psutil
 import torch
 
 from arignote.base import failure, log
@@ -15,12 +18,30 @@ from arignote.comm.process_groups import open_communicator
 
 how = sys.argv[1]
 comm = open_communicator(280.0)
+diagnosis.LONG_WAIT_SECONDS = 280.0
 comm.synchronize("the beginning")
-if how in ("sleeps", "stopped", "stopped-in-sum"):
-    comm.timeout_seconds = 3.0
 log.set_up(comm.rank)
-if how.startswith("late"):
-    diagnosis.LONG_WAIT_SECONDS = 0.5
+
+
+def shorten_once_all_wait():
+    """Before that, a worker that is only slow could be named as well."""
+    Path(f"waiting-{comm.rank}").touch()
+    while len(list(Path().glob("waiting-*"))) < comm.size - 1:
+        time.sleep(0.05)
+    lost = psutil.Process(comm.peers[1].pid)
+    while how != "sleeps" and lost.status() != psutil.STATUS_STOPPED:
+        time.sleep(0.05)
+    if how.startswith("late"):
+        diagnosis.LONG_WAIT_SECONDS = 0.5
+    else:
+        comm.timeout_seconds = 3.0
+
+
+def before_the_wait(*cases):
+    if how in cases and comm.rank != 1:
+        threading.Thread(target=shorten_once_all_wait, daemon=True).start()
+
+
 try:
     if comm.rank == 1:
         if how == "sleeps":
@@ -38,8 +59,13 @@ try:
         if how in ("stopped-in-sum", "late-in-sum"):
             comm.synchronize("step 17")
             os.kill(os.getpid(), signal.SIGSTOP)
+    before_the_wait("sleeps", "stopped", "late")
     if not (comm.rank == 1 and how.endswith("-in-sum")):
         comm.synchronize("step 17")
+    before_the_wait("late-in-sum")
+    if how == "stopped-in-sum":
+        # A blocking call reads its deadline only once.
+        comm.timeout_seconds = 3.0
     comm.allreduce_(torch.ones(1_000_000), "the exchange of step 17")
 except BaseException as error:
     failure.report_and_exit(error, comm.rank)

@@ -26,6 +26,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from limits import WAIT_SECONDS
 
 import arignote
 
@@ -61,7 +62,7 @@ class Case(suite.DistributedTest._DistTestBase, common_utils.TestCase):
         """Wait without the backend; torch's barrier does too, but sleeps 0.1 s between looks."""
         self.barriers += 1
         (self.folder / f"barrier.{self.barriers}.{RANK}").touch()
-        deadline = time.monotonic() + max(timeout, 30)
+        deadline = time.monotonic() + WAIT_SECONDS
         while len(list(self.folder.glob(f"barrier.{self.barriers}.*"))) < wait_for:
             if (self.folder / "failed").exists() or time.monotonic() > deadline:
                 raise RuntimeError("another worker did not reach the barrier")
@@ -87,7 +88,7 @@ def run(backend: str, name: str) -> str:
     case.folder.mkdir(parents=True, exist_ok=True)
     suite.INIT_METHOD = f"{case.init_method}-again"
     common_utils.set_rng_seed(1234)
-    timeout = timedelta(seconds=min(suite.CUSTOM_PG_TIMEOUT.get(name, 30), 30))
+    timeout = timedelta(seconds=suite.CUSTOM_PG_TIMEOUT.get(name, WAIT_SECONDS))
     environment = dict(os.environ)
     dist.init_process_group(backend, case.init_method, timeout, SIZE, RANK)
     try:
@@ -114,7 +115,7 @@ def main(backends: str, pattern: str = "") -> None:
             if getattr(getattr(Case, name), "__unittest_skip__", False):
                 outcomes[name] = "skipped"
                 continue
-            faulthandler.dump_traceback_later(150, exit=True)
+            faulthandler.dump_traceback_later(2 * WAIT_SECONDS, exit=True)
             begun = time.monotonic()
             everyone = arignote.allgather_object(run(backend, name))
             if dist.is_initialized():
