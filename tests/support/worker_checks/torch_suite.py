@@ -26,10 +26,10 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from limits import WAIT_SECONDS
 
 import arignote
 
+WAIT_SECONDS = 280.0
 RANK, SIZE = arignote.rank(), arignote.size()
 FOLDER = Path(sys.argv[1]).resolve()
 os.environ |= {"BACKEND": "gloo", "WORLD_SIZE": str(SIZE), "TEMP_DIR": str(FOLDER)}
