@@ -131,7 +131,7 @@ def train(
     (folder / "config.toml").write_text(write(settings))
     find_model(settings.run.model).load()
     workers = settings.launch.workers
-    comms = thread_comms(workers, hosts=hosts or "a" * workers)
+    comms = thread_comms(workers, WAIT_SECONDS, hosts=hosts or "a" * workers)
     where = run_threads(comms, lambda comm: locate(comm, settings.launch))
     lock, barrier = threading.RLock(), threading.Barrier(workers, timeout=WAIT_SECONDS)
 
