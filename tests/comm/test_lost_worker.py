@@ -135,7 +135,7 @@ def test_a_job_of_the_wrong_size(monkeypatch: pytest.MonkeyPatch, tmp_path: Path
     for name in ("OMPI_MCA_btl_sm_backing_directory", "TMPDIR"):
         monkeypatch.setenv(name, str(tmp_path))
     # As when mpirun and mpi4py belong to different MPIs: each process is a job of its own.
-    code = "from arignote.comm.mpi import join_mpi; join_mpi(expected_size=2, timeout_seconds=5)"
+    code = "from arignote.comm.mpi import join_mpi; join_mpi(expected_size=2, timeout_seconds=280)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert UserError.__name__ in done.stderr
     assert "2 workers were started but MPI_COMM_WORLD has size 1" in done.stderr

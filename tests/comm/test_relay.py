@@ -86,6 +86,7 @@ def test_only_the_admitted_addresses_pass_and_few_strangers_get_a_line(capfd):
 
 
 def test_strays_are_dropped_while_the_store_works(relay, stack, monkeypatch):
+    monkeypatch.setattr(server, "ADMIT_SECONDS", 600.0)
     # The store's client must not wait behind a connection that has said nothing yet.
     stack.enter_context(socket.create_connection(relay, WAIT_SECONDS))
     client = dist.TCPStore(*relay, timeout=timedelta(seconds=WAIT_SECONDS))
@@ -98,7 +99,9 @@ def test_strays_are_dropped_while_the_store_works(relay, stack, monkeypatch):
         stray.sendall(message)
     assert client.get("key") == b"value"
     assert [read_all(stray) for stray in strays] == [b""] * len(strays)
-    assert client.get("key") == b"value"
+    monkeypatch.setattr(server, "ADMIT_SECONDS", 600.0)
+    later = dist.TCPStore(*relay, timeout=timedelta(seconds=WAIT_SECONDS))
+    assert later.get("key") == b"value"
 
 
 def test_too_many_strays_make_room(relay, stack, monkeypatch):
@@ -123,12 +126,15 @@ def test_a_silent_host_is_named_and_cut_off(relay, stack, monkeypatch, wait_unti
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + sum(skipped))
     monkeypatch.setattr(streams, "time", clock)
     for worker, host, seconds in (("live", "", 1e9), ("silent", "b", 600.0)):
-        stack.enter_context(dial(relay, Greeting(worker, "", host, seconds), WAIT_SECONDS))
+        beats = stack.enter_context(dial(relay, Greeting(worker, "", host, seconds), WAIT_SECONDS))
         end = stack.enter_context(dial(relay, Greeting(worker, "pair"), WAIT_SECONDS))
         if worker == "live":
             live = end
+    # After its first beat, the relay has begun to count.
+    assert beats.recv(1)
+    skipped.append(601.0)
     line = "the connection from b to the master port has been silent for 600 s"
-    wait_until(lambda: skipped.append(700) or any(line in one for one in lines), "the line")
+    wait_until(lambda: any(line in one for one in lines), "the line")
     assert read_all(live) == b""
 
 
@@ -156,10 +162,11 @@ def has_ended(process):
     return True
 
 
-def test_the_last_bytes_of_a_killed_worker_arrive_and_nothing_is_left(stack, wait_until):
+@pytest.mark.parametrize("launcher", [{}, {"ARIGNOTE_HOST_NAMES": "a"}], ids=["torchrun", "ours"])
+def test_the_last_bytes_of_a_killed_worker_arrive_and_nothing_is_left(stack, wait_until, launcher):
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     # Under our launcher, an idle relay would only give up after the heartbeat's 600 s.
-    variables = os.environ | {"PYTHONPATH": "", "ARIGNOTE_HOST_NAMES": "a"}
+    variables = os.environ | {"PYTHONPATH": ""} | launcher
     worker = subprocess.Popen([sys.executable, "-c", WORKER], env=variables, **pipes)
     stack.enter_context(worker)
     stack.callback(worker.kill)

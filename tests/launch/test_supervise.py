@@ -432,7 +432,7 @@ def test_the_start_timeout_of_a_script_begins_when_a_worker_joins(screen):
     screen.joined = False
     code = "import time; from arignote.base import control\n{}; time.sleep({})"
     joining, joined = "control.mark('joining-0')", "control.mark(control.JOINED)"
-    for marks, overdue in (("pass", False), (joining, True), (f"{joining}; {joined}", False)):
+    for marks, overdue in (("pass", False), (joining, True), (f"{joined}; {joining}", False)):
         given = {"script": True, "settings": {"start_timeout_seconds": 0.1}}
         assert run(screen, code.format(marks, 120 if overdue else 0.6), **given).overdue == overdue
 

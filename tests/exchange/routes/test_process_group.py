@@ -17,6 +17,7 @@ from thread_communicator import run_threads, thread_comms
 
 from arignote.base import accelerator
 from arignote.base.errors import LostWorkerError, UserError
+from arignote.base.internals.nccl import set_timeout
 from arignote.base.network import interface_of
 from arignote.comm.base import Communicator
 from arignote.config.registry import CODECS
@@ -150,8 +151,8 @@ def test_a_worker_that_does_not_come() -> None:
 
     def work(comm: Communicator) -> None:
         route = Gloo(comm)
-        comm.timeout_seconds = 1.0
         route.connect(CPU)
+        set_timeout(route._group_on(CPU), timedelta(seconds=1))
         vector = torch.zeros(7)
         if comm.rank == 1:
             expired.wait(WAIT_SECONDS)

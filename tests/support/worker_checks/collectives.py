@@ -618,7 +618,9 @@ def missing_worker_is_an_error_in_time(at: Members) -> None:
     """In a group of its own, which cannot be used afterwards."""
     if at.size != dist.get_world_size():
         return
-    group = dist.new_group(timeout=timedelta(seconds=1))
+    group = dist.new_group()
+    # The workers must not need to connect within this time.
+    dist.distributed_c10d._set_pg_timeout(timedelta(seconds=1), group)
     store, absent = dist.distributed_c10d._get_default_store(), at.size - 1
     if at.rank == absent:
         store.wait([f"waited {rank}" for rank in at if rank != absent])

@@ -23,8 +23,8 @@ comm.synchronize("the beginning")
 log.set_up(comm.rank)
 
 
-def shorten_once_all_wait():
-    """Before that, a worker that is only slow could be named as well."""
+def shorten_the_deadline():
+    """Until the others have come to their wait, one that is only slow could be named as well."""
     Path(f"waiting-{comm.rank}").touch()
     while len(list(Path().glob("waiting-*"))) < comm.size - 1:
         time.sleep(0.05)
@@ -39,7 +39,7 @@ def shorten_once_all_wait():
 
 def before_the_wait(*cases):
     if how in cases and comm.rank != 1:
-        threading.Thread(target=shorten_once_all_wait, daemon=True).start()
+        threading.Thread(target=shorten_the_deadline, daemon=True).start()
 
 
 try:
@@ -62,6 +62,7 @@ try:
     before_the_wait("sleeps", "stopped", "late")
     if not (comm.rank == 1 and how.endswith("-in-sum")):
         comm.synchronize("step 17")
+    diagnosis.LONG_WAIT_SECONDS = 280.0
     before_the_wait("late-in-sum")
     if how == "stopped-in-sum":
         # A blocking call reads its deadline only once.
