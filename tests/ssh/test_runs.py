@@ -6,7 +6,6 @@ import os
 import pty
 import re
 import signal
-import socket
 import struct
 import termios
 import time
@@ -16,6 +15,7 @@ from unittest.mock import Mock
 
 import pytest
 from limits import WAIT_SECONDS
+from torch_launch import free_port
 
 from arignote.comm.relay.forwarder import LOST_RELAY_ADVICE
 from arignote.recorder.events import read_events
@@ -341,8 +341,7 @@ def test_what_a_new_user_may_miss_is_said_and_noise_is_not(site):
 os.write(2, {noise.encode()!r})
 rank and print(os.environ["MASTER_PORT"])
 """
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     out, err = site.run(script, f"--master-port={port}")
     assert "c10d" not in err
     # An old tunnel may still hold the asked port there.

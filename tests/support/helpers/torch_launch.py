@@ -2,18 +2,33 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import subprocess
 import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import count, islice
 from tempfile import TemporaryFile
 
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
+_PORTS_OF_A_PROCESS = 500
+_turns = count(os.getpid())
 
 
 def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as unused:
-        return unused.getsockname()[1]
+    """Return a port that nobody else takes before the workers have started.
+
+    The kernel would give one of its own choice to any other test meanwhile. It only chooses those
+    from 32768 on, and each process of xdist has its own range below that.
+    """
+    process = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    first = 10_000 + _PORTS_OF_A_PROCESS * (process % 20)
+    for turn in islice(_turns, _PORTS_OF_A_PROCESS):
+        port = first + turn % _PORTS_OF_A_PROCESS
+        with suppress(OSError), socket.socket() as trial:
+            trial.bind(("", port))
+            return port
+    raise OSError(f"the {_PORTS_OF_A_PROCESS} ports from {first} on are all in use")
 
 
 def pretend_process_group(monkeypatch, rank, size):
