@@ -34,7 +34,7 @@ from arignote.tools.doctor import self_test, without_ssh
 
 ROOT = Path(__file__).parents[2]
 RELEASES = ("ca5bfa8", "b4032a4", "e36254d8", "a5c4da92", "317d2b65", "1371dbc2", "7facc08c")
-RELEASES += ("e0b3fd42", "ea12dc66", "bd396e4a")
+RELEASES += ("e0b3fd42", "ea12dc66", "bd396e4a", "64c900c2")
 PAGE = r"README\.md|CONTRIBUTING\.md|docs/(recipes/)?[\w-]+\.md"
 pytestmark = pytest.mark.slow
 
@@ -233,7 +233,8 @@ def write_data(folder: Path) -> None:
     torch.save({"1.weight": torch.zeros(128, 64)}, folder / "resnet18.pth")
     (folder / "bin").mkdir()
     # Of the reader's own programs and scripts, only the names are checked.
-    for name, code in {"sbatch": "bash -n && echo 1", "trl": "", "axolotl": ""}.items():
+    programs = {"sbatch": "bash -n && echo 1", "trl": "", "axolotl": "", "deepspeed": ""}
+    for name, code in programs.items():
         (folder / "bin" / name).write_text(f"#!/bin/sh\n{code}\n")
         (folder / "bin" / name).chmod(0o755)
     for name in ("fixed.py", "evaluates.py", "run_clm.py"):

@@ -1,7 +1,8 @@
-"""Models for which it matters which layer is the last, and which checkpoint is the best."""
+"""Models for which it matters which layer or step is the last, and which checkpoint is the best."""
 
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
 from arignote import Model, TorchData
 
@@ -11,19 +12,31 @@ def layers(middle, outputs):
     return nn.Sequential(nn.Flatten(), *hidden, nn.Linear(middle, outputs))
 
 
+def splits():
+    inputs = torch.randn(56, 16, generator=torch.Generator().manual_seed(0))
+    samples = [(row, row[:2] - row[2:4]) for row in inputs]
+    return samples[:44], samples[44:]
+
+
 class Regression(Model):
     """It has no classes, so version 0.2.0 gives even its last layer to Muon."""
 
     def data(self):
-        inputs = torch.randn(56, 16, generator=torch.Generator().manual_seed(0))
-        samples = [(row, row[:2] - row[2:4]) for row in inputs]
-        return TorchData(samples[:44], samples[44:])
+        return TorchData(*splits())
 
     def build(self):
         return layers(4, 2)
 
     def loss(self, batch):
         return nn.functional.mse_loss(self.module(batch.inputs), batch.targets)
+
+
+class DropsLast(Regression):
+    """Since version 0.10.0, its epochs have five steps instead of six."""
+
+    def data(self):
+        train, validation = splits()
+        return TorchData(DataLoader(train, 4, drop_last=True), validation)
 
 
 class Bottleneck(Model):

@@ -180,7 +180,9 @@ def test_a_sibling_that_is_never_copied_gets_a_line(site, disk):
     assert "run_token (looks secret)" in err and b"PRIVATE" not in site.traces_on()
 
 
-@pytest.mark.parametrize("commit", ["", pytest.param("bd396e4a", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "commit", ["", *(pytest.param(one, marks=pytest.mark.slow) for one in ("bd396e4a", "64c900c2"))]
+)
 def test_the_siblings_that_a_killed_run_has_left_come_back(site, disk, commit):
     """Release 0.9.0 had all siblings of a new path in its mirror, and other ones in its note."""
     make(disk, {"run_state": "1", "run_PRIVATE/x": "PRIVATE"})

@@ -18,6 +18,7 @@ COMMITS = {
     "3-0.7.0": "e0b3fd42",
     "3-0.8.0": "ea12dc66",
     "3-0.9.0": "bd396e4a",
+    "3-0.10.0": "64c900c2",
 }
 """By what follows `format-` in the archive's name. 3 is format 3 as it was before its release."""
 NEWEST = list(COMMITS)[-1]
@@ -66,6 +67,7 @@ ADDED["3-0.5.0"] = ADDED["3-0.4.0"] | {
     "trickle-bands": {"run.rule": "trickle:one_in=200,delay=2", **_ADAMW},
 }
 ADDED["3-0.9.0"] = ADDED["3-0.8.0"] = ADDED["3-0.7.0"] = ADDED["3-0.6.0"] = ADDED["3-0.5.0"]
+ADDED["3-0.10.0"] = ADDED["3-0.9.0"] | {"drop-last": {"run.model": "shapes.py:DropsLast"}}
 
 
 def cases(release: int | str) -> dict[str, dict[str, Any]]:

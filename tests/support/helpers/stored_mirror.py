@@ -232,6 +232,9 @@ def _leave_mirror(site):
     (site.project / "tool").chmod(0o755)
     (site.project / "link").symlink_to("data/same")
     site.run(SCRIPT, arguments=["whole"])
+    if arignote.__version__ not in ("0.6.0", "0.7.0"):
+        log = (site.project / "log").read_text()
+        assert log == "whole of 0whole of 1", "worker 0 emptied the log too late: run this again"
     # The second of these runs finds what the first has not brought back.
     for name in ("early", "lost"):
         with site.start(SCRIPT, arguments=[name]) as run:
