@@ -132,8 +132,11 @@ def test_a_silent_host_is_named_and_cut_off(relay, stack, monkeypatch, wait_unti
             live = end
     # After its first beat, the relay has begun to count.
     assert beats.recv(1)
-    skipped.append(601.0)
     line = "the connection from b to the master port has been silent for 600 s"
+    skipped.append(300.0)
+    wait_until(lambda: any("from b" in one for one in lines), "the notice")
+    assert not any(line in one for one in lines)
+    skipped.append(301.0)
     wait_until(lambda: any(line in one for one in lines), "the line")
     assert read_all(live) == b""
 

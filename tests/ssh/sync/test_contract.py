@@ -262,6 +262,18 @@ assert rank or "2 of 1" in open(os.environ["HOMES"] + "/../my 'project'/own.log"
     assert (site.project / "all.log").stat().st_ino == inode and "aside" not in err
 
 
+def test_a_worker_here_empties_a_log_that_has_the_lines_of_another_host(site):
+    script = """
+rank and write("all.log", "of 1\\n")
+barrier()
+if rank == 0:
+    assert open("all.log").read() == "of 1\\n"
+    write("all.log", "of 0\\n")
+"""
+    run(site, script)
+    assert site.files() == {"all.log": "of 0\n"}
+
+
 def test_changes_without_an_event_are_found_at_a_barrier(site):
     for name in ("first", "mapped", "linked outside"):
         (site.project / name).write_text("old")
