@@ -16,10 +16,11 @@ _turns = count(os.getpid())
 
 
 def free_port():
-    """Return a port that nobody else takes before the workers have started.
+    """Return a port that no other test of this run takes before the workers have started.
 
     The kernel would give one of its own choice to any other test meanwhile. It only chooses those
-    from 32768 on, and each process of xdist has its own range below that.
+    from 32768 on, and each process of xdist has its own range below that. Two runs of pytest on
+    one machine share these ranges, so they may still collide.
     """
     process = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     first = 10_000 + _PORTS_OF_A_PROCESS * (process % 20)
