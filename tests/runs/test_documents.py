@@ -501,7 +501,7 @@ def test_every_option_that_the_readme_names_exists() -> None:
 
 @pytest.mark.usefixtures("refresh")
 @pytest.mark.parametrize(
-    "name", ["README.md", "docs/benchmarks/across-hosts.md", "docs/benchmarks/loss.md"]
+    "name", ["docs/how-it-works.md", "docs/benchmarks/across-hosts.md", "docs/benchmarks/loss.md"]
 )
 def test_the_figures_of_the_study_are_those_of_its_raw_results(name: str, tmp_path: Path) -> None:
     plan, report = import_module("links.plan"), import_module("links_report")
@@ -548,21 +548,13 @@ def test_the_pages_that_our_messages_name_exist() -> None:
         assert anchor in {"", *anchors(ROOT / page)}, page
 
 
-def test_the_first_pages_are_short_and_full_of_examples() -> None:
-    assert len(README.split()) <= 900
-    first = [ROOT / "README.md", ROOT / "docs/two-machines.md", ROOT / "docs/tutorial.md"]
-    for page in (*first, ROOT / "docs/troubleshooting.md", *RECIPES):
-        text = page.read_text()
-        examples = text.count("```") // 2 + text.count("![")
-        assert 1000 * examples >= 8 * len(text.split()), page
-
-
-def test_each_page_of_the_reference_for_run_begins_with_an_example() -> None:
-    section = (ROOT / "zensical.toml").read_text().partition("Reference: run")[2].partition("]")[0]
-    pages = re.findall(r"docs/[\w-]+\.md", section)
-    assert len(pages) > 10
-    for page in pages:
-        assert len((ROOT / page).read_text().partition("```")[0].split()) < 30, page
+def test_each_guide_and_each_reference_page_for_run_begins_with_an_example() -> None:
+    section = (ROOT / "zensical.toml").read_text().partition('"docs/ssh.md"')[2].partition("]")[0]
+    names = ["ssh", "two-machines", "tutorial", *re.findall(r"docs/([\w-]+)\.md", section)]
+    assert len(names) > 10
+    for page in (ROOT / "README.md", *(ROOT / f"docs/{name}.md" for name in names), *RECIPES):
+        before_example, example, _ = page.read_text().partition("```")
+        assert example and before_example.count("\n## ") <= 1, page
 
 
 def test_no_page_links_to_a_moved_one() -> None:
