@@ -24,7 +24,9 @@ def parse_ratio(text: str, option: str) -> tuple[float, ...]:
     except ValueError:
         numbers = ()
     if not numbers or not all(1 / _LARGEST <= number <= _LARGEST for number in numbers):
-        raise UserError(f"{option}: got {text!r}, expected positive numbers such as 2,1")
+        raise UserError(
+            f"{option}: got {text!r}, but expected comma-separated positive numbers, such as 2,1"
+        )
     return numbers
 
 
@@ -78,8 +80,8 @@ def as_likely_cause(option: str, counts: Sequence[int] = ()) -> str:
     """Return the last words of a script that has gone wrong with divided batches."""
     sizes = f"{' + '.join(map(str, counts))} samples" if counts else "different sizes"
     return (
-        f"{option} is a likely cause, because it has changed the workers' batches to {sizes}: "
-        "if the script relies on its batch size, leave out the shares"
+        f"{option} is a likely cause, because it changed the workers' batches to {sizes}. If the "
+        "script relies on a fixed batch size, leave out the shares."
     )
 
 
@@ -102,8 +104,8 @@ class Shares:
         option = option or f"--shares {text}"
         if len(ratio) != workers:
             raise UserError(
-                f"{option} does not fit the number of workers, which is {workers}: give one share "
-                "for each worker, in the order of the ranks"
+                f"{option} does not match the number of workers ({workers}). Specify one share "
+                "for each worker, in rank order."
             )
         return cls(ratio, option)
 
@@ -116,8 +118,8 @@ class Shares:
         counts = divide(samples, self.ratio)
         if 0 in counts:
             raise UserError(
-                f"{self.option} leaves worker {counts.index(0)} none of the {samples} samples that "
-                "the workers take at a time: use a larger batch, or more equal shares"
+                f"{self.option} gives worker {counts.index(0)} none of the {samples} samples in "
+                "each global batch. Increase the batch size, or split the batch more evenly."
             )
         return counts
 
@@ -125,7 +127,8 @@ class Shares:
         """Return the line with which a run begins."""
         return (
             f"with {self.option}, the workers train on batches of {' + '.join(map(str, counts))} "
-            "samples, and are weighted by these sizes: the loss must be a mean over the batch"
+            "samples and are weighted by batch size. This requires the loss to be a mean over "
+            "the batch."
         )
 
 

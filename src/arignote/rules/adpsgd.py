@@ -54,7 +54,8 @@ class ADPSGDOptions(RuleOptions):
     asynchronous = True
 
     period: Period = 1
-    """Steps of a worker between the averages that it starts."""
+    """The number of steps that a worker takes before it starts the next weight averaging with
+    another worker."""
 
 
 class ADPSGD(Gossip):

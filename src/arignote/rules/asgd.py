@@ -60,16 +60,19 @@ class ASGDOptions(RuleOptions):
     has_servers = True
 
     period: Period = 1
-    """Steps of a worker between its rounds."""
+    """The number of steps that a worker takes between exchanges with the parameter server."""
     staleness: Literal["ignore", "divide"] = "divide"
-    """divide: divide an update by 1 + the number of updates by others since this worker's last."""
+    """How to treat stale updates. `divide` divides an update by 1 plus the number of updates that
+    other workers have made since this worker's previous update. `ignore` applies it unscaled."""
     compensation: Literal["none", "constant", "adaptive"] = "none"
-    """Correct late updates as DC-ASGD does; adaptive: divide `strength` by the root mean square of
-    the gradient."""
+    """Whether to correct stale updates with the delay compensation of DC-ASGD. `constant` uses
+    `strength` as it is, and `adaptive` divides `strength` by the root mean square of the
+    gradient."""
     strength: NonNegative = 0.04
-    """The strength of the compensation (the paper's lambda)."""
+    """The strength of the delay compensation (lambda in the DC-ASGD paper)."""
     decay: Fraction = 0.95
-    """The decay of the mean square in adaptive compensation (the paper's m)."""
+    """The decay rate of the running mean of squared gradients that adaptive compensation uses (m in
+    the DC-ASGD paper)."""
 
 
 @jit
@@ -162,8 +165,8 @@ class ASGD(ParameterServerRule):
         """
         if self.options.compensation != "none" and math.isnan(replica.learning_rate):
             raise UserError(
-                "asgd:compensation needs the learning rate, which this model does not show: use "
-                "compensation=none"
+                "asgd:compensation needs the learning rate, but this model does not expose one. "
+                "Set compensation=none."
             )
         self._adaptive = self.options.compensation == "adaptive"
         self._row = int(self._adaptive) + self.comm.rank

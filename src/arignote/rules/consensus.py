@@ -57,7 +57,7 @@ class Consensus:
         if self._comm.size == 1 or not (weights or buffers):
             yield
             return
-        what = "the averaging of what is validated and saved"
+        what = "the weight averaging before validation or saving"
         own_buffers = {name: set_aside(buffer) for name, buffer in buffers.items()}
         with restored(replica, weights) as own:
             self._comm.synchronize(what)

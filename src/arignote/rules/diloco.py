@@ -62,11 +62,11 @@ class DiLoCoOptions(PeriodicOptions):
     """Options of diloco."""
 
     period: Period = 50
-    """Steps between rounds (the paper's H)."""
+    """The number of local steps between synchronization rounds (H in the DiLoCo paper)."""
     outer_learning_rate: Positive = 0.7
-    """Learning rate of the outer optimizer."""
+    """The learning rate of the outer optimizer."""
     outer_momentum: Fraction = 0.9
-    """Its Nesterov momentum."""
+    """The Nesterov momentum of the outer optimizer."""
 
     @property
     def carries(self) -> Literal["gradients", "weights", "deltas"]:
@@ -77,23 +77,26 @@ class StreamingDiLoCoOptions(DiLoCoOptions):
     """Options of streaming-diloco."""
 
     fragments: Annotated[int, Field(ge=1, le=1024)] = 4
-    """Parts of the model, each with rounds of its own."""
+    """The number of fragments that the model is split into. Each fragment is synchronized on its
+    own schedule."""
     delay: Annotated[int, Field(ge=0, le=10**6)] = 1
-    """Steps between the start of a fragment's round and its merge (the paper's tau)."""
+    """The number of steps between sending a fragment and merging the result (tau in the Streaming
+    DiLoCo paper)."""
     own: Annotated[float, Field(ge=0, le=1)] = 0.5
-    """Part of the worker's own weights in the merge (the paper's alpha); 0: the new ones alone."""
+    """The fraction of a worker's local weights that is kept when a fragment is merged (alpha in the
+    Streaming DiLoCo paper). With 0, the new global weights replace the local weights."""
 
     @model_validator(mode="after")
     def _fits(self) -> StreamingDiLoCoOptions:
         if self.fragments > self.period:
             raise ValueError(
-                f"fragments={self.fragments} do not fit into period={self.period}: one fragment a "
-                "step at most"
+                f"fragments={self.fragments} must not exceed period={self.period}, because at "
+                "most one fragment is sent per step"
             )
         if self.delay >= self.period:
             raise ValueError(
-                f"delay={self.delay} is no shorter than period={self.period}: a fragment must be "
-                "merged before it is sent again"
+                f"delay={self.delay} must be less than period={self.period}, because each "
+                "fragment must be merged before it is sent again"
             )
         return self
 
@@ -230,13 +233,13 @@ class StreamingDiLoCo(DiLoCo):
         elements = max(vector.numel() for vector in replica.parameters)
         if elements < options.fragments:
             raise UserError(
-                f"streaming-diloco:fragments={options.fragments} is more than the model has "
-                f"parameters: use fragments={elements} or fewer"
+                f"streaming-diloco:fragments={options.fragments} exceeds the number of parameters "
+                f"in the model. Set fragments={elements} or fewer."
             )
         if options.own == 1 and self.comm.size > 1:
             self.warnings.append(
-                "streaming-diloco:own=1 merges nothing into a worker's weights, so each worker "
-                "trains on its own"
+                "with streaming-diloco:own=1, the workers never merge each other's updates, so "
+                "each worker trains independently"
             )
         super().start(replica)
         self._since = [0.0] * options.fragments

@@ -153,21 +153,24 @@ class EASGDSyncOptions(RuleOptions):
     """Options of easgd-sync."""
 
     alpha: Rate = 0.5
-    """How far a worker moves toward the center variable in a round."""
+    """The fraction of the distance to the center variable (the shared copy of the weights) that a
+    worker moves in each round."""
     period: Period = 10
-    """Steps of a worker between its rounds (the paper's tau)."""
+    """The number of steps that a worker takes between synchronization rounds (tau in the EASGD
+    paper)."""
     server_alpha: Rate | None = None
-    """How far the center variable moves to each worker; unset: alpha (easgd), 1/n (easgd-sync)."""
+    """The fraction of the distance to each worker's weights that the center variable moves in a
+    round. The default is `alpha` for easgd, and 1/n for easgd-sync with n workers."""
     server_decay: Probability = 1.0
-    """The factor by which server_alpha is multiplied after every epoch."""
+    """The factor by which `server_alpha` is multiplied after every epoch."""
 
     def server_rate(self, default: float, epoch: int | None) -> float:
         """Return beta after `epoch` completed epochs; `default` replaces an unset server_alpha."""
         if epoch is None and self.server_decay != 1:
             # This is not an error, because the first release accepted it.
             warnings.warn(
-                f"server_decay={self.server_decay:g} has no effect in a loop of your own, because "
-                "it counts the epochs of `arignote train`: leave it out",
+                f"server_decay={self.server_decay:g} has no effect in a custom training loop, "
+                "because it is applied after each epoch of `arignote train`. Remove the option.",
                 stacklevel=1,
             )
         rate = self.server_alpha or default
@@ -181,17 +184,18 @@ class EASGDOptions(EASGDSyncOptions):
     has_servers = True
 
     momentum: Fraction = 0.0
-    """EAMSGD: Nesterov momentum of a worker, around an optimizer that has none; 0: off."""
+    """The Nesterov momentum that each worker applies, as in EAMSGD. It requires an optimizer
+    without momentum. Set it to 0 to disable it."""
 
     def check(self, settings: Settings) -> None:
         """See `RuleOptions.check`: two momentums would multiply."""
         optimizer = settings.optimizer
         if self.momentum and (optimizer.momentum or optimizer.name.startswith("adam")):
-            own = f"momentum {optimizer.momentum:g}" if optimizer.momentum else "moments"
+            own = f"momentum {optimizer.momentum:g}" if optimizer.momentum else "moment estimates"
             raise UserError(
-                f"{settings.run.rule} has a momentum, and the optimizer ({optimizer.name}) has "
-                f"{own} of its own: add --set optimizer.name=sgd --set optimizer.momentum=0, or "
-                "leave out the rule's"
+                f"the rule {settings.run.rule} applies momentum, but the optimizer "
+                f"({optimizer.name}) already uses {own}. Either pass --set optimizer.name=sgd "
+                "--set optimizer.momentum=0 or remove the rule's momentum option."
             )
 
 
@@ -231,8 +235,9 @@ class EASGD(ParameterServerRule):
         self._has_restarted = False
         if 0 < loaded < self.comm.size and self.comm.rank == 0:
             session_logger.warning(
-                f"only {loaded:.0f} of {self.comm.size} workers have loaded or replaced weights, "
-                "and easgd has mixed them with the old weights of the others: load on all workers"
+                f"only {loaded:.0f} of {self.comm.size} workers loaded or replaced their weights, "
+                "so easgd has mixed the new weights with the old weights of the other workers. "
+                "Load the weights on all workers."
             )
 
     def update(self, replica: Replica, step_input: StepInput) -> None:

@@ -62,9 +62,10 @@ def broadcast_differing_(tensors: Sequence[Tensor], comm: Communicator, what: st
             differing.append(tensor)
         elif not all(dtype.is_floating_point for dtype in dtypes):
             raise UserError(
-                f"a buffer or frozen parameter of shape {tuple(tensor.shape)} has the dtypes "
-                f"{' and '.join(dict.fromkeys(names))} on different workers, but only "
-                "floating-point dtypes may differ: build it alike on all workers"
+                f"a buffer or frozen parameter of shape {tuple(tensor.shape)} has different "
+                f"dtypes on different workers ({' and '.join(dict.fromkeys(names))}). Only "
+                "floating-point dtypes may differ, so create it with the same dtype on all "
+                "workers."
             )
         elif len(set(checksums)) > len(set(dtypes)):
             # It differs even between workers with the same dtype.

@@ -49,7 +49,7 @@ class GOSGDOptions(RuleOptions):
     asynchronous = True
 
     p: Probability = 0.2
-    """Probability that a worker pushes after a step."""
+    """The probability that a worker sends its weights to another worker after a step."""
 
     @property
     def steps_apart(self) -> float:
@@ -96,7 +96,9 @@ class GOSGD(Gossip):
 
     def share(self) -> float:
         # `Rule.average` expects weights whose mean over the workers is 1.
-        (total,) = self.comm.allreduce_scalars([self.weight], "the sum of the weights of all")
+        (total,) = self.comm.allreduce_scalars(
+            [self.weight], "the sum of the workers' gossip weights"
+        )
         return float(self.weight * self.comm.size / total)
 
     def state_dict(self) -> dict[str, Any]:

@@ -104,7 +104,9 @@ class PeerToPeer(Rule):
         super().start(replica)
         self._replica = replica
         if self.comm.size == 1:
-            self.warnings.append(f"{self.name} with one worker is plain SGD")
+            self.warnings.append(
+                f"{self.name} is equivalent to plain SGD when there is only one worker"
+            )
             return
         from arignote.exchange.vector_messages import VectorMailbox
 
@@ -244,14 +246,14 @@ class Gossip(PeerToPeer):
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
         """Like `Rule.consensus`, once all messages have been received."""
-        self.drain("the last messages before a mean")
+        self.drain("the delivery of pending messages before averaging")
         with self._worker_means.mean(replica, replica.parameters, self.share()):
             yield
 
     def finish(self, replica: Replica) -> None:
         """Like `Rule.finish`; tell the others to send nothing more, and receive what they sent."""
         if self._box is not None:
-            what = "the last messages of the run"
+            what = "the delivery of pending messages at the end of the run"
             self._box.say_goodbye()
             self.drain(what, leaving=True)
             self._box.close(what)
@@ -259,7 +261,7 @@ class Gossip(PeerToPeer):
         super().finish(replica)
 
     def state_dict(self) -> dict[str, Any]:
-        self.drain("the last messages before a checkpoint")
+        self.drain("the delivery of pending messages before a checkpoint")
         return {**super().state_dict(), "random": self._random.bit_generator.state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

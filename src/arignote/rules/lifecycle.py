@@ -59,9 +59,9 @@ def _untrained_tensors(replica: Replica) -> list[torch.Tensor]:
         parts = plain_parts(tensor)
         if not parts and is_wrapper(tensor):
             raise UserError(
-                f"a buffer or frozen parameter is of the tensor subclass {type(tensor).__name__}, "
-                "whose values the workers cannot compare: give that class __tensor_flatten__, or "
-                "use a plain tensor"
+                "a buffer or frozen parameter is an instance of the tensor subclass "
+                f"{type(tensor).__name__}, so Arignote cannot compare its values across workers. "
+                "Implement __tensor_flatten__ on that class, or use a plain tensor."
             )
         found += parts
     return found
@@ -177,8 +177,8 @@ class Lifecycle:
             for kind, checksum in checksums.items():
                 if checksum != by_worker[0][kind]:
                     raise UserError(
-                        f"the {kind} of worker {rank} differ in shape or order from those of "
-                        "worker 0: all workers must build the same model"
+                        f"worker {rank} and worker 0 have {kind} that differ in shape or order. "
+                        "All workers must build the same model."
                     )
 
     @property
@@ -237,7 +237,7 @@ class Lifecycle:
         self._replaced_weights.clear()
         if starts:
             self._restart_from(replica, starts)
-            self.comm.synchronize("the start from replaced weights")
+            self.comm.synchronize("the restart from replaced weights")
         return bool(starts)
 
     def _room_for_starts(self) -> Sequence[torch.Tensor]:
@@ -321,8 +321,9 @@ class Lifecycle:
             UserError: this rule has a state for every parameter, and cannot.
         """
         raise UserError(
-            "layers were added, unfrozen or replaced after arignote.attach or DDP's constructor, "
-            "which only rule='bsp' follows: call that again after the change, or use bsp"
+            "layers were added, unfrozen or replaced after the model was passed to "
+            "arignote.attach or wrapped in DDP, which only rule='bsp' supports. Attach or wrap "
+            "the model again after the change, or use bsp."
         )
 
     def link_changed(self, replica: Replica) -> None:

@@ -45,7 +45,8 @@ class PostLocalOptions(PeriodicOptions):
     """Options of post-local."""
 
     drop: Annotated[float, Field(gt=0, lt=1)] = 0.5
-    """Local steps begin when the learning rate is at most this fraction of its maximum."""
+    """The workers switch to local steps once the learning rate has dropped to this fraction of its
+    peak value."""
 
     @property
     def steps_apart(self) -> float:
@@ -72,8 +73,9 @@ class PostLocal(LocalSGD):
         rate = replica.learning_rate
         if math.isnan(rate):
             raise UserError(
-                "post-local waits for the learning rate to drop, and this model shows none: use "
-                f"--rule local-sgd:period={self.options.period}"
+                "post-local switches to local steps when the learning rate drops, but this model "
+                "does not expose its learning rate. Pass --rule "
+                f"local-sgd:period={self.options.period} instead."
             )
         self._highest = max(self._highest, rate)
         if not self._dropped:

@@ -70,7 +70,9 @@ class ParameterServerRule(Rule):
     def start(self, replica: Replica) -> None:
         super().start(replica)
         if self.comm.size == 1:
-            self.warnings.append(f"{self.name} with one worker is plain SGD")
+            self.warnings.append(
+                f"{self.name} is equivalent to plain SGD when there is only one worker"
+            )
         else:
             from arignote.exchange.servers import remote as remote_server
 
@@ -125,7 +127,7 @@ class ParameterServerRule(Rule):
         fused: Pull | None = None,
     ) -> int:
         """Call `ParameterServer.push_pull` for parameter vector `number`; return the staleness."""
-        what = f"the exchange of step {self.steps} with the parameter server"
+        what = f"the exchange with the parameter server at step {self.steps}"
         done = self._servers[number].push_pull(numbers, push, pull, what, fused)
         self.recorder.sent(done.wire_bytes)
         self.recorder.note("staleness", done.staleness)

@@ -34,7 +34,7 @@ class PeriodicOptions(RuleOptions):
     """Options of a rule whose workers exchange every period."""
 
     period: Period = 8
-    """Steps between rounds."""
+    """The number of local steps between synchronization rounds."""
 
 
 class Lockstep(Rule):

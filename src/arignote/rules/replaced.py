@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from arignote.exchange.vector_messages import Array
     from arignote.replica.base import Replica
 
-_WHAT = "the weights that the script has replaced"
+_WHAT = "the synchronization of weights that the script replaced"
 # This is for the Lookahead in `test_replaced.py`; no measurement set it.
 _ALIKE = 8
 """Changes are of about one size if the largest is less than so many times the smallest."""
@@ -149,8 +149,9 @@ def share(
         _hand_on(lacking, starts, replica, comm)
         if comm.rank == 0:
             session_logger.warning(
-                "only some workers have loaded or replaced weights, so the others take the trained "
-                "parameters from them: to replace frozen ones and buffers too, load on all workers"
+                "only some workers loaded or replaced their weights, so Arignote copied the "
+                "trainable parameters to the other workers. To replace frozen parameters and "
+                "buffers too, load the weights on all workers."
             )
     return agreed
 

@@ -78,7 +78,8 @@ class SGPOptions(RuleOptions):
     """Options of sgp."""
 
     overlap: Annotated[int, Field(ge=0, le=64)] = 0
-    """Steps that a message may be late (the paper's tau); 0: wait for it."""
+    """The number of steps by which a message from another worker may be late (tau in the SGP
+    paper). With 0, a worker waits for the message in every step."""
 
 
 class SGP(Lockstep, PeerToPeer):
@@ -190,7 +191,7 @@ class SGP(Lockstep, PeerToPeer):
         if self._box is not None:
             self._box.say_goodbye()
             self.deliver()
-            self._box.close("the last messages of the run")
+            self._box.close("the delivery of pending messages at the end of the run")
             self._box = None
         super().finish(replica)
 

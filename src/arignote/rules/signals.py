@@ -135,13 +135,14 @@ class Signals:
         """Wait for the other workers, and combine the inputs of all; `what` names the step."""
         comm = self._comm
         workers = comm.size
-        waits_for = "the end of its loop" if self._leaving else what
+        waits_for = "the end of the training loop" if self._leaving else what
         numbers = self.request.wait(waits_for).tolist()
         sums = _Fields(*numbers[:-_CHECKS])
         if 0 < sums.leaving < workers:
             raise UserError(
-                f"{sums.leaving:.0f} of {workers} workers ended their loop while others are at "
-                f"{what}: give every worker the same number of batches, and no constant loss"
+                f"{sums.leaving:.0f} of {workers} workers left the training loop while the others "
+                f"are still at {what}. Make sure that every worker gets the same number of "
+                "batches, and that no worker uses a constant as its loss."
             )
         if sums.nan and self._stop_on_nan:
             # The sum does not tell which workers have the NaN.
@@ -150,8 +151,8 @@ class Signals:
             raise not_a_number(", ".join(f"worker {peer.rank}" for peer in bad_peers), what)
         if not sums.leaving and sums.layout_squared * workers != sums.layout**2:
             raise UserError(
-                f"the workers train different parameters at {what}: build the same model on all of "
-                "them, and freeze or unfreeze the same layers at the same step"
+                f"the workers are training different parameters at {what}. Build the same model "
+                "on all workers, and freeze or unfreeze the same layers at the same step."
             )
         loss = math.nan
         if sums.samples_with_loss:
@@ -172,7 +173,7 @@ class Signals:
 def not_a_number(names: str, what: str) -> NotANumberError:
     """Return the error that ends a run whose loss has become NaN or infinite."""
     return NotANumberError(
-        f"the loss of {names} is not a number at {what}: nothing of this step was kept; "
-        "lower the learning rate, clip the gradient (train.clip_norm), or go on with "
-        "--set train.on_nan=continue"
+        f"the loss on {names} is NaN or infinite at {what}, so this step was discarded. Lower the "
+        "learning rate, clip the gradients with train.clip_norm, or pass --set "
+        "train.on_nan=continue to keep training."
     )

@@ -152,10 +152,10 @@ class Slots:
         own = [self.rounds, self._own.passes, self._passes_at_last_round]
         rounds, passes, needed = zip(*self.comm.allgather_object(own, what), strict=True)
         if min(passes) < max(needed):
+            worker = self.comm.peers[passes.index(min(passes))]
             raise UserError(
-                f"{self.comm.peers[passes.index(min(passes))]} has left its loop after "
-                f"{min(passes):,} of {max(needed):,} backward passes: give every worker the same "
-                "number of batches"
+                f"{worker} left the training loop after {min(passes):,} of {max(needed):,} "
+                "backward passes. Make sure that every worker gets the same number of batches."
             )
         return int(max(rounds)) - self.rounds
 

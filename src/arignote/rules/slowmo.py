@@ -61,9 +61,9 @@ class SlowMoOptions(PeriodicOptions):
     """Options of slowmo."""
 
     alpha: Positive = 1.0
-    """Slow learning rate."""
+    """The learning rate of the outer update (the slow learning rate in the SlowMo paper)."""
     beta: Fraction = 0.7
-    """Slow momentum."""
+    """The momentum of the outer update (the slow momentum in the SlowMo paper)."""
 
 
 class SlowMo(Periodic):

@@ -53,15 +53,18 @@ class SparseLoCoOptions(PeriodicOptions):
     """Options of sparseloco."""
 
     period: Period = 15
-    """Steps between rounds (the paper's H)."""
+    """The number of local steps between synchronization rounds (H in the SparseLoCo paper)."""
     k: Annotated[int, Field(ge=1, le=CHUNK)] = 256
-    """Elements that a worker sends of every 4,096."""
+    """The number of values that a worker sends from each chunk of 4,096 values."""
     outer_learning_rate: Positive = 1.0
-    """Factor on the merged changes (the paper's alpha)."""
+    """The factor by which the merged weight updates are multiplied (alpha in the SparseLoCo
+    paper)."""
     error_decay: Annotated[float, Field(ge=0, le=1)] = 0.95
-    """Factor on what was not sent, in each round (the paper's beta)."""
+    """The factor by which the error feedback buffer, which holds the unsent updates, is multiplied
+    in each round (beta in the SparseLoCo paper)."""
     merge: Literal["mean", "senders"] = "mean"
-    """Divide the sum for an element by the number of all workers, or of those that sent it."""
+    """How to average the sparse updates. `mean` divides the sum for each element by the total
+    number of workers, and `senders` divides it by the number of workers that sent that element."""
 
     @property
     def carries(self) -> Literal["gradients", "weights", "deltas"]:
@@ -79,8 +82,8 @@ class SparseLoCoOptions(PeriodicOptions):
 def _refuse_codec(name: str) -> None:
     if name != "fp32":
         raise UserError(
-            f"sparseloco compresses the changes itself, and got the codec {name}: use the "
-            "exchange auto"
+            f"sparseloco does its own compression and cannot be combined with the codec {name}. "
+            "Set the exchange to auto."
         )
 
 

@@ -43,7 +43,7 @@ class SwapOptions(PeriodicOptions):
     """Options of swap."""
 
     period: Period = 50
-    """Steps between rounds."""
+    """The number of local steps between the rounds in which workers swap weights."""
 
 
 class Swap(Periodic):

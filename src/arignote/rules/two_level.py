@@ -49,9 +49,9 @@ class TwoLevelOptions(RuleOptions):
     """The two rules of INNER/OUTER; each keeps its own options."""
 
     inner: RuleSpec = RuleSpec("bsp")
-    """The rule within a host."""
+    """The rule that synchronizes the workers within each host."""
     outer: RuleSpec = RuleSpec("diloco")
-    """The rule across hosts."""
+    """The rule that synchronizes the hosts with each other."""
 
     @property
     def carries(self) -> Literal["gradients", "weights", "deltas"]:
@@ -73,12 +73,13 @@ class TwoLevelOptions(RuleOptions):
         ):
             if rule.name not in allowed:
                 raise UserError(
-                    f"{text}: {rule.name} cannot be the rule {level} hosts: use one of "
-                    f"{', '.join(allowed)}"
+                    f"{text}: {rule.name} cannot be used {level} hosts. Choose one of "
+                    f"{', '.join(allowed)}."
                 )
         if self.outer.name == "trickle" and self.inner.name != "bsp":
             raise UserError(
-                f"{text}: a host sends one message for all its workers: use bsp/trickle"
+                f"{text}: trickle sends one update for all workers on a host, so those workers "
+                "must synchronize with bsp. Use bsp/trickle instead."
             )
         inner = self.inner.options
         # Reading the options validates them, so that a mistake in them is reported now.
@@ -87,7 +88,7 @@ class TwoLevelOptions(RuleOptions):
             if getattr(inner, option, "") == value:
                 raise UserError(
                     f"{text}: bsp:{option}={value} cannot be used within hosts, because the outer "
-                    "rule changes all weights: leave it out"
+                    f"rule modifies all weights. Remove the {option} option."
                 )
         return self
 
@@ -215,8 +216,9 @@ class TwoLevel(Rule):
         is_trickle = self.options.outer.name == "trickle"
         if was_trickle != is_trickle:
             raise UserError(
-                f"this state is not one of {self.options.outer.name} across hosts: resume with the "
-                "rule of the run, or with a rule of one level"
+                f"this checkpoint was not saved with {self.options.outer.name} as the rule across "
+                "hosts. Resume with the rule that the run originally used, or with a "
+                "single-level rule."
             )
         self.outer.load_state_dict(state)
         self.inner.load_state_dict(state["inner"])

@@ -99,14 +99,14 @@ def _check_length(rule: Rule) -> None:
     if rule.options.asynchronous and rule.options.steps_apart > 1:
         # Such workers make different numbers of steps.
         own = [run.steps, run.has_exchanged or bool(rule.recorder.exchanges)]
-        total, exchanged = comm.allreduce_scalars(own, "the end of its loop")
+        total, exchanged = comm.allreduce_scalars(own, "the end of the training loop")
         run = Record(steps=total / comm.size, has_exchanged=exchanged > 0)
     if comm.rank == 0 and (warning := too_few_rounds(rule.options, rule.steps)):
         session_logger.warning(warning)
     if comm.rank == 0 and verdict(run) == "no exchange":
         session_logger.warning(
-            f"the workers exchange once in {period:,.0f} steps, but the training had "
-            f"only {run.steps:,.0f}, so each has trained on its own: use a shorter period"
+            f"the workers synchronize every {period:,.0f} steps, but training ended after only "
+            f"{run.steps:,.0f}, so each worker trained independently. Use a shorter period."
         )
 
 

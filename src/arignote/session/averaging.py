@@ -138,9 +138,9 @@ class Averaging:
             self.drift.check(drift_sums, comm)
         if changed and not result.same_gradient:
             raise UserError(
-                "gradients that no backward() has averaged may have been clipped before "
-                "optimizer.step(), since they were changed in place: call "
-                "replica.average_gradients() right after setting .grad"
+                "gradients that were set outside backward() were modified in place before "
+                "optimizer.step(), so they may have been clipped before they were averaged. Call "
+                "replica.average_gradients() right after you set .grad on the parameters."
             )
         self.was_partly_late = 0 < lates < comm.size
         agreed = all_equal(total, squares, comm.size)
@@ -152,13 +152,15 @@ class Averaging:
             self._warn(padding_warning(f"call {call}"))
         if terms > 1:
             self._warn(
-                "one backward() has several results of replica.weighted, which count as parts of "
-                "one mean; if they are different losses, weight only one of them"
+                "one backward() call combines several results of replica.weighted, which "
+                "Arignote treats as parts of a single mean. If they are separate losses, pass "
+                "only one of them to replica.weighted."
             )
         if loop.is_uncounted and not is_weighted:
             self._warn(
-                "the batches of this stream do not tell how many samples they have, so all count "
-                "alike: if their sizes differ, call replica.weighted(loss, samples).backward()"
+                "Arignote cannot determine the batch sizes of this data stream, so it weights "
+                "all batches equally. If their sizes differ, call replica.weighted(loss, "
+                "samples).backward() instead."
             )
         if not lates:
             self._warn_of_same_batches(result)
@@ -185,9 +187,10 @@ class Averaging:
         own = self.describe_late(self._replica.trained).checksum
         if len(set(self.comm.allgather_object(own, "the gradients of an update"))) > 1:
             raise UserError(
-                f"in step {self._rule.steps + 1} the loss of some workers did not depend on the "
-                "parameters, and the others have changed the averaged gradients since, for example "
-                "by clipping: use `0 * model(inputs).sum()` instead of a constant loss"
+                f"in step {self._rule.steps + 1}, the loss on some workers did not depend on the "
+                "parameters, and the other workers have since modified the averaged gradients, "
+                "for example by clipping them. Use `0 * model(inputs).sum()` instead of a "
+                "constant loss."
             )
 
     def _warn_of_same_batches(self, result: StepResult) -> None:
@@ -199,9 +202,10 @@ class Averaging:
             of_process.has_named_same_batches = True
             advice = self._choices.advice
             self._warn(
-                f"all {self.comm.size} workers have computed the same gradient {_SAME_GRADIENTS} "
-                f"times: they seem to train on the same batches; use {advice.sharding}, or a "
-                f"different random seed on each worker (seed + {advice.rank})"
+                f"all {self.comm.size} workers computed identical gradients {_SAME_GRADIENTS} "
+                "times, so they appear to be training on the same batches. Use "
+                f"{advice.sharding}, or set a different random seed on each worker (seed + "
+                f"{advice.rank})."
             )
 
     def _warn(self, text: str) -> None:
@@ -233,8 +237,9 @@ class Averaging:
             bulk.broadcast_(new, comm, what)
             if after_backward:
                 self._warn(
-                    "a new layer had other weights on each worker during its first backward pass, "
-                    "and has worker 0's from now on: seed all workers alike before you build it"
+                    "a newly added layer had different weights on each worker during its first "
+                    "backward pass. All workers now use the weights from worker 0. Set the same "
+                    "random seed on all workers before you create the layer."
                 )
         if self.drift is not None:
             self.drift.follow(replica.trained)

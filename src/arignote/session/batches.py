@@ -212,9 +212,10 @@ class Loops:
             other = loops[-1].batch.counts
             if not weigh_alike(some, other):
                 raise UserError(
-                    "one step uses batches of two sharded loaders, which give the workers "
-                    f"{list(some)} and {list(other)} samples, so no weighting is right for both: "
-                    "build the loaders with drop_last=True"
+                    "one step uses batches from two sharded data loaders that split their "
+                    f"samples differently across the workers ({list(some)} and {list(other)}), so "
+                    "the gradients cannot be weighted correctly for both. Create the data "
+                    "loaders with drop_last=True."
                 )
         # If the pass before had a single batch, the script has only skipped one.
         mixes = any(
@@ -224,10 +225,10 @@ class Loops:
         )
         if mixes or (self._unfinished and not loops):
             raise UserError(
-                "the loop takes further batches before it calls backward() for one, so the uneven "
-                "last batches of an epoch cannot be weighted: call backward() for each batch "
-                "before you take the next, or build the loader with drop_last=True and use no "
-                "shares"
+                "the training loop fetches more batches before it calls backward() on the "
+                "current batch, so the uneven last batches of an epoch cannot be weighted "
+                "correctly. Call backward() on each batch before you fetch the next, or create "
+                "the data loader with drop_last=True and do not use --shares."
             )
 
 

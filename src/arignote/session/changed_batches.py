@@ -38,8 +38,8 @@ class ChangedBatches:
         failure.likely_cause = as_likely_cause(self._option, full)
         if self.own_samples * len(full) > sum(full):
             failure.memory_cause = (
-                f"{self._option} has enlarged this worker's batch to {self.own_samples} samples, "
-                "which needs more memory: lower the batch size, or make the shares more equal"
+                f"{self._option} increased this worker's batch size to {self.own_samples}, which "
+                "needs more memory. Reduce the batch size, or split the batch more evenly."
             )
 
     def note_batch(self, full: Counts) -> None:
@@ -67,7 +67,7 @@ class ChangedBatches:
             return ""
         full = min(self._skipped)
         return (
-            f"the script has trained on none of its batches of {full[self._rank]} samples; "
+            f"the script has not trained on any of its batches of {full[self._rank]} samples. "
             f"{as_likely_cause(self._option, full)}"
         )
 

@@ -30,12 +30,15 @@ def check_same_model(module: nn.Module, comm: Communicator, what: str) -> None:
         for first, other in zip(layouts[0], layout, strict=False):
             if first != other:
                 raise UserError(
-                    f"the workers have different models: worker 0 has {_described(first)}, "
+                    f"the workers built different models: worker 0 has {_described(first)}, but "
                     f"worker {rank} has {_described(other)}"
                 )
     # The layouts agree as far as each goes, so they differ in length.
     counts = ", ".join(str(len(layout)) for layout in layouts)
-    raise UserError(f"the workers have different models, with {counts} trained parameters")
+    raise UserError(
+        "the workers built different models: their numbers of trainable parameter tensors are "
+        f"{counts}"
+    )
 
 
 def _described(parameter: list[Any]) -> str:
@@ -49,13 +52,13 @@ def check_optimizers(optimizers: Sequence[torch.optim.Optimizer], rule: Rule, na
         return
     if not optimizers:
         raise UserError(
-            f"rule={name!r} exchanges weights in optimizer.step(): pass the optimizer to attach, "
-            "or use rule='bsp'"
+            f"rule={name!r} synchronizes the weights during optimizer.step(), so it needs the "
+            "optimizer. Pass the optimizer to arignote.attach, or use rule='bsp'."
         )
     if any(isinstance(optimizer, torch.optim.LBFGS) for optimizer in optimizers):
         raise UserError(
-            f"LBFGS needs the same weights on all workers, but with rule={name!r} they differ: "
-            "use rule='bsp'"
+            f"LBFGS requires identical weights on all workers, but rule={name!r} lets them "
+            "diverge. Use rule='bsp' instead."
         )
 
 
@@ -63,8 +66,8 @@ def refuse_delay(rule: Rule) -> None:
     """Raise a UserError if the rule needs `flush`, for which a script has no place."""
     if isinstance(rule.options, BSPOptions) and rule.options.delay:
         raise UserError(
-            "bsp:delay=1 is for `arignote train`: your own loop would end before the last "
-            "gradient is applied; leave it out"
+            "bsp:delay=1 is only supported by `arignote train`, because a custom training loop "
+            "would end before the last gradient is applied. Remove the delay option."
         )
 
 
@@ -110,6 +113,7 @@ def share_random_buffers(module: nn.Module, comm: Communicator) -> None:
     broadcast_differing_(parts, comm, what)
     if comm.rank == 0:
         session_logger.warning(
-            f"the workers built different weights, so all take worker 0's, and its buffer "
-            f"{differing[0]} too, although that is not persistent"
+            "the workers initialized the model with different weights, so Arignote copied the "
+            "weights from worker 0 to all workers. It also copied the non-persistent buffer "
+            f"{differing[0]}."
         )

@@ -234,9 +234,10 @@ class _Tally:
         for name, (learned, erased) in zip(self._names, parts, strict=True):
             if (learned & erased).sum() >= max(_LEAST_ELEMENTS, _LEAST_SHARE * learned.sum()):
                 return (
-                    f"the weight_decay of {self._optimizer_name} erases on one worker what another "
-                    f"learns in {name}, because it becomes a full step toward 0 where a worker's "
-                    "data gives no gradient: use AdamW, weight_decay=0, or the rule bsp"
+                    f"the weight_decay of {self._optimizer_name} makes one worker erase what "
+                    f"another worker learns in {name}. When a worker's data produces no gradient "
+                    "for a weight, the optimizer turns the decay into a full-size step toward "
+                    "zero. Use AdamW, set weight_decay=0, or use the rule bsp."
                 )
         return ""
 

@@ -39,8 +39,9 @@ _SMALLEST = 1e-3
 _SETTINGS_TOLERANCE = 1e-5
 _WHAT = "the comparison of the workers' weights"
 _USUAL_CAUSES = (
-    "usually the script changes weights or gradients on one worker only, with a worker's own "
-    "batch{hint}, or with random numbers that are not seeded alike"
+    "this usually happens when the script modifies weights or gradients on only one worker, "
+    "based on a worker's local batch{hint}, or using random numbers that are seeded differently "
+    "on each worker"
 )
 
 
@@ -54,7 +55,7 @@ class DriftCheck:
         advice: Advice,
     ) -> None:
         self._mean = advice.mean_of_loss
-        self._off = f"; {advice.without_drift_check}"
+        self._off = f" Note that {advice.without_drift_check}."
         self._usual_causes = _USUAL_CAUSES.format(hint=advice.manual_gradients)
         self._module = module
         self._optimizers = optimizers
@@ -166,9 +167,10 @@ class DriftCheck:
         first = _describe_position(comm.peers[0].rank, *everyone[0])
         second = _describe_position(comm.peers[other].rank, *everyone[other])
         raise UserError(
-            f"the workers have drifted apart: {first}, but {second}; one of them has skipped a "
-            "backward() (as a constant loss does) or an optimizer.step(), so decide that from a "
-            f"value that all workers share, such as {self._mean}{self._off}"
+            f"the workers are out of sync: {first}, but {second}. One of them skipped "
+            "optimizer.step() or backward(), which also happens when the loss is a constant. "
+            "Base the decision to skip a step on a value that is the same on all workers, such "
+            f"as {self._mean}.{self._off}"
         )
 
     def _compare_settings(self, comm: Communicator) -> None:
@@ -178,11 +180,12 @@ class DriftCheck:
                 if first[:3] != other[:3] or not _is_close(first[3], other[3]):
                     number, place, key, value = first
                     raise UserError(
-                        f"the workers have drifted apart since about step {self._step}: {key} of "
-                        f"parameter group {place} of {type(self._optimizers[number]).__name__} is "
-                        f"{value:g} on worker {comm.peers[0].rank}, but {other[3]:g} on worker "
-                        f"{comm.peers[rank].rank}; step every scheduler on all workers, and give "
-                        f"ReduceLROnPlateau {self._mean} instead of a worker's own loss{self._off}"
+                        f"the workers have been out of sync since about step {self._step}: {key} "
+                        f"in parameter group {place} of {type(self._optimizers[number]).__name__} "
+                        f"is {value:g} on worker {comm.peers[0].rank}, but {other[3]:g} on worker "
+                        f"{comm.peers[rank].rank}. Step every scheduler on all workers. If you "
+                        f"use ReduceLROnPlateau, pass it {self._mean} instead of the local "
+                        f"loss.{self._off}"
                     )
 
     def compare_now(self, parameters: Sequence[torch.Tensor], comm: Communicator, why: str) -> None:
@@ -191,7 +194,8 @@ class DriftCheck:
         self._compare_weights(comm, why)
 
     def _compare_weights(self, comm: Communicator, why: str = "") -> None:
-        why = why or self._usual_causes
+        why = (why or self._usual_causes).removesuffix(".")
+        cause = why[0].upper() + why[1:]
         own = [_summary(flat) for flat in self._probe.parts()]
         everyone = comm.allgather_object(own, _WHAT)
         names = {id(parameter): name for name, parameter in self._module.named_parameters()}
@@ -209,9 +213,9 @@ class DriftCheck:
                         unseen_steps *= _PERIOD
                     since = self._step + 1 - unseen_steps
                     raise UserError(
-                        f"the workers have drifted apart since about step {max(since, 1)}: {name} "
-                        f"differs between worker {comm.peers[0].rank} and worker "
-                        f"{comm.peers[rank].rank}; {why}{self._off}"
+                        f"the workers have been out of sync since about step {max(since, 1)}: "
+                        f"{name} differs between worker {comm.peers[0].rank} and worker "
+                        f"{comm.peers[rank].rank}. {cause}.{self._off}"
                     )
 
 

@@ -48,7 +48,10 @@ _SIGHTINGS = 2
 _NEAR = 0.5
 """Its distance from them is then below this share of their standard deviation."""
 
-_ADVICE = "each worker trains alone or loses the others' work: use the rule bsp"
+_ADVICE = (
+    "each worker trains independently or discards the other workers' updates. Use the rule bsp "
+    "instead."
+)
 
 
 @dataclass
@@ -149,9 +152,9 @@ class OverwriteCheck:
                 number = np.cumsum(lengths).searchsorted(np.abs(added * own).argmax(), "right")
                 name = self._names.get(id(self._parameters[number]), "the weights")
                 return (
-                    f"what the exchange added to {name} was gone after the next step, {_REPEATS} "
-                    "times in a row, so the optimizer or the script overwrites the weights, and "
-                    f"{_ADVICE}"
+                    f"the update from the other workers to {name} was undone by the next step "
+                    f"{_REPEATS} times in a row. The optimizer or the script is overwriting the "
+                    f"weights, which means that {_ADVICE}"
                 )
         self._plan(exchange.step)
         return ""
@@ -178,9 +181,9 @@ class OverwriteCheck:
                 self._sightings[optimizer, place] += 1
                 if self._sightings[optimizer, place] == _SIGHTINGS:
                     return (
-                        f"the optimizer {type(optimizer).__name__} keeps nearly the weights in "
-                        f"{place}, which the exchange does not reach; if it overwrites the weights "
-                        f"from there, {_ADVICE}"
+                        f"the optimizer {type(optimizer).__name__} appears to keep a copy of the "
+                        f"weights in {place}, which Arignote does not synchronize. If the "
+                        f"optimizer overwrites the weights from that copy, {_ADVICE}"
                     )
         return ""
 

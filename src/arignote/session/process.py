@@ -87,7 +87,7 @@ class Process:
             log.set_up(self._rank)
         for comm in (everyone, workers):
             comm.timeout_seconds = outlasting(comm.timeout_seconds, everyone.host_count)
-            comm.timeout_name = "the timeout_seconds of attach"
+            comm.timeout_name = "timeout_seconds in arignote.attach"
         if faults.VARIABLE in os.environ:
             faults.install()
         if self._size == 1:
@@ -143,8 +143,9 @@ class Process:
         size = default_group_size()
         if size > 1:
             raise UserError(
-                f"torch.distributed has {size} workers, but this one has already begun a run of "
-                "its own: call init_process_group before any function of arignote"
+                f"torch.distributed has {size} workers, but Arignote was already initialized in "
+                "this process with a single worker. Call init_process_group before you call any "
+                "Arignote function."
             )
 
     @property
@@ -273,9 +274,9 @@ def process(rendezvous: Rendezvous | None = None) -> Process:
         _process = Process(rendezvous)
     if _process is None or (_process.pid != os.getpid() and _process.identity.size > 1):
         raise UserError(
-            "a child process of a worker, such as a loader's, cannot communicate: call only rank, "
-            "size, local_rank, is_main and print there, and put the rest of the script under "
-            "`if __name__ == '__main__':`"
+            "a child process of a worker, such as a DataLoader process, cannot communicate with "
+            "other workers. It may only call Arignote's rank, size, local_rank, is_main and "
+            "print functions. Put the rest of the script under `if __name__ == '__main__':`"
         )
     return _process
 

@@ -46,8 +46,9 @@ _LONGEST_DELAY = 8
 _HABITUAL = 3
 """So many replacements by similar weights, as by a Lookahead, get the warning."""
 _OVERWRITES = (
-    "the script has overwritten the weights between two steps several times; if it takes them from "
-    "a copy of its own, as a Lookahead does, that undoes a part of the exchange: use the rule bsp"
+    "the script has overwritten the weights between steps several times. If it restores them "
+    "from a separate copy, as the Lookahead optimizer does, it undoes some of the other workers' "
+    "updates. In that case, use the rule bsp."
 )
 
 

@@ -25,8 +25,9 @@ def warning_of_order(batch_sampler: Any) -> str:
     if sampler is None or kind_of(sampler) or isinstance(sampler, range):
         return ""
     return (
-        f"the shares cut the order of the sampler ({type(sampler).__name__}) into other batches: "
-        "if it groups samples that must share a batch, leave out the shares"
+        f"splitting batches with --shares changes which samples from {type(sampler).__name__} end "
+        "up in the same batch. If this sampler groups samples that must stay together, leave out "
+        "the shares."
     )
 
 

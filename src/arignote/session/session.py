@@ -448,9 +448,10 @@ class Session:
         if self._checks_layers and any(id(one) not in known for one in self.replica.missing()):
             # The script may have unfrozen them after its training, so this is no error.
             self.warn(
-                f"layers of {type(self.module).__name__} were added or unfrozen after the start of "
-                f"{self.name}, and none of its optimizers has them: if the script has updated them "
-                "by hand, each worker has trained them alone, so use bsp"
+                f"layers of {type(self.module).__name__} were added or unfrozen after {self.name} "
+                "started, and they do not belong to any optimizer that Arignote tracks. If the "
+                "script updated them manually, they were not synchronized across workers. In "
+                "that case, use the rule bsp."
             )
 
     @internals.not_compiled

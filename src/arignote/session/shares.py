@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from arignote.rules.base import Rule
 
 Stack = tuple[tuple[str, int], ...]
-WHOLE_BATCHES = "pass each batch of the loader to the model whole"
+WHOLE_BATCHES = "pass each batch from the data loader to the model without splitting it"
 _REMEMBERED = 8
 """So many earlier training loops are recognized."""
 _READ_AHEAD = 2
@@ -114,15 +114,16 @@ class Division:
         if epoch.is_doubtful and not epoch.is_divided:
             # Often only worker 0 validates, and the others are still in training mode.
             advice = "call model.train() at the end of each validation"
-            raise self.refusal("begins a new training loop in eval mode", advice)
+            raise self.refusal("starts a new training loop in eval mode", advice)
         if not epoch.trains:
             self.remember(epoch)
             if not epoch.is_divided:
                 self.say(self._why_undivided(epoch))
         if self._ended is not None and not self._ended.trains:
             self.say(
-                f"{self.shares.option} has divided the batches of a loop that did not train: call "
-                "model.eval() before a validation, or run its whole loop under torch.no_grad()"
+                f"{self.shares.option} split the batches of a loop that did not train the model. "
+                "Call model.eval() before validation, or run the whole validation loop under "
+                "torch.no_grad()."
             )
         self._ended = None
 
@@ -141,13 +142,14 @@ class Division:
     def _why_undivided(self, epoch: Epoch) -> str:
         if epoch.own_sampler:
             return (
-                f"{self.shares.option} does not apply to this loop, because it would mix the "
-                f"batches of the script's own batch sampler ({epoch.own_sampler}): they stay "
-                "whole; to use shares, give the DataLoader a batch_size instead"
+                f"{self.shares.option} is ignored for this loop, because it would mix up the "
+                f"batches from the script's custom batch sampler ({epoch.own_sampler}). To use "
+                "it, pass batch_size to the DataLoader instead of a batch sampler."
             )
         return (
-            f"{self.shares.option} does not apply to this loop before its next epoch, because it "
-            "began like a validation: in eval mode, or on other data than the training so far"
+            f"{self.shares.option} is ignored for this loop until its next epoch. The loop looked "
+            "like a validation loop, because it started in eval mode or on different data than "
+            "the training so far."
         )
 
     def say(self, line: str) -> None:
@@ -159,8 +161,8 @@ class Division:
     def refusal(self, what: str, advice: str) -> UserError:
         """Return the error for a script that does `what`."""
         return UserError(
-            f"{self.shares.option} cannot serve a script that {what}: {advice}, or leave out the "
-            "shares"
+            f"{self.shares.option} does not support a script that {what}. Either {advice}, or "
+            "leave out the shares."
         )
 
 
@@ -178,8 +180,8 @@ def check_same_shares(comm: Communicator) -> None:
     for peer, text in zip(comm.peers, texts, strict=True):
         if text != texts[0]:
             raise UserError(
-                f"{peer} has {SHARES_VARIABLE}={text!r}, but worker 0 has {texts[0]!r}: set the "
-                "same on all hosts"
+                f"{peer} has {SHARES_VARIABLE}={text!r}, but worker 0 has {texts[0]!r}. Set this "
+                "environment variable to the same value on all hosts."
             )
 
 
@@ -194,8 +196,8 @@ def division_for(rule: Rule, *, is_new: bool = True) -> Division | None:
     """
     if rule.options.asynchronous and (text := os.environ.get(SHARES_VARIABLE)):
         raise UserError(
-            f"{shares_option(text)} is for synchronous rules; with this one, each worker takes "
-            "batches at its own speed anyway: leave it out"
+            f"{shares_option(text)} only applies to synchronous rules. Remove it, because with an "
+            "asynchronous rule each worker already processes batches at its own speed."
         )
     return division_among(rule.comm, is_new=is_new)
 
@@ -253,8 +255,13 @@ class Weighting:
         own = epoch.full, [list(shape) for shape in shapes]
         found = self._comm.allgather_object(own, "the first batch")
         if any(counts != found[0][0] for counts, _ in found):
-            advice = "give all workers the same batch size, and put all in training mode"
-            raise self.division.refusal("has unlike loaders on its workers", advice)
+            advice = (
+                "use the same batch size on all workers and put the model in training mode on "
+                "all of them"
+            )
+            raise self.division.refusal(
+                "uses different data loader settings on different workers", advice
+            )
         if shapes and all(one == found[0] for one in found):
             what = f"trains on inputs of shape {tuple(shapes[0])} on all workers"
             raise self.division.refusal(what, WHOLE_BATCHES)

@@ -109,14 +109,16 @@ def _check_run(here: Process, rule: RuleSpec) -> None:
     if groups.servers and (not rule.options.has_servers or here.attached):
         count = "1 server" if groups.servers == 1 else f"{groups.servers} servers"
         raise UserError(
-            f"{count}, but {rule.name} uses no server: use --servers 0, or attach one module with "
-            "rule='easgd' or 'asgd'"
+            f"the run has {count}, but {rule.name} does not use a parameter server. Pass "
+            "--servers 0, or attach a single module with rule='easgd' or rule='asgd'."
         )
 
 
 def _folder(here: Process, comm: Communicator) -> Path | None:
     """Return the folder for the events of a new session, if they are recorded; collective."""
-    out = comm.allgather_object(os.environ.get(OUT_VARIABLE), "the run's folder")[0]
+    out = comm.allgather_object(os.environ.get(OUT_VARIABLE), "the broadcast of the run directory")[
+        0
+    ]
     # Of several groups of peers, only that of worker 0 records.
     if not out or comm.peers[0] != here.groups.workers.peers[0]:
         return None
@@ -133,7 +135,9 @@ def _make_room(here: Process, trained: set[int], *, keeps_buffers: bool) -> None
     gc.collect()
     earlier = [(attachment, attachment.owner()) for attachment in here.attachments]
     gone = [session is None for _, session in earlier]
-    gone_on = here.groups.workers.allreduce_scalars(gone, "the modules that were attached before")
+    gone_on = here.groups.workers.allreduce_scalars(
+        gone, "the check of previously attached modules"
+    )
     for (attachment, session), workers in zip(earlier, gone_on, strict=True):
         if workers:
             # A worker that still has it, perhaps as its best model, keeps a plain module.

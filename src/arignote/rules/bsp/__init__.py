@@ -103,14 +103,15 @@ class BSP(Rule):
         needs_gradients = self.exchanges_gradients or options.required or options.delay
         if needs_gradients and not self._shows_gradients:
             raise UserError(
-                "this model shows no gradients, so bsp cannot average them: use "
-                "--rule bsp:scheme=weights"
+                "this model does not expose its gradients, so bsp cannot average them. To "
+                "average the weights instead, pass --rule bsp:scheme=weights"
             )
         codec = self.exchange.codec
         if not (self._shows_gradients or codec.carries_weights):
             raise UserError(
-                f"this model shows no gradients, so bsp averages weights, and {codec} only suits "
-                f"gradients: use --exchange {self.exchange.route.name}:fp16"
+                "this model does not expose its gradients, so bsp averages its weights, but the "
+                f"codec {codec} only supports gradients. Pass --exchange "
+                f"{self.exchange.route.name}:fp16 instead."
             )
         super().start(replica)
         if self.exchanges_gradients and comm.size > 1:

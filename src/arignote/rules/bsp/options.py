@@ -17,18 +17,22 @@ class BSPOptions(RuleOptions):
     """Options of bsp."""
 
     scheme: Literal["auto", "gradient", "weights"] = "auto"
-    """gradient: average gradients, then update (cdd); weights: update, then average (avg); auto:
-    gradient, but weights for models that show no gradients."""
+    """What the workers average. `gradient` averages the gradients before the optimizer step (cdd in
+    Theano-MPI), and `weights` averages the weights after it (avg in Theano-MPI). `auto` averages
+    gradients unless the model does not expose them."""
     sharded: Literal["auto", "on", "off"] = "auto"
-    """Each worker updates a slice of the weights; auto: on the CPUs of one host, if possible."""
+    """Whether to shard the optimizer step, so that each worker updates only a slice of the weights.
+    `auto` shards it when possible if all workers run on the CPUs of one host."""
     overlap: Literal["auto", "on", "off"] = "auto"
-    """Exchange gradients while backward still runs; auto: across hosts and on GPUs, except for
-    tiny models."""
+    """Whether to exchange gradients while the backward pass is still running. `auto` does so across
+    hosts and on GPUs, except for very small models."""
     factors: Literal["auto", "on", "off"] = "auto"
-    """Send the inputs and output gradients of a dense layer, and the used rows of an embedding,
-    instead of its gradient; auto: across hosts, where that is faster; on: wherever it is exact."""
+    """Whether to send sufficient factors instead of full gradients. These are the inputs and output
+    gradients of a dense layer, or the rows of an embedding that the batch used. `auto` sends them
+    across hosts when that is faster, and `on` sends them wherever the result is exact."""
     delay: Annotated[int, Field(ge=0, le=1)] = 0
-    """1: exchange gradients while the next step is computed, and apply them one step late."""
+    """Set this to 1 to exchange the gradients while the next step is computed. The gradients are
+    then applied one step late."""
 
     @property
     def carries(self) -> Literal["gradients", "weights", "deltas"]:
@@ -44,21 +48,33 @@ class BSPOptions(RuleOptions):
         required = self.required
         if self.sharded == "on" and len(required) > 1:
             raise ValueError(
-                f"sharded=on and {required[1]}=on exclude each other: weights can only be gathered "
-                "once they are updated; choose one"
+                f"sharded=on cannot be combined with {required[1]}=on, because sharded weights "
+                "can only be gathered after they have been updated. Remove one of the two "
+                "options."
             )
         if self.factors == "on" and self.overlap == "off":
-            raise ValueError("factors travel during backward, so factors=on excludes overlap=off")
+            raise ValueError(
+                "factors=on cannot be combined with overlap=off, because the factors are sent "
+                "during the backward pass"
+            )
         if self.scheme == "weights" and required:
-            raise ValueError(f"{required[0]}=on goes with scheme=gradient only: leave it out")
+            raise ValueError(
+                f"{required[0]}=on requires scheme=gradient. Remove the option or change the "
+                "scheme."
+            )
         if self.delay and (self.scheme == "weights" or required):
-            raise ValueError("delay=1 excludes scheme=weights, sharded=on, overlap=on, factors=on")
+            raise ValueError(
+                "delay=1 cannot be combined with scheme=weights, sharded=on, overlap=on or "
+                "factors=on"
+            )
         return self
 
     def check(self, settings: Settings) -> None:
         """See `RuleOptions.check`: a late gradient would be unscaled by a newer loss scale."""
         if self.delay and settings.train.precision == "fp16":
-            raise UserError("bsp:delay=1 does not work with train.precision=fp16: use bf16")
+            raise UserError(
+                "bsp:delay=1 does not work with train.precision=fp16. Use bf16 instead."
+            )
 
     def wants(self, option: str, *, by_itself: bool, reason_not: str) -> bool:
         """Return whether to enable a feature whose option is auto, on or off.
@@ -72,7 +88,9 @@ class BSPOptions(RuleOptions):
         """
         value = getattr(self, option)
         if value == "on" and reason_not:
-            raise UserError(f"bsp:{option}=on is not possible: {reason_not}; use {option}=auto")
+            raise UserError(
+                f"bsp:{option}=on cannot be used because {reason_not}. Set {option}=auto instead."
+            )
         if value == "auto":
             return by_itself and not reason_not
         return bool(value == "on")

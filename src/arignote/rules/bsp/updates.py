@@ -80,7 +80,7 @@ class Update(ABC):
 
     def what(self) -> str:
         """Name the running exchange, for errors."""
-        return f"the exchange of step {self.rule.steps + 1}"
+        return f"the gradient exchange of step {self.rule.steps + 1}"
 
     def synchronize(self, step_input: StepInput) -> StepResult:
         """Wait for all workers, and combine their inputs."""
@@ -109,7 +109,7 @@ class Update(ABC):
         from arignote.replica.base import Shards
 
         route = self.exchange.route
-        what = "the gathering of the optimizer's state"
+        what = "the all-gather of the optimizer state"
 
         def gather(vector: torch.Tensor) -> None:
             # Others may still read what was gathered before.
@@ -176,9 +176,9 @@ class Replicated(Update):
         if options.overlap == "on" or self._factors or (overlaps and len(buckets) > 1):
             self.overlap = Overlap(exchange, replica.gradients, buckets, self.what, self._factors)
         replica.listen(self.overlap)
-        how = "after backward" if self.overlap is None else "during backward"
+        how = "after the backward pass" if self.overlap is None else "during the backward pass"
         exchange.report["update"] = (
-            f"gradients are exchanged {how}; every worker updates all weights{self._note}{note}"
+            f"gradients are exchanged {how}, and every worker updates all weights{self._note}{note}"
         )
 
     def _open_factors(self, replica: Replica, overlaps: bool) -> str:
@@ -191,9 +191,9 @@ class Replicated(Update):
         self._factors = None
         reason = self._one_thread
         if not codec.lossless:
-            reason = f"factors are exact, and do not go with the codec {codec}"
+            reason = f"sufficient factors require a lossless codec, and {codec} is lossy"
         elif self.exchange.is_mixed or not all(vector.is_cpu for vector in replica.gradients):
-            reason = "factors are only for models on CPUs"
+            reason = "sufficient factors are only supported for models on CPUs"
         by_itself = overlaps and route.follows_link and self._across_hosts and route.link.mbit > 0
         if not options.wants("factors", by_itself=by_itself, reason_not=reason):
             return ""
@@ -209,7 +209,9 @@ class Replicated(Update):
         if factors.layers:
             self._factors = factors
         if differ:
-            return f"; dense layers send no factors, because {differ}"
+            return (
+                f"; dense layers send full gradients instead of sufficient factors because {differ}"
+            )
         return ""
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
@@ -265,8 +267,11 @@ class Sharded(Update):
         if replica.update_averages:
             passes = "averaged and applied in one pass"
         else:
-            passes = "averaged, then applied (one pass is for SGD, Adam and AdamW without clipping)"
-        self.exchange.report["update"] = f"{weights}; gradients are {passes}"
+            passes = (
+                "averaged and then applied in a second pass (a single pass requires SGD, Adam or "
+                "AdamW without gradient clipping)"
+            )
+        self.exchange.report["update"] = f"{weights}, and gradients are {passes}"
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
         replica.collect_gradients()
@@ -290,15 +295,19 @@ class FixedOrder(Update):
         vectors = [*replica.gradients, *replica.parameters]
         why_not = self.exchange.reason_not_to_shard(vectors) or replica.reason_not_to_shard()
         if replica.clip_norm:
-            why_not = "a norm that is summed over slices would depend on the number of workers"
+            why_not = (
+                "gradient clipping would sum the norm over shards, which makes the result depend "
+                "on the number of workers"
+            )
         on_cpus = not self.exchange.is_on_gpus
         wanted = options.wants("sharded", by_itself=on_cpus, reason_not=why_not)
         self._is_sharded = wanted and self.comm.size > 1
         if self._is_sharded:
             self.shard(replica)
-        part = "its part" if self._is_sharded else "all weights"
+        part = "its own shard of the weights" if self._is_sharded else "all weights"
         self.exchange.report["update"] = (
-            f"the logical workers' gradients are added in one order; each worker updates {part}"
+            "the gradients of the logical workers are summed in a fixed order, and each worker "
+            f"updates {part}"
         )
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
@@ -331,11 +340,14 @@ class Delayed(Update):
         allocate = self.exchange.route.allocate
         if not comm.thread_multiple:
             raise UserError(
-                f"bsp:delay=1 is not possible: {comm.library} only supports one thread; leave it "
-                "out"
+                f"bsp:delay=1 needs a background thread, but {comm.library} only supports one "
+                "thread. Remove the delay option."
             )
         if comm.size == 1:
-            rule.warnings.append("bsp:delay=1 hides no exchange with one worker: leave it out")
+            rule.warnings.append(
+                "bsp:delay=1 has no benefit with a single worker, because there is no "
+                "communication to overlap. Remove the delay option."
+            )
         self._late = tuple(allocate(v.numel(), v.dtype, v.device) for v in replica.gradients)
         """The last step's gradients, which become their means during this step."""
         self._has_late = False
@@ -343,7 +355,7 @@ class Delayed(Update):
         self.exchange.prepare(self._late, replica.shapes)
         self.overlap = Overlap(self.exchange, self._late, buckets_of(replica.shapes), self.what)
         self.exchange.report["update"] = (
-            "gradients are exchanged during the next step, and applied after it"
+            "gradients are exchanged during the next step and applied one step late"
         )
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:

@@ -98,11 +98,14 @@ class TrickleOptions(RuleOptions):
     """Options of trickle."""
 
     one_in: Annotated[int, Field(ge=0, le=MOST_HEIGHT)] = 0
-    """A message has one of so many weights; 0: as many as help, if the link carries them."""
+    """The sparsity of the updates: each message carries one in this many weights. With 0, Arignote
+    sends as many weights as are useful, within the limit of the network's bandwidth."""
     delay: Annotated[int, Field(ge=0, le=64)] = 0
-    """Steps until a message is used; 0: as many as it needs to arrive."""
+    """The number of steps between sending an update and applying it. With 0, Arignote chooses a
+    delay that gives the update enough time to arrive."""
     slices: Literal["auto", "on", "off"] = "auto"
-    """Each sender averages one slice of the messages, which saves bytes from three senders on."""
+    """Whether each sender averages one slice of the updates for all the others. This reduces
+    network traffic when there are three or more senders."""
 
     @property
     def carries(self) -> Literal["gradients", "weights", "deltas"]:
@@ -115,7 +118,8 @@ class TrickleOptions(RuleOptions):
 def _refuse_codec(name: str) -> None:
     if name != "fp32":
         raise UserError(
-            f"trickle compresses the steps itself, and got the codec {name}: use the exchange auto"
+            f"trickle does its own compression and cannot be combined with the codec {name}. Set "
+            "the exchange to auto."
         )
 
 
@@ -173,7 +177,8 @@ class Trickle(Lockstep):
             self._has_advised = True
             session_logger.warning(
                 f"with trickle, each of the {comm.size} workers on {comm.host_count} hosts sends "
-                "its own messages over the link: use bsp/trickle, which sends one for each host"
+                "its own updates over the network. Use the rule bsp/trickle to send only one "
+                "update per host."
             )
 
     @property
@@ -201,7 +206,10 @@ class Trickle(Lockstep):
 
     def _before_optimizers(self, replica: Replica) -> None:
         if self._consensus_weights:
-            raise UserError("optimizer.step() within replica.consensus(): leave that block first")
+            raise UserError(
+                "optimizer.step() cannot be called inside a replica.consensus() block. Exit the "
+                "block first."
+            )
         if self._is_step_prepared or self._transport.senders == 1:
             return
         self._is_step_prepared = True
@@ -268,7 +276,7 @@ class Trickle(Lockstep):
                 self._worker_means.note_distance(
                     [segment.of(weights) for segment in self._weights.segments],
                     [segment.of(own) for segment in self._weights.segments],
-                    "the workers' distance",
+                    "the measurement of the distance between workers",
                 )
             replica.publish_parameters()
             self._consensus_weights = weights
@@ -286,7 +294,7 @@ class Trickle(Lockstep):
         self._synchronize()
         self._is_finished = True
         if self._slots is not None:
-            self._slots.close("the end of the training")
+            self._slots.close("the end of training")
         super().finish(replica)
         self._transport.background.close()
         self._transport.gathers.close()
@@ -319,13 +327,15 @@ class Trickle(Lockstep):
         self._transport.wait_for_all(f"step {self.steps}")
         if state["firsts"] != self._transport.firsts:
             raise UserError(
-                "this state of bsp/trickle is from workers that were grouped into other hosts: "
-                "resume with as many workers on each host, or with another number of workers"
+                "this bsp/trickle checkpoint was saved with a different assignment of workers to "
+                "hosts. Resume with the same number of workers on each host as before, or with a "
+                "different total number of workers."
             )
         if state.get("is_sliced") and self.options.slices == "off":
             raise UserError(
-                "this state of trickle has slices, whose remainders slices=off would lose: leave "
-                "that option out"
+                "this trickle checkpoint was saved with slicing enabled, and resuming with "
+                "slices=off would lose updates that have not been sent yet. Remove the slices "
+                "option."
             )
         super().load_state_dict(state)
         self._weights.load_state_dict(state)

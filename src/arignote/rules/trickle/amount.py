@@ -50,7 +50,7 @@ _OUTAGE_SECONDS = 1.0
 """The sizes grow slowly, so a gather that takes this long has probably lost its link."""
 BURST_BYTES = 1 << 18
 """We assume that a shaper may let so many bytes pass at once after a pause."""
-_WHAT = "trickle's measurement of the link"
+_WHAT = "trickle's network measurement"
 
 
 class GatherCost(NamedTuple):

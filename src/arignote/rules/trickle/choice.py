@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _MOST_REPEATS = 10
 _PRINTED_CHANGES = 10
 """After so many lines, a change is printed only if the run has doubled its steps since the last."""
-_FEWER_LINES = " · from now on, few changes are printed"
+_FEWER_LINES = " · further changes will be reported less often"
 
 
 class Choice:
@@ -115,10 +115,10 @@ class Choice:
         transport = self._transport
         given = self._given
         if all(given):
-            return self._use(given, "as set")
+            return self._use(given, "as configured")
         may_repeat = not given.one_in and self._repeats < _MOST_REPEATS
         repeats = transport.file_traffic.has_disturbed() and may_repeat
-        if any(comm.allgather_object(repeats, "trickle's choice")):
+        if any(comm.allgather_object(repeats, "trickle's tuning")):
             self.trial_steps, self._repeats = 0, self._repeats + 1
             return None
         own_link = None
@@ -126,7 +126,7 @@ class Choice:
             most_bytes = self._bytes_for(given.one_in or amount.DENSE)
             own_link = amount.measure(transport.gathers, most_bytes)
         own = [self._fastest_seconds, is_gpu(transport.device), own_link]
-        seconds, has_gpu, links = zip(*comm.allgather_object(own, "trickle's choice"), strict=True)
+        seconds, has_gpu, links = zip(*comm.allgather_object(own, "trickle's tuning"), strict=True)
         # The slowest worker sets the pace, and worker 0 is always among the senders.
         step_seconds = max(seconds)
         senders = amount.Senders(transport.senders, all(has_gpu), self._slices)
@@ -136,8 +136,8 @@ class Choice:
         self.is_sliced = link.hops == 2
         self._follow_from(chosen, link, Baseline(step_seconds))
         reason = (
-            f"chosen for steps of {1e3 * step_seconds:,.0f} ms, about {self._rate_text(link)} and "
-            f"{1e3 * link.latency_seconds:,.0f} ms of latency"
+            f"tuned for a step time of {1e3 * step_seconds:,.0f} ms, a bandwidth of about "
+            f"{self._rate_text(link)} and a latency of {1e3 * link.latency_seconds:,.0f} ms"
         )
         return self._use(chosen, reason, warns=self._warns_of(chosen))
 
@@ -161,8 +161,8 @@ class Choice:
         self._last_printed_step = step
         remark = _FEWER_LINES if self._printed_changes == _PRINTED_CHANGES else ""
         reason = (
-            f"from step {step:,}, for steps of {1e3 * step_seconds:,.0f} ms and about "
-            f"{self._rate_text(link)}"
+            f"retuned at step {step:,} for a step time of {1e3 * step_seconds:,.0f} ms and a "
+            f"bandwidth of about {self._rate_text(link)}"
         )
         return self._use(chosen, reason, remark, warns=warns)
 
@@ -218,7 +218,7 @@ class Choice:
             self.is_sliced = bool(state.get("is_sliced"))
         stored = Amount(*state["amount"])
         wanted = Amount(self._given.one_in or stored.one_in, self._given.delay or stored.delay)
-        self._use(wanted, "as in the checkpoint" if wanted == stored else "as set")
+        self._use(wanted, "restored from the checkpoint" if wanted == stored else "as configured")
         # A run of 0.3.0 has no timings, nor has one with fixed options. It keeps its amount.
         if state.get("timings") and not all(self._given):
             latency_seconds, *seconds = state["timings"]

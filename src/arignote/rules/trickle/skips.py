@@ -68,7 +68,7 @@ def even_out(rule: Rule, slots: Slots, state: State, replica: Replica | None) ->
     transport = state.transport
     weights = state.weights
     weights.forget_step()
-    for _ in range(slots.rounds_behind("the end of the training")):
+    for _ in range(slots.rounds_behind("the end of training")):
         transport.background.wait()
         if state.phase is Phase.CHANGING:
             changes.switch(rule, state, replica)

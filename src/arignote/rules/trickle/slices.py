@@ -123,7 +123,7 @@ class Slices:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Take over the senders' remainders, which may be those of another code; collective."""
         comm = self._comm
-        what = "trickle's new slices"
+        what = "the redistribution of trickle's slices"
         first = int(state["first"])
         values = state["values"].cpu()
         had = first, first + len(values)

@@ -138,9 +138,9 @@ def _name_unknown_optimizer(rule: Rule, state: State, replica: Replica) -> None:
     state.has_named_optimizer = bool(name)
     if name and rule.comm.rank == 0:
         session_logger.warning(
-            f"trickle does not know the optimizer {name}, so it does not lengthen the steps of "
-            "the others either, and may learn more slowly than DDP: if it only follows the "
-            "weights, give it no lr, and step it last"
+            f"trickle does not recognize the optimizer {name}, so it does not scale up the "
+            "updates of any optimizer, and the model may converge more slowly than with DDP. If "
+            f"{name} only tracks the weights, create it without an lr and call its step() last."
         )
 
 

@@ -263,8 +263,8 @@ class Transport:
             self.gathers.abandon()
             gone = sum(leaving[sender] for sender in self._sender_of)
             raise UserError(
-                f"{gone} of {self._comm.size} workers ended their loop while others are at {what}: "
-                "give every worker the same number of batches"
+                f"{gone} of {self._comm.size} workers left the training loop while the others are "
+                f"still at {what}. Make sure that every worker gets the same number of batches."
             )
 
     def synchronize(self, what: str) -> None:

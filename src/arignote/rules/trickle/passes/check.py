@@ -135,7 +135,7 @@ def difference(found: Results, wanted: Results) -> str:
         is_close |= ~(found[name].isfinite() | values.isfinite())
         # A GPU divides less exactly, so a rare element may be rounded to the other side.
         if int((~is_close).sum()) > (2 if tolerance else 0):
-            return f"its {name} differ from those of the CPU"
+            return f"its {name} differ from the CPU reference"
         has_other_origin |= name == "weights" and not is_close.all()
     return ""
 

@@ -34,7 +34,7 @@ def reduce_with_triton(*arguments: Any) -> None:
 @cache
 def has_kernel(dtype: torch.dtype, device: torch.device) -> bool:
     """Return whether the kernel for the pass is right on a GPU; if it is not, say so once."""
-    instead = "torch's operations, which need many more launches"
+    instead = "PyTorch operations, which need many more kernel launches"
     return _is_right(lambda: check.fault_of(_with_triton, dtype, device), device, instead)
 
 
@@ -43,7 +43,7 @@ def has_reduce_kernel(dtype: torch.dtype, device: torch.device) -> bool:
     """Return the same for the kernel that averages a slice."""
     if not has_kernel(dtype, device):
         return False
-    instead = "the CPU to average its slice"
+    instead = "the CPU for averaging its slice"
     return _is_right(lambda: check.fault_of_reduce(reduce_with_triton, device), device, instead)
 
 
@@ -56,7 +56,10 @@ def _is_right(find_fault: Callable[[], str], device: torch.device, instead: str)
         fault = f"{type(error).__name__}: {last_line}"
     if fault:
         say = session_logger.info if NO_COMPILER_VARIABLE in os.environ else session_logger.warning
-        say(f"trickle cannot use its Triton kernel on {device} ({fault}), so it uses {instead}")
+        say(
+            f"trickle cannot use its Triton kernel on {device} ({fault}), so it falls back to "
+            f"{instead}"
+        )
     return not fault
 
 

@@ -30,7 +30,7 @@ class TritonPass(Pass):
     def __init__(self, vector: Vector) -> None:
         super().__init__(vector)
         if vector.dtype not in _DTYPES:
-            raise NotImplementedError(f"the weights are {vector.dtype}")
+            raise NotImplementedError(f"weights of dtype {vector.dtype} are not supported")
         self._dtype = _DTYPES[vector.dtype]
         self._code: Code | None = None
         self._sampling_programs = divide_up(vector.samples.shape[1], kernels.PROBES.value)
@@ -118,7 +118,9 @@ def reduce(
 def launch(kernel: Any, programs: int, *arguments: Any) -> None:
     """Queue a kernel on the device of its first argument."""
     if not (isinstance(kernel, triton.JITFunction) or arguments[0].is_cpu):
-        raise RuntimeError("TRITON_INTERPRET is set, and the interpreter cannot read a GPU")
+        raise RuntimeError(
+            "TRITON_INTERPRET is set, but the Triton interpreter cannot access GPU memory"
+        )
     with accelerator.using(arguments[0].device):
         kernel[(programs,)](*arguments, **OPTIONS)
 
