@@ -40,13 +40,15 @@ class Advice:
             lazy = mirrors.placeholders() if host in self._hosts.remote else []
             if paths := [path for path in lazy if Path(path).name in error]:
                 lines.append(
-                    f"{host} had not fetched {shorten(paths)} yet; if compiled code has missed "
-                    "one of these files, call os.path.exists on it first"
+                    f"{host} had not fetched {shorten(paths)} yet. Compiled code cannot trigger "
+                    "the fetch, so if it could not find one of these files, call os.path.exists() "
+                    "on the file first."
                 )
         if missed := self._folders.missed:
             lines.append(
-                f"a worker has missed {shorten(missed)}, which another host has in a cache or as a "
-                "secret: let each host write its own, or use another name"
+                f"a worker could not find {shorten(missed)}. Another host has it, but caches and "
+                "secrets are not synced. Have each host write its own copy, or use a different "
+                "name."
             )
         return lines
 
@@ -72,10 +74,13 @@ class Advice:
         if lack is None:
             lines.append(about_packages)
         elif models:
-            lines.append(f"{host} cannot download {shorten([*models])}: add {lack.remedy}")
+            lines.append(
+                f"{host} could not download {shorten([*models])}. Add {lack.remedy} to upload your "
+                "local copy."
+            )
         else:
-            what = shorten(variables) if variables else "files of yours"
-            lines.append(f"{host} has missed {what}: add {lack.remedy}")
+            what = shorten(variables) if variables else "some of your local files"
+            lines.append(f"{host} is missing {what}. Add {lack.remedy} to send what it needs.")
         return [*filter(None, lines)], lack
 
     def _lack(

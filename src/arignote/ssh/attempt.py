@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 
+from arignote.launch_common.sentences import join_sentences
 from arignote.ssh.cause import Failure, FailureKind, first_cause, is_only_effect
 from arignote.ssh.connection import Event, LostHostError
 from arignote.ssh.console import Console
@@ -136,7 +137,13 @@ class Attempt:
         while self.cause and (silent := self._hosts.silent):
             if not has_said and any(one.channel.silent_seconds > CTRL_C_SECONDS for one in silent):
                 has_said = True
-                self._console.say(f"{self.cause.line()}; we wait for {silent[0].name}'s files")
+                self._console.say(
+                    join_sentences(
+                        self.cause.line(),
+                        f"Waiting for {silent[0].name} to respond so that its files can be copied "
+                        "back.",
+                    )
+                )
             self._hosts.poll(_LOOK_SECONDS)
 
     def _grace_after(self, asked: list[int]) -> float:
@@ -158,7 +165,7 @@ class Attempt:
             if not connection.is_open:
                 yield Failure(connection.name, FailureKind.BROKE, why=connection.why_closed)
         for host in (tunnel.host for tunnel in self._start.plan.tunnels if tunnel.has_broken):
-            yield Failure(host, FailureKind.BROKE, why=f"the ssh tunnel to {host} has broken")
+            yield Failure(host, FailureKind.BROKE, why=f"the ssh tunnel to {host} was disconnected")
         if not self.failures and (failure := self._joins.failure(self._marks.codes)):
             yield failure
 

@@ -28,16 +28,16 @@ def ask_and_check(connection: AgentConnection, settings: Launch, *, counts_gpus:
     """
     name, version = connection.name, arignote.__version__
     if not connection.version:
-        tried = settings.python or "the place where it had one"
+        tried = settings.python or "its previous location"
         raise UserError(
-            f"{name} has no Python with Arignote at {tried}: name one that has version {version} "
-            f"with --set launch.python=PATH; or {TAKE_COPY}"
+            f"{name} has no Python with Arignote installed at {tried}. Use --set "
+            f"launch.python=PATH to select a Python that has Arignote {version}, or {TAKE_COPY}."
         )
     pip = f"{shlex.quote(connection.python)} -m pip install"
-    install = f"run `{pip} .` there in a copy of this host's clone; or {TAKE_COPY}"
+    install = f"Copy your Arignote clone to {name} and run `{pip} .` in it, or {TAKE_COPY}."
     if connection.version != version:
         raise UserError(
-            f"{name} has Arignote {connection.version}, and this host {version}: {install}"
+            f"{name} has Arignote {connection.version}, but the local host has {version}. {install}"
         )
     forwarded = for_other_hosts(os.environ, settings.environment)
     offered = {key: forwarded[key] for key in forwarded.keys() & {"PATH", "CC"}}
@@ -51,12 +51,16 @@ def ask_and_check(connection: AgentConnection, settings: Launch, *, counts_gpus:
         error = [*connection.crashes][-1]
         if not error.startswith(("ImportError", "ModuleNotFoundError")):
             raise
-        advice = install if connection.is_remote else f"run `{pip} .` in a clone"
-        raise UserError(f"Arignote does not start on {name} ({error}): {advice}") from None
+        advice = (
+            install
+            if connection.is_remote
+            else f"Run `{pip} .` in your Arignote clone to reinstall it."
+        )
+        raise UserError(f"Arignote failed to start on {name} ({error}). {advice}") from None
     if connection.is_remote and settings.check_hosts and connection.facts.code != code_hash():
         raise UserError(
-            f"{name} has another build of Arignote {version} than this host: run "
-            f"`{_pip_of(connection)} .` there in a copy of this host's clone; or {TAKE_COPY}"
+            f"{name} has a different build of Arignote {version} than the local host. Copy your "
+            f"Arignote clone to {name} and run `{_pip_of(connection)} .` in it, or {TAKE_COPY}."
         )
     # A CC that the user sends along would replace ours.
     is_wanted = (
@@ -87,22 +91,24 @@ def unlike_torch(connections: Sequence[AgentConnection], copied: Collection[str]
         return {}
     first = next((host for host in own if host.facts.torch != NOT_INSTALLED), None)
     wanted, where = (
-        (first.facts.torch, first.name) if first and only_launches else (ours, "this host")
+        (first.facts.torch, first.name) if first and only_launches else (ours, "the local host")
     )
     pinned = f"torch=={wanted.partition('+')[0]}"
-    allow = "or allow that with --set launch.check_hosts=false"
+    allow = "To allow different versions, add --set launch.check_hosts=false to the command."
+    or_copy = "" if only_launches else f", or {TAKE_COPY}"
     errors = {}
     for host in own:
         if _release(host.facts.torch) != _release(wanted):
             command = shlex.join(["ssh", destination(host.name), f"{_pip_of(host)} {pinned}"])
             errors[host.name] = (
-                f"torch is {host.facts.torch} on {host.name}, and {wanted} on {where}: run "
-                f"`{command}`, {allow}{'' if only_launches else f'; or {TAKE_COPY}'}"
+                f"{host.name} has torch {host.facts.torch}, but {where} has torch {wanted}. Run "
+                f"`{command}` to install the same version{or_copy}. {allow}"
             )
     for name in copied if _release(ours) != _release(wanted) else ():
         errors[name] = (
-            f"torch is {wanted} on {where}, but {name} has no Arignote, and a copy of this Python "
-            f"has torch {ours}: install {pinned} here, or Arignote and {pinned} on {name}, {allow}"
+            f"{where} has torch {wanted}, but {name} would use torch {ours}, because it has no "
+            "Arignote installation and gets a copy of the local Python environment. Install "
+            f"{pinned} locally, or install Arignote and {pinned} on {name}. {allow}"
         )
     return errors
 
@@ -111,15 +117,16 @@ def about_gpus(connection: AgentConnection, *, runs_copy: bool) -> Iterator[str]
     """Yield what may stop a script on a host's GPUs. It is no error, since not all need them."""
     name, facts = connection.name, connection.facts
     if old := compatibility.old_driver(facts.driver, facts.cuda):
-        yield f"torch will probably find no GPU on {name}, because {old.why}: {old.advice}"
+        yield f"torch will probably not find a GPU on {name}, because {old.why}. {old.advice}"
     elif facts.gpu_problem:
         problem = facts.gpu_problem
         if runs_copy and not facts.cuda:
             problem = (
-                f"it runs a copy of this Python, whose torch ({facts.torch}) is built without "
-                "CUDA: install a torch for CUDA here, or Arignote and such a torch there"
+                f"the host uses a copy of the local Python environment, where torch {facts.torch} "
+                "was built without CUDA. Install a CUDA build of torch locally, or install "
+                f"Arignote and a CUDA build of torch on {name}."
             )
-        yield f"the GPU of {name} will stay idle, because {problem}"
+        yield f"the GPU on {name} will not be used, because {problem}"
     if facts.compiler_problem:
         yield c_compiler.warning(name, facts.compiler_problem, runs_copy=runs_copy)
 

@@ -114,7 +114,10 @@ class AgentConnection:
                 start_new_session=True,
             )
         except FileNotFoundError:
-            raise UserError("there is no ssh here: run `sudo apt install openssh-client`") from None
+            raise UserError(
+                "the ssh command was not found. Run `sudo apt install openssh-client` to install "
+                "it."
+            ) from None
         self._target = cast("IO[bytes]", process.stdin)
         self._source = cast("IO[bytes]", process.stdout)
         self._listener = threading.Thread(target=self._listen, args=[process.stderr], daemon=True)
@@ -151,7 +154,7 @@ class AgentConnection:
             os.set_blocking(self._target.fileno(), False)
             while rest:
                 if not waiting.poll(1000 * seconds):
-                    raise LostHostError(f"{self.name} has taken no data for {seconds:g} s")
+                    raise LostHostError(f"{self.name} has not accepted any data for {seconds:g} s")
                 rest = rest[self._target.write(rest) or 0 :]
             os.set_blocking(self._target.fileno(), True)
         except ValueError:  # Another thread has closed the link.
@@ -174,8 +177,8 @@ class AgentConnection:
         while not (line.endswith(b"\n") and line.startswith(login.GREETING.encode())):
             if not waiting.poll(1000 * max(0.0, deadline - time.monotonic())):
                 raise LostHostError(
-                    f"{self.name} did not answer within {seconds:g} s: see whether "
-                    f"`ssh {shlex.quote(login.destination(self.name))} true` ends"
+                    f"{self.name} did not respond within {seconds:g} s. Check that `ssh "
+                    f"{shlex.quote(login.destination(self.name))} true` completes without hanging."
                 )
             # Frames follow the greeting, so we must not read past it.
             if not (byte := source.read(1)):
@@ -279,14 +282,14 @@ class AgentConnection:
         if self.version == __version__:
             self.crashes = crashes_in("\n".join(self._log.copy()))
         if self.crashes:
-            self.why_closed = f"our process on {self.name} has crashed ({[*self.crashes][-1]})"
+            self.why_closed = f"the Arignote process on {self.name} crashed ({[*self.crashes][-1]})"
         elif self.channel.fell_silent:
-            silence = f"{self.name} has been silent for {self.channel.patience_seconds:g} s"
+            silence = f"{self.name} has not responded for {self.channel.patience_seconds:g} s"
             self.why_closed = self._why_given_up or silence
         elif self.is_remote:
-            self.why_closed = f"the ssh connection to {self.name} has broken"
+            self.why_closed = f"the ssh connection to {self.name} was lost"
         else:
-            self.why_closed = f"our process on {self.name} was killed"
+            self.why_closed = f"the Arignote process on {self.name} was killed"
         self.is_open = False
         self.calls.close(self.why_closed)
         if self.channel.fell_silent:
@@ -297,5 +300,8 @@ class AgentConnection:
 def with_advice(error: str) -> str:
     """Return a host's error, with what to do if it means that the disk is full."""
     if "No space left" in error or "quota exceeded" in error or "No usable temporary" in error:
-        return f"its disk is full ({error}): make room; `df -h ~/.cache /tmp` there shows where"
+        return (
+            f"the disk is full ({error}). Run `df -h ~/.cache /tmp` on that host to see which file "
+            "system is full, and free up some space."
+        )
     return error

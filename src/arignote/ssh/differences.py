@@ -108,16 +108,16 @@ class Differences:
             if paths and names.folder != Path.cwd():
                 shown = shorten([os.path.relpath(path, names.folder) for path in paths])
                 self._say(
-                    f"{shown} has stayed in {host}:{paths[0].parent}: write results into the "
-                    "working folder"
+                    f"the run wrote {shown} to {host}:{paths[0].parent}, which is not copied back. "
+                    "Write results to the working directory to get them on the local host."
                 )
         for use in writes:
             here = self._names[use.host].here(use.path)
             is_result = shards.may_be_shard(here.name) and ".cache" not in Path(use.path).parts
             if is_result and not os.path.lexists(here) and self.may_advise(here.parent):
                 self._say(
-                    f"{use.host} has saved {use.path} on its own disk, where it stays: to get such "
-                    f"files here, add {Remedy([here.parent])}"
+                    f"{use.host} saved {use.path} on its own disk, and the file was not copied "
+                    f"back. Add {Remedy([here.parent])} to get such files on the local host."
                 )
                 break
         self._hosts.poll()
@@ -137,26 +137,33 @@ class Differences:
             # A pattern for a named path lists its folder, whose other files may be private.
             named.append(path.parent)
             self._say(
-                f"{host} has listed {with_tilde(path.parent)}, but only sees the named paths in "
-                "it: if the program needs others, name them with --copy"
+                f"a worker on {host} listed {with_tilde(path.parent)}, but it only sees the paths "
+                "that you passed on the command line. If your script needs other files from that "
+                "directory, add them with the --copy option."
             )
             return
         whole = folder if is_written else self._whole_of(missed)
         named.append(whole)
         if len(named) > _MOST_LINES:
-            self._say(f"{host} also lacks {shown}; we name no further paths in this run")
-        elif is_written:
-            has = "has read an old" if missed.use.how == READS else "does not see"
             self._say(
-                f"{host} {has} {shown}, which {missed.owner} has written: let the run write it "
-                "into the working folder"
+                f"{host} is also missing {shown}. Further missing paths will not be reported in "
+                "this run."
+            )
+        elif is_written:
+            has = "read an outdated version of" if missed.use.how == READS else "cannot see"
+            self._say(
+                f"{host} {has} {shown}, which {missed.owner} wrote during the run. Write the file "
+                "to the working directory so that it is synced between hosts."
             )
         elif missed.owner != HERE:
             self._say(
-                f"{host} lacks {shown}, which {missed.owner} has: fetch it, or move it away there"
+                f"{host} is missing {shown}, which exists on {missed.owner}. Copy it from "
+                f"{missed.owner}, or move it out of the way on that host."
             )
         else:
-            self._say(f"{host} lacks {shown}, which {HERE} has: {self._remedy(missed, whole)}")
+            self._say(
+                f"{host} is missing {shown}, which exists on {HERE}. {self._remedy(missed, whole)}"
+            )
 
     def _whole_of(self, missed: MissingPath) -> Path:
         """A program that has missed one file of a folder would next miss the others."""
@@ -200,11 +207,11 @@ class Differences:
         connection = self._hosts.by_name[missed.use.host]
         if privacy.why_never(whole) or not self._job.settings.copy_gb:
             there = Path(missed.use.path)
-            return f"copy it with {missing.how_to_copy(missed.path, connection, there)}"
+            return f"Run {missing.how_to_copy(missed.path, connection, there)} to copy it."
         if is_folder(whole) and self._is_too_broad(whole):
-            return "name the part of it that the program needs with --copy"
+            return "Use --copy to upload only the files or subdirectories that your script needs."
         self.advised[missed.use.host].append(whole)
-        return f"add {Remedy([whole])}"
+        return f"Add {Remedy([whole])} to upload it."
 
     def _compare_commands(
         self, host: str, training: int, ranks: list[int], words: list[str]
@@ -219,8 +226,9 @@ class Differences:
             if number == training and (found := differing_argument(first, its, its_ranks)):
                 self._has_named_command = True
                 self._say(
-                    f"an argument differs: worker 0 has {found[0]!r}, and worker {rank} "
-                    f"{found[1]!r}; compute it once, and pass it to your script"
+                    "the workers were started with different arguments: worker 0 got "
+                    f"{found[0]!r}, but worker {rank} got {found[1]!r}. Compute the value once and "
+                    "pass it to your script."
                 )
                 return
 

@@ -68,4 +68,7 @@ def _count_gpus() -> int:
     try:
         return int(subprocess.check_output(command, timeout=_TORCH_SECONDS).split()[-1])
     except (subprocess.SubprocessError, ValueError, IndexError):
-        raise OSError("torch cannot count the GPUs: give their number, as in HOST:4") from None
+        raise OSError(
+            "torch could not count the GPUs. Specify the number of GPUs in --hosts, for example "
+            "HOST:4 for four GPUs."
+        ) from None

@@ -115,12 +115,13 @@ class Folders:
         others = [name for name in sees if not sees[name]]
         if others and not self._most_gb:
             self._console.say(
-                f"no files are copied to or from {shorten(others)}, as you have asked"
+                f"no files will be copied to or from {shorten(others)}, because you set "
+                "launch.copy_gb=0"
             )
         elif problem:
             raise UserError(
-                f"{self.root} cannot take the files that come back from {others[0]} ({problem}): "
-                f"run in a folder that you can write to; {refusals.NO_COPY}"
+                f"cannot write to {self.root} ({problem}), so files from {others[0]} could not be "
+                f"copied back. Run the command from a writable directory. {refusals.NO_COPY}"
             )
         elif others:
             refusals.check_folder(self.root, others[0])
@@ -302,10 +303,13 @@ class Folders:
         if left_out := sorted((self._copies.left_out | self._outside.left_out()).items()):
             more = len(left_out) - _MOST_NAMED
             self._console.remark(
-                "the copy leaves out "
+                "these paths are not copied to remote hosts: "
                 + ", ".join(f"{path} ({why})" for path, why in left_out[:_MOST_NAMED])
                 + (f" and {more:,} more" if more > 0 else "")
-                + "; if the script needs one, put it outside the copied folders on each host"
+                + (
+                    ". If your script needs one of them, put it on each host, outside the copied "
+                    "directories."
+                )
             )
 
     def _enter(self, connection: AgentConnection) -> None:
@@ -321,7 +325,8 @@ class Folders:
             self.paths[name] = str(self.root)
         else:
             raise UserError(
-                f"{name} has no folder {self.root}: create it there, or leave out launch.copy_gb=0"
+                f"the directory {self.root} does not exist on {name}. Create it there, or remove "
+                "launch.copy_gb=0 so that Arignote can copy it."
             )
         connection.agent.host.enter(self.paths[name])
         self._entered[name] = connection

@@ -123,21 +123,22 @@ class Hosts:
         left = seconds - min((self.by_name[name].away_seconds for name in lost), default=0.0)
         deadline, said_at = time.monotonic() + left, time.monotonic()
         if lost and left > 0:
-            self._console.say(f"waiting up to {left:g} s for {', '.join(lost)}")
+            self._console.say(f"waiting up to {left:g} s for {', '.join(lost)} to come back online")
         while lost:
             self._renew(lost)
             # After a reboot, Python's disk may come later than sshd, so any problem may pass.
             problems = self._open_all(lost)
             if (lost := list(problems)) and time.monotonic() > deadline:
                 raise ArignoteError(
-                    f"{lost[0]} has not come back within {seconds:g} s "
+                    f"could not reconnect to {lost[0]} within {seconds:g} s "
                     f"(launch.start_timeout_seconds): {problems[lost[0]]}"
                 )
             if lost and time.monotonic() > said_at + _REMIND_SECONDS:
                 said_at = time.monotonic()
                 self._console.say(
-                    f"{lost[0]} is still away, and the run ends in {deadline - said_at:.0f} s "
-                    f"without it, or after Ctrl-C: {problems[lost[0]]}"
+                    f"{lost[0]} is still unreachable. The run will stop in "
+                    f"{deadline - said_at:.0f} s unless the host comes back (press Ctrl-C to stop "
+                    f"now). Last error: {problems[lost[0]]}"
                 )
             self.each(lambda _: time.sleep(_RETRY_SECONDS), lost)
 
@@ -271,7 +272,10 @@ class Hosts:
         problems = {name: line for name, line in found.items() if line}
         first = next(iter(problems.values()), "")
         for name in (name for name in bare if found[name] is None):
-            problems[name] = first or f"the copy of this Python does not start on {name}: try again"
+            problems[name] = first or (
+                f"the copied Python environment failed to start on {name}. Try running the "
+                "command again."
+            )
         return problems
 
     def close(self) -> None:

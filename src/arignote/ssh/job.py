@@ -11,7 +11,7 @@ from pathlib import Path
 
 from arignote.base import env_vars, outage, rule_names
 from arignote.base.devices import CPU, DEVICES_VARIABLE, same_for_all
-from arignote.base.errors import UserError
+from arignote.base.errors import UserError, quantity
 from arignote.comm.link_rate import LINK_VARIABLE
 from arignote.config.settings import Launch
 from arignote.launch_common.hosts import Host, find_allocation, named_hosts, refuse_inside_srun
@@ -88,27 +88,33 @@ class Job:
             if host.slots > _MOST_PER_HOST:
                 raise UserError(
                     f"got {host.slots} workers for {host.name}, but at most {_MOST_PER_HOST} are "
-                    f"allowed: for a port, write ssh://{host.name}:{host.slots}"
+                    "allowed per host. If you meant an ssh port, write "
+                    f"ssh://{host.name}:{host.slots} instead."
                 )
 
     def _check_copy(self, path: Path) -> None:
         if not self.settings.copy_gb:
             raise UserError(
-                "got --copy, but launch.copy_gb=0 allows no copy: leave one of them out"
+                "--copy cannot be used with launch.copy_gb=0, which disables copying. Remove one "
+                "of the two options."
             )
         # A folder for results need not exist yet.
         nearest = next(filter(os.path.lexists, (path, *path.parents)))
         may_create = nearest.is_dir() and os.access(nearest, os.W_OK)
         if not (os.access(path, os.R_OK) if nearest == path else may_create):
-            raise UserError(f"--copy {path} can neither be read nor created here: check the path")
+            raise UserError(
+                f"--copy {path} cannot be read or created on the local host. Check the path and "
+                "its permissions."
+            )
         if why := privacy.why_never(path):
             raise UserError(
-                f"--copy {path} is refused ({why}): move what other hosts may see of it "
-                "into the working folder"
+                f"--copy {path} is not allowed ({why}). Move the files that you want to share with "
+                "other hosts into the working directory."
             )
         if path.resolve() in Path.cwd().parents:
             raise UserError(
-                f"--copy {path} has the working folder in it: name the paths beside that"
+                f"--copy {path} contains the working directory. Pass only the files or "
+                "subdirectories that you need from it."
             )
 
     def missing_on(self, host: str) -> UserError:
@@ -116,17 +122,17 @@ class Job:
         first = Path(self.words[0])
         if not first.is_file():
             return UserError(
-                f"{host} has no command {self.words[0]!r}: install it there, in the environment "
-                "that has Arignote"
+                f"the command {self.words[0]!r} was not found on {host}. Install it on that host, "
+                "in the same environment as Arignote."
             )
         if first.resolve().is_relative_to(Path.cwd()) and not command.is_script(self.words):
             return UserError(
-                f"{host} cannot start {self.words[0]!r}: check that it is copied, and that {host} "
-                "has the program in its first line"
+                f"could not execute {self.words[0]!r} on {host}. Check that the file is copied to "
+                f"{host} and that the interpreter in its shebang line exists there."
             )
         return UserError(
-            f"{host} has no script {self.words[0]!r}: only the current folder is copied, so run "
-            f"the command in {first.resolve().parent}"
+            f"the script {self.words[0]!r} was not found on {host}. Only the working directory is "
+            f"copied, so run the command from {first.resolve().parent} instead."
         )
 
     def about_shell(self, placed: Sequence[Host]) -> str:
@@ -135,8 +141,9 @@ class Job:
         if host.slots == 1 or not command.is_shell_script(self.words):
             return ""
         return (
-            f"the shell script runs once for each worker, so {host.slots} times at once on "
-            f'{host.name}; put what must happen once on a host under `if [ "$LOCAL_RANK" = 0 ]`'
+            f"the shell script runs once per worker, so {host.slots} copies will run in parallel "
+            f"on {host.name}. Wrap commands that should run only once per host in an `if [ "
+            '"$LOCAL_RANK" = 0 ]` block.'
         )
 
     def place(self, gpus: Mapping[str, int]) -> tuple[Host, ...]:
@@ -146,8 +153,8 @@ class Job:
         workers = self.settings.workers if self.has_total else slots
         if workers > slots:
             raise UserError(
-                f"{workers} workers but only {slots} slots on {len(hosts)} hosts: use -n {slots}, "
-                "or give the hosts more, as in node1:4"
+                f"requested {workers} workers, but the hosts have only {quantity(slots, 'slot')} "
+                f"in total. Use -n {slots}, or add slots in --hosts (for example, node1:4)."
             )
         if self.settings.spread:
             return distribute(hosts, workers, spread=True)
@@ -194,8 +201,8 @@ class Job:
 def needs_mpi(option: str) -> UserError:
     """Return the error for an option that only MPI's launchers support."""
     return UserError(
-        f"{option} needs MPI, but this run would go over ssh: leave it out, or add "
-        "--set launch.launcher=mpirun"
+        f"{option} requires MPI, but this run would be launched over ssh. Remove the option, or "
+        "add --set launch.launcher=mpirun to launch with MPI."
     )
 
 

@@ -40,6 +40,6 @@ class Joins:
                 continue
             for rank in sorted(rank for rank, code in codes.items() if not code):
                 if self._joined[rank] <= self._joined[waiting]:
-                    why = f"worker {waiting} on {self._hosts[waiting]} waits for it"
+                    why = f"worker {waiting} on {self._hosts[waiting]} is waiting for it"
                     return Failure(self._hosts[rank], FailureKind.LEFT, rank=rank, why=why)
         return None

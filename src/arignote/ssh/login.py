@@ -20,7 +20,7 @@ On both stdout and stderr, whatever precedes that line comes from ssh or from a 
 """
 COPY = "copy"
 """With this value of `launch.python`, each other host runs a copy of the launcher's Python."""
-TAKE_COPY = f"--set launch.python={COPY} takes this host's"
+TAKE_COPY = f"add --set launch.python={COPY} to use a copy of the local Python environment"
 COPIES = '"${XDG_CACHE_HOME:-$HOME/.cache}"/arignote/pythons'
 """The folder of those copies, as a word for `sh`."""
 OWN_VENV = "~/arignote-env"
@@ -139,21 +139,33 @@ def why_no_login(host: str, said: Sequence[str], printed: str = "") -> str:
     name = shlex.quote(destination(host))
     if re.search(r"\bssh\.runpod\.io\b|doesn't support PTY", "\n".join([host, printed, *said])):
         return (
-            f"{host} is a proxy that only offers a terminal, and runs no commands: on RunPod, "
-            "expose TCP port 22, and name the pod as ssh://root@ADDRESS:PORT"
+            f"{host} is an ssh proxy that only provides a terminal and cannot run commands. On "
+            "RunPod, expose TCP port 22 and pass the pod as ssh://root@ADDRESS:PORT instead."
         )
     for pattern, advice in (
-        ("Could not resolve hostname", "check the name, or give it a HostName in ~/.ssh/config"),
-        ("IDENTIFICATION HAS CHANGED", f"run `ssh {name}`, which says how to replace the key"),
-        ("Host key verification failed", f"run `ssh {name}` once, and accept the host's key"),
+        (
+            "Could not resolve hostname",
+            "Check the host name, or add a HostName entry for it to your ~/.ssh/config file.",
+        ),
+        (
+            "IDENTIFICATION HAS CHANGED",
+            f"Run `ssh {name}` for instructions on replacing the host key.",
+        ),
+        ("Host key verification failed", f"Run `ssh {name}` once and accept the host key."),
         (
             REFUSAL,
-            f"ssh must not ask for a password, so run `ssh-copy-id {name}`, or `ssh-add` if your "
-            "key has a passphrase",
+            f"Arignote needs passwordless ssh. Run `ssh-copy-id {name}` to install your key, or "
+            "`ssh-add` if your key has a passphrase.",
         ),
     ):
         for line in said:
             if re.search(pattern, line):
-                return f"ssh cannot log in to {host} ({line.strip('@ .')}): {advice}"
-    reasons = [line for line in said if line.startswith("ssh:")] or said or ["it has ended"]
-    return f"ssh cannot log in to {host} ({reasons[-1].strip()}): see why with `ssh -v {name} true`"
+                return f"ssh login to {host} failed ({line.strip('@ .')}). {advice}"
+    reasons = (
+        [line for line in said if line.startswith("ssh:")]
+        or said
+        or ["ssh exited without an error message"]
+    )
+    return (
+        f"ssh login to {host} failed ({reasons[-1].strip()}). Run `ssh -v {name} true` for details."
+    )

@@ -72,7 +72,8 @@ class Marks:
         if not self._has_lone_launcher and max(launches.values(), default=0) > fewest:
             self._has_lone_launcher = True
             self._console.say(
-                "some workers have ended without the last torchrun or accelerate launch of the "
-                "others, whose program will wait for them if it creates a process group: start a "
-                "program for one worker with plain python"
+                "some workers exited without running the last `torchrun` or `accelerate launch` "
+                "command that the other workers ran. If that program creates a process group, it "
+                "will hang waiting for them. Use plain `python` for a program that should run on "
+                "only one worker."
             )

@@ -64,18 +64,20 @@ class Watch:
         if seconds < self._seconds:
             if self._seconds >= SILENT_SECONDS:
                 self._say(
-                    f"{name} is back after {self._seconds:g} s; TCP may need up to two more "
-                    "minutes to resume between the workers"
+                    f"{name} is responding again after {self._seconds:g} s. Training may take up "
+                    "to two more minutes to resume, because TCP retransmits with exponential "
+                    "backoff."
                 )
             self._begin_anew()
         if self._seconds < SILENT_SECONDS <= seconds < most_seconds:
             self._say(
-                f"{name} has been silent for {SILENT_SECONDS:g} s; the run waits for it up to "
-                f"{self._limit:g} s in all (launch.start_timeout_seconds), or until Ctrl-C"
+                f"{name} has not responded for {SILENT_SECONDS:g} s. Waiting up to {self._limit:g} "
+                "s in total for it to come back (launch.start_timeout_seconds). Press Ctrl-C to "
+                "stop."
             )
         self._seconds = seconds
         if seconds >= most_seconds:
-            self.connection.give_up(f"{name} is silent")
+            self.connection.give_up(f"{name} is not responding")
         elif (found := self._probed()) is not None:
             self._decide(found)
         self.connection.away_seconds = seconds if self._found is Found.NO_ANSWER else 0.0
@@ -112,12 +114,15 @@ class Watch:
         if found in (Found.ALIVE, Found.REFUSED) and self._found is Found.NO_ANSWER:
             self._deadline = max(self._deadline, self._seconds + PAUSE_SECONDS)
         self._found = found
-        why = f"{name} has been silent for {self._deadline:g} s"
+        why = f"{name} has not responded for {self._deadline:g} s"
         if found is Found.GONE:
-            why = f"the ssh connection to {name} has broken, and our processes there are gone"
-            self.connection.give_up(f"{why}, as after a reboot", has_ended=True)
+            why = (
+                f"the ssh connection to {name} was lost and the Arignote processes on that host "
+                "are gone"
+            )
+            self.connection.give_up(f"{why} (it may have rebooted)", has_ended=True)
         elif self._probed_at >= self._deadline:
-            hint = ", although it answers a new login, as after a change of address"
+            hint = ", although it accepts new ssh logins (an IP address may have changed)"
             self.connection.give_up(why + hint * (found is Found.ALIVE))
 
 
@@ -174,8 +179,9 @@ class Outages:
             before, looked_at = looked_at, time.monotonic()
             if looked_at - before >= SILENT_SECONDS:
                 self._say(
-                    f"this command is back after it was suspended for {looked_at - before:.0f} s; "
-                    f"while it is silent, the hosts wait up to {self.patience_seconds:g} s"
+                    f"the launcher resumed after being suspended for {looked_at - before:.0f} s. "
+                    "While it is suspended, the hosts wait for it for up to "
+                    f"{self.patience_seconds:g} s."
                 )
             with self._lock:
                 self._look()

@@ -33,7 +33,7 @@ class Lack(NamedTuple):
         listed = " and ".join(filter(None, [", ".join(things[:-1]), things[-1]]))
         action = f"Copy {'it' if len(things) == 1 else 'them'}"
         action = f"Add {remedy}" if remedy.environment or remedy.copy_gb else action
-        return f"{self.host} lacks {listed}. {action} and start again? [y/N]"
+        return f"{self.host} is missing {listed}. {action} and restart? [y/N]"
 
 
 def can_ask() -> bool:

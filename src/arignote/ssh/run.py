@@ -40,6 +40,7 @@ from arignote.comm import connect_mode
 from arignote.launch_common import gpu_advice
 from arignote.launch_common.hosts import Host
 from arignote.launch_common.rule_effect import check_rule_had_effect
+from arignote.launch_common.sentences import join_sentences
 from arignote.launch_common.signals import stop_signals
 from arignote.launch_common.variables import about_secrets, secrets_left
 from arignote.recorder.events import OUT_VARIABLE, append_event
@@ -93,7 +94,9 @@ def run_over_ssh(job: Job, asked: list[int]) -> int:
                 added.followed_by(run.lack.remedy),
             )
             job.check()
-            sys.stderr.write(f"arignote: next time, write `arignote run {added} ...`\n")
+            sys.stderr.write(
+                f"arignote: to skip this prompt next time, use `arignote run {added} ...`\n"
+            )
 
 
 class Run:
@@ -170,13 +173,14 @@ class Run:
             for one in self._hosts.connections:
                 if one.is_remote and one.seconds_left and one.channel.silent_seconds > 2:
                     self._console.say(
-                        f"{one.name} is silent, so its workers may still run: they end by "
-                        f"themselves within {one.seconds_left:g} s, or with your next run there"
+                        f"{one.name} is not responding, so its workers may still be running. They "
+                        f"will exit on their own within {one.seconds_left:g} s, or when you start "
+                        "your next run on that host."
                     )
         for name, paths in sorted(self._folders.unreturned.items()):
             self._console.say(
-                f"what the run has last written on {name} has not come back, if anything: it is in "
-                f"{name}:{shorten(paths)}, and the next run fetches it"
+                f"the latest files written on {name}, if there are any, could not be copied back. "
+                f"They remain in {name}:{shorten(paths)} and will be retrieved by the next run."
             )
 
     def _prepare(self) -> None:
@@ -203,8 +207,8 @@ class Run:
             gpus = self._hosts.by_name[host.name].facts.visible_gpus
             if host.name in job.uncounted and host.slots < gpus:
                 self._console.remark(
-                    f"{host.name} has {gpus} GPUs, but gets one worker, so the others will stay "
-                    f"idle: write {host.name}:{gpus} in --hosts"
+                    f"{host.name} has {gpus} GPUs but runs only one worker, so the other GPUs will "
+                    f"be idle. Pass {host.name}:{gpus} in --hosts to use all of them."
                 )
 
     def _check_command(self) -> None:
@@ -292,7 +296,7 @@ class Run:
 
     def _collect(self, *, has_succeeded: bool, is_last: bool) -> None:
         self._folders.bring_back(has_succeeded=has_succeeded, is_last=is_last)
-        self._console.summarize("brought back")
+        self._console.summarize("retrieved")
         if not has_succeeded:
             self._folders.move_half_written(sum(host.slots for host in self._placed))
 
@@ -348,12 +352,19 @@ class Run:
                 text += f"\n{ERROR_PREFIX}{cause.line()}"
             error = WorkerError("\narignote: ".join([text, *advice]))
         else:
-            line = cause.line()
+            sentences = [cause.line()]
             lost = [one for one in self._hosts.connections if one.is_remote and not one.is_open]
             if seconds := max((one.seconds_left for one in lost), default=0):
-                line += f"; its processes end by themselves within {seconds:g} s"
+                sentences.append(
+                    "The workers on the disconnected host will exit on their own within "
+                    f"{seconds:g} s."
+                )
             if cause.may_pass and cause.outlived is None and not self._job.settings.restarts:
-                line += "; --restarts N starts the script again"
-            error = ArignoteError("; ".join([line, *advice]))
+                sentences.append(
+                    "Add --restarts N to restart the script automatically after such a failure."
+                )
+            # Advice may begin with a host name, which cannot be capitalized to start a sentence.
+            sentences += [f"Hint: {line}" for line in advice]
+            error = ArignoteError(join_sentences(*sentences))
         error.exit_code = cause.exit_code
         return error

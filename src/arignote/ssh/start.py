@@ -40,8 +40,9 @@ class Start:
         """Start the workers; return a line for each variable that a host has left out."""
         lacking = hosts.each(lambda connection: self._on(connection, hosts, terminal))
         return [
-            f"{name} lacks the {'interface' if variable in INTERFACE_VARIABLES else 'path'} in "
-            f"{variable}, which is left out"
+            f"{variable} is not forwarded to {name}, because the "
+            f"{'network interface' if variable in INTERFACE_VARIABLES else 'path'} that it "
+            "specifies does not exist there"
             for name, variables in lacking.items()
             for variable in variables
             if not self.restarts

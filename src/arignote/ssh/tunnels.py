@@ -78,7 +78,10 @@ def why_no_open_port(connections: Sequence[AgentConnection], *, meets_over_ipv4:
     ]
     for owner, address in owners:
         if is_public([address]):
-            return f"{owner} the public address {address}, so the internet might reach an open port"
+            return (
+                f"{owner} the public address {address}, where an open port could be reachable from "
+                "the internet"
+            )
     return ""
 
 
@@ -165,7 +168,7 @@ class Tunnel:
         """Return the line in which ssh says that it cannot forward the port; empty if none."""
         said = os.pread(self._errors.fileno(), 1 << 16, 0).decode(errors="replace").strip()
         if self.has_broken:
-            return said.rpartition("\n")[2].strip() or "ssh has ended"
+            return said.rpartition("\n")[2].strip() or "ssh exited"
         # A banner or a login script may say that something else is prohibited.
         refusals = f"administratively prohibited|failed for listen port {self._port}"
         found = re.search(rf".*({refusals})\b[^\r\n]*", said)
@@ -244,7 +247,7 @@ class ConnectionPlan:
             return "directly"
         if not self.tunnels:
             return ""
-        detour = " that passes this host" if len(self.tunnels) == len(connections) else ""
+        detour = " via the local host" if len(self.tunnels) == len(connections) else ""
         return f"through an ssh tunnel{detour}" + (self.reason and f", because {self.reason}")
 
     def close(self) -> None:
@@ -274,13 +277,21 @@ class ConnectionPlan:
         )
         if missing := [name for name, trial in found.items() if trial is None]:
             if self.mode == AUTO:
-                which = f"port {port}" if self._port else "a --master-port"
-                self.reason = f"a firewall or NAT stops {missing[0]}; on a safe LAN, open {which}"
+                which = f"port {port}" if self._port else "a port and pass it with --master-port"
+                self.reason = (
+                    f"a firewall or NAT blocks direct connections from {missing[0]} (on a trusted "
+                    f"LAN, you can open {which})"
+                )
                 return False
-            which = "that port" if self._port else "a port and name it with --master-port"
+            which = (
+                "that port in the firewall"
+                if self._port
+                else "a port in the firewall and pass it with the --master-port option"
+            )
             raise UserError(
-                f"{missing[0]} does not reach port {port} of {first.name}, as "
-                f"{CONNECT_VARIABLE}={self.mode} needs: unset it, or admit {which}"
+                f"{missing[0]} cannot reach port {port} on {first.name}, but "
+                f"{CONNECT_VARIABLE}={self.mode} requires a direct connection. Unset "
+                f"{CONNECT_VARIABLE}, or open {which}."
             )
         reached = {name: trial.address for name, trial in found.items() if trial}
         if self.mode == AUTO and any(":" in address for address in reached.values()):
@@ -333,12 +344,14 @@ class ConnectionPlan:
             if refused or time.monotonic() > deadline:
                 tunnel = (refused or used)[-1]
                 raise LostHostError(
-                    f"ssh cannot open a tunnel to {tunnel.host} "
-                    f"({tunnel.refusal() or 'nothing answers'}): its sshd needs AllowTcpForwarding "
-                    f"yes, which `ssh {shlex.quote(destination(tunnel.host))} sudo sshd -T` shows"
+                    f"could not open an ssh tunnel to {tunnel.host} "
+                    f"({tunnel.refusal() or 'no response'}). Its sshd must be configured with "
+                    f"`AllowTcpForwarding yes`. Run `ssh {shlex.quote(destination(tunnel.host))} "
+                    "sudo sshd -T` to check the setting."
                 )
         if connection.agent.port.is_exposed(port):
             raise UserError(
-                f"the sshd of {connection.name} has GatewayPorts yes, and so opens our tunnel to "
-                "everybody: set it to clientspecified, or name that host first in --hosts"
+                f"sshd on {connection.name} is configured with `GatewayPorts yes`, which would "
+                "expose the ssh tunnel to the whole network. Set GatewayPorts to clientspecified, "
+                f"or list {connection.name} first in the --hosts option."
             )

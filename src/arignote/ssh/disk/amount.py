@@ -15,7 +15,7 @@ class Amount(NamedTuple):
     is_whole: bool
 
     def __str__(self) -> str:
-        text = f"{self.files:,} file{'' if self.files == 1 else 's'} with {self.size:,} bytes"
+        text = f"{self.files:,} file{'' if self.files == 1 else 's'} totaling {self.size:,} bytes"
         return text if self.is_whole else f"more than {text}"
 
     def needs_gb(self) -> float:

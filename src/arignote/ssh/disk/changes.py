@@ -18,11 +18,11 @@ START = "start:"
 class Why(Enum):
     """Why a disk has not taken a change, or has not given a version."""
 
-    OPEN = "it is open for writing"
+    OPEN = "the file is open for writing"
     LATER = "later"
-    OBSTRUCTED = "something is in its way"
-    STALE = "it has changed meanwhile"
-    FULL = "it does not fit there"
+    OBSTRUCTED = "another file or directory is in the way"
+    STALE = "the file changed in the meantime"
+    FULL = "there is not enough disk space"
 
     def __str__(self) -> str:
         return self.value

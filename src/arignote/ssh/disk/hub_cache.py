@@ -70,7 +70,7 @@ def entries(ids: set[str]) -> Iterator[tuple[str, list[tuple[str, str]]]]:
         elif its in ids and kind == "datasets":
             snake = re.sub(r"(?<=[A-Z])(?=[A-Z][a-z])|(?<=[a-z\d])(?=[A-Z])", "_", parts[-1])
             tables = "___".join([*parts[:-1], snake.lower()])
-            yield f"the data set {its}", [("hub", name), ("datasets", tables)]
+            yield f"the dataset {its}", [("hub", name), ("datasets", tables)]
 
 
 def refs_in(entry: Path) -> dict[str, str]:

@@ -17,7 +17,7 @@ from pathlib import Path
 from arignote.ssh.disk import hub_cache
 from arignote.ssh.disk.listing import CACHES, Entry, Type, entry_at, is_cache, stays_inside
 
-LOOKS_SECRET, LEADS_OUTSIDE = "looks secret", "leads outside"
+LOOKS_SECRET, LEADS_OUTSIDE = "looks like a secret", "symlink to an outside path"
 _SECRET_ENDS = (".env", ".pem", ".key", ".p12", ".pfx", ".ppk")
 _SECRET = re.compile(
     r"\.env(rc|\.(?!(example|sample|template)$).*)|id_(rsa|dsa|ecdsa|ed25519).*|kaggle\.json"
@@ -31,7 +31,7 @@ _KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY.{0,200}?[A-Za-z0-9+/]{40}", r
 _DATA = (".jpg", ".jpeg", ".png", ".webp", ".wav", ".flac", ".mp3", ".npy", ".npz", ".pt")
 """The ends of files that we do not search for keys, because a data set has too many of them."""
 _MOST_KEY_BYTES = 16384
-HOME, SYSTEM = "we copy no home folder", "belongs to the system"
+HOME, SYSTEM = "home directories are never copied", "system path"
 _SYSTEM = re.compile(
     r"/(var|var/lib|run/media)?|/(proc|sys|etc|boot|s?bin|lib(32|64|x32)?)(/.*)?"
     r"|/(dev(?!/shm/)|run(?!/media/)|usr(?!/(src|share|local/share)/))(/.*)?"
@@ -79,10 +79,10 @@ def why_it_stays(root: Path, path: str, entry: Entry) -> str:
     if entry.type == Type.SYMLINK:
         return "" if stays_inside(path, entry.target) else LEADS_OUTSIDE
     if not os.access(whole, os.R_OK) and os.path.lexists(whole):
-        return "cannot be read"
+        return "not readable"
     if 0 < entry.size <= _MOST_KEY_BYTES and not path.lower().endswith(_DATA):
         with suppress(OSError), open(whole, "rb", 0) as file:  # noqa: PTH123
-            return "has a private key" if _KEY.search(file.read(_MOST_KEY_BYTES)) else ""
+            return "contains a private key" if _KEY.search(file.read(_MOST_KEY_BYTES)) else ""
     return ""
 
 
@@ -106,7 +106,7 @@ def why_never(path: Path) -> str:
         or is_cache(real)
         or not (CACHES - {".cache", ".arignote"}).isdisjoint(real.parts)
     ):
-        return "a cache or an environment"
+        return "cache or Python environment"
     if stat.S_ISREG(mode) and (entry := entry_at(real.parent, real.name)):
         is_token = _TOKEN.fullmatch(real.name) and entry.size < _MOST_TOKEN_BYTES
         return LOOKS_SECRET if is_token else why_it_stays(real.parent, real.name, entry)

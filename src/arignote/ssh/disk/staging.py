@@ -82,7 +82,7 @@ class Staging:
         """Return a free name in our folder."""
         with self._lock:
             if self._is_closed:
-                raise OSError(errno.EIO, "the workers of this run have ended")
+                raise OSError(errno.EIO, "the workers of this run have already exited")
             if self._near and self._near.is_dir():
                 return self._near / f"{self._hidden}{uuid.uuid4().hex}"
             if not self._folder.exists():

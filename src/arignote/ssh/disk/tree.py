@@ -224,5 +224,5 @@ def read(file: IO[bytes]) -> Tree:
     sizes = json.loads(file.readline())
     tree = {folder: file.read(size) for folder, size in sizes.items()}
     if sum(map(len, tree.values())) != sum(sizes.values()):
-        raise ValueError("the listing is cut off")
+        raise ValueError("the directory listing is truncated")
     return tree

@@ -32,7 +32,7 @@ _PAUSE_SECONDS = 0.02
 _DYING_SECONDS = 2.0
 _FULL_BLOCKS = 16
 _OF_WINDOWS = ("9p", "drvfs")
-_NOT_OF_LINUX = "use a folder on one of Linux's own file systems"
+_NOT_OF_LINUX = "Use a directory on a native Linux file system instead of a Windows drive."
 MOUNTED = "other hosts mount it"
 """The user can do nothing about this reason why inotify misses changes, so it gets no line."""
 
@@ -130,7 +130,8 @@ class Writes(_Inotify):
         """Watch a folder. An absolute one has sentinels, or the targets of placeholders."""
         if not (self.why_unwatched or self.add(folder)):
             self.why_unwatched = (
-                "raise fs.inotify.max_user_watches and max_user_instances with sysctl"
+                "Use sysctl to raise the limits fs.inotify.max_user_watches and "
+                "fs.inotify.max_user_instances on that host."
             )
 
     def take(self) -> dict[str, bool]:

@@ -56,7 +56,10 @@ class HubCopies:
                 try:
                     self._send(title, cache, entry, names)
                 except UserError as error:
-                    self._say(f"{title} is not sent, so other hosts must download it ({error})")
+                    self._say(
+                        f"could not upload {title}, so the remote hosts will have to download it: "
+                        f"{error}"
+                    )
 
     def _send(self, title: str, cache: str, entry: str, names: Sequence[str]) -> None:
         root = (hub_cache.folders(os.environ)[cache] / entry).resolve()
@@ -92,14 +95,16 @@ class HubCopies:
             amount = Amount(len(wanted), sum(wanted.values()), is_whole=True)
             if lacking is None:
                 self._say(
-                    f"{name} has another version of {title}, and uses that: move {entry} out of "
-                    "its Hugging Face cache to have this host's sent"
+                    f"{name} has a different version of {title} and will use that version. To "
+                    f"upload your local version instead, move {entry} out of the Hugging Face "
+                    f"cache on {name}."
                 )
             elif amount.needs_gb() > self._most_gb:
                 self.unsent[name][title] = amount
                 self._say(
-                    f"{name} lacks {title} ({amount.size / 1e9:.3g} GB), and must download it: to "
-                    f"have it sent from this host, {refusals.allow(amount.needs_gb())}"
+                    f"{name} does not have {title} ({amount.size / 1e9:.3g} GB) and will have to "
+                    f"download it. {refusals.allow(amount.needs_gb())} to upload your local copy "
+                    "instead."
                 )
             elif wanted:
                 files[name] = wanted

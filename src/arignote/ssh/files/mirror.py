@@ -96,7 +96,10 @@ class Mirror:
         self.work = self.root / "work" / folder
         self.saves, self.journal = self.root / "saves", self.root / "journal"
         if self.work.resolve() != self.work:
-            raise UserError(f"{self.work} must not lead elsewhere: move that link away")
+            raise UserError(
+                f"the path {self.work} must not contain a symlink. Move the symlink out of the way "
+                "and try again."
+            )
         self.theirs: Tree = {}
         self.ours: Tree = {}
         self._last_run = ""
@@ -318,8 +321,9 @@ class Mirror:
     def _check_room(self, size: int) -> None:
         if size > (free := shutil.disk_usage(self.work).free):
             raise UserError(
-                f"its disk has {free / 1e6:,.1f} MB free, but the folder needs {size / 1e6:,.1f} "
-                f"MB: make room, or let {self.root.parents[1]} be a link to a larger disk"
+                f"not enough disk space to copy the directory ({size / 1e6:,.1f} MB needed, "
+                f"{free / 1e6:,.1f} MB free). Free up space, or make {self.root.parents[1]} a "
+                "symlink to a larger disk."
             )
 
     def _load(self) -> None:

@@ -150,8 +150,8 @@ class MirrorSet:
             answer = mirrors.prepare(self._key, folders, outdated, list(lazy))
             self._choose_files(connection.name, answer.files, answer.doubtful)
             return answer.aside and (
-                f"an earlier run has not brought back {quantity(answer.kept, 'file')} from "
-                f"{connection.name}; see {connection.name}:{answer.aside}"
+                f"an earlier run left {quantity(answer.kept, 'file')} on {connection.name} that it "
+                f"did not copy back. See {connection.name}:{answer.aside} for the backup."
             )
 
         for line in filter(None, self._hosts.each(prepare, self.names).values()):
@@ -206,13 +206,14 @@ def send_files(
     """
     sizes = {name: sum(some.values()) for name, some in files.items()}
     count = quantity(len({path for some in files.values() for path in some}), "file")
-    what, way = outside or f"{count} of this folder", f"to {shorten(list(files))}"
+    what, way = outside or f"{count} from the working directory", f"to {shorten(list(files))}"
 
     def send(connection: AgentConnection) -> None:
         if (program := next(filter(shutil.which, connection.facts.programs), None)) is None:
             raise UserError(
-                f"this host and {connection.name} have neither rsync nor tar in common: run `sudo "
-                f"apt install rsync` on both; {refusals.NO_COPY}"
+                f"cannot copy files to {connection.name}, because neither rsync nor tar is "
+                "installed on both hosts. Run `sudo apt install rsync` locally and on "
+                f"{connection.name}. {refusals.NO_COPY}"
             )
         paths, there = list(files[connection.name]), folders[connection.name]
         upload(connection, program, paths, root, there, advance, follows_symlinks=bool(outside))

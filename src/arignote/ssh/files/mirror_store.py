@@ -47,7 +47,10 @@ def open_mirror(
         locks = ((n, _lock(mirrors / f"{name}-{n}", 0)) for n in numbers)
         number, lock = next((n, lock) for n, lock in locks if lock is not None)
     elif (lock := _lock(mirrors / f"{name}-{number}", _LOCK_SECONDS)) is None:
-        raise UserError(f"another run has taken {mirrors}/{name}-{number}: start again")
+        raise UserError(
+            f"another run is now using the directory {mirrors}/{name}-{number} on this host. Run "
+            "the command again."
+        )
     return number, Mirror(mirrors / f"{name}-{number}", folder, run, lock)
 
 
@@ -60,8 +63,8 @@ def reopen_mirror(path: Path, run: str) -> tuple[Reopened, Mirror | None]:
         return Reopened.TAKEN, None
     if (lock := _lock(root, _LOCK_SECONDS)) is None:
         raise UserError(
-            f"an interrupted run still uses {root}, and waits for its launcher: start again in "
-            "a few minutes"
+            f"an interrupted run is still using {root} while it waits for its launcher to "
+            "reconnect. Try again in a few minutes."
         )
     mirror = Mirror(root, path.name, run, lock)
     if mirror.scan().has_leftovers:

@@ -46,9 +46,9 @@ def about_arguments(
             found = hosts.each(partial(_exists, text), names)
             if missing := [name for name in found if not found[name]]:
                 lines.append(
-                    f"the argument {text!r} lies outside this folder, and is missing on "
-                    f"{shorten(missing)}: if the script reads it there, copy it with "
-                    f"{how_to_copy(path, hosts.by_name[missing[0]])}"
+                    f"the argument {text!r} is a path outside the working directory and does not "
+                    f"exist on {shorten(missing)}. If your script reads it there, run "
+                    f"{how_to_copy(path, hosts.by_name[missing[0]])} to copy it."
                 )
     return lines
 
@@ -61,7 +61,10 @@ def about_git(host: str, error: str, root: Path) -> str:
     """Return the advice if a worker in a mirror has failed because it lacks `.git`."""
     if not (_has_git(root) and _NO_GIT.search(error)):
         return ""
-    return f".git is not copied to {host}: ask git before our command, and pass on the answer"
+    return (
+        f"the .git directory is not copied to {host}, so git commands fail there. Run git before "
+        "`arignote run` and pass the result to your script."
+    )
 
 
 def about_search_for_git(host: str, root: Path) -> str:
@@ -69,8 +72,9 @@ def about_search_for_git(host: str, root: Path) -> str:
     if not _has_git(root):
         return ""
     return (
-        f"a worker has looked for .git, which is not copied to {host}: if the script finds its "
-        "folder or its commit by that, give it those in another way"
+        f"a worker looked for the .git directory, which is not copied to {host}. If your script "
+        "uses it to find the project root or the current commit, pass that information in another "
+        "way."
     )
 
 
@@ -88,8 +92,8 @@ def about_token(host: str, error: str) -> str:
     if not (_NO_TOKEN.search(error) and "huggingface" in error):
         return ""
     return (
-        f"{host} does not get your Hugging Face token: if the model is in your cache, put "
-        "HF_HUB_OFFLINE=1 before our command"
+        f"your Hugging Face token is not sent to {host}. If the model is already in your local "
+        "cache, set HF_HUB_OFFLINE=1 when you run the command."
     )
 
 
@@ -102,10 +106,16 @@ def about_datasets(host: str, error: str, names: PathNames) -> str:
             name = table.relative_to(caches["datasets"]).parts[0]
             # The folder for local data is named after its path, which differs between the hosts.
             is_of_hub = "___" in name or (caches["hub"] / f"datasets--{name}").exists()
-            lacks = f"{host} lacks {table.name} in its cache of `datasets`"
+            lacks = f"{host} is missing {table.name} in its `datasets` cache."
             if is_of_hub and not table.is_relative_to(Path.cwd()):
-                return f"{lacks}: to share that cache, put {_SHARED_CACHE} before our command"
-            return f"{lacks}: let each host prepare the data, or run in a folder that all share"
+                return (
+                    f"{lacks} To share the cache between hosts, set {_SHARED_CACHE} when you run "
+                    "the command."
+                )
+            return (
+                f"{lacks} Have each host prepare the dataset itself, or run from a directory that "
+                "all hosts share."
+            )
     return ""
 
 
@@ -114,8 +124,8 @@ def about_kernels(host: str, error: str) -> str:
     if not re.search(r'transformers/integrations/hub_kernels\.py", line \d+, in kernelize', error):
         return ""
     return (
-        f"Transformers cannot load its kernels from the Hugging Face Hub on {host}: to train "
-        "without them, put USE_HUB_KERNELS=NO before our command"
+        f"Transformers could not load its kernels from the Hugging Face Hub on {host}. To train "
+        "without them, set USE_HUB_KERNELS=NO when you run the command."
     )
 
 
@@ -128,4 +138,7 @@ def how_to_copy(path: Path, connection: AgentConnection, there: Path | None = No
         return command
     # Under another user name, only root can create our home's path.
     folder = shlex.quote(str(there if path.is_dir() else there.parent))
-    return f'{command}, after `sudo mkdir -p {folder} && sudo chown "$USER" {folder}` there'
+    return (
+        f'{command} (after running `sudo mkdir -p {folder} && sudo chown "$USER" {folder}` on '
+        f"{connection.name})"
+    )

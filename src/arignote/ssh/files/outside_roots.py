@@ -61,7 +61,7 @@ class OutsideRoot:
     def __str__(self) -> str:
         if len(self.paths) == 1:
             return str(next(iter(self.paths)))
-        return f"{self.root} ({len(self.paths):,} paths in it)"
+        return f"{self.root} ({len(self.paths):,} selected paths)"
 
     @property
     def whole(self) -> Path:

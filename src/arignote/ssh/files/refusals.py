@@ -16,21 +16,24 @@ from arignote.ssh.disk.tree import Scan, Tree, totals
 from arignote.ssh.files.argument_paths import is_folder
 from arignote.ssh.remedy import Remedy
 
-NO_COPY = "to run in the same path on all hosts without a copy, add --set launch.copy_gb=0"
+NO_COPY = (
+    "To run from the same path on every host without copying any files, add --set launch.copy_gb=0 "
+    "to the command."
+)
 
 
 def check_folder(root: Path, host: str) -> None:
     """Raise a UserError if the working folder is a home folder, or lies above one."""
     if Path(os.path.realpath(os.path.expanduser("~"))).is_relative_to(root):  # noqa: PTH111
         raise UserError(
-            f"{host} does not share {root}, and {HOME}: move the script to a "
-            f"folder of its own; {NO_COPY}"
+            f"the working directory {root} is not shared with {host}, and {HOME}. Move your script "
+            f"into its own directory. {NO_COPY}"
         )
 
 
 def allow(gb: float) -> str:
     """Return the advice that lets so many gigabytes be copied."""
-    return f"add {Remedy(copy_gb=gb)}"
+    return f"Add {Remedy(copy_gb=gb)}"
 
 
 def rsync_command(path: Path, host: str, there: str = "", *, is_back: bool = False) -> str:
@@ -61,8 +64,9 @@ def list_within(scan: Scan, most_gb: float, host: str) -> tuple[Tree, Listing]:
         if size > most_gb * 1e9 or count > most_files:
             amount = f"{most_gb:g} GB" if size > most_gb * 1e9 else f"{most_files:,.0f} files"
             raise UserError(
-                f"{host} does not share {scan.root}, which has more than {amount}: allow more "
-                f"with --set launch.copy_gb={10 * max(1.0, most_gb):g}, or move what the script "
-                f"does not need there out of it; {NO_COPY}"
+                f"the working directory {scan.root} is not shared with {host} and is too large to "
+                f"copy (more than {amount}). Raise the limit with --set "
+                f"launch.copy_gb={10 * max(1.0, most_gb):g}, or move files that your script does "
+                f"not need out of the directory. {NO_COPY}"
             )
     return found, lazy

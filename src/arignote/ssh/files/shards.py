@@ -103,8 +103,9 @@ def check(root: Path) -> None:
     """Raise a UserError if a recorded file is still in its place."""
     for path, host, other in lagging_in(root):
         raise UserError(
-            f"{path} is of an earlier save than {other}, because {host} was interrupted: move "
-            f"that checkpoint away, or delete {_RECORD} to use it as it is"
+            f"the checkpoint shard {path} is from an earlier save than {other}, because the run "
+            f"was interrupted on {host}. Move the checkpoint out of the way, or delete {_RECORD} "
+            "to use it anyway."
         )
     with suppress(OSError):
         (root / _RECORD).unlink()

@@ -82,6 +82,6 @@ class TrainerSaves:
                 within = path.relative_to(top if path.is_relative_to(top) else path.anchor)
                 kept = Aside(top / OURS / "aside").keep(path, str(within))
                 self._console.say(
-                    f"the Trainer has left {os.path.relpath(path)} half written; it is now in "
-                    f"{os.path.relpath(kept.parent)}"
+                    f"the Trainer did not finish writing the checkpoint {os.path.relpath(path)}, "
+                    f"so it was moved to {os.path.relpath(kept.parent)}"
                 )

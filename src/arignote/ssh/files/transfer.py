@@ -116,8 +116,8 @@ def upload(
         source.close()
     if problem:
         raise UserError(
-            f"the files cannot be copied to {connection.name} ({problem}): "
-            "check the room on both disks with df, and start again"
+            f"could not copy files to {connection.name} ({problem}). Use df to check the free disk "
+            "space on both hosts, then try again."
         )
 
 
@@ -138,7 +138,9 @@ def _start_rsync(
         ours.settimeout(_START_SECONDS)
         text, files, *_ = socket.recv_fds(ours, CHUNK_BYTES, 2)
     if not text:
-        raise UserError(f"rsync does not start ({_problem(process, errors)}): upgrade it to 3.1")
+        raise UserError(
+            f"rsync failed to start ({_problem(process, errors)}). Upgrade to rsync 3.1 or later."
+        )
     for file in files:
         os.set_blocking(file, True)
     source, target = os.fdopen(files[0], "rb", 0), os.fdopen(files[1], "wb", 0)
@@ -175,7 +177,7 @@ def _problem(process: subprocess.Popen[bytes], errors: IO[bytes]) -> str:
         errors.seek(0)
         said = errors.readline().decode(errors="replace").strip()
     program = cast("list[str]", process.args)[0]
-    return "" if code in _HARMLESS[program] else said or f"{program} ended with code {code}"
+    return "" if code in _HARMLESS[program] else said or f"{program} exited with code {code}"
 
 
 def _send_all(source: IO[bytes], send: Callable[[bytes], None]) -> None:

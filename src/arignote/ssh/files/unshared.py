@@ -23,7 +23,7 @@ from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.protocol.agent import Outside
 from arignote.ssh.worker.outside_uses import LISTS, MISSES, READS, WRITES
 
-HERE = "this host"
+HERE = "the local host"
 _GRACE_SECONDS = 2.0
 """A worker gets so long to create a path itself, and a network disk to show it."""
 _POLLS = 5

@@ -81,7 +81,10 @@ class Agent:
 
     def _give_up(self, mirror: Path) -> None:
         """End the agent, so that the launcher treats this host as lost."""
-        line = f"somebody has deleted {mirror} on {platform.node()}; your folder stays as it is"
+        line = (
+            f"the remote copy {mirror} on {platform.node()} was deleted during the run. Your local "
+            "directory is not affected."
+        )
         self._tell(events.Said(line))
         # The caller holds a lock that the clean-up needs.
         self._channel.close()

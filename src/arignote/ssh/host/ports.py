@@ -37,7 +37,8 @@ class Port(protocol.Port):
             self._holder.bind(("", port))
         except OSError as error:
             raise UserError(
-                f"port {port} cannot be used ({error.strerror}): leave out --master-port"
+                f"cannot use port {port} ({error.strerror}). Omit --master-port to let Arignote "
+                "pick a free port."
             ) from None
         return int(self._holder.getsockname()[1])
 

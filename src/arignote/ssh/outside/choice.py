@@ -288,7 +288,7 @@ class OutsidePaths:
             gb = ours.enough_gb()
             why, advice = (
                 f"{'' if ours.is_whole else 'more than '}{size}",
-                f"{refusals.allow(gb)}, or ",
+                f"{refusals.allow(gb)} to raise the size limit. ",
             )
         elif why := copies.create(lacking, found, self._folders):
             advice = ""
@@ -300,7 +300,10 @@ class OutsidePaths:
             return
         copies.close()
         if self._is_asked(outside):
-            raise UserError(f"{outside} cannot be copied ({why}): {advice}name less with --copy")
+            raise UserError(
+                f"cannot copy {outside} ({why}). {advice}You can use --copy to select a smaller "
+                "part of it."
+            )
         self.remarks.too_large |= dict.fromkeys(outside.paths, gb) if found is None else {}
         self.remarks.not_copied(outside, why, advice, lacking)
 

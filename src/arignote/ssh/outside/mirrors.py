@@ -128,6 +128,7 @@ class OutsideMirrors(MirrorSet):
             if path in old and scan.is_behind_symlink(path) and not is_log(path)
         ]:
             self._console.say(
-                f"{shorten(sorted(paths))} changed behind a link, and so not in the copy on "
-                f"{shorten(self.names)}: if the workers read it, name the link's target instead"
+                f"{shorten(sorted(paths))} changed during the run, but changes behind a symlink "
+                f"are not synced to {shorten(self.names)}. If the workers read these files, pass "
+                "the symlink's target instead."
             )

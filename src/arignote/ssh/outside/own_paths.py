@@ -78,8 +78,8 @@ class OwnPaths:
         else:
             return found
         name, (index, _, folder) = _first_difference(*files), key.partition("/")
-        how = "is missing there" if name not in files[1] else "has other contents"
-        how = "is only there" if name not in files[0] else how
+        how = "is missing on that host" if name not in files[1] else "has different contents"
+        how = "exists only on that host" if name not in files[0] else how
         return found._replace(path=paths[int(index)], difference=f"{folder}{name} {how}")
 
     def _both(self, here: Callable[[], T], there: Callable[[], T]) -> tuple[T, T]:
@@ -101,8 +101,8 @@ class OwnPaths:
                 (real,), _ = self.hosts.beside(partial(self._agent.real_paths, [there]))
                 command = refusals.rsync_command(here, self.name, real, is_back=True)
                 lines.append(
-                    f"{self.name} has written {shorten(files)} in its own {there}, so that has not "
-                    f"come back: get it with {command}"
+                    f"{self.name} wrote {shorten(files)} to its own {there}, which is not copied "
+                    f"back. Run {command} to retrieve the output."
                 )
         return lines
 

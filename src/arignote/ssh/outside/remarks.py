@@ -33,7 +33,11 @@ class OutsideRemarks:
     def never_copied(self, path: Path, why: str, lacking: Sequence[str]) -> None:
         """Name a path that no limit would let us copy."""
         self.paths.append(path)
-        advice = "name a folder within it" if why == privacy.HOME else self._rsync(path, lacking)
+        advice = (
+            "pass one of its subdirectories instead"
+            if why == privacy.HOME
+            else self._rsync(path, lacking)
+        )
         self._lacks(str(path), why, lacking, advice)
 
     def not_copied(
@@ -41,17 +45,21 @@ class OutsideRemarks:
     ) -> None:
         """Name a root that is too large, or for which a host has no room."""
         self.paths += outside.paths
-        self._lacks(str(outside), why, lacking, advice + self._rsync(outside.whole, lacking))
+        self._lacks(str(outside), why, lacking, self._rsync(outside.whole, lacking), advice)
 
     def not_compared(self, name: str, outside: OutsideRoot) -> None:
         """Say that a host's own files may differ."""
-        self._remark(f"{name} uses its own {outside}, which is too large to compare")
+        self._remark(
+            f"{name} will use its own version of {outside}, which is too large to compare with "
+            "your local version"
+        )
 
     def hidden(self, name: str, outside: OutsideRoot) -> None:
         """Say that a copy only hides a host's own files from Python."""
         self._remark(
-            f"{name} has other files in {outside}: Python gets yours, but compiled code "
-            "would get those, so move them away"
+            f"{name} has its own files in {outside}, and they differ from your local files. Python "
+            "code will read your files, but compiled code would read the host's files, so move "
+            "those out of the way."
         )
 
     def differing(
@@ -62,29 +70,34 @@ class OutsideRemarks:
         gb = compared.ours.needs_gb()
         options = Remedy([compared.path or outside.whole], copy_gb=gb if gb > most_gb else 0)
         self._remark(
-            f"{name} uses its own {outside}, whose files differ from yours "
-            f"({compared.difference}): to give it yours, add {options}"
+            f"{name} will use its own version of {outside}, which differs from your local version "
+            f"({compared.difference}). Add {options} to upload your version."
         )
 
     def only_there(self, path: Path, names: Sequence[str]) -> None:
         """Say that the results at a path will not come here."""
         self._remark(
-            f"only {shorten(names)} has {path}, so what the script writes there does not come here"
+            f"{path} exists only on {shorten(names)}, so anything that your script writes there "
+            "will not be copied back to the local host"
         )
 
     def not_yet(self, path: Path) -> None:
         """The path of `--copy` may be mistyped."""
         self._remark(
-            f"--copy {with_tilde(path)} does not exist yet, so the hosts share what the run "
-            "writes there"
+            f"--copy {with_tilde(path)} does not exist yet. Files that the run writes there will "
+            "be synced between the hosts."
         )
 
     def _rsync(self, path: Path, lacking: Sequence[str]) -> str:
-        return f"copy it with {missing.how_to_copy(path, self._hosts.by_name[lacking[0]])}"
+        return (
+            f"run {missing.how_to_copy(path, self._hosts.by_name[lacking[0]])} to copy it manually"
+        )
 
-    def _lacks(self, what: str, why: str, lacking: Sequence[str], advice: str) -> None:
+    def _lacks(
+        self, what: str, why: str, lacking: Sequence[str], advice: str, about_limit: str = ""
+    ) -> None:
         self.has_refused = True
         self._remark(
-            f"{what} is not copied ({why}), and is missing on {shorten(lacking)}: if the script "
-            f"reads it there, {advice}"
+            f"{what} is missing on {shorten(lacking)} and will not be copied ({why}). "
+            f"{about_limit}If your script reads it there, {advice}."
         )

@@ -68,8 +68,8 @@ class Pythons:
                 self._contents = None
                 if not tries_left:
                     raise UserError(
-                        f"this Python environment keeps changing while it is copied ({error}): "
-                        "start again when nothing writes to it"
+                        "the local Python environment keeps changing while it is being copied "
+                        f"({error}). Try again when no other process is writing to it."
                     ) from None
             finally:
                 self.close()
@@ -103,11 +103,14 @@ class Pythons:
         for name in (name for name in names if deliveries[name].lacks_compiler):
             self.warn_of_gpus(c_compiler.warning(name, c_compiler.NONE_FOUND, runs_copy=True))
         if left_out := [f"{path} ({why})" for path, why in sorted(bundle.left_out.items())]:
-            self._console.remark(f"the copy of this Python leaves out {shorten(left_out)}")
+            self._console.remark(
+                "these paths are excluded from the copy of your Python environment: "
+                f"{shorten(left_out)}"
+            )
         # The hosts may share this one's uplink, so their trials begin together.
         forecasts = hosts.each(lambda connection: deliveries[connection.name].measure(), names)
         size = sum(forecast.size for forecast in forecasts.values())
         self._console.flush_remarks()
         self._console.say(f"{title(forecasts)} ({size_text(size)})")
-        with self._console.progress("sending this Python", size) as count:
+        with self._console.progress("sending Python", size) as count:
             hosts.each(lambda connection: deliveries[connection.name].send(count), names)

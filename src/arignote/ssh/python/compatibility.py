@@ -25,7 +25,10 @@ QUESTIONS = (
 _LEAST_DRIVERS = {"11": 450, "12": 525, "13": 580}
 """The oldest driver for each major version of CUDA."""
 _GLIBC_OF_TORCH = 2, 28
-_OTHER_SYSTEM = "use a Linux or a container with glibc 2.28 or newer there, as torch's wheels need"
+_OTHER_SYSTEM = (
+    "Use a Linux distribution or container with glibc 2.28 or later on that host, as the PyTorch "
+    "wheels require."
+)
 
 
 class Obstacle(NamedTuple):
@@ -62,20 +65,22 @@ class Machine(NamedTuple):
         """Return why a copy cannot run here; `glibc` is the version that a named file needs."""
         ours = f"{platform.system()} {platform.machine()}"
         if self.system and self.system != ours:
-            advice = "" if self.system.startswith("Linux") else "Arignote needs Linux on all hosts"
-            return Obstacle(f"it is {self.system}, and this host {ours}", advice)
+            advice = (
+                "" if self.system.startswith("Linux") else "Arignote requires Linux on all hosts."
+            )
+            return Obstacle(f"the host runs {self.system}, but the local host runs {ours}", advice)
         needed, file = glibc
         if needed and "musl" in self.libc:
-            return Obstacle("it has musl instead of glibc", _OTHER_SYSTEM)
+            return Obstacle("the host uses musl instead of glibc", _OTHER_SYSTEM)
         if (version := glibc_in(self.libc)) and version < needed:
             return Obstacle(
-                f"it has glibc {version[0]}.{version[1]}, but {Path(file).name} needs "
-                f"{'.'.join(map(str, needed))}",
+                f"the host has glibc {version[0]}.{version[1]}, but {Path(file).name} requires "
+                f"glibc {'.'.join(map(str, needed))}",
                 _OTHER_SYSTEM if version < _GLIBC_OF_TORCH else _for_older_glibc(file),
             )
         if may_use_gpus and (old := old_driver(self.driver, _cuda_of_torch())):
             return old
-        return None if self.tar else Obstacle("it has no tar", "install tar there")
+        return None if self.tar else Obstacle("tar is not installed", "Install tar on that host.")
 
 
 def glibc_in(text: str) -> tuple[int, ...]:
@@ -90,28 +95,30 @@ def old_driver(driver: str, cuda: str) -> Obstacle | None:
     if not found or int(found[1]) >= (least := _LEAST_DRIVERS.get(major, 0)):
         return None
     return Obstacle(
-        f"its NVIDIA driver is {found[1]}, but torch is built for CUDA {major}, "
-        f"which needs {least}",
-        "update the driver there, or train with a torch that is built for an older CUDA",
+        f"the NVIDIA driver is version {found[1]}, but torch was built for CUDA {major}, which "
+        f"requires version {least} or later",
+        "Update the driver on that host, or use a torch build for an older CUDA version.",
     )
 
 
 def unfit(host: str, why: str, advice: str = "") -> UserError:
     """Return the error for a host with this `Obstacle`."""
     return UserError(
-        f"a copy of this Python cannot run on {host} ({why}): {advice or _own_environment()}"
+        f"a copy of the local Python environment cannot run on {host} ({why}). "
+        f"{advice or _own_environment()}"
     )
 
 
 def _for_older_glibc(file: str) -> str:
     if is_in_site(file):
         return (
-            "if the script does not load that file, add --set launch.check_hosts=false; "
-            f"otherwise, {_own_environment()}"
+            "If your script does not load that file, add --set launch.check_hosts=false to skip "
+            f"this check. {_own_environment()}"
         )
     return (
-        "the Pythons of uv and conda also run on older systems, so make your environment on this "
-        f"host again, with `uv venv --managed-python --python {get_python_version()}` or conda"
+        "The Python builds from uv and conda also run on older systems. Recreate your local "
+        f"environment with `uv venv --managed-python --python {get_python_version()}` or with "
+        "conda."
     )
 
 
@@ -120,17 +127,19 @@ def _own_environment() -> str:
     torch = version_of("torch").partition("+")[0]
     packages = "." if torch == NOT_INSTALLED else f". torch=={torch}"
     return (
-        "install uv there, and in a copy of this host's clone of Arignote, run `uv venv --seed "
-        f"--python {get_python_version()} {OWN_VENV} && {OWN_VENV}/bin/pip install {packages}` "
-        "with your script's packages"
+        "To set up a separate environment on that host, install uv there, copy your Arignote clone "
+        f"to it, and run `uv venv --seed --python {get_python_version()} {OWN_VENV} && "
+        f"{OWN_VENV}/bin/pip install {packages}` in the clone, adding the packages that your "
+        "script needs."
     )
 
 
 def too_full(host: str, free: float, size: float) -> UserError:
     """Return the error for a disk that has no room for the copy."""
     return UserError(
-        f"{host}: its disk has {free / 1e6:,.1f} MB free, but this Python environment needs "
-        f"{size / 1e6:,.1f} MB: make room, or let ~/.cache/arignote be a link to a larger disk"
+        f"not enough disk space on {host} to copy the Python environment ({size / 1e6:,.1f} MB "
+        f"needed, {free / 1e6:,.1f} MB free). Free up space, or make ~/.cache/arignote a symlink "
+        "to a larger disk."
     )
 
 

@@ -42,8 +42,8 @@ class Differences:
         # The user knows the packages that were asked for better than what those depend on.
         differing.sort(key=lambda name: (not (ours[name][1] / "REQUESTED").exists(), name))
         lacking = [name for name in differing if name not in theirs]
-        others = [f"{n} {theirs[n]} (here {ours[n][0]})" for n in differing if n in theirs]
-        parts = [f"lacks {shorten(lacking)}"] if lacking else []
+        others = [f"{n} {theirs[n]} (local: {ours[n][0]})" for n in differing if n in theirs]
+        parts = [f"is missing {shorten(lacking)}"] if lacking else []
         parts += [f"has {shorten(others)}"] if others else []
         if parts:
             self._found[host] = ", and ".join(parts)
@@ -67,7 +67,7 @@ class Differences:
 
 
 def _line(hosts: str, text: str) -> str:
-    return f"the Python on {hosts} {text}: {TAKE_COPY}"
+    return f"the Python environment on {hosts} {text}. You can {TAKE_COPY} instead."
 
 
 def _travels(metadata: Path) -> bool:

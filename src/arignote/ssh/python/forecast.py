@@ -19,8 +19,6 @@ _SAMPLES, _SAMPLE_BYTES = 64, 1 << 16
 _SHORT_SECONDS, _LONG_SECONDS = 2.0, 300.0
 """A short copy is not worth the samples, and a long one gets advice."""
 _LEAST_GAIN = 1.05
-_MOST_CHARACTERS = 136
-"""With our prefix and the size, that fills two rows of a terminal."""
 
 
 class Forecast(NamedTuple):
@@ -71,14 +69,10 @@ def _samples(missing: Sequence[tuple[str, range]]) -> list[bytes]:
 def title(by_host: Mapping[str, Forecast]) -> str:
     """Return the line for copies that travel side by side, as their trials did."""
     slowest = max(by_host.values(), key=lambda found: (found.seconds, found.files))
-    what, end = f"{quantity(slowest.files, 'file')} of this Python environment", ""
+    what, end = f"{quantity(slowest.files, 'file')} from your Python environment", ""
     if mbit := slowest.mbit:
         rate = f"{mbit:,.0f}" if mbit >= 10 else f"{mbit:.2g}"
         end = f", about {duration(slowest.seconds)} at {rate} Mbit/s"
     if slowest.seconds > _LONG_SECONDS:
-        what = "this Python"
-        end += "; pip install there may be faster: see docs/two-machines.md"
-    line = f"sending {what} to {shorten(list(by_host))}{end}"
-    if len(line) > _MOST_CHARACTERS:
-        return f"sending {what} to {quantity(len(by_host), 'host')}{end}"
-    return line
+        end += "; installing the packages there with pip may be faster, see docs/two-machines.md"
+    return f"sending {what} to {shorten(list(by_host))}{end}"

@@ -56,8 +56,8 @@ class Misses:
         if name not in self._names:
             self._names.append(name)
             self._console.say(
-                f"the program reads {name}, which is set here but not on {event.host}; to send "
-                f"it, add {Remedy(environment=[*self._offered, name])}"
+                f"your script reads the environment variable {name}, which is set locally but not "
+                f"on {event.host}. Add {Remedy(environment=[*self._offered, name])} to forward it."
             )
             # Whoever pastes the advice for a later variable must not send a secret with it.
             if not (is_secret(name, os.environ[name]) or names_secret(name)):

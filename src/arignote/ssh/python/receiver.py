@@ -91,7 +91,9 @@ class Receiver:
             self._ask_for({})
             return
         if not _remove(self._copy):
-            raise RefusedError("error", f"{self._copy} is damaged and in use: end its runs")
+            raise RefusedError(
+                "error", f"{self._copy} is corrupted but still in use; stop the runs that use it"
+            )
         missing = self._missing()
         self._make_room(self._bytes_of(missing) + _BLOCK_BYTES * len(missing))
         self._ask_for(missing)
@@ -299,7 +301,7 @@ def _problem_of(start: Path) -> str:
         [start, "-c", _CHECK], cwd=start.parent, input=b"", capture_output=True, check=False
     )
     last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-    return (last or f"Python has ended with the code {done.returncode}") if done.returncode else ""
+    return (last or f"Python exited with code {done.returncode}") if done.returncode else ""
 
 
 def main() -> None:

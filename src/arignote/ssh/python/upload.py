@@ -92,12 +92,16 @@ class Upload:
                 self._connection.close()
                 if broken_at is None or self._moved_at > broken_at:
                     broken_at = time.monotonic()
-                    self._say(f"the connection to {self._name} has broken; the copy will go on")
+                    self._say(
+                        f"the connection to {self._name} was lost. Reconnecting to resume the "
+                        "upload."
+                    )
                 seconds = self._settings.start_timeout_seconds
                 if self._is_closed or time.monotonic() - broken_at > seconds:
                     raise LostHostError(
-                        f"the copy to {self._name} has not moved for {seconds:g} s "
-                        f"(launch.start_timeout_seconds), and the next run goes on with it: {error}"
+                        f"the upload to {self._name} made no progress for {seconds:g} s "
+                        "(launch.start_timeout_seconds). The next run will resume it. Last error: "
+                        f"{error}"
                     ) from None
                 time.sleep(_RETRY_SECONDS)
 
@@ -203,7 +207,7 @@ class Upload:
     def _send(self, count: Callable[[int], None]) -> None:
         self._write(COMPRESSED if self._level else PLAIN)
         if (answer := self._answer()) == ["waiting"]:
-            self._say(f"waiting for another copy to {self._name} to end")
+            self._say(f"waiting for another upload to {self._name} to finish")
         while answer == ["waiting"]:
             answer = self._answer()
         self._read_missing(answer[1])
@@ -255,8 +259,8 @@ class Upload:
         if (advised := with_advice(why)) != why:
             return UserError(f"{self._name}: {advised}")
         return UserError(
-            f"this Python environment cannot be copied to {self._name} ({why}): check "
-            "~/.cache/arignote there, which may be a link to another disk"
+            f"could not copy the Python environment to {self._name} ({why}). Check "
+            "~/.cache/arignote on that host. You can make it a symlink to another disk."
         )
 
     def _say(self, line: str) -> None:

@@ -60,7 +60,7 @@ class Calls:
     def __init__(self, send: Callable[[bytes], None], peer: str) -> None:
         self._send, self._peer = send, peer
         self.servers: dict[str, Server[Any]] = {}
-        self.refusal = "the workers of this run have ended"
+        self.refusal = "the workers of this run have already exited"
         self.turns: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._numbers = itertools.count()
         self._waiting: dict[int, queue.SimpleQueue[tuple[list[Any], memoryview] | None]] = {}
@@ -128,7 +128,10 @@ class Calls:
         else:
             with suppress(queue.Empty):
                 return answers.get(timeout=seconds if self.has_deadline else None)
-        problem = f"{self._peer} has not answered for {seconds:g} s: check its disks"
+        problem = (
+            f"{self._peer} has not answered a request for {seconds:g} s. Check whether its disks "
+            "are responding."
+        )
         raise StalledError(errno.EIO, problem)
 
     def _serve(
@@ -152,7 +155,7 @@ class Calls:
         except Exception:
             # A crash of its main thread ends an agent, whose traceback the launcher then shows.
             if not is_in_turn:
-                problem = f"our code has crashed in the request {name}"
+                problem = f"Arignote crashed while handling the request {name}"
                 self._transmit([number, None, problem], scheduling)
             raise
         self._transmit(answer, scheduling)

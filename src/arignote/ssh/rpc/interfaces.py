@@ -107,7 +107,7 @@ class Server(Generic[T]):
     ) -> object:
         """Return the result of a request as `values.parse` has read it."""
         if (request := self.requests.get(name)) is None:
-            raise OSError(errno.EINVAL, f"this process serves no request {name}")
+            raise OSError(errno.EINVAL, f"this process does not support the request {name}")
         if request.is_plain:
             return request.method(self._target)(*arguments, **options)
         decoders = request.parameters

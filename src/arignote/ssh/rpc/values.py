@@ -83,13 +83,13 @@ def decoder_for(hint: Any) -> Decoder:
             return lambda name, _: hint[name[0]]
         if hasattr(hint, "_fields"):
             return _for_fields(hint, get_type_hints(hint).values())
-    raise TypeError(f"{hint} cannot be part of a request or an answer")
+    raise TypeError(f"the type {hint} is not supported in RPC requests or responses")
 
 
 def _for_union(members: tuple[Any, ...]) -> Decoder:
     built = [member for member in members if member not in _PLAIN]
     if len(built) > 1:
-        raise TypeError(f"a message cannot tell {built} apart")
+        raise TypeError(f"the union members {built} cannot be distinguished in an RPC message")
     if not built or (decode := decoder_for(built[0])) is unchanged:
         return unchanged
     plain = tuple(member for member in members if member in _PLAIN)

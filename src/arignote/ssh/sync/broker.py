@@ -118,7 +118,9 @@ class Broker:
     def checked(self, disk: int, change: Change) -> Change:
         """Return a disk's change; raise an OSError if its path is none that we would copy."""
         if not is_plain(change.path):
-            raise OSError(errno.EINVAL, "another host names files outside its folder")
+            raise OSError(
+                errno.EINVAL, "a remote host reported a file outside the synced directory"
+            )
         return change._replace(disk=disk, by_worker=change.by_worker or disk != HOME)
 
     def set_head(self, head: Change, holders: Iterable[int], since: int | None = None) -> None:

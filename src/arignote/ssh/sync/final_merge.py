@@ -38,16 +38,35 @@ _OF_EACH_WORKER = re.compile(
 class _Reason(Enum):
     """Why a version has gone aside, and the line that says so."""
 
-    CONFLICT = "two hosts, or a host and you, have written {}; the other version is in {}"
-    DELETED = "another host has deleted {}; your version is in {}"
-    REPLACED = "an interrupted run has overwritten {}; the version before is in {}"
-    MISSED = "the run has overwritten {}, and may have begun anew; the version before is in {}"
-    SYMLINK = "a link from another host leads out of this folder: {}; it is now in {}"
-    REFUSED = (
-        "another host has written {}, which is no named path, or is read-only here; it is in {}"
+    CONFLICT = (
+        "conflicting versions of {} were written by two hosts, or by a host and you. The other "
+        "version was saved in {} as a backup."
     )
-    ORPHAN = "{} had not arrived when it or its folder was deleted or moved away; it is in {}"
-    INCOMPLETE = "another host may not have finished writing {}; what it has written is in {}"
+    DELETED = "another host deleted {} during the run. Your version was saved in {} as a backup."
+    REPLACED = (
+        "an interrupted run overwrote {} with its own output. The previous version was saved in {} "
+        "as a backup."
+    )
+    MISSED = (
+        "the run overwrote {} and may have started from scratch instead of resuming. The previous "
+        "version was saved in {} as a backup."
+    )
+    SYMLINK = (
+        "the symlink {} from another host points outside the synced directory, so it was moved to "
+        "{}"
+    )
+    REFUSED = (
+        "another host wrote {}, but that path was not passed to the command or is read-only on the "
+        "local host. The file was saved in {} instead."
+    )
+    ORPHAN = (
+        "{} had not been copied back yet when the file or its directory was deleted or moved. It "
+        "was saved in {} instead."
+    )
+    INCOMPLETE = (
+        "another host may not have finished writing {}, so the possibly incomplete version was "
+        "saved in {}"
+    )
 
 
 class FinalMerge:
@@ -92,10 +111,11 @@ class FinalMerge:
             if files := [(alias, path) for alias, path in files if is_plain(path)]:
                 alias, path = files[0]
                 here = self._session.root / path
+                command = rsync_command(here, name, f"{alias}/{path}", is_back=True)
                 self._console.say(
-                    f"{name} has written {shorten([path for _, path in files])} in its own "
-                    f"{alias}, outside the copy, so that has not come back: get it with "
-                    + rsync_command(here, name, f"{alias}/{path}", is_back=True)
+                    f"{name} wrote {shorten([path for _, path in files])} to its own {alias}, "
+                    f"which is outside the synced directory and is not copied back. Run {command} "
+                    "to retrieve the output."
                 )
 
     def run(self, *, has_succeeded: bool) -> set[str]:
@@ -113,7 +133,7 @@ class FinalMerge:
             stuck = [broker.heads[path] for path in broker.tasks[HOME]]
             losers = [loser for loser in broker.losers.values() if loser.disk != HOME]
             losers += self.late
-            broker.close("the workers of this run have ended")
+            broker.close("the workers of this run have already exited")
         self._hosts.beside(session.join_flows)
         others, _ = self._hosts.beside(
             lambda: [*filter(self._differs, [*losers, *stuck, *self.incomplete])]
@@ -175,7 +195,9 @@ class FinalMerge:
                 elif displaced := contents.displaced.pop(version.content_id, None):
                     self._keep(displaced[0], version)
                 # A stale version has been overwritten by its own host.
-                elif (problem := problems.get(version.content_id, "it was deleted")) != Why.STALE:
+                elif (
+                    problem := problems.get(version.content_id, "the file was deleted")
+                ) != Why.STALE:
                     self._lacking[version] = problem
             except OSError as error:
                 self._lacking[version] = str(error.strerror)
@@ -269,7 +291,7 @@ class FinalMerge:
         if files := [head for head in heads if head.path not in self._broker.tasks[HOME]]:
             writers = shorten(sorted({self._session.names[head.disk] for head in files}))
             size = sum(head.size for head in files)
-            what = quantity(len(files), "file") + (prefix and f" below {with_tilde(Path(prefix))}")
+            what = quantity(len(files), "file") + (prefix and f" in {with_tilde(Path(prefix))}")
             self._console.note_transfer(what, f"from {writers}", size)
         for kind, paths in self._kept.items():
             location = os.path.relpath(self._service.transition.aside.folder, working)
@@ -281,7 +303,8 @@ class FinalMerge:
         if self._lacking:
             names = shorten(sorted({prefix + version.path for version in self._lacking}))
             self._console.say(
-                f"{names} could not be fetched ({next(iter(self._lacking.values()))})"
+                f"could not copy {names} back to the local host "
+                f"({next(iter(self._lacking.values()))})"
             )
 
     def _is_harmless(self, path: str) -> bool:

@@ -341,7 +341,10 @@ class ForWorkers(FolderRequests):
         for lazy in awaited() if endpoint.lazy else ():
             self._service.publish()
             if problem := self._launcher.fetch(lazy, waits):
-                raise OSError(errno.EIO, f"{lazy} cannot be fetched from your folder: {problem}")
+                raise OSError(
+                    errno.EIO,
+                    f"could not fetch {lazy} from the host that launched the run: {problem}",
+                )
 
     def _is_in_cache(self, path: str) -> bool:
         return any(is_cache(self._endpoint.root / folder) for folder in ancestors(path))

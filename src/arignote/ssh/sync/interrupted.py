@@ -103,14 +103,15 @@ class InterruptedRuns:
             ):
                 if max(found[path].mtime_ns, found[other].mtime_ns) >= note.begun_ns:
                     how = (
-                        f"start once in {note.working}"
+                        f"To retrieve them, start a run from {note.working} once. "
                         if note.twin()
-                        else f"add {mirror.host} to --hosts"
+                        else f"To retrieve them, add {mirror.host} to the --hosts option. "
                     )
                     is_here = mirror.host in self._hosts.by_name and not note.twin()
                     raise UserError(
-                        f"{original.prefix}{path} may be of another save than {original.prefix}"
-                        f"{other}, because an interrupted run's files on {mirror.host} are out of "
-                        f"reach: {'' if is_here else f'{how}, or '}check that checkpoint, and "
-                        f"delete {os.path.relpath(note.path)}"
+                        f"the checkpoint shards {original.prefix}{path} and "
+                        f"{original.prefix}{other} may be from different saves, because the files "
+                        f"that an interrupted run left on {mirror.host} are not accessible. "
+                        f"{'' if is_here else how}To continue without them, verify the checkpoint "
+                        f"and delete {os.path.relpath(note.path)} first."
                     )

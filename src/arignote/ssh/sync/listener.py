@@ -15,7 +15,10 @@ from arignote.ssh.rpc.values import encode, parse
 from arignote.ssh.worker.protocol import Workers
 
 _CREDENTIALS = struct.Struct("iII")
-_OTHER_VERSION = "the command's Python has an older Arignote than `arignote run`: upgrade it there"
+_OTHER_VERSION = (
+    "the Python that runs your script has an older Arignote version than `arignote run` itself. "
+    "Upgrade Arignote in that environment."
+)
 
 
 class WorkerSocket:

@@ -34,50 +34,63 @@ class Notices:
         self.missed: dict[str, None] = {}
 
     def once(self, disk: int, text: str) -> None:
-        """Say something that a host does."""
-        self._once((disk, text), f"{self._names[disk]} {text}")
+        """Print a message about a host, unless it has already been printed."""
+        self._once((disk, text), text)
 
     def unwatched(self, disk: int, advice: str) -> None:
         """Say that inotify misses changes."""
         if advice != MOUNTED:
             self.once(
-                disk, f"cannot watch all folders, so each barrier looks at all files: {advice}"
+                disk,
+                f"{self._names[disk]} cannot watch all directories for changes, so it has to scan "
+                f"every file at each barrier. {advice}",
             )
 
     def blocked(self, disk: int, path: str) -> None:
         """Say that an open file keeps out another host's version."""
         self.once(
             disk,
-            f"has {self.prefix}{path} open for writing, and sees no other host's changes to it "
-            "until it is closed: if the workers share open files, use a shared folder",
+            f"{self._names[disk]} has {self.prefix}{path} open for writing and will not see "
+            "changes from other hosts until the file is closed. If your workers share open files, "
+            "use a shared file system.",
         )
 
     def lost_edit(self, version: Change) -> None:
         """Say that the workers will not see a host's part of a file."""
+        host = self._names[version.disk]
         self.once(
             version.disk,
-            f"has changed {self.prefix}{version.path} in place while another host did, so the "
-            "workers will not see its part: let each worker write a file of its own, or use a "
-            "shared folder",
+            f"{host} and another host modified {self.prefix}{version.path} in place at the same "
+            f"time, so the workers will not see the changes from {host}. Have each worker write "
+            "its own file, or use a shared file system.",
         )
 
     def resent(self, disk: int) -> None:
         """Say that a deletion in a mirror is undone."""
         self.once(
             disk,
-            "has lost files of yours from its copy, and gets them again: a script must delete "
-            "those with Python",
+            f"some of your files disappeared from the copy on {self._names[disk]} and are being "
+            "uploaded again. If your script deletes them on purpose, it must do so from Python "
+            "code.",
         )
 
     def deferred(self, disk: int, path: str, why: str) -> None:
         """Name one of the first files that a mirror does not get."""
         self._deferred += 1
         if self._deferred <= _MOST_DEFERRED:
-            self.once(disk, f"only gets {self.prefix}{path} if a worker's Python opens it ({why})")
+            self.once(
+                disk,
+                f"{self.prefix}{path} will only be copied to {self._names[disk]} if a worker "
+                f"opens it from Python ({why})",
+            )
 
     def not_copied(self, disk: int, path: str, why: str, advice: str) -> None:
         """Name a sibling that a worker uses, and that its host does not get."""
-        self.once(disk, f"does not get {self.prefix}{path} ({why}){advice and f': {advice}'}")
+        self.once(
+            disk,
+            f"{self.prefix}{path} is not copied to {self._names[disk]} "
+            f"({why}){advice and f'. {advice}'}",
+        )
 
     def name_of(self, disk: int) -> str:
         """Return the name of a disk's host."""
@@ -86,7 +99,11 @@ class Notices:
     def fetching(self, disk: int, version: Change) -> None:
         """Name a large checkpoint for which a worker waits."""
         if version.size >= _ANNOUNCED_BYTES:
-            self.once(disk, f"fetches {self.prefix}{version.path} ({version.size / 1e6:,.0f} MB)")
+            self.once(
+                disk,
+                f"{self._names[disk]} is fetching {self.prefix}{version.path} "
+                f"({version.size / 1e6:,.0f} MB)",
+            )
 
     def slow(self, heads: Sequence[Change]) -> None:
         """Name the files for which workers have been waiting long."""
@@ -96,16 +113,19 @@ class Notices:
         writer, megabytes = files[0].disk, sum(head.size for head in files) / 1e6
         paths = shorten([self.prefix + head.path for head in files])
         line = (
-            f"the workers wait for {paths} ({megabytes:,.1f} MB) "
-            f"from {self._names[writer]}, as on a network disk"
+            f"the workers are waiting for {paths} ({megabytes:,.1f} MB) to arrive from "
+            f"{self._names[writer]}, as they would on a network file system"
         )
         if self._first != HOME:
-            line += ": name localhost first in --hosts, so that worker 0 saves on this host"
+            line += (
+                ". List localhost first in --hosts so that worker 0 saves its files on the local "
+                "host."
+            )
         self._once(("slow", writer), line)
 
     def failed(self, disk: int, path: str, problem: str) -> str:
         """Return the error for a file that cannot reach a disk."""
-        return f"{self.prefix}{path} cannot reach {self._names[disk]}: {with_advice(problem)}"
+        return f"could not copy {self.prefix}{path} to {self._names[disk]}: {with_advice(problem)}"
 
     def _once(self, subject: object, line: str) -> None:
         if subject not in self._said:

@@ -56,7 +56,7 @@ def recover(hosts: Hosts, console: Console, original: Original, names: Sequence[
             with session.broker.changed:
                 paths = _submit(session, merge, disk, found[name])
             if paths:
-                console.say(f"an interrupted run has left {shorten(paths)} on {name}")
+                console.say(f"found {shorten(paths)} on {name}, left over from an interrupted run")
         return merge.run(has_succeeded=False)
 
 
@@ -67,10 +67,10 @@ def recover_all(
     console.summarize("copied")
     if left := sorted(paths.keys() - recover(hosts, console, original, list(paths))):
         raise UserError(
-            f"an interrupted run has left files in {left[0]}:{paths[left[0]]} that cannot come "
-            "back: move them away yourself, and start again"
+            f"an interrupted run left files in {left[0]}:{paths[left[0]]} that could not be copied "
+            "back. Move them somewhere else manually, then run the command again."
         )
-    console.summarize("brought back")
+    console.summarize("retrieved")
 
 
 def _submit(

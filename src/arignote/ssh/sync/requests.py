@@ -214,7 +214,11 @@ class Requests(Launcher):
             if problem == Why.STALE and not waits:
                 break
             if waited > LONG_SECONDS:
-                self._notices.once(disk, f"waits until {self._notices.prefix}{path} is closed")
+                self._notices.once(
+                    disk,
+                    f"{self._notices.name_of(disk)} is waiting for {self._notices.prefix}{path} "
+                    "to be closed",
+                )
             time.sleep(_RETRY_SECONDS)
         return ""
 
@@ -227,7 +231,11 @@ class Requests(Launcher):
             owner, since = cycle.owners.get(path, (disk, 0.0))
             if owner != disk and is_plain(path) and self._holds(owner, path):
                 if time.monotonic() - since > _LOCKED_SECONDS:
-                    self._notices.once(disk, f"waits for another host to unlock {path}")
+                    self._notices.once(
+                        disk,
+                        f"{self._notices.name_of(disk)} is waiting for another host to unlock "
+                        f"{path}",
+                    )
                 return False
             cycle.owners[path] = disk, time.monotonic()
         if owner != disk:

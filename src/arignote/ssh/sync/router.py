@@ -89,5 +89,7 @@ class Router(Workers):
     def _route(self, path: str) -> tuple[FolderRequests, str]:
         key, _, rest = path[1:].partition("/") if path.startswith("/") else (WORKING, "", path)
         if key not in self._by_key:
-            raise OSError(errno.EINVAL, f"this host has no mirror for {path}")
+            raise OSError(
+                errno.EINVAL, f"{path} is not in any directory that is synced to this host"
+            )
         return self._by_key[key], rest

@@ -134,7 +134,7 @@ class Session:
 
     def close(self) -> None:
         """End the flows, and remove what was on its way."""
-        self.broker.close("the workers of this run have ended")
+        self.broker.close("the workers of this run have already exited")
         self.service.close()
 
     def _count(self, size: int) -> None:
@@ -151,8 +151,8 @@ class Session:
                 function()
             except Exception:
                 # Without this thread, the workers would wait forever.
-                self._say(f"our code that copies files has crashed\n{traceback.format_exc()}")
-                self.broker.close("our code that copies files has crashed")
+                self._say(f"file sync crashed with an internal error:\n{traceback.format_exc()}")
+                self.broker.close("file sync crashed with an internal error")
 
         (thread := threading.Thread(target=run, daemon=True)).start()
         return thread

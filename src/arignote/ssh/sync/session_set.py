@@ -147,7 +147,9 @@ class SessionSet:
             if name not in copies.names and (is_working or not self._hosts.by_name[name].is_remote)
         ]
         ranks = {
-            here[0] if here else "this host": [rank for name in here for rank in self._ranks[name]],
+            here[0] if here else "the local host": [
+                rank for name in here for rank in self._ranks[name]
+            ],
             **{name: self._ranks[name] for name in copies.names},
         }
         assert copies.watch is not None

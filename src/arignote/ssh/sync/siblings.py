@@ -76,7 +76,9 @@ class Siblings:
         if not self._all.reaches(path) or self._known.covers(path):
             return set()
         if (sibling := self._all.sibling_of(path)) and (why := self._why_never(path)):
-            advice = "name its target with --copy" if why == privacy.LEADS_OUTSIDE else ""
+            advice = (
+                "Use --copy to upload the symlink's target." if why == privacy.LEADS_OUTSIDE else ""
+            )
             self._notices.not_copied(disk, sibling, why, advice)
             self._has_missed.set()
             return set()
@@ -146,11 +148,11 @@ class Siblings:
             for path in sorted(paths):
                 groups[self._all.sibling_of(path)].append(with_tilde(self._root / path))
             for sibling, some in groups.items():
-                whole = f"{quantity(len(some), 'file')} of {with_tilde(self._root / sibling)}"
+                whole = f"{quantity(len(some), 'file')} in {with_tilde(self._root / sibling)}"
                 names += some if len(some) <= _MOST_IN_FOLDER else [whole]
             more = f" and {len(names) - _MOST_NAMED:,} more" if len(names) > _MOST_NAMED else ""
             host, shown = self._notices.name_of(disk), ", ".join(names[:_MOST_NAMED])
-            yield f"beside the named paths, {host} has also got {shown}{more}"
+            yield f"in addition to the paths that you passed, {host} also received {shown}{more}"
 
     def _is_hidden(self, path: str) -> bool:
         is_sibling = self._all.sibling_of(path) and not self._known.covers(path)
@@ -188,7 +190,9 @@ class Siblings:
             measured = is_folder and measure(scan, self._most_gb, allows_lazy=True, seconds=0)
             self._fits[path] = not measured or measured.tree is not None
             for disk in () if self._fits[path] else self._mirrors:
-                self._notices.deferred(disk, f"{path}/*", "that folder exceeds launch.copy_gb")
+                self._notices.deferred(
+                    disk, f"{path}/*", "the directory is larger than launch.copy_gb"
+                )
         return self._fits[path]
 
     def _discover(self, paths: Collection[str]) -> list[str]:

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from arignote.ssh.disk.changes import HOME, START, Change
 from arignote.ssh.worker.scope import Scope
 
-REWRITTEN = "it changes faster than it travels"
-TOO_MUCH = "the new files of other programs exceed launch.copy_gb"
+REWRITTEN = "the file changes faster than it can be copied"
+TOO_MUCH = "new files written by other programs exceed the launch.copy_gb limit"
 
 
 def is_unknown(head: Change) -> bool:

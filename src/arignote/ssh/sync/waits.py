@@ -59,7 +59,11 @@ class Waits:
                     stuck_at = now + STUCK_SECONDS
                 elif now > stuck_at:
                     paths = shorten([head.path for head in heads])
-                    raise OSError(errno.EBUSY, f"{paths} cannot be replaced: stop changing it")
+                    raise OSError(
+                        errno.EBUSY,
+                        f"could not update {paths} because of ongoing writes. Stop the process "
+                        "that keeps modifying the file.",
+                    )
                 if now - begun > LONG_SECONDS:
                     self._notices.slow(list(dict.fromkeys(heads)))
                 broker.changed.wait(1.0)

@@ -77,7 +77,7 @@ class Agent:
         while not parts[-1].endswith(b"\n"):
             parts.append(connection.recv(1 << 16))
             if not parts[-1]:
-                raise OSError(errno.EIO, "the process of Arignote that copies files has ended")
+                raise OSError(errno.EIO, "the Arignote process that syncs files has exited")
         own.connection, own.pid = connection, os.getpid()
         (result, *errors), data = parse(b"".join(parts))
         if errors:

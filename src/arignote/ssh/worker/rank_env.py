@@ -57,8 +57,8 @@ class RankEnv(NamedTuple):
         count = self.variables["WORLD_SIZE"]
         workers = "worker" if count == "1" else "workers"
         self.say_once(
-            f"the run has {count} {workers}, so the command's own options for "
-            "processes, hosts and ports are ignored; all its other options stay"
+            f"this run has {count} {workers}, so the options in your command that set the number "
+            "of processes, the hosts or the ports are ignored. All other options still apply."
         )
 
 
@@ -128,8 +128,9 @@ def enough_gpus(env: RankEnv) -> dict[str, str]:
             restored[name] = ours or ",".join(map(str, range(workers)))
             if env.variables["LOCAL_RANK"] == "0":
                 sys.stderr.write(
-                    f"arignote: each of this host's {workers} workers needs a GPU, so they get "
-                    f"{name}={restored[name]} instead of the command's {listed}\n"
+                    f"arignote: using {name}={restored[name]} instead of the value {listed} from "
+                    f"your command, because each of the {workers} workers on this host needs its "
+                    "own GPU\n"
                 )
     return restored
 

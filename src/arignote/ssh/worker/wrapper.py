@@ -98,7 +98,7 @@ def _become_worker(folder: str, rank: int) -> None:
     try:
         os.execve(arguments[0], arguments, environment)
     except OSError as error:
-        os.write(2, os.fsencode(f"arignote: {arguments[0]} cannot start: {error.strerror}\n"))
+        os.write(2, os.fsencode(f"arignote: could not start {arguments[0]}: {error.strerror}\n"))
         os._exit(126)
 
 

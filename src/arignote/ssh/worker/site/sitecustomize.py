@@ -26,8 +26,9 @@ class _TorchrunWatch:
     def find_spec(self, name: str, *_: object, **__: object) -> None:
         if name == "torch.distributed.run":
             sys.stderr.write(
-                f"arignote: each host will train alone, because the command's torchrun runs in "
-                f"{sys.prefix}, which lacks Arignote: install Arignote there\n"
+                "arignote: each host will train on its own, because the torchrun in your command "
+                f"runs in the environment {sys.prefix}, where Arignote is not installed. Install "
+                "Arignote in that environment.\n"
             )
 
 
