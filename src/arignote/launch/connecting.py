@@ -9,13 +9,17 @@ from arignote.base.errors import UserError
 from arignote.launch.command import Launched
 from arignote.launch.output import Screen
 from arignote.launch_common.hosts import find_allocation
+from arignote.launch_common.sentences import join_sentences
 
 CONNECT_SECONDS = 20.0
 """If MPI has not connected the hosts by then, a line says so."""
-_NOT_CONNECTED = "MPI has not connected the hosts"
-STALLED = f"{_NOT_CONNECTED} within {CONNECT_SECONDS:g} s"
-_NO_CAUSE = "a worker is still starting, or a port is blocked; `arignote doctor` tries the hosts"
-_OR_SSH = "with --set launch.launcher=ssh, the run needs only ssh"
+_NOT_CONNECTED = "MPI could not connect the hosts"
+STALLED = f"MPI has not connected the hosts after {CONNECT_SECONDS:g} s"
+_NO_CAUSE = (
+    "A worker may still be starting, or a port may be blocked. Run `arignote doctor` to test the "
+    "hosts."
+)
+_OR_SSH = "Add --set launch.launcher=ssh to launch over ssh, which needs no other open ports."
 
 
 class Connecting:
@@ -49,13 +53,14 @@ class Connecting:
 
     def explain_stall(self) -> None:
         """Say that the hosts are not connected after `CONNECT_SECONDS`."""
-        self._explain(f"{STALLED}: {self._launched.doubt or _NO_CAUSE}")
+        self._explain(f"{STALLED}. {self._launched.doubt or _NO_CAUSE}")
 
     def explain_failure(self, folder: Path) -> None:
         """Advise ssh if MPI's launcher has failed before it has started any worker."""
         if self._could_use_ssh and not any(folder.glob(f"{control.STARTED}*")):
             self._explain(
-                "MPI has started no worker, and it needs all ports open in both directions"
+                "MPI failed before it started any worker. It requires all ports to be open between "
+                "the hosts in both directions."
             )
 
     def _all_have(self, mark: str, folder: Path) -> bool:
@@ -69,4 +74,4 @@ class Connecting:
             self._screen.line(f"arignote: {self._with_way_out(problem)}", error=True)
 
     def _with_way_out(self, problem: str) -> str:
-        return f"{problem}; {_OR_SSH}" if self._could_use_ssh else problem
+        return join_sentences(problem, _OR_SSH) if self._could_use_ssh else problem

@@ -14,6 +14,7 @@ from arignote.launch.flavors.base import Death
 from arignote.launch.hostcheck import silent_hosts
 from arignote.launch.outcome import Outcome
 from arignote.launch.run_folder import has_begun, newest_step
+from arignote.launch_common.sentences import join_sentences
 from arignote.launch_common.signals import killed_by
 from arignote.recorder.events import stream_events
 from arignote.recorder.summary import Summary, read_summary
@@ -30,30 +31,32 @@ def conclude(outcome: Outcome, run_folder: Path, settings: Launch) -> int:
     summary = read_summary(run_folder) if has_begun(run_folder) else None
     resume = _resume_hint(run_folder)
     if summary is not None and summary.status == "finished" and summary.not_saved:
-        raise failed(f"finished, but {_not_saved(summary, run_folder)}")
+        raise failed(f"training finished, but {_not_saved(summary, run_folder)}.")
     finished = summary is not None and summary.status == "finished"
     if outcome.asked_to_stop:
         name = signal.Signals(outcome.asked_to_stop).name
         if finished:
-            sys.stderr.write(f"arignote: the run had finished before {name}\n")
+            sys.stderr.write(f"arignote: the run had already finished when it received {name}\n")
             return 0
         what = _stopped_where(summary, run_folder)
-        sys.stderr.write(f"arignote: stopped by {name}{what}; {resume}\n")
+        sys.stderr.write(f"arignote: stopped by {name}{what}. {resume}\n")
         return 128 + outcome.asked_to_stop
     why = reason(outcome, run_folder, settings)
     if outcome.overdue:
         raise failed(why)
     if outcome.death is not None:
-        raise failed(f"{why}; all other processes were ended; {resume}")
+        raise failed(join_sentences(why, "All other processes were terminated.", resume))
     if finished:
         if outcome.exit_code:
-            sys.stderr.write("arignote: the run is finished; remaining processes were ended\n")
+            sys.stderr.write(
+                "arignote: the run finished, and its remaining processes were terminated\n"
+            )
         return 0
     if summary is not None and summary.status == "stopped" and not outcome.exit_code:
         what = _stopped_where(summary, run_folder)
-        sys.stderr.write(f"arignote: the workers were stopped{what}; {resume}\n")
+        sys.stderr.write(f"arignote: the workers were stopped{what}. {resume}\n")
         return 128 + signal.SIGTERM
-    raise failed(f"{why}; {resume}")
+    raise failed(join_sentences(why, resume))
 
 
 def _stopped_where(summary: Summary | None, run_folder: Path) -> str:
@@ -63,14 +66,18 @@ def _stopped_where(summary: Summary | None, run_folder: Path) -> str:
     if summary is not None:
         return f" at step {summary.steps}, but {_not_saved(summary, run_folder)}"
     step = newest_step(run_folder)
-    return "" if step is None else f"; the newest checkpoint is of step {step}"
+    return "" if step is None else f" (the latest checkpoint is from step {step})"
 
 
 def _not_saved(summary: Summary, run_folder: Path) -> str:
     """Why the last step is not on disk, and what is."""
     step = newest_step(run_folder)
-    newest = "there is none on disk" if step is None else f"the newest on disk is of step {step}"
-    return f"the last checkpoint could not be written ({summary.not_saved}): {newest}"
+    newest = (
+        "There is no earlier checkpoint on disk"
+        if step is None
+        else f"The latest checkpoint on disk is from step {step}"
+    )
+    return f"the final checkpoint could not be written ({summary.not_saved}). {newest}"
 
 
 def reason(outcome: Outcome, run_folder: Path | None, settings: Launch) -> str:
@@ -79,27 +86,30 @@ def reason(outcome: Outcome, run_folder: Path | None, settings: Launch) -> str:
         return outcome.report.message.rstrip().rpartition("\n")[2]
     if outcome.overdue:
         within = f"within {settings.start_timeout_seconds:g} s (launch.start_timeout_seconds)"
-        late = f"the {settings.workers} workers did not all start {within}"
+        late = f"not all of the {settings.workers} workers started {within}"
         if outcome.missing:
-            return f"{late}: {outcome.missing} did not begin to join MPI"
+            return f"{late}: {outcome.missing} never began to initialize MPI"
         if silent := silent_hosts(settings):
-            return f"{'; '.join(silent.values())}; {late}"
+            return f"{late}: {join_sentences(*silent.values())}"
         if settings.hosts:
-            return f"{late}: run `arignote doctor --hosts {','.join(settings.hosts)}`"
-        return f"{late}: run `arignote doctor`, and look at this machine's load"
+            return (
+                f"{late}. Run `arignote doctor --hosts {','.join(settings.hosts)}` to test the "
+                "hosts."
+            )
+        return f"{late}. Run `arignote doctor`, and check whether this machine is overloaded."
     if outcome.death is not None:
         # Until they have joined, the run's events name their predecessors.
         return who(outcome.death, run_folder if outcome.joined else None, settings.workers)
     if outcome.exit_code:
-        return f"the launcher ended with code {outcome.exit_code}"
-    return "the workers exited before the run was finished, without an error"
+        return f"the launcher exited with code {outcome.exit_code}"
+    return "the workers exited without an error before the run had finished"
 
 
 def _resume_hint(run_folder: Path) -> str:
     """The command that resumes the run, if anything was saved."""
     if any((run_folder / "checkpoints").glob("step-*")):
-        return f"go on with: arignote train --resume {for_shell(run_folder)}"
-    return "nothing was saved yet: start again"
+        return f"To resume, run: arignote train --resume {for_shell(run_folder)}"
+    return "No checkpoint was saved yet, so you need to start the run again."
 
 
 def raise_report(outcome: Outcome) -> None:
@@ -118,13 +128,13 @@ def who(death: Death, run_folder: Path | None, workers: int) -> str:
         workers: their number; the ranks after them are servers.
     """
     if death.signal is None:
-        how = "was killed, or its host or network failed: the connections to it broke"
+        how = "was killed, or its host or network failed (the connections to it were lost)"
     elif not death.signal:
-        how = "exited during the run without an error (does its code call os._exit?)"
+        how = "exited in the middle of the run without an error (does your code call os._exit?)"
     else:
         how = killed_by(death.signal)
     if death.launcher:
-        return f"the launcher of the workers {how}"
+        return f"the process that launched the workers {how}"
     peers = [peer for peer in _peers(run_folder) if _may_be(death, peer)]
     if len(peers) == 1:
         (peer,) = peers

@@ -104,9 +104,9 @@ def _dial(source: str, target: str, port: int, word: str) -> str:
     except OSError as error:
         return error.strerror or str(error)
     if not answer.startswith(word.encode()):
-        return "something else answers there"
+        return "a different program answered on that port"
     # Open MPI drops a connection from an address that it does not know.
-    return "" if answer == expected else "NAT changes the sender's address"
+    return "" if answer == expected else "NAT rewrites the source address"
 
 
 def _say(value: Any) -> None:

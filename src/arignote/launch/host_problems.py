@@ -4,12 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from arignote.base.errors import shorten
+from arignote.base.errors import quantity, shorten
 from arignote.launch.host_facts import HostFacts
 from arignote.launch_common.placement import WORKER_GIB
+from arignote.launch_common.sentences import join_sentences
 
 
-def differences(hosts: Mapping[str, HostFacts]) -> Iterator[str]:
+class Lack(str):
+    """The message for a host that responds, but is missing something that MPI needs."""
+
+    what: str
+    """The problem without the advice."""
+
+    def __new__(cls, what: str, advice: str = "") -> Lack:
+        """Combine a problem and its advice into one message."""
+        message = super().__new__(cls, join_sentences(what, advice))
+        message.what = what
+        return message
+
+
+def differences(hosts: Mapping[str, HostFacts]) -> Iterator[Lack]:
     """A line for each difference from the first host that would break or change a run."""
     first, reference = next(iter(hosts.items()))
     others: dict[str, list[str]] = {}
@@ -17,9 +31,13 @@ def differences(hosts: Mapping[str, HostFacts]) -> Iterator[str]:
         for name, expected in reference.software.items():
             found = facts.software.get(name, "not installed")
             if found != expected:
-                others.setdefault(f"{name} is {found}, on {first} {expected}", []).append(host)
+                others.setdefault(f"{name} is {found}, but on {first} it is {expected}", []).append(
+                    host
+                )
     for difference, names in others.items():
-        yield f"{shorten(names)}: {difference}: install the same environment on all hosts"
+        yield Lack(
+            f"on {shorten(names)}, {difference}", "Install the same environment on all hosts."
+        )
 
 
 def shortages(hosts: Mapping[str, HostFacts], slots: Mapping[str, int]) -> Iterator[str]:
@@ -31,15 +49,21 @@ def shortages(hosts: Mapping[str, HostFacts], slots: Mapping[str, int]) -> Itera
     for host, facts in hosts.items():
         count = slots.get(host, 1)
         if count > facts.cores:
-            yield f"{host}: {count} workers share {facts.cores} cores: use {host}:{facts.cores}"
+            yield (
+                f"{count} workers on {host} would share only {quantity(facts.cores, 'CPU core')}. "
+                f"Pass {host}:{facts.cores} in --hosts to start one worker per core."
+            )
         needed = max(2.0, count * WORKER_GIB)
         if facts.free_memory_gib < needed:
             yield (
-                f"{host}: {facts.free_memory_gib:.1f} GiB of memory are free, less than "
-                f"{needed:.1f}: end other programs, or start fewer workers there"
+                f"{host} has only {facts.free_memory_gib:.1f} GiB of free memory, but its workers "
+                f"need {needed:.1f} GiB. Close other programs, or start fewer workers on that host."
             )
         if facts.free_shared_memory_gib < 1:
-            yield f"{host}: less than 1 GiB is free in /dev/shm: enlarge it (docker: --shm-size=8g)"
+            yield (
+                f"{host} has less than 1 GiB free in /dev/shm. Increase its size (in Docker, pass "
+                "--shm-size=8g)."
+            )
         yield from unusable_gpus({host: facts})
 
 
@@ -47,4 +71,4 @@ def unusable_gpus(hosts: Mapping[str, HostFacts]) -> Iterator[str]:
     """A line for each host that has a GPU which torch cannot use."""
     for host, facts in hosts.items():
         if (facts.gpus or facts.has_gpu) and facts.gpu_problem:
-            yield f"{host}: torch cannot use its GPUs: {facts.gpu_problem}"
+            yield f"torch cannot use the GPUs on {host}: {facts.gpu_problem}"

@@ -91,7 +91,7 @@ class HostSetup:
         return replace(launched, argv=argv, problem=self.problem, doubt=self.doubt)
 
 
-NO_ANSWER = HostSetup(doubt="a host has not answered when Arignote tried their network")
+NO_ANSWER = HostSetup(doubt="One of the hosts did not respond when Arignote tested the network.")
 
 
 def find_setup(settings: Launch, launched: Launched) -> HostSetup | None:
@@ -157,7 +157,11 @@ def _choose(probes: Probes, names: Sequence[str], chosen: Sequence[str], mpi: Mp
         variables=_variables(hosts, between, mpi, own) if between and not for_workers else {},
         daemons=daemons,
         chosen=own,
-        problem=problem and f"{problem}; MPI needs all ports open in both directions, without NAT",
+        problem=problem
+        and (
+            f"{problem}. MPI requires all ports to be open between the hosts in both directions, "
+            "without NAT."
+        ),
         doubt=_doubt([*for_workers, *for_daemons], between),
     )
 
@@ -184,6 +188,6 @@ def _doubt(chosen: Sequence[str], interfaces: Candidate) -> str:
         return ""
     names = " and ".join(dict.fromkeys(one.name for one in interfaces))
     return (
-        f"you have chosen the interface with {' '.join(chosen[0].split())}; without that, "
-        f"MPI takes {names}, through which the hosts reach each other"
+        f"You selected a network interface with the setting {' '.join(chosen[0].split())}. Without "
+        f"that setting, MPI would use {names}, over which the hosts can reach each other."
     )

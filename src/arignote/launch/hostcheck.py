@@ -16,28 +16,24 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from typing import cast
 
 from pydantic import ValidationError
 
 from arignote.base.devices import same_for_all
-from arignote.base.errors import UserError
+from arignote.base.errors import UserError, quantity
 from arignote.config.settings import Launch
 from arignote.launch.command import prepare
 from arignote.launch.host_facts import ANSWER_SECONDS, HostFacts, collect_facts
-from arignote.launch.host_problems import differences
+from arignote.launch.host_problems import Lack, differences
 from arignote.launch.remote_shell import remote_python, start_program
 from arignote.launch_common.hosts import find_allocation, is_here, named_hosts
+from arignote.launch_common.sentences import join_sentences
 
 _HOSTS_AT_ONCE = 32
 _NO_LOGIN = 255
 """The exit code of ssh itself."""
-_SAME_EVERYWHERE = "install the same on all hosts"
-
-
-class Lack(str):
-    """The problem of a host that has answered, but lacks what MPI needs."""
-
-    __slots__ = ()
+_SAME_EVERYWHERE = "Install the same version on all hosts."
 
 
 def ask_hosts(
@@ -61,7 +57,7 @@ def ask_hosts(
         options = ["--with-torch", *others] if with_torch else []
         program = start_program("arignote.launch.hostcheck", options, environment, needed)
         command = remote_python(host)
-        try_it = f"try `{shlex.join([*command[:-1], '-V'])}`"
+        try_it = f"Run `{shlex.join([*command[:-1], '-V'])}` to test the host."
         try:
             done = subprocess.run(
                 command,
@@ -73,19 +69,19 @@ def ask_hosts(
                 check=False,
             )
         except subprocess.TimeoutExpired:
-            return f"{host} did not answer within {timeout_seconds:g} s: {try_it}"
+            return f"{host} did not respond within {timeout_seconds:g} s. {try_it}"
         except OSError as error:
-            return f"{host} cannot be asked: {error}: install an ssh client"
+            return f"cannot connect to {host} ({error}). Install an ssh client."
         for line in done.stdout.splitlines():
             # A shell's greeting may come first.
             if line.startswith("{"):
                 try:
                     return HostFacts.model_validate_json(line)
                 except ValidationError:
-                    return Lack(f"{host} has another version of arignote: {_SAME_EVERYWHERE}")
+                    return Lack(f"{host} has a different version of Arignote", _SAME_EVERYWHERE)
         said = done.stderr.strip().splitlines() or [f"exit code {done.returncode}"]
-        line = f"{host} cannot be used: {said[-1].strip()}: {try_it}"
-        return line if done.returncode == _NO_LOGIN else Lack(line)
+        what = f"{host} cannot be used: {said[-1].strip()}"
+        return join_sentences(what, try_it) if done.returncode == _NO_LOGIN else Lack(what, try_it)
 
     with ThreadPoolExecutor(min(_HOSTS_AT_ONCE, len(hosts))) as pool:
         return dict(zip(hosts, pool.map(ask, hosts), strict=True))
@@ -120,12 +116,15 @@ def check_hosts(
     facts = {name: answer for name, answer in answers.items() if isinstance(answer, HostFacts)}
     problems += differences(facts) if facts else ()
     if problems:
-        more = f" ({len(problems) - 1} more: arignote doctor --hosts {','.join(hosts)})"
+        more = (
+            f" Run `arignote doctor --hosts {','.join(hosts)}` to see "
+            f"{quantity(len(problems) - 1, 'more problem')}."
+        )
         line = problems[0] + (more if len(problems) > 1 else "")
         if not all_answer:
             raise UserError(line)
         error = LackError(line)
-        error.what = problems[0].rpartition(": ")[0].replace(" cannot be used: it", "")
+        error.what = cast("Lack", problems[0]).what
         raise error
 
 

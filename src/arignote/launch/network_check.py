@@ -8,6 +8,7 @@ from contextlib import suppress
 from ipaddress import ip_address, ip_network
 from statistics import median
 
+from arignote.base.errors import quantity
 from arignote.base.network import route_to
 
 Addresses = Mapping[str, Sequence[str]]
@@ -50,8 +51,8 @@ def missing_interfaces(
         for host, addresses in hosts.items():
             if not any(_has(addresses, part.strip(), setting) for part in value.split(",")):
                 yield (
-                    f"{host} has no interface {value}, which {setting} names: name one of "
-                    f"{', '.join(addresses)}, or leave the setting out"
+                    f"{setting} selects the network interface {value}, which does not exist on "
+                    f"{host}. Choose one of {', '.join(addresses)}, or remove the setting."
                 )
 
 
@@ -78,22 +79,24 @@ def slow_links(rates: Mapping[tuple[str, str], float]) -> Iterator[str]:
             if rate < usual / 2:
                 slow.add(host)
                 yield (
-                    f"{host} reaches at most {rate:.0f} Mbit/s, the other hosts {usual:.0f}: check "
-                    "its cable, switch port and interface, and look for other traffic"
+                    f"{host} reaches at most {rate:.0f} Mbit/s, while the other hosts reach "
+                    f"{usual:.0f} Mbit/s. Check its cable, switch port and network interface, and "
+                    "look for competing traffic."
                 )
     rest = {pair: rate for pair, rate in rates.items() if slow.isdisjoint(pair)}
     for (first, second), rate in rest.items():
         usual = min(best[first], best[second])
         if _LEAST_MBIT <= rate < usual / 2:
             yield (
-                f"the link {first} - {second} has {rate:.0f} Mbit/s, but both hosts reach "
-                f"{usual:.0f} with others: check the switches between them"
+                f"the link between {first} and {second} runs at {rate:.0f} Mbit/s, although both "
+                f"hosts reach {usual:.0f} Mbit/s with other hosts. Check the switches between them."
             )
     if below := sorted((rate, pair) for pair, rate in rest.items() if rate < _LEAST_MBIT):
         rate, (first, second) = below[0]
-        more = f" (as do {len(below) - 1} more)" if below[1:] else ""
+        more = f" (also true of {quantity(len(below) - 1, 'other link')})" if below[1:] else ""
         yield (
-            f"the link {first} - {second} has {rate:.0f} Mbit/s, less than {_LEAST_MBIT}{more}: "
-            "use a faster network (name its interface, for example in "
-            "OMPI_MCA_btl_tcp_if_include), or a rule or codec that sends less"
+            f"the link between {first} and {second} runs at {rate:.0f} Mbit/s, which is below "
+            f"{_LEAST_MBIT} Mbit/s{more}. Use a faster network (select its interface with a "
+            "variable such as OMPI_MCA_btl_tcp_if_include), or use a rule or codec that sends less "
+            "data."
         )

@@ -111,7 +111,7 @@ class Probes:
                 problems.append(problem)
         if not problems and all(host.interfaces for host in hosts):
             has = (f"{one.name} has {', '.join(map(str, one.interfaces))}" for one in hosts)
-            return [], f"no IPv4 network joins the hosts ({shorten(list(has))})"
+            return [], f"the hosts have no IPv4 network in common ({shorten(list(has))})"
         return [], next(iter(problems), "")
 
     def _candidates(self, hosts: Sequence[Probed]) -> Iterator[Candidate]:
@@ -135,7 +135,7 @@ class Probes:
         problems = []
         for one in candidates:
             failures = [
-                f"{hosts[source].name} cannot reach port {hosts[target].port} of "
+                f"{hosts[source].name} cannot reach port {hosts[target].port} on "
                 f"{hosts[target].name} at {one[target]}: {cause}"
                 for source, target in pairs
                 if (cause := next(causes[hosts[source].name]))

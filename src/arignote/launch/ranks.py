@@ -31,7 +31,7 @@ def tasks_here(text: str, node: int) -> str:
         node -= int(times or 1)
         if node < 0:
             return count
-    raise ValueError(f"{text} has too few nodes")
+    raise ValueError(f"the Slurm task list {text} has too few nodes")
 
 
 def variables(

@@ -30,6 +30,7 @@ from arignote.launch.outcome import Outcome
 from arignote.launch.output import Screen
 from arignote.launch.supervise import Supervisor
 from arignote.launch_common.hosts import named_hosts
+from arignote.launch_common.sentences import join_sentences
 from arignote.recorder.events import append_event
 
 _ENDING_SECONDS = 10
@@ -75,7 +76,7 @@ class ForkServer:
             except UserError as error:
                 self._can_have_step = False
                 sys.stderr.write(
-                    "arignote: if a worker dies, the run will go on from its newest checkpoint, "
+                    "arignote: if a worker dies, the run will resume from its latest checkpoint, "
                     f"because srun cannot start a second job step: {error}\n"
                 )
         return self._can_have_step
@@ -108,8 +109,12 @@ def without_lost_hosts(settings: Launch) -> Launch:
     needed = min(settings.min_workers, settings.workers) or settings.workers
     if workers < needed:
         raise failed(
-            f"{'; '.join(silent.values())}; the other hosts have room for {max(0, slots)} of "
-            f"{settings.workers} workers: --min-workers lets a run go on with fewer"
+            join_sentences(
+                *silent.values(),
+                f"The remaining hosts have room for only {max(0, slots)} of the "
+                f"{settings.workers} workers. Use --min-workers to let a run continue with fewer "
+                "workers.",
+            )
         )
     hosts = [f"{host.name}:{host.slots}" for host in left]
     return settings.model_copy(update={"hosts": hosts, "hostfile": "", "workers": workers})

@@ -21,7 +21,7 @@ os.environ.update({environment!r})
 if os.path.isdir({folder!r}):
     os.chdir({folder!r})
 for path in {needed!r}:
-    os.path.exists(path) or sys.exit("it has no " + path)
+    os.path.exists(path) or sys.exit(path + " does not exist on that host")
 os.execv(sys.executable, [sys.executable, "-m", {module!r}, *{options!r}])
 """
 

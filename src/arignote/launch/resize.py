@@ -31,6 +31,7 @@ from arignote.launch.ending import reason
 from arignote.launch.outcome import Outcome
 from arignote.launch.run_folder import PROGRAM_SETTINGS
 from arignote.launch_common.folder_lock import has_launcher
+from arignote.launch_common.sentences import join_sentences
 from arignote.recorder.display import Display
 from arignote.recorder.events import append_event
 from arignote.recorder.summary import read_summary
@@ -101,8 +102,8 @@ def ask(run_folder: Path, launch: dict[str, Any], *, timeout_seconds: float) -> 
     if not has_launcher(run_folder):
         count = launch.get("workers", "N")
         raise UserError(
-            f"{run_folder} is not running: use arignote train --resume "
-            f"{for_shell(run_folder)} -n {count}"
+            f"{run_folder} is not running. To resume it with a different number of workers, run: "
+            f"arignote train --resume {for_shell(run_folder)} -n {count}"
         )
     request = Request(id=uuid.uuid4().hex, launch=launch)
     _post(run_folder, request)
@@ -128,9 +129,13 @@ def _post(run_folder: Path, request: Request) -> None:
         finally:
             temporary.unlink()
     except FileExistsError:
-        raise UserError(f"{run_folder} is being resized already: wait until that is over") from None
+        raise UserError(
+            f"{run_folder} is already being resized. Wait for that resize to finish."
+        ) from None
     except OSError as error:
-        raise UserError(f"run folder {run_folder} cannot be written: {error.strerror}") from None
+        raise UserError(
+            f"cannot write to the run directory {run_folder}: {error.strerror}"
+        ) from None
 
 
 def _wait(run_folder: Path, request: Request, timeout_seconds: float) -> Answer:
@@ -144,11 +149,16 @@ def _wait(run_folder: Path, request: Request, timeout_seconds: float) -> Answer:
             return answer
         if not alive:
             summary = read_summary(run_folder)
-            how = f"{summary.status} at step {summary.steps}" if summary else "see its terminal"
-            raise failed(f"{run_folder} was not resized: the run has ended ({how})")
+            how = (
+                f"{summary.status} at step {summary.steps}"
+                if summary
+                else "see its output for details"
+            )
+            raise failed(f"{run_folder} was not resized, because the run has ended ({how})")
         if time.monotonic() > deadline:
             raise failed(
-                f"{run_folder} was not resized within {timeout_seconds:g} s: see its terminal"
+                f"{run_folder} was not resized within {timeout_seconds:g} s. Check the run's "
+                "output for details."
             )
         time.sleep(_POLL_SECONDS)
 
@@ -209,7 +219,9 @@ class Resizer:
             self._answer("refused", str(error))
             return False
         self._stage, self._begun_at = _Stage.STOPPING, time.monotonic()
-        self._say(f"{self._change(self.settings, self._other)}, as soon as this step is saved")
+        self._say(
+            f"{self._change(self.settings, self._other)} as soon as the current step is saved"
+        )
         return True
 
     def without_saving(self) -> Launch | None:
@@ -246,7 +258,9 @@ class Resizer:
                 self._display.line(outcome.report.text(), error=True)
             why = reason(outcome, self._run_folder, self.settings.launch)
             self._problem = f"{_workers(self.settings.launch)} failed to start: {why}"
-            self._say(f"{self._problem}; back to {_workers(self._other.launch)}")
+            self._say(
+                join_sentences(self._problem, f"Reverting to {_workers(self._other.launch)}.")
+            )
         else:
             # If the run recovers, the request is taken again.
             self._stage = _Stage.IDLE
@@ -276,7 +290,7 @@ class Resizer:
             return False
         if not _may_resize(owner, self._run_folder):
             # A new host would get this user's variables, and join the run's MPI.
-            self._answer("refused", "the request is another user's: ask as the user who runs it")
+            self._answer("refused", "only the user who started the run can resize it")
             return False
         return True
 
@@ -288,20 +302,26 @@ class Resizer:
         """
         programs = [key for key in PROGRAM_SETTINGS if key in self._request.launch]
         if programs:
-            raise UserError(f"a request cannot change launch.{programs[0]}: resume the run with it")
+            raise UserError(
+                f"launch.{programs[0]} cannot be changed by a resize. Stop the run and resume it "
+                "with the new setting."
+            )
         before = self.settings.model_dump(exclude_none=True)
         merged = resolve([("", before), ("", {"launch": self._request.launch})])
         count, now, samples = merged.launch.workers, self.settings.launch, begun["train_size"]
         if merged.launch == now:
-            raise UserError(f"it has {_workers(now)} already, and nothing else would change")
+            raise UserError(
+                f"the run already has {_workers(now)}, and no other setting would change"
+            )
         if count != now.workers and not begun["can_change_workers"]:
             raise UserError(
-                "its model distributes its data itself, so the number of workers cannot change "
-                f"within an epoch: it continues with {_workers(now)}"
+                "the model partitions the data itself, so the number of workers cannot change in "
+                f"the middle of an epoch. The run continues with {_workers(now)}."
             )
         if count > samples:
             raise UserError(
-                f"{count} workers but only {samples} training samples: use at most -n {samples}"
+                f"requested {count} workers, but the dataset has only {samples} training samples. "
+                f"Use -n {samples} or fewer workers."
             )
         self._check(merged)
         return merged
@@ -314,7 +334,10 @@ class Resizer:
         paused = f"paused for {time.monotonic() - self._begun_at:.1f} s"
         if reverted:
             workers = _workers(self.settings.launch)
-            self._answer("failed", f"{self._problem}; it continues with {workers}, {paused}")
+            self._answer(
+                "failed",
+                join_sentences(self._problem, f"The run {paused} and continues with {workers}."),
+            )
         else:
             change, step = self._change(self._other, self.settings), self._display.begun["steps"]
             self._answer("resized", f"{change} at step {step}, {paused}")
@@ -333,9 +356,13 @@ class Resizer:
 
     @staticmethod
     def _change(before: Settings, after: Settings) -> str:
-        """`2 -> 4 workers`, or `4 workers elsewhere` if only the hosts or devices change."""
+        """`2 -> 4 workers`, or `4 workers on different hosts or devices`."""
         old, new = before.launch.workers, after.launch
-        return f"{_workers(new)} elsewhere" if old == new.workers else f"{old} -> {_workers(new)}"
+        return (
+            f"{_workers(new)} on different hosts or devices"
+            if old == new.workers
+            else f"{old} -> {_workers(new)}"
+        )
 
 
 def _workers(launch: Launch) -> str:

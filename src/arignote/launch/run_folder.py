@@ -49,9 +49,14 @@ def make_run_folder(
         for name in files:
             (run_folder / name).write_text(to_stored_toml(settings), encoding="utf-8")
     except UnicodeError:
-        raise UserError("a setting holds text that is not valid UTF-8: rename that path") from None
+        raise UserError(
+            "one of the settings contains a path that is not valid UTF-8. Rename the file or "
+            "directory."
+        ) from None
     except OSError as error:
-        raise UserError(f"run folder {run_folder} cannot be written: {error.strerror}") from None
+        raise UserError(
+            f"cannot write to the run directory {run_folder}: {error.strerror}"
+        ) from None
 
 
 def has_begun(run_folder: Path) -> bool:
@@ -98,11 +103,14 @@ def refuse_begun(run_folder: Path) -> None:
     if any(event["event"] == "begin" for event in stream_events(run_folder)):
         saved = newest_step(run_folder) is not None
         way_out = (
-            f"continue it with --resume {for_shell(run_folder)}"
+            f"use --resume {for_shell(run_folder)} to continue that run"
             if saved
-            else "delete it: it saved nothing"
+            else "delete the directory (that run saved no checkpoint)"
         )
-        raise UserError(f"{run_folder} already holds a run: choose another --out, or {way_out}")
+        raise UserError(
+            f"{run_folder} already contains a run. Choose a different --out directory, or "
+            f"{way_out}."
+        )
 
 
 def without_programs(layer: Layer) -> tuple[Layer, dict[str, Any]]:
@@ -147,9 +155,9 @@ def refuse_foreign_code(run_folder: Path, named: Mapping[str, str]) -> None:
         inside = path.is_relative_to(run) or source.path.absolute().is_relative_to(run)
         if inside or not (source.module or path.is_relative_to(Path.cwd().resolve())):
             raise UserError(
-                f"{run_folder} names the file {path}, which is "
-                f"{'in its own folder' if inside else 'not below the current folder'} and may be "
-                "somebody else's code: read it, then add --trust"
+                f"the run {run_folder} would execute the file {path}, which is "
+                f"{'inside the run directory' if inside else 'outside the current directory'} and "
+                "may contain someone else's code. Review the file, then add --trust to allow it."
             )
 
 

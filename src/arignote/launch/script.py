@@ -30,6 +30,7 @@ from arignote.launch_common.hosts import Host, is_here
 from arignote.launch_common.placement import Placement, place
 from arignote.launch_common.recording import record
 from arignote.launch_common.rule_effect import check_rule_had_effect
+from arignote.launch_common.sentences import join_sentences
 
 
 class _Plain:
@@ -108,8 +109,14 @@ class Script(Recovery):
 
     def prepare(self, outcome: Outcome, before: Launched) -> Launched:
         # We cannot see whether a script loads checkpoints of its own, as those of frameworks do.
-        how = "" if outcome.loaded else " from its first line, and must load its own checkpoint"
-        self._screen.line(f"arignote: {self.why}; the script starts again{how}", error=True)
+        how = (
+            ""
+            if outcome.loaded
+            else " from the beginning, so it must load its own checkpoint to resume"
+        )
+        self._screen.line(
+            join_sentences(f"arignote: {self.why}", f"Restarting the script{how}."), error=True
+        )
         self.was_taken_over |= outcome.taken_over
         if self._words is None:
             return before
@@ -166,19 +173,24 @@ def run_script(
         raise_report(outcome)
     if outcome.overdue:
         raise failed(
-            f"not all {settings.workers} workers joined within "
-            f"{settings.start_timeout_seconds:g} s of the first (launch.start_timeout_seconds): "
-            f"{outcome.missing or 'one'} exited or hangs before it calls arignote.attach"
+            f"not all {settings.workers} workers joined within {settings.start_timeout_seconds:g} "
+            "s of the first one (launch.start_timeout_seconds), because "
+            f"{outcome.missing or 'a worker'} exited or hung before calling arignote.attach"
         )
     shares = as_likely_cause(f"--shares {launched.environment.get(SHARES_VARIABLE, '')}")
     if outcome.death is not None:
         # A script that does not call arignote.load may only begin anew.
         can_go_on = outcome.loaded and not settings.restarts
-        hint = "; --restarts N starts the script again" if can_go_on else ""
+        hint = (
+            " Add --restarts N to restart the script automatically after such a failure."
+            if can_go_on
+            else ""
+        )
         if outcome.divided:
-            hint += f"; {shares}"
+            hint += f" Hint: {shares}"
         raise failed(
-            f"{who(outcome.death, None, settings.workers)}; all other processes were ended{hint}"
+            f"{who(outcome.death, None, settings.workers)}. All other processes were "
+            f"terminated.{hint}"
         )
     if outcome.divided and outcome.exit_code:
         sys.stderr.write(f"arignote: {shares}\n")

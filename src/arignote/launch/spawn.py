@@ -84,8 +84,8 @@ def spawn(function: Callable[..., T], *args: Any, workers: int = 2) -> list[T]:
         results = [folder / RESULT.format(rank=rank) for rank in range(workers)]
         if code or not all(path.exists() for path in results):
             raise failed(
-                f"spawn: the workers were ended from outside, or exited early (exit code {code}): "
-                "look at their output"
+                f"spawn: the workers were killed or exited early (exit code {code}). Check their "
+                "output for details."
             )
         return [_read_result(path, rank, classes) for rank, path in enumerate(results)]
 
@@ -93,16 +93,18 @@ def spawn(function: Callable[..., T], *args: Any, workers: int = 2) -> list[T]:
 def _check_call(function: object, workers: Any) -> None:
     if not callable(function):
         raise UserError(
-            f"spawn: got a {type(function).__name__}, expected a function: write "
-            "spawn(train, argument), not spawn(train(argument))"
+            f"spawn: expected a function, but got an object of type {type(function).__name__}. "
+            "Write spawn(train, argument) instead of spawn(train(argument))."
         )
     if isinstance(workers, bool) or not hasattr(workers, "__index__") or workers < 1:
-        raise UserError(f"spawn: got workers={workers!r}: give a whole number of at least 1")
+        raise UserError(
+            f"spawn: workers must be an integer of at least 1, but got workers={workers!r}"
+        )
     sizes = (os.environ.get(name, "1") for name in ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE"))
     if "ARIGNOTE_WORKERS" in os.environ or any(size != "1" for size in sizes):
         raise UserError(
-            "spawn: this process is a worker already: call the function directly, or call spawn "
-            "from a notebook or a script that plain `python` has started"
+            "spawn: this process is already a worker. Call the function directly, or call spawn "
+            "from a notebook or from a script started with plain `python`."
         )
 
 
@@ -152,8 +154,8 @@ def _write_call(
             raise  # The disk is full, which is not the fault of the function.
         except Exception as error:
             raise UserError(
-                "spawn: the function, a variable that it uses or an argument cannot be pickled "
-                f"({one_line(error)}): create that object inside the function"
+                "spawn: the function, one of its arguments or a variable that it uses cannot be "
+                f"pickled ({one_line(error)}). Create that object inside the function."
             ) from None
     return pickler.classes
 
@@ -164,8 +166,8 @@ def _read_result(path: Path, rank: int, classes: list[type]) -> Any:
             return _AnswerUnpickler(file, classes).load()
         except Exception as error:
             raise UserError(
-                f"spawn: the result of worker {rank} cannot be unpickled here ({one_line(error)}): "
-                "return numbers, tensors on the CPU or a state_dict()"
+                f"spawn: the result of worker {rank} cannot be unpickled in the calling process "
+                f"({one_line(error)}). Return numbers, CPU tensors or a state_dict() instead."
             ) from error
 
 

@@ -43,9 +43,10 @@ class StateOfOneProcess:
         if name.startswith("__"):
             raise AttributeError(name)
         raise UserError(
-            "spawn: the function uses TrainingArguments, a Trainer or an Accelerator from outside, "
-            "which is set up for one process, so each worker would train on all data: create that "
-            "object inside the function, after init_process_group"
+            "spawn: the function uses a TrainingArguments, Trainer or Accelerator object that was "
+            "created outside of it. That object is set up for a single process, so every worker "
+            "would train on the whole dataset. Create it inside the function, after calling "
+            "init_process_group."
         )
 
 
@@ -103,8 +104,8 @@ def _call(function: Any, arguments: tuple[Any, ...]) -> Any:
     except SystemExit as error:
         # Raised again in the caller, it would end a script without a word.
         raise UserError(
-            f"spawn: the function called sys.exit({error.code!r}): let it return a result or raise "
-            "an exception"
+            f"spawn: the function called sys.exit({error.code!r}). Return a result or raise an "
+            "exception instead."
         ) from error
 
 
@@ -116,8 +117,8 @@ def _write_result(folder: Path, rank: int, result: Any, classes: list[type]) -> 
             raise  # The disk is full, which is not the fault of the result.
         except Exception as error:
             raise UserError(
-                f"spawn: the result of worker {rank} cannot be pickled ({one_line(error)}): return "
-                "numbers, tensors or a state_dict()"
+                f"spawn: the result of worker {rank} cannot be pickled ({one_line(error)}). Return "
+                "numbers, tensors or a state_dict() instead."
             ) from None
 
 

@@ -40,6 +40,7 @@ from arignote.launch_common.folder_lock import claim_folder, only_launcher
 from arignote.launch_common.hosts import is_here
 from arignote.launch_common.placement import devices_here, place
 from arignote.launch_common.script_rule import check_shares
+from arignote.launch_common.sentences import join_sentences
 from arignote.launch_common.signals import stop_signals
 from arignote.recorder.display import Display
 from arignote.recorder.events import EventTail
@@ -172,7 +173,7 @@ class Training(Recovery):
             make_run_folder(folder, settings, resume=True)
         except UserError as error:
             why = reason(outcome, folder, self.settings)
-            raise failed(f"{why}; the run cannot go on: {error}") from None
+            raise failed(join_sentences(why, f"The run cannot continue: {error}")) from None
         self._display.start_again(recovers=self.settings == self._before)
         return launched
 
@@ -229,7 +230,10 @@ def _check_shares(settings: Settings) -> None:
     }
     for name, is_used in others.items():
         if is_used:
-            raise UserError(f"{shares.option} and {name} both divide the work: use one of them")
+            raise UserError(
+                f"{shares.option} cannot be combined with {name}, because both control how the "
+                "work is divided among the workers. Use only one of them."
+            )
 
 
 def check(settings: Settings, *, resume: bool = False) -> None:
@@ -246,8 +250,8 @@ def check(settings: Settings, *, resume: bool = False) -> None:
     options = settings.run.rule.options
     if settings.train.balance and options.asynchronous:
         raise UserError(
-            f"train.balance is for synchronous rules; with {settings.run.rule} each worker takes "
-            "batches at its own speed anyway: leave it out"
+            f"train.balance only applies to synchronous rules. With {settings.run.rule}, each "
+            "worker already takes batches at its own pace, so remove the setting."
         )
     options.check(settings)
     check_logical(settings)
@@ -255,8 +259,9 @@ def check(settings: Settings, *, resume: bool = False) -> None:
     settings.run.exchange.check_rule(str(settings.run.rule), options.carries)
     if options.asynchronous and settings.train.batch_norm == "synchronized":
         raise UserError(
-            "train.batch_norm=synchronized needs all workers in every layer, and "
-            f"{settings.run.rule} is asynchronous: use local, or another rule"
+            "train.batch_norm=synchronized requires a synchronous rule, because all workers "
+            f"communicate in every batch norm layer, but {settings.run.rule} is asynchronous. Set "
+            "train.batch_norm=local, or use a different rule."
         )
     placement = place(settings.launch, has_servers=options.has_servers)
     hosts = max(1, len(placement.hosts))
@@ -271,15 +276,18 @@ def check(settings: Settings, *, resume: bool = False) -> None:
         _check_data(settings)
     elif settings.run.model in MODELS:
         raise UserError(
-            f"{settings.run.model} has no data of its own: choose some with --data, such as "
-            "imagefolder:DIR or text:FILE; see `arignote list data`"
+            f"the model {settings.run.model} does not come with a dataset. Pass one with --data, "
+            "such as imagefolder:DIR or text:FILE. Run `arignote list data` to see all formats."
         )
 
 
 def _check_weights(settings: Settings) -> None:
     here = not (settings.launch.hosts or settings.launch.hostfile)
     if here and not Path(user_path(settings.train.weights)).is_file():
-        raise UserError(f"train.weights: no file {settings.train.weights!r}: check the path")
+        raise UserError(
+            f"the file {settings.train.weights!r} given in train.weights does not exist. Check the "
+            "path."
+        )
 
 
 def _check_data(settings: Settings) -> None:
@@ -292,8 +300,8 @@ def _check_data(settings: Settings) -> None:
             f"imagefolder:{data} or prepared:{data}" if Path(data).is_dir() else f"{kind}:{data}"
         )
         raise UserError(
-            f"--data: got the path {data!r}, expected a format and a path, such as {forms}; see "
-            "`arignote list data`"
+            f"--data expects a format followed by a path, such as {forms}, but got only the path "
+            f"{data!r}. Run `arignote list data` to see all formats."
         )
     if spec.name not in DATA:
         # A user's own class, which only the workers import.
@@ -307,8 +315,8 @@ def _check_data(settings: Settings) -> None:
     wanted = MODELS.entry(model).samples if model in MODELS else found
     if found and found != wanted and {found, wanted} & {"sequences", "texts"}:
         raise UserError(
-            f"{model} trains on {wanted}, but {data} holds {found}: choose other data, or another "
-            "of `arignote list models`"
+            f"the model {model} trains on {wanted}, but the dataset {data} contains {found}. "
+            "Choose a different dataset, or run `arignote list models` to find a matching model."
         )
 
 

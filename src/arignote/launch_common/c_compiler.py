@@ -8,7 +8,7 @@ import sysconfig
 from collections.abc import Mapping
 from pathlib import Path
 
-NONE_FOUND = "there is neither gcc nor clang"
+NONE_FOUND = "neither gcc nor clang is installed"
 PREBUILT = "arignote-prebuilt-cc"
 """A `CC` of this name hands out the module that the launcher has compiled, and needs no headers."""
 
@@ -23,21 +23,27 @@ def find(environment: Mapping[str, str]) -> str | None:
 def problem(environment: Mapping[str, str]) -> str:
     """Return what Triton would miss with these variables, or an empty text. It runs no program."""
     if (compiler := find(environment)) is None:
-        return f"CC={environment['CC']} is no program" if environment.get("CC") else NONE_FOUND
+        return (
+            f"CC={environment['CC']} is not an executable" if environment.get("CC") else NONE_FOUND
+        )
     if compiler.endswith(PREBUILT):
         return ""
     headers = sysconfig.get_path("include")
-    return "" if Path(headers, "Python.h").is_file() else f"{headers} has no Python.h"
+    return "" if Path(headers, "Python.h").is_file() else f"Python.h is missing from {headers}"
 
 
 def warning(host: str, why: str, *, runs_copy: bool = False) -> str:
     """Return the line for a host with GPUs that has this `problem`."""
-    advice = "run `sudo apt install gcc python3-dev` there"
+    advice = f"Run `sudo apt install gcc python3-dev` on {host} to fix this."
     if runs_copy:
         # A copy of the launcher's Python has the launcher's headers.
-        here = "run `sudo apt install python3-dev` on this host"
-        advice = here if "Python.h" in why else "run `sudo apt install gcc libc6-dev` there"
+        here = "Run `sudo apt install python3-dev` on the local host to fix this."
+        advice = (
+            here
+            if "Python.h" in why
+            else f"Run `sudo apt install gcc libc6-dev` on {host} to fix this."
+        )
     return (
-        f"{host} has no usable C compiler for Triton ({why}), so torch.compile and TRL's losses "
-        f"fail on its GPUs, and qsgd and trickle are slower: {advice}"
+        f"{host} has no usable C compiler for Triton ({why}), so torch.compile and TRL's loss "
+        f"functions will fail on its GPUs, and the qsgd and trickle rules will be slower. {advice}"
     )

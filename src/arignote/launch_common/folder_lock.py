@@ -45,9 +45,13 @@ def only_launcher(run_folder: Path) -> Iterator[None]:
         existed = path.exists()
         lock = path.open("a")
     except UnicodeError:
-        raise UserError(f"run folder {str(run_folder)!r} is not valid UTF-8") from None
+        raise UserError(
+            f"the name of the run directory {str(run_folder)!r} is not valid UTF-8"
+        ) from None
     except OSError as error:
-        raise UserError(f"run folder {run_folder} cannot be written: {error.strerror}") from None
+        raise UserError(
+            f"cannot write to the run directory {run_folder}: {error.strerror}"
+        ) from None
     with lock:
         if not _take(lock, path):
             raise UserError(f"{run_folder} is in use by another arignote process")

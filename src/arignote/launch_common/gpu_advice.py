@@ -39,11 +39,15 @@ def for_error(
         return ""
     name = names[rank]
     if _NO_SUCH_GPU.search(error) and 0 < gpus < names.count(name):
-        return f"{name} has more workers than GPUs: write {name}:{gpus} in --hosts"
+        return (
+            f"{name} has more workers than GPUs. Pass {name}:{gpus} in --hosts to start one worker "
+            "per GPU."
+        )
     if _NO_SUCH_GPU.search(error) and name != names[0]:
         return (
-            f"worker {rank} has asked for a GPU that {name} does not have: each host numbers its "
-            "GPUs from 0, so give set_device and device_ids the LOCAL_RANK, and not the rank"
+            f"worker {rank} requested a GPU that does not exist on {name}. Each host numbers its "
+            "GPUs from 0, so pass LOCAL_RANK instead of the global rank to set_device() and "
+            "device_ids."
         )
     if not lacks_memory(error):
         return ""
@@ -52,15 +56,18 @@ def for_error(
         other in (name, *full) if len(hosts) > 1 else other_rank == rank
         for other_rank, other in enumerate(names)
     ]
-    smaller = "lower the batch size for each device"
+    smaller = "Reduce the per-device batch size"
     if all(are_full):
-        return f"the GPU is out of memory: {smaller}, and accumulate gradients to make up for it"
-    line = f"the GPU of worker {rank} on {name} is out of memory: {smaller}"
+        return (
+            f"the GPU ran out of memory. {smaller}, and use gradient accumulation to keep the same "
+            "global batch size."
+        )
+    line = f"the GPU of worker {rank} on {name} ran out of memory. {smaller}"
     if variables.get(SHARES_VARIABLE):
-        return f"{line}, or that worker's share"
+        return f"{line}, or lower this worker's value in the --shares option."
     shares = ",".join("1" if is_full else "2" for is_full in are_full)
     rule = "" if RULE_VARIABLE in variables else "--rule auto "
     return (
-        f"{line}; if only that card is too small, then give the others more, as with {rule}"
-        f"--shares {shares}"
+        f"{line}. If only this GPU is too small, add {rule}--shares {shares} to give the other "
+        "workers a larger share of each batch."
     )

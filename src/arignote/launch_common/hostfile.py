@@ -34,8 +34,11 @@ _MEANINGS = {
 }
 """The keys of Open MPI and MPICH; a hyphen may stand for an underscore."""
 _NOT_APPLIED = {
-    "ifhn": "choose the interface with UCX_NET_DEVICES, FI_TCP_IFACE or launch.mpirun_arguments",
-    "binding": "launch.bind chooses the cores",
+    "ifhn": (
+        "Select the network interface with UCX_NET_DEVICES, FI_TCP_IFACE or "
+        "launch.mpirun_arguments instead."
+    ),
+    "binding": "Use launch.bind to control core binding instead.",
 }
 """Keys that we do not pass on, and what replaces each."""
 
@@ -70,7 +73,9 @@ def parse_host(text: str) -> Host:
     """
     match = _ANY_HOST.fullmatch(text.strip())
     if match is None or not int(match[2] or 1):
-        raise UserError(f"got host {text.strip()!r}, expected name or name:slots, such as node1:4")
+        raise UserError(
+            f"invalid host {text.strip()!r}: expected NAME or NAME:SLOTS, such as node1:4"
+        )
     return Host(match[1], int(match[2] or 1), has_count=bool(match[2]))
 
 
@@ -96,7 +101,7 @@ def read_hostfile(path: Path) -> list[Host]:
         # Comments may have any encoding, and other characters than ASCII are refused below.
         text = read_text(Path(user_path(str(path))), errors="replace")
     except OSError as error:
-        raise UserError(f"hostfile {str(path)!r} cannot be read: {error}") from None
+        raise UserError(f"cannot read the hostfile {str(path)!r}: {error}") from None
     text = _COMMENT.sub(lambda comment: re.sub(r"[^\r\n]+", " ", comment[0]), text)
     found: list[Host] = []
     excluded: set[str] = set()
@@ -107,13 +112,13 @@ def read_hostfile(path: Path) -> list[Host]:
             host = _parse_line(words.removeprefix("^"))
         except ValueError as error:
             raise UserError(
-                f"hostfile {str(path)!r}, line {number}: got {words!r}, {error}"
+                f"invalid entry {words!r} on line {number} of the hostfile {str(path)!r}: {error}"
             ) from None
         found.append(host)
         excluded.update([host.name] * words.startswith("^"))
     found = [host for host in found if host.name not in excluded]
     if not found:
-        raise UserError(f"hostfile {str(path)!r} names no host")
+        raise UserError(f"the hostfile {str(path)!r} does not list any hosts")
     return merge_hosts(found)
 
 
@@ -130,22 +135,27 @@ def _parse_line(line: str) -> Host:
         key, equals, value = ("slots", "=", word) if _COUNT.fullmatch(word) else word.partition("=")
         meaning = _MEANINGS.get(key.lower().replace("-", "_"))
         if not (meaning and equals and value):
-            raise ValueError(f"{usage}; {key!r} is none of slots=, max_slots=, user= and ifhn=")
+            raise ValueError(
+                f"{usage}. {key!r} is not one of the supported options (slots=, max_slots=, user= "
+                "and ifhn=)."
+            )
         if given.setdefault(meaning, value) != value:
-            raise ValueError(f"which gives {meaning} twice: keep one")
+            raise ValueError(
+                f"{meaning} is specified twice with different values. Keep only one of them."
+            )
         if meaning in _NOT_APPLIED:
             _say_not_applied(meaning)
     counts = [given[key] for key in ("slots", "max_slots") if key in given] or ["1"]
     if not all(map(_COUNT.fullmatch, counts)) or not int(counts[0]):
         raise ValueError(usage)
     if int(counts[0]) > int(counts[-1]):
-        raise ValueError("which has more slots than max_slots: correct one of them")
+        raise ValueError("slots is greater than max_slots. Correct one of the two values.")
     name = f"{given['user']}@{match[1]}" if "user" in given else match[1]
     if not _HOST.fullmatch(name) or ":" in name:
-        raise ValueError("expected one plain name of a user")
+        raise ValueError("expected a single plain user name")
     return Host(name, int(counts[0]), has_count=bool(given.keys() & {"slots", "max_slots"}))
 
 
 @cache
 def _say_not_applied(key: str) -> None:
-    sys.stderr.write(f"arignote: {key}= in the hostfile is not applied: {_NOT_APPLIED[key]}\n")
+    sys.stderr.write(f"arignote: ignoring {key}= in the hostfile. {_NOT_APPLIED[key]}\n")

@@ -75,8 +75,9 @@ class Allocation:
         if workers + servers > slots:
             also = f" and {quantity(servers, 'server')}" if servers else ""
             raise UserError(
-                f"{workers} workers{also} but {self.scheduler} job {self.job} has {slots} slots: "
-                f"use -n {max(1, slots - servers)}, or ask {self.scheduler} for more tasks"
+                f"requested {workers} workers{also}, but {self.scheduler} job {self.job} has only "
+                f"{quantity(slots, 'slot')}. Use -n {max(1, slots - servers)}, or request more "
+                f"tasks from {self.scheduler}."
             )
         return distribute(
             self.hosts, workers, servers, room=self.room, gpus=self.gpus, spread=spread
@@ -102,15 +103,16 @@ def refuse_inside_srun(environment: Mapping[str, str] = os.environ) -> None:
     for name in ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE"):
         if int(environment.get(name, "1")) > 1 and "SLURM_STEP_NUM_TASKS" not in environment:
             raise UserError(
-                f"mpirun has started this command {environment[name]} times: leave out mpirun "
-                "(arignote starts the workers itself), or start `python SCRIPT` with it"
+                f"mpirun started {environment[name]} copies of this command. Run it without "
+                "mpirun, because Arignote starts the workers itself, or use mpirun to launch "
+                "`python SCRIPT` directly."
             )
     count = int(environment.get("SLURM_STEP_NUM_TASKS", "1"))
     # `srun --pty bash` starts several shells, but only one has a terminal.
     if count > 1 and "SLURM_PTY_PORT" not in environment:
         raise UserError(
-            f"srun has started this command {count} times: leave out srun (arignote starts the "
-            "workers itself), or use srun --ntasks=1"
+            f"srun started {count} copies of this command. Run it without srun, because Arignote "
+            "starts the workers itself, or use `srun --ntasks=1` to start a single copy."
         )
 
 
@@ -141,9 +143,9 @@ def allocation_layer(asked: Sequence[dict[str, Any]], before: dict[str, Any]) ->
         return {"launch": {"workers": max(1, min(gpus, sum(allocation.room) - servers))}}
     if servers >= allocation.slots:
         raise UserError(
-            f"launch.servers={servers} leaves no slot of {allocation.scheduler} job "
-            f"{allocation.job} for a worker (it has {allocation.slots}): use fewer servers, or ask "
-            f"{allocation.scheduler} for more tasks"
+            f"launch.servers={servers} leaves no slot for a worker, because {allocation.scheduler} "
+            f"job {allocation.job} has only {quantity(allocation.slots, 'slot')}. Use fewer "
+            f"servers, or request more tasks from {allocation.scheduler}."
         )
     return {"launch": {"workers": allocation.slots - servers}}
 
@@ -163,9 +165,10 @@ def _slurm(environment: Mapping[str, str]) -> Allocation | None:
     if parts != "1":
         # srun would start processes on the nodes of the first part only.
         raise UserError(
-            f"Slurm job {environment.get('SLURM_JOB_ID', '')} is heterogeneous ({parts} parts), "
-            "and a run takes one part: ask for all tasks in one, without `:`; its nodes may have "
-            "different numbers of tasks (salloc -N 2 -n 3)"
+            f"Slurm job {environment.get('SLURM_JOB_ID', '')} is a heterogeneous job with {parts} "
+            "components, but a run can only use one component. Request all tasks in a single "
+            "component, without the `:` separator. Its nodes can still have different numbers of "
+            "tasks (for example, `salloc -N 2 -n 3`)."
         )
     job, nodes = environment.get("SLURM_JOB_ID"), environment.get("SLURM_JOB_NODELIST")
     if job is None or not nodes:
@@ -223,9 +226,14 @@ def _read_nodefile(file: Path, variable: str) -> tuple[Host, ...]:
     try:
         names = read_text(file).split()
     except (OSError, UnicodeDecodeError) as error:
-        raise UserError(f"{variable} names {str(file)!r}, which cannot be read: {error}") from None
+        raise UserError(
+            f"cannot read the node file {str(file)!r} that {variable} points to: {error}"
+        ) from None
     if not names:
-        raise UserError(f"{variable} names {str(file)!r}, which names no host: use --hosts")
+        raise UserError(
+            f"the node file {str(file)!r} that {variable} points to does not list any hosts. Pass "
+            "the hosts with --hosts instead."
+        )
     return tuple(merge_hosts(Host(name, 1) for name in names))
 
 
@@ -244,8 +252,8 @@ def expand_counts(text: str, variable: str, hosts: int) -> tuple[int, ...]:
         counts += [int(match.group(1))] * int(match.group(2) or 1) if match else [-1]
     if -1 in counts or len(counts) != hosts:
         raise UserError(
-            f"{variable} is {text!r}, expected numbers for {hosts} hosts, such as 2(x3),1: name "
-            "the hosts yourself with --hosts"
+            f"cannot parse {variable}={text!r}: expected one count for each of the {hosts} hosts, "
+            "in a format such as 2(x3),1. Pass the hosts with --hosts instead."
         )
     return tuple(counts)
 
@@ -260,8 +268,8 @@ def expand_nodes(text: str) -> list[str]:
         UserError: it cannot be parsed.
     """
     error = UserError(
-        f"SLURM_JOB_NODELIST is {text!r}, expected names such as n[1-4],gpu1: name the hosts "
-        "yourself with --hosts"
+        f"cannot parse SLURM_JOB_NODELIST={text!r}: expected a node list such as n[1-4],gpu1. Pass "
+        "the hosts with --hosts instead."
     )
     names: list[str] = []
     for part in re.findall(r"(?:[^,\[\]]|\[[^\]]*\])+", text):

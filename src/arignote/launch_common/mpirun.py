@@ -17,7 +17,10 @@ def find_mpirun(settings: Launch) -> str | None:
     if named:
         found = shutil.which(named)
         if found is None:
-            raise UserError(f"launch.mpirun={named!r} is not a program here: give its full path")
+            raise UserError(
+                f"launch.mpirun={named!r} is not an executable on this host. Set it to the full "
+                "path of your MPI launcher."
+            )
         return found
     beside = Path(sys.prefix) / "bin"
     for name in ("mpirun", "mpiexec"):

@@ -77,9 +77,12 @@ def launch_layer(
     workers, per_node = options.get("workers"), options.get("per_node")
     hosts, hostfile, devices = (options.get(name) for name in ("hosts", "hostfile", "devices"))
     if workers is not None and per_node is not None:
-        raise UserError(f"got -n {workers} and --nproc-per-node {per_node}: give one of them")
+        raise UserError(
+            f"-n {workers} and --nproc-per-node {per_node} cannot be used together. Pass only one "
+            "of them."
+        )
     if hosts is not None and hostfile is not None:
-        raise UserError("--hosts and --hostfile both name hosts: keep one")
+        raise UserError("--hosts and --hostfile cannot be used together. Pass only one of them.")
     plain = ("workers", "servers", "restarts", "min_workers")
     layer = {name: options[name] for name in plain if options.get(name) is not None}
     if devices is not None:
@@ -104,22 +107,29 @@ def launch_layer(
     # That of a stored run may be larger, since the run can go on with fewer workers.
     if "workers" in layer and layer.get("min_workers", 0) > layer["workers"]:
         raise UserError(
-            f"min_workers={layer['min_workers']} is more than workers={layer['workers']}: use fewer"
+            f"min_workers={layer['min_workers']} is greater than workers={layer['workers']}. Use a "
+            "smaller value for min_workers."
         )
     if spares:
         if len(named) < 2:
-            raise UserError("--spares replace a lost host: name several with --hosts or --hostfile")
+            raise UserError(
+                "--spares requires at least two hosts, because spare slots replace a lost host. "
+                "List the hosts with the --hosts or --hostfile option."
+            )
         free = max(0, slots - layer["workers"])
         if free < spares:
             raise UserError(
-                f"--spares {spares}, but beside {quantity(layer['workers'], 'worker')} the hosts "
-                f"have {quantity(free, 'free slot')}: add hosts, or use fewer workers or spares"
+                f"cannot reserve --spares {spares}, because the hosts have "
+                f"{quantity(free, 'free slot')} after placing "
+                f"{quantity(layer['workers'], 'worker')}. Add hosts, or use fewer workers or "
+                "spares."
             )
         largest = max(host.slots for host in merge_hosts(named))
         if spares < largest and "min_workers" not in layer:
             raise UserError(
-                f"--spares {spares} cannot replace a host with {largest} slots: use --spares "
-                f"{largest}, or add --min-workers"
+                f"--spares {spares} is not enough to replace a host with {largest} slots. Use "
+                f"--spares {largest}, or add --min-workers to let the run continue with fewer "
+                "workers."
             )
         if free == spares:
             # By default a parameter server would take a free slot.
@@ -170,8 +180,9 @@ def place(settings: Launch, *, has_servers: bool | None = None) -> Placement:
     devices, workers = settings.devices, settings.workers
     if devices and not same_for_all(devices) and len(devices) != workers:
         raise UserError(
-            f"{quantity(len(devices), 'device')} for {quantity(workers, 'worker')}: name one "
-            f"device per worker, or only {ACCELERATOR}, which shares out the GPUs of each host"
+            f"got {quantity(len(devices), 'device')} for {quantity(workers, 'worker')}. List one "
+            f"device per worker, or pass just {ACCELERATOR} to distribute each host's GPUs among "
+            "its workers."
         )
     hosts = tuple(named_hosts(settings))
     allocation = None if hosts else find_allocation()
@@ -190,8 +201,9 @@ def place(settings: Launch, *, has_servers: bool | None = None) -> Placement:
     elif hosts and slots < workers + servers:
         also = f" and {quantity(servers, 'server')}" if servers else ""
         raise UserError(
-            f"{workers} workers{also} but only {slots} slots on {len(hosts)} hosts: use "
-            f"-n {max(1, slots - servers)}, or give the hosts more, as in node1:4"
+            f"requested {workers} workers{also}, but the hosts have only {quantity(slots, 'slot')} "
+            f"in total. Use -n {max(1, slots - servers)}, or add slots in --hosts (for example, "
+            "node1:4)."
         )
     elif hosts and settings.spread:
         hosts = distribute(hosts, workers, servers, spread=True)
@@ -234,13 +246,13 @@ def _wasted_gpus(allocation: Allocation, used: Sequence[Host]) -> str:
         if idle and host.slots > gpus[host.name]:
             return (
                 f"{workers} share {quantity(gpus[host.name], 'GPU')}, while {idle} of the job's "
-                f"GPUs on other hosts {'is' if idle == 1 else 'are'} idle: ask Slurm for one task "
-                "per GPU on each node (--ntasks-per-node), or for no number of tasks"
+                f"GPUs on other hosts {'is' if idle == 1 else 'are'} idle. Request one Slurm task "
+                "per GPU on each node (--ntasks-per-node), or do not specify a number of tasks."
             )
         if host.slots > cores.get(host.name, host.slots):
             return (
-                f"{workers} share {quantity(cores[host.name], 'core')}: ask Slurm for more, as in "
-                "--cpus-per-gpu=4"
+                f"{workers} share {quantity(cores[host.name], 'core')}. Request more CPU cores "
+                "from Slurm (for example, with --cpus-per-gpu=4)."
             )
     return ""
 
@@ -259,12 +271,13 @@ def _servers(settings: Launch, has_servers: bool | None, *, spare: bool) -> int:
         return int(spare) if has_servers else 0
     if settings.servers and has_servers is False:
         raise UserError(
-            f"{quantity(settings.servers, 'server')} for a rule without a parameter server: use "
-            "--servers 0, or --rule easgd or asgd"
+            f"requested {quantity(settings.servers, 'server')}, but this rule does not use a "
+            "parameter server. Pass --servers 0, or use --rule easgd or --rule asgd instead."
         )
     if settings.servers and settings.workers == 1:
         raise UserError(
-            f"{quantity(settings.servers, 'server')} for one worker: use --servers 0, or -n 2"
+            f"requested {quantity(settings.servers, 'server')}, but a parameter server needs at "
+            "least two workers. Pass either --servers 0 or -n 2 instead."
         )
     return settings.servers
 
@@ -276,8 +289,9 @@ def _check_memory(processes: int, servers: int, hosts: Sequence[Host]) -> None:
     if needed_gib > free_gib and _runs_here(hosts):
         most = max(1, int(free_gib / WORKER_GIB) - servers)
         raise UserError(
-            f"{processes} processes on one host need at least {round(needed_gib, 1):g} GiB, but "
-            f"{round(free_gib, 1):g} GiB are free: use -n {most}"
+            f"{processes} processes on one host need at least {round(needed_gib, 1):g} GiB of "
+            f"memory, but only {round(free_gib, 1):g} GiB is free. Use -n {most} to start fewer "
+            "workers."
         )
 
 
@@ -289,10 +303,11 @@ def _check_gpus(devices: Sequence[str]) -> None:
             continue
         if not found:
             raise UserError(
-                f"device {device} cannot be used on this machine: {why_no_gpu()}; for the CPU, "
-                "use --devices cpu"
+                f"device {device} cannot be used on this machine (pass --devices cpu to train on "
+                f"the CPU): {why_no_gpu()}"
             )
         raise UserError(
-            f"device {device} does not exist: torch sees {quantity(found, 'GPU')} here (see "
-            f"{VISIBLE}); use --devices {ACCELERATOR}, which shares them out"
+            f"device {device} does not exist, because torch sees only {quantity(found, 'GPU')} on "
+            f"this machine (check {VISIBLE}). Pass --devices {ACCELERATOR} to distribute the "
+            "available GPUs among the workers."
         )

@@ -25,10 +25,13 @@ def record(folder: Path, log: str, run: Callable[[list[int]], int]) -> int:
     """
     require_package(log)
     if (folder / CONFIG_FILE).exists() and (folder / EVENTS_FILE).exists():
-        raise UserError(f"{folder} is a run of `arignote train`: choose another --out")
+        raise UserError(
+            f"{folder} already contains a run of `arignote train`. Pass a different directory to "
+            "the --out option."
+        )
     with only_launcher(folder), logged(log, folder, EventTail(folder, from_end=True)):
         (folder / EVENTS_FILE).touch()
-        sys.stderr.write(f"arignote: run folder {folder}\n")
+        sys.stderr.write(f"arignote: run directory {folder}\n")
         tail, asked = EventTail(folder, from_end=True), list[int]()
         code = 1
         try:
@@ -40,8 +43,9 @@ def record(folder: Path, log: str, run: Callable[[list[int]], int]) -> int:
                 _show_summary(folder, status)
             else:
                 sys.stderr.write(
-                    "arignote: no step was recorded: that takes a rule or arignote.attach, the "
-                    f"steps of a torch optimizer, and a worker 0 that sees {folder}\n"
+                    "arignote: no training steps were recorded. To record steps, the script must "
+                    "use a rule or arignote.attach, it must step a torch optimizer, and worker 0 "
+                    f"must be able to access {folder}\n"
                 )
     return code
 

@@ -35,7 +35,10 @@ def rule_variables(rule: str | None, exchange: str | None, settings: Launch) -> 
     if rule is None and exchange is None:
         return {}
     if os.environ.get(_AUTOLOAD, "1") != "1":
-        raise UserError(f"{_AUTOLOAD} keeps torch from loading the rule into a script: unset it")
+        raise UserError(
+            f"the environment variable {_AUTOLOAD} prevents torch from loading Arignote's rule "
+            "into your script. Unset it and try again."
+        )
     if rule is not None and is_qsgd(rule):
         checked_options(rule, exchange)
         return {RULE_VARIABLE: rule, EXCHANGE_VARIABLE: AUTO}
@@ -60,7 +63,9 @@ def check_shares(text: str | None, settings: Launch, *, knows_workers: bool = Tr
         return
     shares = Shares.parse(text, settings.workers if knows_workers else text.count(",") + 1)
     if 0 < settings.min_workers < settings.workers:
-        raise UserError(f"{shares.option} needs all its workers: leave out --min-workers")
+        raise UserError(
+            f"{shares.option} requires a fixed number of workers. Remove the --min-workers option."
+        )
 
 
 def _refuse_unsuited(rule: RuleSpec) -> None:
@@ -68,16 +73,16 @@ def _refuse_unsuited(rule: RuleSpec) -> None:
     options = rule.options
     if options.asynchronous:
         raise UserError(
-            f"--rule {rule.name} is asynchronous, so it needs Arignote's loader: use a synchronous "
-            "rule (bsp, local-sgd, diloco), or call arignote.attach in the script"
+            f"--rule {rule.name} is asynchronous and requires Arignote's data loader. Use a "
+            "synchronous rule (bsp, local-sgd or diloco), or call arignote.attach in your script."
         )
     if rule.name != "bsp":
         return
     for option, value in (("delay", 1), ("sharded", "on")):
         if getattr(options, option) == value:
             raise UserError(
-                f"--rule bsp:{option}={value} needs the loop of `arignote train`, and a script has "
-                f"its own: leave out {option}={value}"
+                f"--rule bsp:{option}={value} only works with the training loop of `arignote "
+                f"train`, but your script has its own loop. Remove {option}={value} from the rule."
             )
 
 
@@ -94,7 +99,10 @@ def _with_full_path(text: str, name: str, *, separators: str) -> str:
     path = str(Path(file).resolve())
     for separator in separators:
         if separator in path:
-            raise UserError(f"the path {path} contains {separator!r}: move the file elsewhere")
+            raise UserError(
+                f"the path {path} contains {separator!r}, which is used as a separator in this "
+                "option. Move the file to a path without that character."
+            )
     return text.replace(file, path, 1)
 
 

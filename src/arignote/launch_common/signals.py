@@ -37,7 +37,10 @@ def is_in_background(terminal: int) -> bool:
 def killed_by(number: int) -> str:
     """Return the end of a sentence about a process that this signal has killed."""
     if number == signal.SIGBUS:
-        return "was killed by SIGBUS, as when /dev/shm is full: see `df /dev/shm` on its host"
+        return (
+            "was killed by SIGBUS, which can happen when /dev/shm is full (run `df /dev/shm` on "
+            "that host to check)"
+        )
     if number not in set(signal.Signals):
         return f"was killed by signal {number}"
     return f"was killed by {signal.Signals(number).name}"

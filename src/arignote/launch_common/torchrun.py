@@ -12,7 +12,10 @@ from arignote.launch_common.placement import place
 COUNTED = ("gpu", "cpu", "auto")
 """The values of --nproc-per-node that count the devices of this host."""
 _FOR_SEVERAL_HOSTS = ("--node-rank", "--master-addr", "--local-addr", "--rdzv-")
-_USE_HOSTS = "for several hosts, run the command once, with --hosts A:4,B:4 or in an allocation"
+_USE_HOSTS = (
+    "To train on multiple hosts, run the command once, either with --hosts A:4,B:4 or inside a "
+    "scheduler allocation."
+)
 
 
 def workers_per_host(text: str) -> int:
@@ -26,20 +29,25 @@ def workers_per_host(text: str) -> int:
             return int(text)
         except ValueError:
             raise UserError(
-                f"got --nproc-per-node {text!r}: give a number, gpu, cpu or auto"
+                f"invalid value {text!r} for --nproc-per-node: expected a number, gpu, cpu or auto"
             ) from None
     gpus = 0 if text == "cpu" else count_gpus()
     if gpus is None:
-        raise UserError(f"--nproc-per-node {text} cannot count AMD's GPUs: give their number")
+        raise UserError(
+            f"--nproc-per-node {text} cannot count AMD GPUs. Pass the number of GPUs instead."
+        )
     if text == "gpu" and not gpus:
-        raise UserError(f"--nproc-per-node gpu finds no GPU: {why_no_gpu()}; give a number, or cpu")
+        raise UserError(
+            "--nproc-per-node gpu did not find any GPUs (pass a number or cpu instead): "
+            f"{why_no_gpu()}"
+        )
     return gpus or within_cpu_quota(len(allowed_cpus()))
 
 
 def check_nodes(text: str) -> None:
     """Raise a UserError unless this value of --nnodes means one host."""
     if text not in ("1", "1:1"):
-        raise UserError(f"got --nnodes {text}, but only 1 is allowed: {_USE_HOSTS}")
+        raise UserError(f"got --nnodes {text}, but only --nnodes 1 is supported. {_USE_HOSTS}")
 
 
 def require_one_host(option: str, settings: Launch, *, this_one: bool) -> None:
@@ -47,8 +55,9 @@ def require_one_host(option: str, settings: Launch, *, this_one: bool) -> None:
     names = [host.name for host in place(settings).hosts]
     if len(names) > 1 or (this_one and not all(map(is_here, names))):
         raise UserError(
-            f"{option} is for {'this' if this_one else 'one'} host, but the workers would run on "
-            f"{', '.join(names)}: leave it out, and give the number of workers with -n"
+            f"{option} only applies to runs on {'the local' if this_one else 'a single'} host, but "
+            f"the workers would run on {', '.join(names)}. Remove it and set the number of workers "
+            "with -n instead."
         )
 
 
@@ -57,10 +66,13 @@ def unknown_option(word: str) -> UserError:
     name = word.partition("=")[0]
     dashed = name.replace("_", "-")
     if dashed.startswith(_FOR_SEVERAL_HOSTS):
-        return UserError(f"{name} is for torchrun's rendezvous: leave it out; {_USE_HOSTS}")
+        return UserError(
+            f"{name} is a torchrun rendezvous option that Arignote does not need, so remove it. "
+            f"{_USE_HOSTS}"
+        )
     if dashed == "--max-restarts":
-        return UserError(f"{name} is torchrun's option: write --restarts N")
+        return UserError(f"{name} is a torchrun option. Use --restarts N instead.")
     return UserError(
-        f"arignote run has no option {name}: see arignote run --help, and put the script's own "
-        "options after its name"
+        f"`arignote run` has no option {name}. If it belongs to your script, put it after the "
+        "script name. See `arignote run --help` for the available options."
     )

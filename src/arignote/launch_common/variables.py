@@ -84,8 +84,8 @@ def about_secrets(left: Collection[str], asked: Collection[str]) -> str:
     """Return the line that names the secrets that stay behind, and how to send them too."""
     setting = shlex.quote(f"launch.environment={json.dumps([*asked, *left])}")
     return (
-        f"other hosts do not get what looks secret: {', '.join(left)}; to send it, add "
-        f"--set {setting}"
+        "these environment variables look like secrets and are not forwarded to remote hosts: "
+        f"{', '.join(left)}. Add --set {setting} to forward them."
     )
 
 
@@ -93,5 +93,8 @@ def asked_variables(settings: Launch, environment: Mapping[str, str]) -> dict[st
     """Return the variables of `launch.environment`; raise a UserError if one is not set."""
     for name in settings.environment:
         if name not in environment:
-            raise UserError(f"launch.environment: {name!r} is not set here, so it cannot be passed")
+            raise UserError(
+                f"cannot forward {name!r} from launch.environment, because that environment "
+                "variable is not set on the local host"
+            )
     return {name: environment[name] for name in settings.environment}

@@ -15,7 +15,7 @@ from arignote.launch.flavors.openmpi import parameters
 from arignote.launch_common.slots import fill
 from arignote.launch_common.slurm_gpus import binding_variables
 
-_USE_MPIRUN = "use --set launch.launcher=mpirun"
+_USE_MPIRUN = "Add --set launch.launcher=mpirun to launch with mpirun instead"
 _SECONDS = 20
 _STEP_SECONDS = 60
 _OUTLIVE_TASKS = ("--kill-on-bad-exit=0", "--wait=0")
@@ -123,8 +123,8 @@ def wanted_pmi(version: str, environment: Mapping[str, str]) -> str:
     if "Intel" in version:
         if not (library := environment.get("I_MPI_PMI_LIBRARY")):
             raise UserError(
-                "under srun, Intel MPI needs I_MPI_PMI_LIBRARY, the path of Slurm's libpmi2.so: "
-                f"set it, or {_USE_MPIRUN}"
+                "Intel MPI cannot run under srun unless I_MPI_PMI_LIBRARY is set to the path of "
+                f"Slurm's libpmi2.so. {_USE_MPIRUN}, or set that environment variable."
             )
         return "pmix" if "pmix" in library.rpartition("/")[2] else "pmi2"
     # Inside a step, srun itself has set this variable to the site's default.
@@ -150,8 +150,9 @@ def usable_pmi(srun: str, wanted: str) -> str:
     if not fits:
         has = ", ".join(sorted(set(names))) or "none"
         raise UserError(
-            f"Slurm has no {wanted}, which this MPI needs (srun --mpi=list has: {has}): "
-            f"{_USE_MPIRUN}, or an MPI that supports what Slurm has"
+            f"this MPI requires the Slurm plugin {wanted}, which is not available (`srun "
+            f"--mpi=list` shows: {has}). {_USE_MPIRUN}, or use an MPI that supports one of the "
+            "available plugins."
         )
     name = wanted if wanted in fits else max(fits)
     # A plugin that is listed may lack a library. --test-only starts nothing.
@@ -160,8 +161,8 @@ def usable_pmi(srun: str, wanted: str) -> str:
         why = next((line for line in said.splitlines() if "load" in line), said)
         why = why.rpartition(": ")[2]
         raise UserError(
-            f"Slurm cannot load its plugin {name}, which this MPI needs ({why}): {_USE_MPIRUN}, or "
-            "have that library installed"
+            f"Slurm cannot load the plugin {name}, which this MPI requires ({why}). {_USE_MPIRUN}, "
+            "or ask your administrator to install the missing library."
         )
     return name
 
@@ -178,7 +179,9 @@ def start_beside(
     """
     version = re.search(r"\d+\.\d+", _srun("srun", "--version"))
     if version is None or float(version[0]) < 22.05:
-        raise UserError("before Slurm 22.05 it would take GPUs from the workers")
+        raise UserError(
+            "in Slurm versions before 22.05, a second step would take GPUs away from the workers"
+        )
     # With the same tasks as the job, and unbound, it has all cores and GPUs of the job.
     options = ["--overlap", "--mem=0", "--cpu-bind=none", "--gpu-bind=none", "--mpi=none"]
     srun = subprocess.Popen(
@@ -220,5 +223,5 @@ def _srun(srun: str, *arguments: str) -> str:
             stdin=subprocess.DEVNULL,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise UserError(f"srun {arguments[0]} failed ({error}): {_USE_MPIRUN}") from None
+        raise UserError(f"`srun {arguments[0]}` failed ({error}). {_USE_MPIRUN}.") from None
     return done.stdout + done.stderr
