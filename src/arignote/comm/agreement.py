@@ -38,32 +38,37 @@ def incompatible_versions(notes: Notes) -> Iterator[str]:
         contrast = _contrast(notes, rank, "Arignote")
         if _value(notes[rank], "Arignote") == _value(notes[0], "Arignote"):
             is_older = notes[0].get("protocol", 0) < notes[rank].get("protocol", 0)
-            contrast += " in an older build" if is_older else " in a newer build"
-        yield f"{contrast}, and they cannot work together: install the same build on all hosts"
+            contrast += " (an older build)" if is_older else " (a newer build)"
+        yield (
+            f"{contrast}. These builds are incompatible, so install the same build of Arignote on "
+            "all hosts."
+        )
 
 
 def conflicts(notes: Notes, names: Sequence[str] = _EQUAL_VARIABLES) -> Iterator[str]:
     """Yield a line for each variable that must be equal, and is not."""
-    return _differences(notes, names, "set the same on all hosts")
+    return _differences(
+        notes, names, "Set this environment variable to the same value on all hosts."
+    )
 
 
 def harmless_differences(notes: Notes) -> Iterator[str]:
     """Yield a line for each difference with which a run can go on."""
-    advice = "install the same version on all hosts if the run fails or must be repeatable"
+    advice = "If the run fails or must be reproducible, install the same version on all hosts."
     yield from _differences(notes, ("Arignote", "torch"), advice)
-    yield from _differences(notes, _WORKER_0_VARIABLES, "the run follows worker 0")
+    yield from _differences(notes, _WORKER_0_VARIABLES, "The run uses the value from worker 0.")
 
 
 def different_nccl(notes: Notes) -> Iterator[str]:
     """Yield a line if the notes differ in `NCCL`, whose recent versions refuse all others."""
-    advice = f"install the same build of torch everywhere{connect_mode.OR_ONE_PORT}"
+    advice = f"Install the same build of torch on all hosts{connect_mode.OR_ONE_PORT}"
     return _differences(notes, ("NCCL",), advice)
 
 
 def _differences(notes: Notes, keys: Sequence[str], advice: str) -> Iterator[str]:
     for key in keys:
         if rank := _first_unlike(notes, key):
-            yield f"{_contrast(notes, rank, key)}: {advice}"
+            yield f"{_contrast(notes, rank, key)}. {advice}"
 
 
 def _first_unlike(notes: Notes, key: str) -> int | None:

@@ -44,9 +44,12 @@ class LinkRate:
 
     def __str__(self) -> str:
         if not self.mbit:
-            return "summing by rank as when the run began (set launch.link_mbit to be faster)"
+            return (
+                "summing in rank order, as at the start of the run (set launch.link_mbit for "
+                "faster communication)"
+            )
         rate = f"{self.mbit / 1000:g} Gbit/s" if self.mbit >= 1000 else f"{self.mbit} Mbit/s"
-        how = {"measured": "measured and rounded", "stored": "as when the run began"}
+        how = {"measured": "as at the start of the run", "stored": "as when the run began"}
         return f"link {rate} ({how.get(self.source, 'as set')})"
 
     def resume(self, stored: int, *, same_workers: bool) -> bool:

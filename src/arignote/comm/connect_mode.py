@@ -15,7 +15,9 @@ TUNNEL = "tunnel"
 """As `one-port`, and everything listens on loopback only."""
 DIRECT = "direct"
 _MODES = (AUTO, ONE_PORT, TUNNEL, DIRECT)
-OR_ONE_PORT = f", or start a launcher of torch with {CONNECT_VARIABLE}={ONE_PORT} on all hosts"
+OR_ONE_PORT = (
+    f", or run a PyTorch launcher such as torchrun on every host with {CONNECT_VARIABLE}={ONE_PORT}"
+)
 """The end of an advice about NCCL between hosts, which a forwarded run does not need."""
 
 
@@ -47,14 +49,15 @@ def tunnel_command(host: str, port: int, its_port: int) -> str:
 def tunnel_recipe(host: str, port: int) -> str:
     """Return how to reach the first host through ssh."""
     return (
-        f"run `{tunnel_command(host, port, port)}` on the other hosts, and give all hosts "
-        f"{CONNECT_VARIABLE}={TUNNEL} and --master-addr localhost"
+        f"run `{tunnel_command(host, port, port)}` on the other hosts, then set "
+        f"{CONNECT_VARIABLE}={TUNNEL} and pass --master-addr localhost on all hosts"
     )
 
 
 def way_to(host: str, port: int) -> str:
     """Return the name of the connection to the master port, as the subject of a sentence."""
-    return f"{'the tunnel at' if mode() == TUNNEL else 'the connection to'} {host}, port {port},"
+    kind = "the tunnel at" if mode() == TUNNEL else "the connection to"
+    return f"{kind} {host}, port {port},"
 
 
 def advice_after_restart() -> str:
@@ -63,8 +66,9 @@ def advice_after_restart() -> str:
         return ""
     way = "tunnel" if mode() == TUNNEL else "connection to the master port"
     return (
-        f"its host's {way} has probably broken, or its torchrun has ended; a restart mends "
-        "neither, so check both, and start torchrun again on all hosts"
+        f"The {way} has probably been lost on that host, or torchrun has exited there. Restarting "
+        "the workers fixes neither problem, so check both and then start torchrun again on all "
+        "hosts."
     )
 
 
@@ -75,5 +79,7 @@ def keep_on_loopback() -> None:
     for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME"):
         given = os.environ.get(name) or "lo"
         if given != "lo" and os.environ.get("LOCAL_RANK", "0") == "0":
-            waiting.say(f"{CONNECT_VARIABLE}={TUNNEL} uses {name}=lo instead of {given}")
+            waiting.say(
+                f"using {name}=lo instead of {given}, because {CONNECT_VARIABLE}={TUNNEL} is set"
+            )
         os.environ[name] = "lo"

@@ -150,8 +150,9 @@ class RemoteCounter(BatchCounter):
     def __init__(self, comm: Communicator, *, prefetch: bool = False) -> None:
         if not comm.thread_multiple:
             raise UserError(
-                f"{comm.library} only supports one thread, but workers on several hosts need a "
-                "second one to distribute batches: use a synchronous rule, such as diloco"
+                f"{comm.library} supports only one thread, but a multi-host run needs a second "
+                "thread to distribute batches among the workers. Use a synchronous rule such as "
+                "diloco."
             )
         super().__init__(prefetch=prefetch)
         self._request: PeerMessage | None = None

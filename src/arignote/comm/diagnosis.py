@@ -63,10 +63,13 @@ class Diagnosing(Communicator):
         late = missing & set(peers) or missing or set(peers)
         since = time.strftime("%H:%M:%S", time.localtime(time.time() - waited))
         if late:
-            line = f"waiting for {self._names(late)} at {what} since {since}"
-            name_wait("; ".join(filter(None, [line, self.long_wait_advice])))
+            line = f"still waiting for {self._names(late)} at {what} (since {since})"
+            name_wait(". ".join(filter(None, [line, self.long_wait_advice])))
         else:
-            name_wait(f"waiting since {since}, though all workers respond: {self._places(here)}")
+            name_wait(
+                f"the workers have been waiting since {since}, although all of them are "
+                f"responding: {self._places(here)}"
+            )
 
     def _tell_observers(self, what: str, begun: float) -> None:
         for observer in observers:
@@ -75,7 +78,7 @@ class Diagnosing(Communicator):
     def _waited(self, what: str, begun: float) -> None:
         """Report the end of a wait, if this worker has reported that it was long."""
         if self._reported == begun:
-            logger.warning(f"{what} continues after {time.monotonic() - begun:.0f} s")
+            logger.warning(f"{what} is continuing after a wait of {time.monotonic() - begun:.0f} s")
 
     def _is_long(self, waited: float) -> bool:
         usual = max(LONG_WAIT_SECONDS, _LONG_WAIT_STEPS * self.step_seconds())
@@ -104,9 +107,9 @@ class Diagnosing(Communicator):
     def _mismatch(self, what: str) -> UserError:
         """The error for workers that have called different collectives."""
         return UserError(
-            f"{self._places(self._here(what))}: all workers must make the same calls in the same "
-            "order; look for a call that only some of them make, such as under `if rank == 0`, "
-            "in a loop that is longer on some workers, or a backward() of a constant loss"
+            f"{self._places(self._here(what))}. All workers must make the same calls in the same "
+            "order. Look for a call that only some workers make, such as one under `if rank == 0`, "
+            "one in a loop that runs longer on some workers, or backward() on a constant loss."
         )
 
     def _name_missing(self, what: str) -> NoReturn:
@@ -116,13 +119,13 @@ class Diagnosing(Communicator):
             raise self._mismatch(what)
         if not missing:
             raise LostWorkerError(
-                f"all workers responded, but {what} timed out after {self.longest_wait_seconds:g} "
-                f"s: check the network between them, or raise {self.timeout_name}"
+                f"{what} timed out after {self.longest_wait_seconds:g} s, although all workers "
+                f"responded. Check the network between them, or increase {self.timeout_name}."
             )
         ranks = ", ".join(str(self.peers[rank].rank) for rank in sorted(here))
         raise LostWorkerError(
             f"{self._names(missing)} did not reach {what} within {self.longest_wait_seconds:g} s "
-            f"(waiting there: {ranks}): check that worker, or raise {self.timeout_name}"
+            f"(ranks waiting there: {ranks}). Check that worker, or increase {self.timeout_name}."
         )
 
     def _name_late(self, late: set[int], what: str) -> NoReturn:
@@ -132,6 +135,6 @@ class Diagnosing(Communicator):
         # In a ring, the worker that this one waits for may itself be waiting.
         names = self._names(late & silent or silent or late)
         raise LostWorkerError(
-            f"{names} did not finish {what} within {self.longest_wait_seconds:g} s: check that "
-            f"worker and the network to it, or raise {self.timeout_name}"
+            f"{names} did not finish {what} within {self.longest_wait_seconds:g} s. Check that "
+            f"worker and its network connection, or increase {self.timeout_name}."
         )

@@ -81,7 +81,9 @@ def take_way(members: Members, seconds: float, *, uses_nccl: bool = False) -> li
     if isinstance(best, Direct):
         return best.endpoints
     if best.cause and members.is_first_of_host:
-        waiting.say(f"all workers connect through the master port, because {best.cause}")
+        waiting.say(
+            f"routing all traffic between hosts through the master port because {best.cause}"
+        )
     master = members.gather("master", os.environ.get("MASTER_ADDR", ""))[0]
     way = Way(best.relay.host, best.relay.port, seconds_of_silence(seconds), members.start, master)
     os.environ[_WAY_VARIABLE] = json.dumps(way)
@@ -107,7 +109,7 @@ def best_way(members: Members, *, uses_nccl: bool) -> Direct | Forwarded:
     failures = failures or nccl_setup.failures_between_hosts(members, uses_nccl=uses_nccl)
     if not failures or _obstacles(members, relay):
         return Direct(endpoints)
-    cause = failures[0].removesuffix(f": {interfaces.FIREWALL}").removesuffix(OR_ONE_PORT)
+    cause = failures[0].removesuffix(f". {interfaces.FIREWALL}").removesuffix(OR_ONE_PORT)
     return Forwarded(relay, cause)
 
 
@@ -130,15 +132,16 @@ def _obstacles(members: Members, relay: master_port.RelayAddress | None) -> list
     own = ""
     if relay is None or (mode() == TUNNEL and not relay.is_on_loopback):
         own = (
-            f"{setting} needs its relay on the master port, but {members.peers[0].host} has not "
-            "started it: set the variable before the launcher on all hosts, and let "
-            "init_process_group use env:// or tcp:// instead of a file or its own store"
+            f"{setting} needs a relay on the master port, but {members.peers[0].host} has not "
+            "started one. Set this environment variable on all hosts before you start the "
+            "launcher, and call init_process_group with env:// or tcp:// instead of a file or a "
+            "custom store."
         )
     elif not internals.works(gloo.ADDRESSES):
         own = (
-            f"{setting} does not work with the gloo of torch "
-            f"{members.notes[members.rank]['torch']} on {members.peers[members.rank].host}: "
-            "upgrade Arignote, or install an older torch"
+            f"{setting} does not work with the Gloo backend of torch "
+            f"{members.notes[members.rank]['torch']} on {members.peers[members.rank].host}. "
+            "Upgrade Arignote, or install an older version of torch."
         )
     return list(filter(None, members.gather("obstacles", own)))
 
@@ -157,8 +160,8 @@ def forward_gloo(members: Members, way: Way, *, reports: bool) -> None:
 
     def lost(error: OSError) -> LostWorkerError:
         return LostWorkerError(
-            f"{own} cannot use {name} because of an error ({error.strerror or error}): check it, "
-            "and that the first host is still running"
+            f"{own} cannot use {name} ({error.strerror or error}). Check the connection, and make "
+            "sure that the first host is still running."
         )
 
     try:

@@ -73,19 +73,22 @@ def connect(
     """
     peers = members.peers
     places = "the master port"
-    advice = "see the output of the other hosts"
+    advice = "Check the output of the other hosts."
     if endpoints is not None:
         others = [endpoints[rank] for rank in members.remote] or endpoints
         places = ", ".join(dict.fromkeys(map(str, others)))
-        advice = f"{likely_cause(endpoints)}; `arignote doctor --nnodes N` tests that"
-    with waiting.notice(f"waiting for gloo's connections to {places}: {advice}"):
+        advice = (
+            f"{likely_cause(endpoints)} (you can test the connections with `arignote doctor "
+            "--nnodes N`)."
+        )
+    with waiting.notice(f"waiting for Gloo to connect to {places}. {advice}"):
         try:
             messages = Messages(_open_group(members, "gloo"))
             of_script = None if endpoints else Messages(_open_group(members, "gloo of script"))
         except RuntimeError as error:
             raise LostWorkerError(
                 f"{peers[members.rank]} cannot connect to the other workers on {places} "
-                f"({first_line(error)}): {advice}"
+                f"({first_line(error)}). {advice}"
             ) from None
         numbers = [next(messages.numbers)] * len(peers)
         communicator = GlooCommunicator(messages, members.rank, peers, numbers, timeout_seconds)
@@ -116,7 +119,7 @@ def _open_group(members: Members | GlooCommunicator, name: str, seconds: float =
     seconds += len(members.peers)
     thread.join(seconds)
     if not results:
-        raise RuntimeError(f"no answer within {seconds:g} s")
+        raise RuntimeError(f"no response within {seconds:g} s")
     if isinstance(results[0], RuntimeError):
         raise results[0]
     return results[0]
@@ -317,9 +320,10 @@ class GlooCommunicator(Diagnosing):
         # The others that have ended may only have noticed the first one's end.
         gone = self._messages.gone
         first = min((peer for peer in self.peers if peer.rank in gone), key=lambda p: gone[p.rank])
+        own = self.peers[self.rank]
         raise LostWorkerError(
-            f"{first} has ended or lost its connection, while {self.peers[self.rank].kind} "
-            f"{self.peers[self.rank].rank} waits at {what}: see the output of that worker"
+            f"{first} exited or lost its connection while {own.kind} {own.rank} was waiting at "
+            f"{what}. Check the output of the lost worker."
         )
 
     def probe(self, tag: int) -> int | None:
@@ -344,8 +348,8 @@ class GlooCommunicator(Diagnosing):
                 self.messages_of_script = Messages(group)
             except RuntimeError as error:
                 raise LostWorkerError(
-                    f"{self.peers[self.rank]} cannot connect to the other workers again "
-                    f"({first_line(error)}): see the output of the other hosts"
+                    f"{self.peers[self.rank]} cannot open additional connections to the other "
+                    f"workers ({first_line(error)}). Check the output of the other hosts."
                 ) from None
         return self._split(0, self.messages_of_script)
 
@@ -375,8 +379,8 @@ class GlooCommunicator(Diagnosing):
             silent = silent or late
         if silent:
             raise LostWorkerError(
-                f"{self._names(silent)} did not answer at the end of the run within "
-                f"{self.longest_wait_seconds:g} s: check that worker and the network to it"
+                f"{self._names(silent)} did not respond within {self.longest_wait_seconds:g} s at "
+                "the end of the run. Check that worker and its network connection."
             )
 
 

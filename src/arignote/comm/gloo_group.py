@@ -254,8 +254,9 @@ class _Mailbox:
         try:
             if len(content) != data.nbytes:
                 raise UserError(
-                    f"recv: {self._comm.peers[source]} sent {len(content)} bytes, but the tensor "
-                    f"here has {data.nbytes}: both need the same shape and dtype"
+                    f"recv: {self._comm.peers[source]} sent {len(content)} bytes, but the "
+                    f"receiving tensor has {data.nbytes} bytes. Both tensors must have the same "
+                    "shape and dtype."
                 )
             _memory(data)[:] = content
             arrived()

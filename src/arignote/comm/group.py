@@ -99,13 +99,13 @@ class GroupCommunicator(Diagnosing):
             message.awaited = False
         if not done:
             raise LostWorkerError(
-                f"{what} timed out after {seconds:g} s: check that the other worker makes the "
-                f"matching call, or raise the timeout of wait or {self.timeout_name}"
+                f"{what} timed out after {seconds:g} s. Check that the other worker makes the "
+                f"matching call, or increase the timeout passed to wait() or {self.timeout_name}."
             )
         if message.error is not None:
             raise message.error
 
     def still_waiting(self, what: str, begun: float, peers: Sequence[int] = ()) -> None:
         if self.aborted:
-            raise LostWorkerError(f"{what} did not finish: the process group was aborted")
+            raise LostWorkerError(f"{what} did not finish because the process group was aborted")
         super().still_waiting(what, begun, peers)

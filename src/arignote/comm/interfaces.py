@@ -18,8 +18,8 @@ from arignote.comm.rendezvous import Members
 
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 FIREWALL = (
-    "a firewall or NAT probably blocks the port, so start a launcher of torch with "
-    "ARIGNOTE_CONNECT=one-port on all hosts"
+    "A firewall or NAT is probably blocking the port. To use only the master port, run a PyTorch "
+    "launcher such as torchrun on every host with ARIGNOTE_CONNECT=one-port"
 )
 
 
@@ -51,7 +51,9 @@ class Endpoint:
         """What to do if this is the wrong interface."""
         if self.routed:
             return f"set {self.variable}={self.routed} on {self.host}"
-        return f"set {self.variable} on {self.host} to the interface between the hosts"
+        return (
+            f"set {self.variable} on {self.host} to the network interface that connects the hosts"
+        )
 
 
 def choose_interfaces(members: Members) -> list[Endpoint]:
@@ -85,19 +87,24 @@ def unusable_interfaces(members: Members, endpoints: Sequence[Endpoint]) -> Iter
     """Yield a line for each endpoint with which gloo is certain to fail."""
     for one in dict.fromkeys(endpoints):
         if not one.address:
-            cause = f"it has no interface {one.interface} with an address"
+            cause = f"it has no network interface {one.interface} with an IP address"
         elif members.remote and _is_loopback(one.address):
-            cause = f"gloo would listen on the loopback address {one.address}"
+            cause = f"Gloo would listen on the loopback address {one.address}"
         else:
             continue
-        yield f"{one.host} cannot connect to the other workers, because {cause}: {one.remedy}"
+        yield (
+            f"{one.host} cannot connect to the other workers because {cause}. To fix this, "
+            f"{one.remedy}."
+        )
 
 
 def likely_cause(endpoints: Sequence[Endpoint]) -> str:
     """Return why connections to these endpoints may fail, and what to do."""
     for one in endpoints:
         if one.is_off_route:
-            return f"{one.interface} is probably the wrong interface, so {one.remedy}"
+            return (
+                f"The network interface {one.interface} is probably the wrong one, so {one.remedy}"
+            )
     return FIREWALL
 
 

@@ -59,7 +59,9 @@ def find_link_rate(comm: Communicator, *, may_measure: bool = True) -> LinkRate:
     if comm.link_rate is None:
         text = comm.allgather_object(os.environ.get(LINK_VARIABLE, ""), _WHAT)[0] or "0"
         if not (text.isascii() and text.isdigit() and len(text) < 10):
-            raise UserError(f"{LINK_VARIABLE} is {text!r}: expected Mbit/s, such as 1000")
+            raise UserError(
+                f"{LINK_VARIABLE} must be a bandwidth in Mbit/s, such as 1000, but got {text!r}"
+            )
         given = int(text)
         if not (given or may_measure):
             return LinkRate()

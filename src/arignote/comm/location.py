@@ -68,8 +68,8 @@ def pick_device(devices: Sequence[str], comm: Communicator) -> torch.device:
     if number >= count:
         has = "one GPU" if count == 1 else f"{count} GPUs"
         raise UserError(
-            f"{comm.peers[rank]} cannot use device {wanted}: it sees {has} there; use "
-            f"--devices {ACCELERATOR}, which distributes the GPUs of each host"
+            f"{comm.peers[rank]} cannot use device {wanted} because it sees only {has}. Pass "
+            f"--devices {ACCELERATOR} to assign each host's GPUs to its workers automatically."
         )
     device = torch.device(ACCELERATOR, number)
     accelerator.use(device)

@@ -83,8 +83,8 @@ class Mailbox:
         parts = buffers(self.mpi, data)
         if source is None and len(parts) > 1:
             raise UserError(
-                f"recv: got a tensor of {data.nbytes} bytes without src, but at most "
-                f"{_LARGEST_MESSAGE} can be received from any worker: name the sender"
+                f"recv: a tensor of {data.nbytes} bytes is too large to receive without src (the "
+                f"limit is {_LARGEST_MESSAGE} bytes). Pass the rank of the sender as src."
             )
         start = self.mpi.ANY_SOURCE if source is None else source
         requests = [self.comm.Irecv(part, start, tag) for part in parts]
@@ -177,6 +177,6 @@ class Message:
     def _wrong_size(self, size: int | str) -> UserError:
         source = self._status.Get_source() if self.peer is None else self.peer
         return UserError(
-            f"recv: {self._mailbox.peers[source]} sent {size} bytes, but the tensor here has "
-            f"{self._data.nbytes}: both need the same shape and dtype"
+            f"recv: {self._mailbox.peers[source]} sent {size} bytes, but the receiving tensor has "
+            f"{self._data.nbytes} bytes. Both tensors must have the same shape and dtype."
         )

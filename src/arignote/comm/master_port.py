@@ -147,7 +147,7 @@ def _probe(host: str, port: int) -> str:
         greeting.dial((host, port), greeting.Greeting(), _PROBE_SECONDS).close()
     except ConnectionError:
         # ssh and Docker accept a connection before they know whether anybody takes it.
-        return "the port is forwarded, but nothing listens at the other end"
+        return "the port is forwarded, but nothing is listening at the other end"
     except OSError:
         pass  # A store without a relay does not answer.
     return ""
@@ -157,8 +157,8 @@ def check_address(host: str, port: int) -> None:
     """Raise a UserError if the user wants a tunnel, but this master address would bypass it."""
     if mode() == TUNNEL and host not in ("localhost", _LOOPBACK, "::1"):
         raise UserError(
-            f"{CONNECT_VARIABLE}={TUNNEL} only listens on loopback, but the master address is "
-            f"{host}: {tunnel_recipe(host, port)}"
+            f"with {CONNECT_VARIABLE}={TUNNEL}, Arignote listens only on the loopback interface, "
+            f"but the master address is {host}. To set up the tunnel, {tunnel_recipe(host, port)}."
         )
 
 
@@ -175,7 +175,7 @@ def naming_used_port(port: int | str) -> Iterator[None]:
             """A script may catch torch's error, to try another port."""
 
         raise UsedPortError(
-            f"the master port {port} is already in use on {platform.node()} (EADDRINUSE): "
+            f"the master port {port} is already in use on {platform.node()} (EADDRINUSE). "
             f"{_advice_for_used_port(port)}"
         ) from None
 
@@ -186,8 +186,8 @@ def _is_in_use(error: Exception) -> bool:
 
 def _advice_for_used_port(port: int | str) -> str:
     return (
-        f"end the program that has it, such as an earlier run (`ss -ltnp sport = {port}` names "
-        "it), or give all hosts another port, as with --master-port or MASTER_PORT"
+        "Stop the process that is using it, such as an earlier run (find it with `ss -ltnp sport = "
+        f"{port}`), or set --master-port or MASTER_PORT to another port on all hosts."
     )
 
 
@@ -239,16 +239,15 @@ def _open(
     if port in _used_ports:
         # The other program may be the tunnel that leads to the first host.
         line += (
-            "; if this is the first host, that port is already in use: "
-            f"{_advice_for_used_port(port)}"
+            f" If this is the first host, the port is already in use. {_advice_for_used_port(port)}"
         )
     with waiting.notice(line):
         # torch would print a C++ traceback for each connection that the tunnel closes.
         seconds = given.get("timeout", _STORE_TIMEOUT).total_seconds()
         if may_span_hosts and mode() == TUNNEL and (cause := wait_for_port(host, port, seconds)):
             raise UserError(
-                f"the first host did not answer at {host}, port {port}, within {seconds:g} s "
-                f"({cause}): start the tunnel, and the run on that host"
+                f"the first host did not respond at {host}, port {port}, within {seconds:g} s "
+                f"({cause}). Start the tunnel, and start the run on the first host."
             )
         original(store, **given)
 
@@ -277,7 +276,9 @@ def _serve(
     else:
         original(store, **given)
         if admitted:
-            waiting.say(f"{server.ABOUT_PORT}has no relay, so {wording.open_to_all(port)}")
+            waiting.say(
+                f"{server.ABOUT_PORT}is not protected by a relay, so {wording.open_to_all(port)}"
+            )
 
 
 def _start_relay(port: int, admitted: str) -> tuple[_OwnRelay, socket.socket] | None:
@@ -349,9 +350,9 @@ def _checking_store(original: Callable[[Any], Any]) -> Callable[[Any], Any]:
         if not _is_connected_to(handler.master_port):
             # torch would print a C++ traceback at the store's next use.
             waiting.say(
-                f"error: {way_to(handler.master_addr, handler.master_port)} has broken, or the "
-                "first host's torchrun has ended; a restart mends neither, so check both, and "
-                "start torchrun again on all hosts"
+                f"error: {way_to(handler.master_addr, handler.master_port)} was lost, or torchrun "
+                "has exited on the first host. Restarting the workers fixes neither problem, so "
+                "check both and then start torchrun again on all hosts."
             )
             raise SystemExit(1)
         return original(handler)

@@ -212,8 +212,8 @@ class Mailbox:
         self.comm.wait(message.requests[:1], what)
         if message.header[0] == _GOODBYE:
             raise UserError(
-                f"{self.comm.peers[message.source]} finished its loop while others are at {what}: "
-                "give every worker the same number of batches"
+                f"{self.comm.peers[message.source]} finished its training loop while other workers "
+                f"are still at {what}. Make sure that every worker has the same number of batches."
             )
         self.comm.wait(message.requests[1:], what)
         return self._take(message)
@@ -374,8 +374,8 @@ class RequestServer:
             done = {comm.rank, *self._box.gone}
             names = [str(peer) for rank, peer in enumerate(comm.peers) if rank not in done]
             raise LostWorkerError(
-                f"{', '.join(names)} did not finish within {comm.timeout_seconds:g} s: "
-                f"check that worker, or raise {comm.timeout_name}"
+                f"{', '.join(names)} did not finish within {comm.timeout_seconds:g} s. Check that "
+                f"worker, or increase {comm.timeout_name}."
             )
 
     def _nap_seconds(self) -> float:

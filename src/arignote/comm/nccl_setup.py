@@ -116,7 +116,8 @@ def choose_interface(comm: Communicator, what: str, *, uses_nccl: bool) -> list[
         os.environ[INTERFACE_VARIABLE] = better.value
         if comm.local_rank == 0:
             waiting.say(
-                f"{workers.host} gets {INTERFACE_VARIABLE}={better.value}, because {better.reason}"
+                f"setting {INTERFACE_VARIABLE}={better.value} on {workers.host} because "
+                f"{better.reason}"
             )
     return setup.problems
 
@@ -127,7 +128,7 @@ def advice_for_wait(comm: Communicator) -> str:
     # We cannot try whether the cards of two hosts reach each other.
     names = ["NCCL_P2P_DISABLE", *["NCCL_IB_DISABLE"] * spans_hosts]
     untried = " or ".join(f"{name}=1" for name in names if os.environ.get(name) != "1")
-    more = "" if os.environ.get("NCCL_DEBUG") == "INFO" else "NCCL_DEBUG=INFO shows more; "
+    more = "" if os.environ.get("NCCL_DEBUG") == "INFO" else "set NCCL_DEBUG=INFO for details, and "
     advice = f"{more}check {INTERFACE_VARIABLE}" + (untried and f", or try {untried}")
     return advice + OR_ONE_PORT * spans_hosts
 
@@ -141,7 +142,7 @@ def _best_choice(workers: _Workers, uses_nccl: bool) -> tuple[_Choice, Setup]:
         user, other = (workers.peers[users.index(one)] for one in (True, False))
         line = (
             f"worker {user.rank} on {user.host} would use NCCL, but worker {other.rank} on "
-            f'{other.host} would not: use the backend "gloo"{OR_ONE_PORT}'
+            f'{other.host} would not. Use the "gloo" backend{OR_ONE_PORT}'
         )
         return _Choice(), Setup(certain=[line])
     better = _without_unknown_speeds(workers)
@@ -154,7 +155,7 @@ def _best_choice(workers: _Workers, uses_nccl: bool) -> tuple[_Choice, Setup]:
         names = [one.interface for one in own if one not in setup.unreachable]
         better = _Choice(
             _pattern_for(names or [setup.better_interfaces[workers.host]]),
-            "the other hosts cannot reach an interface that NCCL would choose",
+            "the other hosts cannot reach a network interface that NCCL would choose by default",
         )
     return better, _examine(workers, better.value)
 
@@ -173,7 +174,7 @@ def _without_unknown_speeds(workers: _Workers) -> _Choice:
     unknown = [name for name in names if name not in with_speed]
     if workers.routed not in known or not unknown:
         return _Choice()
-    reason = f"NCCL might prefer {' or '.join(unknown)}, whose speed is unknown"
+    reason = f"NCCL might otherwise choose {' or '.join(unknown)}, whose speed is unknown"
     return _Choice(_pattern_for(known), reason)
 
 
@@ -194,7 +195,10 @@ def _examine(workers: _Workers, named: str = "") -> Setup:
     found = Setup([one["NCCL"] for one in notes], firsts, [*agreement.different_nccl(notes)])
     found.has_plugin = all(one["plug-in"] for one in notes)
     failures = {
-        one: f"NCCL finds no interface {one.interface} with an address on {one.host}: {one.remedy}"
+        one: (
+            f"NCCL cannot find a network interface {one.interface} with an IP address on "
+            f"{one.host}. To fix this, {one.remedy}."
+        )
         for one in firsts
         if not one.address
     }
@@ -221,8 +225,8 @@ def _unlike_networks(notes: agreement.Notes) -> Iterator[str]:
     hosts = {note["card"]: note["name"] for note in reversed(notes)}
     if len(hosts) > 1:
         yield (
-            f"NCCL would use an InfiniBand or RoCE card on {hosts[True]}, but sockets on "
-            f"{hosts[False]}: set NCCL_IB_DISABLE=1 everywhere{OR_ONE_PORT}"
+            f"NCCL would use InfiniBand or RoCE on {hosts[True]}, but TCP sockets on "
+            f"{hosts[False]}. Set NCCL_IB_DISABLE=1 on all hosts{OR_ONE_PORT}"
         )
 
 

@@ -65,7 +65,7 @@ def unreachable(
             sources = ", ".join(told[worker][0]["host"] for worker in failed)
             port = f"port {target['place'][1]} of " if "place" in target else ""
             lines[endpoint] = (
-                f"{sources} cannot reach {port}{endpoint} ({causes[failed[0]][number]}): "
+                f"{sources} cannot reach {port}{endpoint} ({causes[failed[0]][number]}). "
                 f"{likely_cause([endpoint])}"
             )
     return lines
@@ -117,4 +117,4 @@ def _dial(offer: dict[str, Any]) -> str:
     except OSError as error:
         return error.strerror or str(error)
     # A proxy may accept every connection, and a private address may mean another machine here.
-    return "" if answer == word else "something else answers there"
+    return "" if answer == word else "a different program answered"

@@ -139,8 +139,9 @@ def open_communicator(timeout_seconds: float, rendezvous: Rendezvous | None = No
 
         if not is_mpi and (size := size_in_variables()) > 1:
             sys.stderr.write(
-                f"arignote: WORLD_SIZE is {size}, but srun has started one task, so this worker "
-                f"runs alone; if it is one of {size}, unset {_TASKS_VARIABLE}\n"
+                f"arignote: WORLD_SIZE is {size}, but srun started only one task, so this worker "
+                f"will run alone. If it should be one of {size} workers, unset the "
+                f"{_TASKS_VARIABLE} environment variable.\n"
             )
         control.mark(control.JOINED)
         return SerialCommunicator()
@@ -150,8 +151,9 @@ def open_communicator(timeout_seconds: float, rendezvous: Rendezvous | None = No
     comm = join_mpi(expected_size=expected, timeout_seconds=timeout_seconds, by_srun=by_srun)
     if connect_mode.is_forwarding_asked() and comm.host_count > 1:
         raise UserError(
-            f"{env_vars.CONNECT_VARIABLE} is {connect_mode.mode()}, but MPI has started the "
-            "workers, and opens its own ports: start torchrun on each host, or unset the variable"
+            f"{env_vars.CONNECT_VARIABLE}={connect_mode.mode()} does not work with workers started "
+            "by MPI, because MPI opens its own ports. Start torchrun on each host, or unset this "
+            "environment variable."
         )
     return comm
 
@@ -171,8 +173,9 @@ def require_mpi(comm: Communicator, feature: str, instead: str) -> None:
     """Raise a UserError if the workers were started without MPI, which `feature` needs."""
     if comm.uses_gloo:
         raise UserError(
-            f"{feature} needs MPI, but the {comm.size} workers were started without it, as by "
-            f"torchrun: start them with `arignote run -n {comm.size} SCRIPT`, or {instead}"
+            f"{feature} requires MPI, but the {comm.size} workers were started without it (for "
+            f"example, by torchrun). Start them with `arignote run -n {comm.size} SCRIPT`, or "
+            f"{instead}."
         )
 
 

@@ -93,7 +93,7 @@ class Members:
             self.store.set(f"{name}/{self.rank}", json.dumps(item))
             if missing := self._wait(name, _GATHER_SECONDS):
                 raise LostWorkerError(
-                    f"{missing[0]} has stopped answering at the start: see its output"
+                    f"{missing[0]} stopped responding during startup. Check its output."
                 )
             return [json.loads(text) for text in self.store.multi_get(self._keys(name))]
 
@@ -150,8 +150,8 @@ def find_rendezvous(*, may_use_mpi: bool) -> Rendezvous | None:
     missing = [name for name in _ADDRESS_VARIABLES if not os.environ.get(name)]
     if missing and not may_use_mpi:
         raise UserError(
-            f"WORLD_SIZE is {size}, but {missing[0]} is not set: start the workers with torchrun "
-            f"or `arignote run -n {size} SCRIPT`, or unset RANK to train alone"
+            f"WORLD_SIZE is {size}, but {missing[0]} is not set. Start the workers with torchrun "
+            f"or `arignote run -n {size} SCRIPT`, or unset RANK to train in a single process."
         )
     return None if missing else Rendezvous(_number("RANK", 0), size)
 
@@ -189,7 +189,9 @@ def _number(variable: str, default: int) -> int:
     try:
         return int(os.environ.get(variable, default))
     except ValueError:
-        raise UserError(f"{variable} is {os.environ[variable]!r}: expected a number") from None
+        raise UserError(
+            f"{variable} must be an integer, but got {os.environ[variable]!r}"
+        ) from None
 
 
 def wait_for_workers(rendezvous: Rendezvous, seconds: float) -> Members:
@@ -202,7 +204,10 @@ def wait_for_workers(rendezvous: Rendezvous, seconds: float) -> Members:
     """
     rank, size, store = rendezvous.rank, rendezvous.size, rendezvous.store
     if not 0 <= rank < size:
-        raise UserError(f"got rank {rank} among {size} workers: set RANK to 0 to {size - 1}")
+        raise UserError(
+            f"rank {rank} is out of range for {size} workers. Set RANK to a value from 0 to "
+            f"{size - 1}."
+        )
     timeout = rendezvous.timeout or timedelta(seconds=seconds)
     with _store_errors(rank):
         if store is None:
@@ -251,19 +256,19 @@ def _advice_for_absence(size: int) -> str:
     if os.environ.get(CONTROL_VARIABLE):
         # Our launcher has started all workers with equal variables, and notices a lost host.
         return (
-            "a host may still be starting or loading; otherwise check that all workers get to "
-            "init_process_group, or to the first call of arignote"
+            "A host may still be starting up or loading. If not, check that every worker reaches "
+            "init_process_group or its first arignote call."
         )
     if advice := advice_after_restart():
         return advice
     if rule := _rule_setting():
         return (
-            f"check that every host has Arignote {arignote.__version__} and {rule}, and that all "
-            f"{size} workers were started and get to init_process_group"
+            f"Check that every host has Arignote {arignote.__version__} and sets {rule}, and that "
+            f"all {size} workers were started and reach init_process_group."
         )
     return (
-        f"check that all {size} workers were started, with the same script and variables, and "
-        "that all of them make the first call of arignote"
+        f"Check that all {size} workers were started with the same script and environment "
+        "variables, and that each of them reaches the script's first call to arignote."
     )
 
 
@@ -275,11 +280,12 @@ def _store_errors(rank: int) -> Iterator[None]:
     except UserError:
         raise  # That of a used port is also one of torch's.
     except ValueError as error:
-        raise UserError(f"the rendezvous of the workers failed: {first_line(error)}") from None
+        raise UserError(f"rendezvous failed: {first_line(error)}") from None
     except dist.DistError as error:
         raise LostWorkerError(
-            f"worker {rank} cannot reach torch's rendezvous store ({first_line(error)}): check "
-            "that all workers were started, and that they reach MASTER_ADDR at MASTER_PORT"
+            f"worker {rank} cannot reach the torch.distributed rendezvous store "
+            f"({first_line(error)}). Check that all workers were started and can connect to "
+            "MASTER_ADDR on MASTER_PORT."
         ) from None
 
 
@@ -328,7 +334,8 @@ class _Start:
         self._store = store
         self._rank = rendezvous.rank
         self._size = rendezvous.size
-        self._advice = rendezvous.advice or _advice_for_absence(rendezvous.size)
+        advice = rendezvous.advice or _advice_for_absence(rendezvous.size)
+        self._advice = advice[:1].upper() + advice[1:]
         self._seconds = seconds
         self._begun = time.monotonic()
         self._has_spoken = False
@@ -372,14 +379,14 @@ class _Start:
         names = ", ".join(f"worker {rank}" for rank in missing)
         if waited > self._seconds:
             raise LostWorkerError(
-                f"{names} did not join the run within {self._seconds:g} s: {self._advice}"
+                f"{names} did not join the run within {self._seconds:g} s. {self._advice}"
             )
         if waited > waiting.NOTICE_SECONDS and not self._has_spoken:
             self._has_spoken = True
             first_of_host = self._rank - _number("LOCAL_RANK", 0)
             # The first worker that has come speaks for its host.
             if all(rank in missing for rank in range(first_of_host, self._rank)):
-                waiting.say(f"waiting for {names} to join the run: {self._advice}")
+                waiting.say(f"waiting for {names} to join the run. {self._advice}")
         time.sleep(_NAP_SECONDS)
 
 

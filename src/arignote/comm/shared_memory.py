@@ -73,8 +73,8 @@ class FileLocks:
             if waited > self._comm.timeout_seconds:
                 holder = "a worker" if rank < 0 else self._comm.peers[rank]
                 raise LostWorkerError(
-                    f"{holder} has not released {what} for {self._comm.timeout_seconds:g} s: "
-                    f"check that worker, or raise {self._comm.timeout_name}"
+                    f"{holder} has held {what} for {self._comm.timeout_seconds:g} s without "
+                    f"releasing it. Check that worker, or increase {self._comm.timeout_name}."
                 )
             self._comm.still_waiting(what, begun, [] if rank < 0 else [rank])
             time.sleep(0 if waited < _SPIN_SECONDS else _NAP_SECONDS)
@@ -125,8 +125,8 @@ class SharedRows:
         for rank, size in enumerate(sizes):
             if size != sizes[0]:
                 raise UserError(
-                    f"worker {rank} has a vector of {size} elements, worker 0 one of {sizes[0]}: "
-                    "all workers must build the same model"
+                    f"the flattened model has {size} elements on worker {rank}, but {sizes[0]} on "
+                    "worker 0. All workers must build the same model."
                 )
         self._row_bytes = max(1, -(-elements * dtype.itemsize // _PAGE)) * _PAGE
         count = rows or comm.size
@@ -230,8 +230,8 @@ def _map(comm: Communicator, size: int) -> tuple[mmap.mmap, int]:
     for rank, text in enumerate(problems):
         if text:
             raise UserError(
-                f"worker {rank} cannot share memory with worker 0 ({text}): are they in separate "
-                "containers? use --exchange asa:fp32"
+                f"worker {rank} cannot share memory with worker 0 ({text}), possibly because they "
+                "run in separate containers. Pass --exchange asa:fp32 instead."
             )
     assert shared is not None
     return shared, opened

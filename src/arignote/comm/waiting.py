@@ -12,8 +12,9 @@ from arignote.base.network import is_loopback_name
 
 NOTICE_SECONDS = 15.0
 WAITING_FOR_ROUND = (
-    "waiting for the other hosts at torchrun's rendezvous: they have not been started yet, "
-    "they have another --rdzv-id, or a firewall blocks the port of --rdzv-endpoint"
+    "waiting for the other hosts to join the torchrun rendezvous. They may not have been started "
+    "yet, they may be using a different --rdzv-id, or a firewall may be blocking the "
+    "--rdzv-endpoint port."
 )
 
 
@@ -39,17 +40,20 @@ def notice(line: str) -> Iterator[None]:
 def waiting_for_master(address: str, port: int) -> str:
     """Return the line for a process that cannot reach torch's store."""
     obstacle = (
-        "no tunnel leads there" if is_loopback_name(address) else "a firewall blocks that port"
+        "there may be no tunnel to it"
+        if is_loopback_name(address)
+        else "a firewall may be blocking the port"
     )
     return (
-        f"waiting for the first host at {address}, port {port}: it has not been started yet, "
-        f"the address is wrong, or {obstacle}"
+        f"waiting for the first host at {address}, port {port}. It may not have been started yet, "
+        f"the address may be wrong, or {obstacle}."
     )
 
 
 def waiting_for_clients(port: int) -> str:
     """Return the line for a process that serves torch's store, and misses others."""
     return (
-        f"waiting for the other hosts to connect to port {port}: they have not been started "
-        "yet, they have a wrong address or --node-rank, or a firewall blocks that port"
+        f"waiting for the other hosts to connect to port {port}. They may not have been started "
+        "yet, they may have the wrong address or --node-rank, or a firewall may be blocking the "
+        "port."
     )

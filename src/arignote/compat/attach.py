@@ -38,8 +38,8 @@ from arignote.script.process import allgather_object, local_rank, rank
 from arignote.session.process import process
 
 _NEW_LOOP = (
-    "replace batches, begin, zero_grad and step of the replica, all at once, by "
-    "replica.shard(loader), optimizer.zero_grad() and optimizer.step()"
+    "use replica.shard(loader), optimizer.zero_grad() and optimizer.step() instead of the "
+    "replica's batches, begin, zero_grad and step methods, and replace all four at the same time"
 )
 
 
@@ -136,10 +136,11 @@ class Attached(today.AttachedReplica):
         self._enter_old_loop("batches")
         if samples < self.size:
             raise UserError(
-                f"{self.size} workers but only {samples} samples: use at most {samples} workers"
+                f"there are {self.size} workers but only {samples} samples. Use at most {samples} "
+                "workers."
             )
         if batch_size < 1:
-            raise UserError(f"got batch_size {batch_size}, expected at least 1")
+            raise UserError(f"batch_size must be at least 1, but got {batch_size}")
         return Batches(samples, batch_size, seed, self._open_counter())
 
     def zero_grad(self) -> None:
@@ -181,8 +182,8 @@ class Attached(today.AttachedReplica):
         if self.mean(bad) if together else bad:
             worker = allgather_object(bad).index(True) if together else self.rank
             raise NotANumberError(
-                f"the loss of worker {worker} is not finite in step {self.steps + 1}: lower the "
-                "learning rate, or check the data"
+                f"the loss on worker {worker} is NaN or infinite at step {self.steps + 1}. Lower "
+                "the learning rate or check the data."
             )
 
     def _average(self, comm: Communicator, samples: float) -> None:
@@ -193,15 +194,16 @@ class Attached(today.AttachedReplica):
         is_even = len(set(counts)) == 1
         if late and not is_even:
             raise UserError(
-                "replica.step got different numbers of samples, but backward has already "
-                "averaged the gradients equally: call replica.zero_grad() after attach"
+                "the workers passed different sample counts to replica.step(), but backward() has "
+                "already averaged the gradients with equal weights. Call replica.zero_grad() after "
+                "attach()."
             )
         if late and self.rank == 0:
             # We cannot see what the script has read or changed since, and mostly that is nothing.
             logger.warning(
-                "backward has averaged the gradients and buffers before the first replica.step, so "
-                "if the loop clips or reads its own gradients, it got their mean in this step: "
-                "call replica.zero_grad() after attach"
+                "backward() averaged the gradients and buffers before the first replica.step(). If "
+                "your loop clips or reads gradients, it saw averaged instead of local gradients in "
+                "this step. Call replica.zero_grad() after attach()."
             )
         for gradient in (p.grad.detach() for p in self.module.parameters() if p.grad is not None):
             if not samples:
@@ -228,10 +230,16 @@ def attach(
 ) -> Attached:
     is_old = calls_replica_step(sys._getframe(1))
     if optimizer is not None:
-        _deprecated("attach(optimizer=)", "pass it by position: attach(module, optimizer)")
+        _deprecated(
+            "attach(optimizer=)",
+            "pass the optimizer as a positional argument, as in attach(module, optimizer)",
+        )
         optimizers = (*optimizers, optimizer)
     if not 0 <= clip_norm < math.inf or (clip_norm and not optimizers):
-        raise UserError(f"got clip_norm={clip_norm}, expected 0, or more with an optimizer")
+        raise UserError(
+            f"got clip_norm={clip_norm}, but clip_norm must be 0 or a positive number, and a "
+            "positive value requires an optimizer"
+        )
     respelled, notes = respell({"run.rule": rule, "run.exchange": exchange})
     rule, exchange = respelled["run.rule"], respelled["run.exchange"]
     for note in notes:
@@ -252,7 +260,10 @@ def attach(
     replica.__class__ = Attached
     assert isinstance(replica, Attached)
     if clip_norm:
-        _deprecated("attach(clip_norm=)", "call clip_grad_norm_ between backward and the step")
+        _deprecated(
+            "attach(clip_norm=)",
+            "call clip_grad_norm_() between backward() and the optimizer step instead",
+        )
         # With bsp the gradients are averaged by then.
         optimizers[0].register_step_pre_hook(functools.partial(_clip, module, clip_norm))
     if is_old:

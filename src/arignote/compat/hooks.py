@@ -61,8 +61,8 @@ class CodecState:
     ) -> None:
         if codec.partition(",")[0] == "powersgd":
             raise UserError(
-                "powersgd is no codec for DDP's buckets: use powerSGD_hook of "
-                "torch.distributed.algorithms.ddp_comm_hooks, which works with this backend"
+                "the powersgd codec is not supported for DDP gradient buckets. Use powerSGD_hook "
+                "from torch.distributed.algorithms.ddp_comm_hooks, which works with this backend."
             )
         self.__setstate__({"codec": codec, "seconds": timeout_seconds, "loaded": None})
         self._connect(process_group)
@@ -94,16 +94,20 @@ class CodecState:
         backend, group = dist.get_backend(process_group), process_group or dist.group.WORLD
         if not isinstance(group, Group):
             raise UserError(
-                f"codecs need the backend arignote, but the process group has {backend}: use "
-                'init_process_group("arignote")'
+                f'codecs require the "arignote" backend, but this process group uses {backend}. '
+                'Create it with init_process_group("arignote").'
             )
-        require_mpi(process().groups.workers, "CodecState", "use a hook of torch")
+        require_mpi(
+            process().groups.workers,
+            "CodecState",
+            "use one of PyTorch's built-in communication hooks",
+        )
         # MPI would wait forever for a worker that does not create the communicator.
         group.agree("CodecState", self._codec)
         seconds = outlasting(self._seconds, process().groups.workers.host_count)
         if group.workers:
             self._comm = MPIGroup(group.workers, 0, seconds)
-            self._comm.timeout_name = "the timeout_seconds of CodecState"
+            self._comm.timeout_name = "the timeout_seconds argument of CodecState"
         self._queue = WorkQueue(self._comm, seconds)
         weakref.finalize(self, self._queue.release, 0)
 
@@ -133,13 +137,15 @@ class CodecState:
         """
         if not isinstance(state, dict) or state.get("format") != _FORMAT:
             raise CheckpointError(
-                "CodecState.load_state_dict: this is not what CodecState.state_dict of this "
-                "version of arignote returns: check the key in your checkpoint"
+                "CodecState.load_state_dict: the argument was not created by "
+                "CodecState.state_dict() in this version of Arignote. Check that you are loading "
+                "the right key from your checkpoint."
             )
         if state["codec"] != self._codec:
             raise CheckpointError(
-                f"CodecState.load_state_dict: the state is that of the codec {state['codec']!r}, "
-                f"not {self._codec!r}: use that codec, or start without the state"
+                f"CodecState.load_state_dict: the state was saved with codec {state['codec']!r}, "
+                f"but the current codec is {self._codec!r}. Use the same codec, or start without "
+                "loading the state."
             )
         self._loaded = copy.deepcopy(state if self._queue is None else self._usable_state(state))
 
@@ -148,8 +154,8 @@ class CodecState:
         rank, size = self._rank_and_size
         if state["size"] != size:
             warnings.warn(
-                f"the state of the codec was saved by {state['size']} workers, and now there are "
-                f"{size}: its error feedback starts from zero",
+                f"the codec state was saved by {state['size']} workers, but this run has {size}, "
+                "so the error feedback is reset to zero",
                 stacklevel=3,
             )
             return {**state, "rank": rank, "size": size, "shapes": [], "buckets": []}
@@ -157,8 +163,8 @@ class CodecState:
         tensors = (t for _, one in state["buckets"] for part in one.values() for t in part.values())
         if state["rank"] != rank and any(torch.is_tensor(t) and t.numel() for t in tensors):
             raise CheckpointError(
-                f"worker {rank} got the state of the codec that worker {state['rank']} has saved: "
-                "each worker must save and load its own CodecState.state_dict()"
+                f"worker {rank} tried to load the codec state saved by worker {state['rank']}. "
+                "Each worker must save and load its own CodecState.state_dict()."
             )
         return state
 
@@ -184,8 +190,9 @@ class CodecState:
             self._openings[layout] += 1
             if self._openings[layout] == _MOST_OPENINGS:
                 warnings.warn(
-                    "the buckets of this CodecState keep changing, and each change drops its error "
-                    "feedback: if models share parameters, create a CodecState for each model",
+                    "the gradient buckets of this CodecState keep changing, and each change "
+                    "resets its error feedback. If several models share parameters, create a "
+                    "CodecState for each model.",
                     stacklevel=1,
                 )
         if self._prepared_addresses[layout] != vector.data_ptr():
@@ -201,8 +208,8 @@ class CodecState:
         layout, vector = self._layout(bucket), bucket.buffer()
         if vector.is_sparse:
             raise UserError(
-                "codec_hook: got a sparse gradient, but codecs encode dense ones: build the "
-                "embedding with sparse=False, or train without the hook"
+                "codec_hook: got a sparse gradient, but codecs support only dense gradients. "
+                "Create the embedding with sparse=False, or train without the hook."
             )
         if self._loaded is not None and not self._loaded["buckets"]:
             self._loaded, self._exchanges = None, {}
@@ -233,9 +240,10 @@ class CodecState:
         saved = {number for layout, _ in loaded["buckets"] for number in layout}
         if loaded["shapes"] != self._shapes or not saved <= gradients.keys():
             raise CheckpointError(
-                "the state of the codec was saved with other parameters, for several models, or "
-                "with other options of DistributedDataParallel: build the model as before, with a "
-                "CodecState of its own, or start without the state"
+                "the codec state does not match this model. It was saved with different "
+                "parameters, for several models, or with different DistributedDataParallel "
+                "options. Build the model as before and give it its own CodecState, or start "
+                "without loading the state."
             )
         self._loaded, self._exchanges, rounds = None, {}, []
         for layout, state in loaded["buckets"]:

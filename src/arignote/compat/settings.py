@@ -67,8 +67,8 @@ def without_pair(settings: Settings) -> Settings:
     new = respelled({"run.rule": rule, "run.exchange": exchange})
     if new["run.exchange"] == exchange:
         raise UserError(
-            f"the exchange {exchange} trades vectors between two workers, but {rule} needs their "
-            "mean: leave out the exchange, or use --rule swap to trade weights"
+            f"the {exchange} exchange strategy swaps tensors between two workers, but {rule} needs "
+            "to average them. Remove the exchange setting, or use --rule swap to swap weights."
         )
     return resolve([("", settings.model_dump()), ("", nest(new, ""))])
 
@@ -95,5 +95,8 @@ def read_settings(path: Path) -> dict[str, Any]:
     if is_toml:
         return read_file(path)
     layer = parse_session(text, str(path))
-    note(f"{path} is in Theano-MPI's format: use a TOML file, such as the config.toml of this run")
+    note(
+        f"{path} uses Theano-MPI's configuration format. Use a TOML file instead, such as the "
+        "config.toml that this run writes."
+    )
     return layer

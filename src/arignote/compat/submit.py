@@ -44,9 +44,12 @@ def sbatch_options(given: dict[str, Any]) -> list[str]:
     for option in options:
         match = re.fullmatch(r"(--[a-z][a-z-]*)(?:=.*)?|(-[A-Za-z]).*", option)
         if match is None or not option.isprintable():
-            raise UserError(f"got {option!r}, expected an option of sbatch, such as --account=NAME")
+            raise UserError(f"expected an sbatch option such as --account=NAME, but got {option!r}")
         if ours := _SET_BY_SUBMIT.get(match[1] or match[2]):
-            raise UserError(f"--sbatch got {option!r}, which submit sets itself: use {ours}")
+            raise UserError(
+                f"--sbatch cannot be used for {option!r}, because `arignote submit` sets that "
+                f"option itself. Use {ours} instead."
+            )
     if options or given["go"]:
         note(f"pipe the script to sbatch: arignote submit ... | {shlex.join(['sbatch', *options])}")
     return options
@@ -59,16 +62,19 @@ def deliver(script: str, run_folder: Path, given: dict[str, Any]) -> None:
         UserError: the file cannot be written, there is no sbatch, or Slurm refuses the job.
     """
     if given["go"] and shutil.which("sbatch") is None:
-        raise UserError("no sbatch on PATH: leave out --go, and submit the script where Slurm is")
+        raise UserError(
+            "sbatch was not found on PATH. Run without --go, and submit the script from a machine "
+            "that has Slurm."
+        )
     if given["to"]:
         note(f"redirect the script: arignote submit ... > {given['to']}")
         try:
             Path(given["to"]).write_text(script, encoding="utf-8")
         except OSError as error:
-            raise UserError(f"--to {given['to']} cannot be written: {error.strerror}") from None
+            raise UserError(f"cannot write --to {given['to']}: {error.strerror}") from None
     if given["go"]:
         job = _sbatch(script)
-        click.echo(f"submitted job {job}: run folder {run_folder}, output slurm-{job}.out")
+        click.echo(f"submitted job {job}: run directory {run_folder}, output slurm-{job}.out")
     elif not given["to"]:
         click.echo(script, nl=False)
 
@@ -85,8 +91,10 @@ def _sbatch(script: str) -> str:
             check=False,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise UserError(f"sbatch failed ({error}): check with sinfo that Slurm answers") from None
+        raise UserError(
+            f"sbatch failed ({error}). Run sinfo to check that Slurm is responding."
+        ) from None
     if done.returncode:
         why = "; ".join(line.removeprefix("sbatch: error: ") for line in done.stderr.splitlines())
-        raise UserError(f"Slurm refuses the job: {why or f'exit code {done.returncode}'}")
+        raise UserError(f"Slurm rejected the job: {why or f'exit code {done.returncode}'}")
     return done.stdout.strip().partition(";")[0]

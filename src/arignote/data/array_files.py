@@ -37,8 +37,10 @@ class ArrayFiles:
         self.folder = path if path.is_dir() else path.parent
         if not self.path.is_dir():
             if not self.path.is_file() or not zipfile.is_zipfile(self.path):
-                what = "is no folder and no .npz file" if path.exists() else "does not exist"
-                raise DataError(f"{self.path} {what}: name the folder with {_EXPECTED}")
+                what = (
+                    "is neither a directory nor an .npz file" if path.exists() else "does not exist"
+                )
+                raise DataError(f"{self.path} {what}. Pass a directory that contains {_EXPECTED}.")
             with zipfile.ZipFile(self.path) as archive:
                 self._names = archive.namelist()
 
@@ -64,10 +66,13 @@ class ArrayFiles:
     def _only(self, role: str, kind: str) -> str:
         found, usual = self._fitting(role, kind), f"{role}_{SPLIT_NAMES[kind][0]}.npy"
         if not found:
-            has = f"; it has {', '.join(self._names[:8])}" if self._names else ""
-            raise DataError(f"{self.path} has no {usual}: expected {_EXPECTED}{has}")
+            has = f" Found: {', '.join(self._names[:8])}" if self._names else ""
+            raise DataError(f"{self.path} does not contain {usual}. Expected {_EXPECTED}.{has}")
         if len(found) > 1 and usual not in found:
-            raise DataError(f"{self.path} has {' and '.join(found)}: rename one to {usual}")
+            raise DataError(
+                f"{self.path} contains {' and '.join(found)}, so it is unclear which file to use. "
+                f"Rename one of them to {usual}"
+            )
         return usual if usual in found else found[0]
 
     def read(self, name: str) -> npt.NDArray[Any]:
@@ -86,13 +91,17 @@ class ArrayFiles:
                     array = np.lib.format.read_array(member, allow_pickle=False)
         except (OSError, ValueError, EOFError, KeyError, zipfile.BadZipFile, zlib.error) as error:
             reason = str(error).partition("\n")[0]
-            cure = ", as array.astype(str) or astype(float)" if "bject" in reason else ""
+            cure = (
+                ", after converting it with astype(str) or astype(float)"
+                if "bject" in reason
+                else ""
+            )
             raise DataError(
-                f"{path} is no plain, whole .npy array ({reason}): save it again with "
-                f"numpy.save{cure}"
+                f"{path} is not a complete .npy array of numbers or strings ({reason}). Save it "
+                f"again with numpy.save(){cure}."
             ) from None
         if not array.size or not array.ndim:
-            raise DataError(f"{path} has the shape {array.shape}: at least one sample is needed")
+            raise DataError(f"{path} has shape {array.shape}, but must contain at least one sample")
         return array
 
     def one_hot_width(self, name: str) -> int:
@@ -111,20 +120,20 @@ class ArrayFiles:
             labels = labels[0]  # MATLAB stores vectors as rows.
         if len(samples) != len(labels):
             raise DataError(
-                f"{self.path / names[0]} holds {len(samples)} samples, {names[1]} {len(labels)} "
-                "labels: their numbers must be equal"
+                f"{self.path / names[0]} contains {len(samples)} samples, but {names[1]} contains "
+                f"{len(labels)} labels. There must be one label per sample."
             )
         if labels.size == len(labels) and labels.dtype.kind in "biufSU":
             return samples, np.array(labels).reshape(-1)
         if labels.ndim != 2 or labels.dtype.kind not in "biuf":
             raise DataError(
-                f"{self.path / names[1]} holds {labels.dtype} of shape {labels.shape}, expected "
-                "whole numbers or names of shape (N,), or one-hot rows"
+                f"{self.path / names[1]} contains {labels.dtype} values of shape {labels.shape}, "
+                "but labels must be integers or class names of shape (N,), or one-hot rows"
             )
         is_one_hot = ((labels == 1).sum(axis=1) == 1) & ((labels != 0).sum(axis=1) == 1)
         if not is_one_hot.all():
             raise DataError(
-                f"{self.path / names[1]}, sample {np.argmin(is_one_hot)}: its row is not one-hot: "
-                "save one class for each sample, such as labels.argmax(axis=1)"
+                f"{self.path / names[1]}, sample {np.argmin(is_one_hot)}: the label is not "
+                "one-hot. Save a single class per sample, for example with labels.argmax(axis=1)."
             )
         return samples, labels.argmax(axis=1)

@@ -152,9 +152,9 @@ def load_function(name: str) -> Callable[[Images], Any]:
         function: Callable[[Images], Any] = source.load()
     except Exception as error:
         reason = f"{type(error).__name__}: {error}".splitlines()[0]
-        raise UserError(f"train.augment: {name} cannot be imported: {reason}") from error
+        raise UserError(f"train.augment: cannot import {name}: {reason}") from error
     if not callable(function) or isinstance(function, type):
-        raise UserError(f"train.augment: {name} is no function of an image")
+        raise UserError(f"train.augment: {name} must be a function that takes an image")
     return function
 
 
@@ -178,6 +178,7 @@ def apply_functions(functions: Iterable[str], images: Images, bits: Bits) -> Non
                 if (result.shape, result.dtype) != (image.shape, image.dtype):
                     raise UserError(
                         f"train.augment: {name} returned {result.dtype} of shape {result.shape}, "
-                        f"expected an image like the one it got, uint8 of shape {image.shape}"
+                        "but it must return an image with the same dtype and shape as its input "
+                        f"(uint8 of shape {image.shape})"
                     )
                 image[:] = result

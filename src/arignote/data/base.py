@@ -139,7 +139,9 @@ class Dataset(ABC):
             DataError: it is missing, empty, damaged, or its labels or shapes do not fit.
             UserError: the spec has an argument or option that this data set does not have.
         """
-        raise NotImplementedError(f"{cls.__name__} needs a class method open(spec, *, augment)")
+        raise NotImplementedError(
+            f"{cls.__name__} must implement the class method open(spec, *, augment)"
+        )
 
     @abstractmethod
     def train_batch(self, indices: Indices, *, seed: int, epoch: int) -> Batch:
@@ -185,12 +187,12 @@ class ArrayDataset(Dataset):
         if len(spec.arguments) != expected:
             got = ", ".join(map(repr, spec.arguments)) or "none"
             raise UserError(
-                f"data set {spec.name} takes {expected} argument{'' if expected == 1 else 's'}, "
-                f"got {got}: write {cls.form}"
+                f"dataset {spec.name} takes {expected} argument{'' if expected == 1 else 's'}, but "
+                f"got {got}. The format is {cls.form}"
             )
         options = Spec(spec.name, (), spec.options)
         arguments = tuple(map(user_path, spec.arguments))
-        return arguments, parse_options(cls.options_type, options, f"data set {spec.name}")
+        return arguments, parse_options(cls.options_type, options, f"dataset {spec.name}")
 
     @classmethod
     def parse_folder(cls, spec: Spec) -> tuple[Path, Any]:
@@ -203,8 +205,10 @@ class ArrayDataset(Dataset):
         (argument,), options = cls.parse(spec)
         folder = Path(argument)
         if not folder.is_dir():
-            what = "is not a folder" if folder.exists() else "does not exist"
-            raise DataError(f"{folder} {what}: write {cls.form} with the folder of the data set")
+            what = "is not a directory" if folder.exists() else "does not exist"
+            raise DataError(
+                f"{folder} {what}. Specify the dataset directory in the format {cls.form}"
+            )
         return folder, options
 
     @classmethod
@@ -262,7 +266,8 @@ def refuse_augmentation(augment: str, name: str) -> None:
     """
     if augment != NONE:
         raise UserError(
-            f"data set {name} holds no images to augment: use train.augment=none, got {augment!r}"
+            f"got train.augment={augment!r}, but dataset {name} contains no images to augment. Set "
+            "train.augment=none for this dataset."
         )
 
 

@@ -80,7 +80,7 @@ class AbsentData(Dataset):
         self.mean, self.deviation = card.mean, card.deviation
 
     def train_batch(self, indices: Indices, *, seed: int, epoch: int) -> Batch:
-        raise NotImplementedError("the data is absent")
+        raise NotImplementedError("the dataset is not loaded")
 
     def validation_batch(self, indices: Indices) -> Batch:
-        raise NotImplementedError("the data is absent")
+        raise NotImplementedError("the dataset is not loaded")

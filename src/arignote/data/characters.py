@@ -21,7 +21,7 @@ BYTES = tuple(str(value) for value in range(256))
 _BLOCK, _MARGIN = 1 << 13, 256
 _KEPT_BLOCKS = 2048
 _CODE_POINTS = 0x110000
-_ADVICE = "convert it, or use level=byte"
+_ADVICE = "Convert it to UTF-8, or add level=byte to read it as bytes."
 
 
 def cleaned(text: str) -> str:
@@ -49,7 +49,7 @@ class Tokens:
                 size = file.seek(0, 2)
             self.vocabulary = BYTES if as_bytes else self._scan(size)
         except OSError as error:
-            raise DataError(f"{path} cannot be read ({error.strerror}): check the path") from None
+            raise DataError(f"cannot read {path} ({error.strerror}). Check the path.") from None
         if as_bytes:
             self._offsets = self._starts = array("q", [*range(0, size, _BLOCK), size])
 
@@ -63,7 +63,9 @@ class Tokens:
         with open_regular(self._path) as file:
             encoding = marked_encoding(file.read(4096)) if self._is_cleaned else ""
             if encoding.startswith(("utf-16", "utf-32")):
-                raise DataError(f"{self._path} is not UTF-8, but {encoding[:6].upper()}: {_ADVICE}")
+                raise DataError(
+                    f"{self._path} is encoded as {encoding[:6].upper()}, not UTF-8. {_ADVICE}"
+                )
             self._offsets[0] = offset = len(codecs.BOM_UTF8) if encoding else 0
             while offset < size:
                 file.seek(offset)
@@ -86,8 +88,8 @@ class Tokens:
             text = content.decode()
         except UnicodeDecodeError as error:
             raise DataError(
-                f"{self._path} is not UTF-8: byte 0x{content[error.start]:02x} at offset "
-                f"{offset + error.start:,}: {_ADVICE}"
+                f"{self._path} is not valid UTF-8 (byte 0x{content[error.start]:02x} at offset "
+                f"{offset + error.start:,}). {_ADVICE}"
             ) from None
         text = cleaned(text) if self._is_cleaned else text
         return np.frombuffer(text.encode("utf-32-le"), np.uint32)
@@ -99,7 +101,9 @@ class Tokens:
         if not self._as_bytes:
             tokens = self._numbers.take(self._code_points(content, offset), mode="clip")
         if len(tokens) != self._starts[block + 1] - self._starts[block] or tokens.min() < 0:
-            raise DataError(f"{self._path} has changed during the run: train on a copy")
+            raise DataError(
+                f"{self._path} was modified during the run. Train on a copy that does not change."
+            )
         return tokens if self._as_bytes else tokens.astype(self._type)
 
     def read(self, start: int, out: npt.NDArray[np.integer]) -> None:

@@ -61,14 +61,16 @@ def _map(folder: Path, split: Split) -> tuple[Images, Labels]:
     name = "train" if split == "train" else "test"
     images, values = ArrayFiles(folder).read_labeled((f"x_{name}.npy", f"y_{name}.npy"))
     if values.dtype.kind not in "iuf" or (values % 1 != 0).any():
-        raise DataError(f"{folder}/y_{name}.npy holds {values.dtype}, expected whole numbers")
+        raise DataError(
+            f"{folder}/y_{name}.npy contains {values.dtype} values, but labels must be integers"
+        )
     labels = LocatedLabels(values.astype(np.int64), f"{folder}/y_{name}.npy, sample")
     if images.dtype != np.uint8 or images.shape[1:] not in ((32, 32, 3), (3, 32, 32)):
         raise DataError(
-            f"{folder}/x_{name}.npy holds {images.dtype} of shape {images.shape}, expected uint8 "
-            "of shape (N, 32, 32, 3) or (N, 3, 32, 32)"
+            f"{folder}/x_{name}.npy contains {images.dtype} values of shape {images.shape}, but "
+            "CIFAR-10 images must be uint8 of shape (N, 32, 32, 3) or (N, 3, 32, 32)"
         )
-    labels.check(len(_CLASSES), ": get it again")
+    labels.check(len(_CLASSES), ". Download the dataset again.")
     return images if images.shape[3] == 3 else images.transpose(0, 2, 3, 1), labels.values
 
 
@@ -76,14 +78,17 @@ def _read(path: Path) -> tuple[Images, Labels]:
     """Images (N, 32, 32, 3) and labels from records: the label, then planes red, green, blue."""
     if not path.is_file():
         raise DataError(
-            f"{path.parent} has no {path.name}: unpack cifar-10-binary.tar.gz there (Python "
-            "pickles are never loaded)"
+            f"{path.parent} does not contain {path.name}. Extract cifar-10-binary.tar.gz into that "
+            "directory. Arignote does not load the pickled Python version of CIFAR-10."
         )
     size = path.stat().st_size
     if not size or size % _RECORD:
         raise DataError(
-            f"{path} holds {size:,} bytes, expected a multiple of {_RECORD:,}: get it again"
+            f"{path} is {size:,} bytes long, but its size should be a multiple of {_RECORD:,}. "
+            "Download the file again."
         )
     records = np.fromfile(path, np.uint8).reshape(-1, _RECORD)
-    LocatedLabels(records[:, 0], f"{path}, sample").check(len(_CLASSES), ": get it again")
+    LocatedLabels(records[:, 0], f"{path}, sample").check(
+        len(_CLASSES), ". Download the dataset again."
+    )
     return records[:, 1:].reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1), records[:, 0]

@@ -13,7 +13,10 @@ from typing import Any
 from arignote.base.errors import UserError, shorten
 from arignote.base.log import ONCE, logger
 
-_REMEDY = "if each set numbers its classes itself, give both a class_to_idx from name to label"
+_REMEDY = (
+    "If each dataset numbers its classes separately, give both a class_to_idx attribute that maps "
+    "class names to labels."
+)
 
 
 def classes_of(dataset: Any) -> list[str]:
@@ -42,8 +45,8 @@ def renumbering(
         return {}
     if getattr(validation, "target_transform", None) is not None:
         return _keep(
-            "its target_transform must give them the training set's numbers; if it does, give "
-            "both sets the same class_to_idx"
+            "The target_transform of the validation set must map its labels to the class indices "
+            "of the training set. If it already does, give both datasets the same class_to_idx."
         )
     if not (is_stated or _are_in_order(theirs, ours)):
         return _keep(_REMEDY)
@@ -54,25 +57,35 @@ def renumbering(
     unknown = {name: own for name, own in theirs.items() if name not in ours and own in labels}
     if unknown and (changes or max(unknown.values()) >= count):
         raise UserError(
-            f"TorchData: the validation set has the classes {shorten(list(unknown))}, which the "
-            "training set lacks: remove them, or give both sets the same names"
+            f"TorchData: the validation set contains the classes {shorten(list(unknown))}, which "
+            "are not in the training set. Remove them, or use the same class names in both "
+            "datasets."
         )
     if unknown:
-        return _keep(f"{shorten(list(unknown))} must mean the same in the other set's class_to_idx")
+        return _keep(
+            f"Check that the labels of {shorten(list(unknown))} refer to the same classes in the "
+            "class_to_idx of the training set."
+        )
     if not changes:
         return {}
     labels = {label for label in labels if 0 <= label < count}
     # With `labels.unique()` as the classes, each name is its own label.
     are_names = not is_stated and {*map(str, labels)} == theirs.keys()
     if not labels:
-        return _keep("they are no class numbers, so check that they mean the same in both sets")
+        return _keep(
+            "The labels are not class indices, so check that they have the same meaning in both "
+            "datasets."
+        )
     if are_names or not labels <= {*theirs.values()}:
-        return _keep("they do not follow its own classes, so give both the same class_to_idx")
+        return _keep(
+            "The validation labels do not match that dataset's own class list, so give both "
+            "datasets the same class_to_idx."
+        )
     name = next(name for name, own in theirs.items() if own in changes)
     logger.warning(
-        "TorchData renumbers the labels of the validation set by the names of its classes, so "
-        f"{name} is {ours[name]} instead of {theirs[name]}; if they have the training set's "
-        "numbers already, give both sets the same class_to_idx",
+        "TorchData remapped the validation labels by class name to match the training set, so "
+        f"{name} is now {ours[name]} instead of {theirs[name]}. If the labels already use the "
+        "class indices of the training set, give both datasets the same class_to_idx.",
         extra=ONCE,
     )
     return changes
@@ -100,8 +113,8 @@ def _listed(dataset: Any) -> dict[str, int]:
 
 def _keep(advice: str) -> dict[int, int]:
     logger.warning(
-        "the classes of the validation set differ from those of the training set, and TorchData "
-        f"keeps its labels: {advice}",
+        "the validation set and the training set have different classes, and TorchData left the "
+        f"validation labels unchanged. {advice}",
         extra=ONCE,
     )
     return {}

@@ -67,12 +67,15 @@ def read_file(path: str, offset: int = 0, size: int = -1) -> bytes:
                 file.seek(offset)
                 return file.read(size)
         except OSError as error:
-            reason = f"{path} cannot be read ({error.strerror})"
+            reason = f"cannot read {path} ({error.strerror})"
             if error.errno in _PERMANENT:
-                raise DataError(f"{reason}: make it readable") from None
+                raise DataError(
+                    f"{reason}. Make sure that the file exists and is readable."
+                ) from None
         if time.monotonic() + pause > deadline:
             raise DataError(
-                f"{reason}, tried for {PATIENCE_SECONDS:g} s: is its storage available?"
+                f"{reason}, even after retrying for {PATIENCE_SECONDS:g} s. Check that its storage "
+                "is available."
             )
         time.sleep(pause)
         pause = min(2 * pause, _LONGEST_PAUSE_SECONDS)
@@ -115,9 +118,9 @@ def decode(
             box = _reduce(image, part(*upright) if part else _middle(upright, target), target)
             return np.asarray(_resized(pixels.rgb(image, orientation), box, target))
     except UnidentifiedImageError:
-        raise BadImageError(f"{name} is no image that Pillow can read") from None
+        raise BadImageError(f"{name} is not an image that Pillow can read") from None
     except _DAMAGED as error:
-        raise BadImageError(f"{name} is damaged ({error})") from None
+        raise BadImageError(f"{name} is corrupted ({error})") from None
 
 
 def decode_like(

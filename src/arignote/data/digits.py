@@ -41,7 +41,7 @@ class Digits(ImageDataset):
             tuple(map(str, range(10))),
             augment=augment,
         )
-        dataset.reading = Reading("scikit-learn's digits", "every fifth of them")
+        dataset.reading = Reading("scikit-learn's digits", "every fifth sample")
         return dataset
 
 
@@ -60,4 +60,6 @@ def _read_table() -> npt.NDArray[np.float64]:
         if file.is_file():
             with gzip.open(file, "rt") as lines:
                 return np.loadtxt(lines, delimiter=",")
-    raise UserError("data set digits needs scikit-learn: pip install scikit-learn")
+    raise UserError(
+        "the digits dataset requires scikit-learn. Install it with `pip install scikit-learn`."
+    )

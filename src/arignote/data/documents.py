@@ -38,7 +38,9 @@ def _known(encoding: str) -> str:
     try:
         b"\0\0\0\0".decode(encoding or "utf-8", "ignore")
     except (LookupError, ValueError):
-        raise ValueError("expected an encoding that Python knows, such as cp1251 or gbk") from None
+        raise ValueError(
+            "expected the name of an encoding that Python supports, such as cp1251 or gbk"
+        ) from None
     return encoding
 
 
@@ -58,7 +60,7 @@ def open_bytes(path: Path) -> Iterator[IO[bytes]]:
             yield compression.open(file) if compression else file
     except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
         reason = getattr(error, "strerror", None) or error
-        raise DataError(f"{path} cannot be read ({reason}): check the path") from None
+        raise DataError(f"cannot read {path} ({reason}). Check the path.") from None
 
 
 def find_encoding(path: Path, advice: str) -> str:
@@ -80,10 +82,13 @@ def find_encoding(path: Path, advice: str) -> str:
             return "utf-8"
         except UnicodeDecodeError as error:
             lines += error.object[: error.start].count(b"\n")
-            found = f"byte 0x{error.object[error.start]:02x} in line {lines:,}"
+            found = f"byte 0x{error.object[error.start]:02x} on line {lines:,}"
         file.seek(0)
         if any(map(_NOT_WESTERN.search, iter(lambda: file.read(_CHUNK), b""))):
-            raise DataError(f"{path} is not UTF-8 ({found}), and its encoding is unclear: {advice}")
+            raise DataError(
+                f"{path} is not valid UTF-8 ({found}), and its encoding could not be detected. "
+                f"{advice}"
+            )
     return WESTERN
 
 
@@ -100,14 +105,14 @@ def open_text(path: Path, encoding: str) -> Iterator[IO[str]]:
             yield text
         except UnicodeError as error:
             raise DataError(
-                f"{path} is not {encoding.removesuffix('-sig')} throughout "
-                f"({getattr(error, 'reason', error)}): save it again as UTF-8"
+                f"part of {path} is not valid {encoding.removesuffix('-sig')} "
+                f"({getattr(error, 'reason', error)}). Save the file again as UTF-8."
             ) from None
 
 
 def guess_note(path: Path) -> str:
     """Return the note for a file that is read as `WESTERN` although it does not say so."""
-    return f"{path.name} is not UTF-8, and is read with encoding={WESTERN}"
+    return f"{path.name} is not UTF-8, so it is read with encoding={WESTERN}"
 
 
 def read_document(path: Path, encoding: str = "") -> str:
@@ -116,5 +121,5 @@ def read_document(path: Path, encoding: str = "") -> str:
     Raises:
         DataError: it cannot be read, or its encoding is unclear.
     """
-    with open_text(path, encoding or find_encoding(path, "save it as UTF-8")) as file:
+    with open_text(path, encoding or find_encoding(path, "Save it as UTF-8.")) as file:
         return file.read()

@@ -65,7 +65,7 @@ def fed_dataset(dataset: Dataset, settings: Settings) -> Dataset:
     if not isinstance(dataset, ImageDataset):
         setting = f"train.mix={settings.train.mix}" if mix else "loading.normalize=device"
         raise UserError(
-            f"{setting} is for images that Arignote reads, not for {type(dataset).__name__}: "
-            f"leave it at {'none' if mix else 'loader'!r}"
+            f"{setting} works only with Arignote's built-in image datasets, not with "
+            f"{type(dataset).__name__}. Keep the default value, {'none' if mix else 'loader'!r}."
         )
     return FedImages(dataset, mix, as_bytes=as_bytes)

@@ -66,8 +66,8 @@ def pick_split(names: Iterable[str], split: Split, where: object) -> str:
         mentioned = [name for name in names if split_in(name) == kind]
         if len(mentioned) > 1:
             raise UserError(
-                f"{where}: {', '.join(mentioned)} may all be the {split} split: choose one with "
-                f"{split}=NAME, or rename it to {SPLIT_NAMES[split][0]}"
+                f"{where}: any of {', '.join(mentioned)} could be the {split} split. Choose one "
+                f"with {split}=NAME, or rename it to {SPLIT_NAMES[split][0]}"
             )
         if mentioned:
             return mentioned[0]
@@ -123,7 +123,8 @@ class Folders:
                 visible = [entry for entry in entries if not hidden(entry.name)]
         except OSError as error:
             raise DataError(
-                f"{folder} cannot be listed ({error.strerror}): make it readable"
+                f"cannot list the directory {folder} ({error.strerror}). Make sure that it is "
+                "readable."
             ) from None
         return sorted(visible, key=lambda entry: self._normal(entry.name))
 
@@ -153,8 +154,8 @@ class Folders:
     def no_samples(self, folder: Path) -> DataError:
         """Return the error for a folder that should hold samples."""
         return DataError(
-            f"{folder} holds no {listed(self.suffixes, 3)} file: put some there, or remove the "
-            "folder"
+            f"{folder} contains no {listed(self.suffixes, 3)} files. Add some files, or remove the "
+            "directory."
         )
 
     def class_folders(self, folder: Path) -> dict[str, Path]:
@@ -167,12 +168,20 @@ class Folders:
         for entry in self.entries(folder):
             if entry.is_dir() and entry.name not in self.ignored:
                 if self._normal(entry.name) in found:
-                    raise DataError(f"{folder} has two folders called {entry.name}: merge them")
+                    raise DataError(
+                        f"{folder} contains two directories named {entry.name}. Merge them into "
+                        "one."
+                    )
                 found[self._normal(entry.name)] = Path(entry.path)
         if not found:
             raise DataError(
-                f"{folder} has no class folders: expected {folder}/CLASS/*{self.suffixes[0]}"
-                + "; if it has no labels, add validation=0.1" * (split_in(folder.name) == "test")
+                f"{folder} contains no class directories (expected "
+                f"{folder}/CLASS/*{self.suffixes[0]})"
+                + (
+                    ". If this split is unlabeled, add validation=0.1 to validate on part of the "
+                    "training set."
+                )
+                * (split_in(folder.name) == "test")
             )
         return found
 
@@ -222,9 +231,9 @@ class Folders:
                 name = name or pick_split(names, split, folder)
             if not name:
                 raise DataError(
-                    f"{folder} has no folder {' or '.join(usual)}: expected {folder}/{usual[0]}/"
-                    f"CLASS/*{self.suffixes[0]}, or the option validation=0.1, which sets a tenth "
-                    "of each class aside"
+                    f"{folder} has no subdirectory named {' or '.join(usual)} (expected "
+                    f"{folder}/{usual[0]}/CLASS/*{self.suffixes[0]}). Create it, or add "
+                    "validation=0.1 to hold out 10% of each class for validation."
                 )
             found[split] = (
                 self.unwrapped(folder / name, is_split=True) if split_in(name) else folder / name
@@ -274,7 +283,10 @@ class Folders:
         for split, pairs in groups.items():
             listing.files[split] = [file for _, files in pairs for file in files]
             if not listing.files[split] and self._share:
-                raise DataError(f"{folder} has one sample of each class: add some to validate on")
+                raise DataError(
+                    f"{folder} has only one sample per class, which leaves none for validation. "
+                    "Add more samples."
+                )
             if not listing.files[split]:
                 raise self.no_samples(places[split])
             listing.labels[split] = np.repeat([n for n, _ in pairs], [len(f) for _, f in pairs])

@@ -51,7 +51,9 @@ class HuggingFace(ArrayDataset):
         """Like `ArrayDataset.check`, but read no file."""
         (path,), _ = cls.parse(spec)
         if not Path(path).exists():
-            raise DataError(f"data set hf: {path} does not exist: name a folder or a file")
+            raise DataError(
+                f"dataset hf: {path} does not exist. Pass an existing directory or file."
+            )
         open_augment(augment)
         return cls.sample_name
 
@@ -107,7 +109,8 @@ def _part(path: str, splits: dict[str, Found], split: Split, text: str) -> Rows:
             alike = [other for other in splits if split_in(other) == split_in(name)]
         if len(alike) != 1:
             raise UserError(
-                f"{path}: {unknown('split', name, splits)}; a part of one is validation=train[90%:]"
+                f"{path}: {unknown('split', name, splits)} (to use part of a split, write "
+                "validation=train[90%:])"
             )
         name = alike[0]
     table = splits[name].open()
@@ -120,5 +123,5 @@ def _part(path: str, splits: dict[str, Found], split: Split, text: str) -> Rows:
 
     rows = range(len(table))[border(match[2]) : border(match[3])]
     if not rows:
-        raise DataError(f"{path}: {text} is empty: choose a larger part")
+        raise DataError(f"{path}: the slice {text} is empty. Choose a larger slice.")
     return Rows(table, rows, f"{path}, {split}", splits[name].source + text[match.end(1) :])

@@ -39,8 +39,8 @@ class Idx(ImageDataset):
             samples, labels = len(images[split]), len(located[split].values)
             if samples != labels:
                 raise DataError(
-                    f"{images_path} holds {samples} images, {labels_path.name} {labels} labels: "
-                    "their numbers must be equal"
+                    f"{images_path} contains {samples} images, but {labels_path.name} contains "
+                    f"{labels} labels. There must be one label per image."
                 )
         dataset = cls(images, *check_labels(located, options.num_classes), augment=augment)
         dataset.reading = Reading(f"{folder}/train-*", f"{folder}/t10k-*")
@@ -51,7 +51,9 @@ def _find(folder: Path, name: str) -> Path:
     for candidate in (folder / name, folder / f"{name}.gz"):
         if candidate.is_file():
             return candidate
-    raise DataError(f"{folder} has no {name} and no {name}.gz: idx:DIR needs one of them")
+    raise DataError(
+        f"{folder} contains neither {name} nor {name}.gz, but idx:DIR requires one of them"
+    )
 
 
 def _read(path: Path, axes: int) -> npt.NDArray[np.uint8]:
@@ -63,18 +65,18 @@ def _read(path: Path, axes: int) -> npt.NDArray[np.uint8]:
     try:
         content = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
     except (OSError, EOFError, zlib.error) as error:
-        raise DataError(f"{path} cannot be read ({error}): get it again") from None
+        raise DataError(f"cannot read {path} ({error}). Download the file again.") from None
     magic, header = bytes((0, 0, _UINT8, axes)), 4 + 4 * axes
     if content[:4] != magic:
         raise DataError(
-            f"{path} begins with {content[:4].hex() or 'nothing'}, expected {magic.hex()}, an IDX "
-            f"file of bytes with {axes} ax{'i' if axes == 1 else 'e'}s: get the original file"
+            f"{path} starts with {content[:4].hex() or 'no data'} instead of {magic.hex()}, the "
+            f"magic number of a {axes}-dimensional IDX file of bytes. Download the original file."
         )
     lengths = [int.from_bytes(content[at : at + 4], "big") for at in range(4, header, 4)]
     expected = header + math.prod(lengths)
     if len(content) != expected or expected == header:
         raise DataError(
-            f"{path} should hold {expected:,} bytes by its header, and at least one sample, got "
-            f"{len(content):,}: get it again"
+            f"{path} is truncated, corrupted or has no samples: its header specifies {expected:,} "
+            f"bytes, and the file has {len(content):,}. Download the file again."
         )
     return np.frombuffer(content, np.uint8, offset=header).reshape(lengths)

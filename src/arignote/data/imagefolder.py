@@ -76,12 +76,12 @@ def _without_bad(paths: list[str], labels: Labels, reader: int) -> tuple[list[st
     bad = np.flatnonzero(~good)
     if len(lost := np.setdiff1d(labels[bad], labels[good])):
         raise DataError(
-            f"{Path(paths[np.argmax(labels == lost[0])]).parent} holds only bad images: put good "
-            "ones there, or remove the folder"
+            f"{Path(paths[np.argmax(labels == lost[0])]).parent} contains only unreadable images. "
+            "Add valid images, or remove the directory."
         )
     if len(bad):
         named = ", ".join(paths[index] for index in bad[:3]) + (", ..." if len(bad) > 3 else "")
-        logger.warning("skip_bad left out %d of %d images: %s", len(bad), len(paths), named)
+        logger.warning("skip_bad skipped %d of %d images: %s", len(bad), len(paths), named)
     return [paths[index] for index in np.flatnonzero(good)], labels[good]
 
 

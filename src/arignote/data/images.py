@@ -147,9 +147,9 @@ class EncodedImages:
             if image.shape != self.shape:
                 height, width, _ = self.shape
                 raise DataError(
-                    f"{self._files.name(index)} is {image.shape[1]}x{image.shape[0]} pixels, the "
-                    f"first image {width}x{height}: resize all to N pixels a side with the option "
-                    "size=N"
+                    f"{self._files.name(index)} is {image.shape[1]}x{image.shape[0]} pixels, but "
+                    f"the first image is {width}x{height}. Add the option size=N to resize all "
+                    "images to N x N pixels."
                 )
             images[place] = image
 
@@ -164,8 +164,8 @@ class EncodedImages:
             return decode(content, name, self._size, part, self.pixels)
         except BadImageError as error:
             raise DataError(
-                f"{error}: replace it, or leave out such files with arignote prepare --skip-bad, "
-                "or with the option skip_bad=true of imagefolder"
+                f"{error}. Replace the file, or skip unreadable images with `arignote prepare "
+                "--skip-bad` or the imagefolder option skip_bad=true"
             ) from None
 
 
@@ -214,11 +214,15 @@ class ImageDataset(ArrayDataset):
         if train != validation:
             shapes = [f"{w}x{h} with {c} channels" for h, w, c in (train, validation)]
             raise DataError(
-                f"training images are {shapes[0]}, validation images {shapes[1]}: use one size"
+                f"the training images are {shapes[0]}, but the validation images are {shapes[1]}. "
+                "Use the same size for both."
             )
         height, width, channels = train
         if size > min(height, width):
-            raise UserError(f"got size={size}, but images are {width}x{height}: use at most that")
+            raise UserError(
+                f"size={size} is larger than the images, which are {width}x{height}. Use a size of "
+                f"at most {min(height, width)}."
+            )
         self.classes, self._labels = classes, labels
         self.sample_shape = (channels, size or height, size or width)
         self.train_size, self.validation_size = len(labels["train"]), len(labels["validation"])
@@ -227,8 +231,8 @@ class ImageDataset(ArrayDataset):
             self._augment.transforms or self._augment.crop == "resized-crop"
         ):
             raise UserError(
-                f"augmentation {augment} needs images of 1 or 3 channels, got {channels}: use only "
-                "crop and mirror"
+                f"augmentation {augment} requires images with 1 or 3 channels, but these images "
+                f"have {channels}. Use only crop and mirror."
             )
 
     @cached_property

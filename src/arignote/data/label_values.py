@@ -29,7 +29,7 @@ _SPREADSHEET_ERROR = re.compile(r"#[a-z/0]+[!?]")
 _MOSTLY = 0.8
 _MISSING_NUMBER = (*_MISSING, "none", "-", ".")
 """Among names, these may be classes."""
-_AS_NAMES = "add as_names=true if every value is a class"
+_AS_NAMES = "add as_names=true to treat every value as a class name"
 
 
 class ValueOptions(LabelOptions, ReaderOptions):
@@ -103,7 +103,9 @@ def number_labels(
         UserError: a label is missing, is ambiguous, or is of no class of the training set.
     """
     for values in splits.values():
-        values.refuse(lambda value: not value.strip(), " has no label: give it one, or remove it")
+        values.refuse(
+            lambda value: not value.strip(), " has no label. Add a label, or remove the sample."
+        )
     keys = {split: set(map(name_key, values.distinct)) for split, values in splits.items()}
     words = {key for key in keys["train"] if not _NUMBER.fullmatch(key)}
     if options.as_names or _are_names(splits["train"], words, options.reader):
@@ -111,7 +113,7 @@ def number_labels(
     for values in splits.values():
         values.refuse(
             lambda value: name_key(value) in _MISSING_NUMBER,
-            f" has no label, but {{}}: give it one, or {_AS_NAMES}",
+            f" has the label {{}}, which looks like a missing value. Add a label, or {_AS_NAMES}.",
         )
     if splits["train"].names and splits["validation"].names != splits["train"].names:
         is_named = splits["validation"].names or not any(map(_whole, keys["validation"]))
@@ -149,11 +151,12 @@ def _number(value: str) -> int:
 def _check_numbers(values: Values) -> None:
     values.refuse(
         lambda value: not _whole(value),
-        f": got label {{}}, expected a whole number: correct it, or {_AS_NAMES}",
+        f": the label {{}} is not an integer. Correct it, or {_AS_NAMES}.",
     )
     values.refuse(
         lambda value: _number(value) < 0,
-        f": got label {{}}, which often stands for no label: remove such samples, or {_AS_NAMES}",
+        f": the label {{}} is negative, which often marks an unlabeled sample. Remove such "
+        f"samples, or {_AS_NAMES}.",
     )
 
 
@@ -170,7 +173,11 @@ def _by_numbers(
         plain = {s: _renamed(v, lambda value: str(_number(value))) for s, v in splits.items()}
         return _by_names(plain, options, source, tuple(map(str, used)))
     if from_one and len(used) == len(names) and options.reader > 1:
-        located["train"].check(len(names), f", the classes of {source}: subtract 1 from the labels")
+        located["train"].check(
+            len(names),
+            f" (the classes of {source}). The labels appear to start at 1, so subtract 1 from "
+            "them.",
+        )
     checked = check_labels(located, options.num_classes, names, source, allow_gaps=allow_gaps)
     return Classes(*checked)
 
@@ -184,7 +191,7 @@ def _named(values: Values, source: str) -> Values:
     if not values.names or not any(map(_whole, values.distinct)):
         return values
     _check_numbers(values)
-    values.mapped(_number).check(len(values.names), f", the classes of {source}")
+    values.mapped(_number).check(len(values.names), f" (the classes of {source})")
     return _renamed(values, lambda value: values.names[_number(value)])
 
 
@@ -214,21 +221,21 @@ def _by_names(
     if not (names or is_exact):
         train.refuse(
             lambda value: _is_missing(name_key(value), usual),
-            f" has no label, but {{}}: give it one, or {_AS_NAMES}",
+            f" has the label {{}}, which looks like a missing value. Add a label, or {_AS_NAMES}.",
         )
     names = names or tuple(usual[one] for one in sorted(usual))
     if options.num_classes not in (None, len(names)):
         raise UserError(
-            f"got num_classes={options.num_classes}, but {source} names {len(names)} classes: "
-            "leave out num_classes"
+            f"got num_classes={options.num_classes}, but {source} defines {len(names)} classes. "
+            "Remove the num_classes option."
         )
     numbers = {key(name): number for number, name in enumerate(names)}
     for values in splits.values():
         values.refuse(
             lambda value: key(value) not in numbers,
-            f": got label {{}}, expected a class of the training set ({listed(names)}): correct "
-            "it, or shuffle the samples if they are sorted by label",
+            f": the label {{}} is not one of the classes in the training set ({listed(names)}). "
+            "Correct it, or shuffle the samples if they are sorted by label.",
         )
     labels = {s: v.mapped(lambda value: numbers[key(value)]).values for s, v in splits.items()}
     merged = [f"{one} as {usual[key(one)]}" for one in counts if one != usual[key(one)]]
-    return Classes(labels, names, f"labels read: {listed(merged, 3)}" if merged else "")
+    return Classes(labels, names, f"merged labels: {listed(merged, 3)}" if merged else "")

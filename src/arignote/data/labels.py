@@ -56,8 +56,8 @@ class LocatedLabels(NamedTuple):
         wrong = np.flatnonzero((self.values < 0) | (self.values >= classes))
         if len(wrong):
             raise DataError(
-                f"{self.name(wrong[0])}: got label {self.values[wrong[0]]}, expected "
-                f"0..{classes - 1}{advice}"
+                f"{self.name(wrong[0])}: got label {self.values[wrong[0]]}, but expected a label "
+                f"in the range 0..{classes - 1}{advice}"
             )
 
     def count_classes(self, *, allow_gaps: bool) -> int:
@@ -66,15 +66,16 @@ class LocatedLabels(NamedTuple):
         Raises:
             DataError: a label is negative or far too large.
         """
-        self.check(_MOST_CLASSES, ": number the classes from 0")
+        self.check(_MOST_CLASSES, ". Number the classes starting from 0.")
         counts = np.bincount(self.values.astype(np.int64, copy=False))
         missing = np.flatnonzero(counts == 0)
         if len(missing) and not allow_gaps:
             first = int(np.argmax(self.values > missing[0]))
             logger.warning(
-                f"{self.name(first)}: got label {self.values[first]}, but no sample has label "
-                f"{missing[0]}, so only {len(counts) - len(missing)} of {len(counts)} classes have "
-                f"samples: correct the labels, or add num_classes={len(counts)} if that is right",
+                f"{self.name(first)} has label {self.values[first]}, but no sample has label "
+                f"{missing[0]}, so only {len(counts) - len(missing)} of {len(counts)} classes "
+                f"have samples. Correct the labels, or add num_classes={len(counts)} if this is "
+                "intended.",
                 extra=ONCE,
             )
         return len(counts)
@@ -116,7 +117,10 @@ def read_class_names(folder: Path, reader: int = 2) -> tuple[str, ...]:
         lines = [line.strip().strip("\ufeff") for line in read_document(path).splitlines()]
         names = lines = [_unquoted(line) for line in lines if line]
     if not lines or len(set(lines)) < len(lines):
-        raise DataError(f"{path} holds no names or one twice: write one class name a line")
+        raise DataError(
+            f"{path} is empty or contains a duplicate name. List each class name once, one per "
+            "line."
+        )
     return tuple(names)
 
 
@@ -148,13 +152,13 @@ def check_labels(
     """
     if names and num_classes not in (None, len(names)):
         raise UserError(
-            f"got num_classes={num_classes}, but {source} names {len(names)} classes: "
-            "leave out num_classes"
+            f"got num_classes={num_classes}, but {source} defines {len(names)} classes. Remove the "
+            "num_classes option."
         )
     if not names:
         source = "num_classes" if num_classes else "the training set"
         count = num_classes or labels["train"].count_classes(allow_gaps=allow_gaps)
         names = tuple(map(str, range(count)))
     for each in labels.values():
-        each.check(len(names), f", the classes of {source}")
+        each.check(len(names), f" (the classes of {source})")
     return {split: each.values for split, each in labels.items()}, names

@@ -87,10 +87,10 @@ class Numbers(ArrayDataset):
         if self._files and not (finite := np.isfinite(out.inputs)).all():
             row, *within = np.argwhere(~finite)[0].tolist()
             raise DataError(
-                f"{self._files[split]}, sample {indices[row]}: got "
-                f"{self._numbers[split][(indices[row], *within)]} at {within}, expected a finite "
-                "float32: replace it (numpy.nan_to_num), or add allow_nan=true if the model "
-                "handles it"
+                f"{self._files[split]}, sample {indices[row]}: the value "
+                f"{self._numbers[split][(indices[row], *within)]} at index {within} is not a "
+                "finite float32. Replace it (for example with numpy.nan_to_num), or add "
+                "allow_nan=true if the model can handle such values."
             )
 
 
@@ -142,18 +142,23 @@ def _values(labels: npt.NDArray[Any], file: Path, names: tuple[str, ...]) -> Val
 
 def _check_alike(file: Path, train: npt.NDArray[Any], validation: npt.NDArray[Any]) -> None:
     if train.dtype.kind not in "biuf" or train.ndim < 2:
-        cure = "reshape it to (N, 1)" if train.dtype.kind in "biuf" else "convert it"
+        cure = (
+            "Reshape it to (N, 1)."
+            if train.dtype.kind in "biuf"
+            else "Convert it to a numeric dtype."
+        )
         raise DataError(
-            f"{file} holds {train.dtype} of shape {train.shape}, expected images or numbers of "
-            f"shape (N, ...): {cure}"
+            f"{file} contains {train.dtype} values of shape {train.shape}, but the inputs must be "
+            f"images or numbers of shape (N, ...). {cure}"
         )
     # Pixels as bytes in one split and as floats in the other would hardly have the same scale.
     kinds = {one.dtype.kind == "f" for one in (train, validation)}
     is_mixed = len(kinds) > 1 and (train.ndim > 2 or np.uint8 in (train.dtype, validation.dtype))
     if validation.shape[1:] != train.shape[1:] or is_mixed or validation.dtype.kind not in "biuf":
         raise DataError(
-            f"{file.parent}: training samples are {train.dtype} of shape {train.shape[1:]}, those "
-            f"for validation {validation.dtype} of shape {validation.shape[1:]}: both must be alike"
+            f"{file.parent}: the training samples are {train.dtype} of shape {train.shape[1:]}, "
+            f"but the validation samples are {validation.dtype} of shape {validation.shape[1:]}. "
+            "Use the same dtype and shape for both."
         )
 
 
@@ -171,8 +176,9 @@ def _as_images(
     if len(shape) == 3 and channels not in ("first", "last"):
         if shape[2] not in (1, 3) and shape[0] not in (1, 3):
             raise DataError(
-                f"{file} holds {train.dtype} of shape {train.shape}, expected images with 1 or 3 "
-                "channels: add channels=first or channels=last to use all of them"
+                f"{file} contains {train.dtype} values of shape {train.shape}, but images are "
+                "expected to have 1 or 3 channels. To use a different number of channels, add "
+                "channels=first or channels=last to specify the channel axis."
             )
         channels = "last" if shape[2] in (1, 3) else "first"
     images = {split: array.astype(np.uint8, copy=False) for split, array in arrays.items()}
@@ -194,8 +200,9 @@ def _with_channels_first(
         return moved, "the last axis is read as channels"
     if looks_last:
         logger.warning(
-            f"{file} seems to hold images with their channels last, {shape}, and the model gets "
-            "them so: add channels=last to move them to the front, or channels=first to keep them",
+            f"{file} appears to contain channels-last images of shape {shape}, which are passed "
+            "to the model unchanged. Add channels=last to convert them to channels-first, or "
+            "channels=first to keep them as they are.",
             extra=ONCE,
         )
     return arrays, ""

@@ -50,7 +50,7 @@ class Parquet(ArrayDataset):
         for split, paths in cls._find(spec).items():
             table = load_files(paths)
             if not len(table):
-                raise DataError(f"{named(paths)} has no rows: name other files")
+                raise DataError(f"{named(paths)} contains no rows. Pass files that contain data.")
             splits[split] = Rows(table, range(len(table)), f"{path}, {split}", named(paths))
         columns = Columns(path, splits["train"], options, prefers_types=True)
         return open_rows(splits, columns, "parquet", augment)
@@ -62,5 +62,8 @@ class Parquet(ArrayDataset):
         if (folder := Path(pattern)).is_dir():
             inside = (str(folder / name) for name in _IN_FOLDER)
             if not (pattern := next(filter(find_files, inside), "")):
-                raise DataError(f"{folder} holds none of {', '.join(_IN_FOLDER)}: name the files")
+                raise DataError(
+                    f"{folder} contains none of {', '.join(_IN_FOLDER)}. Specify the files "
+                    "explicitly."
+                )
         return split_files(pattern, options.validation, options.reader)

@@ -32,8 +32,8 @@ def split_files(train: str, validation: str, reader: int = 2) -> dict[Split, lis
     before, found, after = str(Path(path.parent.name, path.name)).rpartition("train")
     if not found:
         raise DataError(
-            f"{train} has no 'train' in its name, so the validation files cannot be found: add "
-            "validation=PATTERN"
+            f"cannot infer the names of the validation files, because {train} does not have "
+            "'train' in its name. Add validation=PATTERN to specify them."
         )
     patterns = [
         str(path.parent.parent / _RANGE.sub("*", before + name + after))
@@ -42,7 +42,10 @@ def split_files(train: str, validation: str, reader: int = 2) -> dict[Split, lis
     for pattern in patterns:
         if others := find_files(pattern):
             return {"train": files, "validation": others}
-    raise DataError(f"no file matches {patterns[0]}, or the like with test: add validation=PATTERN")
+    raise DataError(
+        f"no validation files match {patterns[0]} or the same pattern with 'test'. Add "
+        "validation=PATTERN to specify them."
+    )
 
 
 def named(files: list[str]) -> str:
@@ -61,7 +64,7 @@ def _match(pattern: str) -> list[str]:
     files = []
     for name in _expand(pattern):
         if not (found := find_files(name)):
-            raise DataError(f"no file matches {name}: check the path")
+            raise DataError(f"no file matches {name}. Check the path.")
         files += found
     return files
 
@@ -73,7 +76,9 @@ def _expand(pattern: str) -> Iterator[str]:
         return
     first, last = found.groups()
     if int(first) > int(last):
-        raise DataError(f"{pattern} counts downward: write {{{last}..{first}}}")
+        raise DataError(
+            f"the range in {pattern} is in descending order. Write {{{last}..{first}}} instead."
+        )
     padded = any(len(number) > 1 and number.startswith("0") for number in (first, last))
     width = max(len(first), len(last)) if padded else 1
     for number in range(int(first), int(last) + 1):

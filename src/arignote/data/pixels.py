@@ -78,13 +78,18 @@ class Pixels:
     def note(self) -> str:
         """A few words on the levels, for the line about the data."""
         return (
-            "pixel values {:g} to {:g} become 0 to 255".format(*self.levels) if self.levels else ""
+            "pixel values {:g} to {:g} are rescaled to 0 to 255".format(*self.levels)
+            if self.levels
+            else ""
         )
 
 
 @cache
 def _warn_of_clipping(white: float) -> None:
-    logger.warning(f"pixel values above {white:g} become white: to keep them, raise white=N")
+    logger.warning(
+        f"pixel values above {white:g} are clipped to white. To preserve them, set white=N to a "
+        "higher value."
+    )
 
 
 def find_levels(images: Iterable[Image.Image]) -> tuple[float, ...]:

@@ -68,8 +68,8 @@ class Prepared(ImageDataset):
         record = _read_record(folder) if (folder / _PROGRESS).exists() else {}
         if any(folder.glob("*.part")):
             raise DataError(
-                f"{folder} is not complete: run `arignote prepare` again with the same arguments, "
-                "it continues"
+                f"the prepared dataset in {folder} is incomplete. Run `arignote prepare` again "
+                "with the same arguments to continue where it stopped."
             )
         arrays = NpyOptions(reader=stored_reader(folder))
         dataset = open_arrays(folder, arrays, augment=augment, size=options.size)
@@ -123,8 +123,8 @@ def is_done_in_format_1(source: EncodedSplits, out: Path, size: int) -> bool:
     now = sum(map(len, source.files.values()))
     if (index.size, index.classes, then) != (size, source.classes, now):
         raise DataError(
-            f"{out} was written from another SRC or with another --size: name another folder, or "
-            "add --force"
+            f"{out} was prepared from a different SRC or with a different --size. Choose another "
+            "output directory, or add --force to overwrite it."
         )
     return True
 
@@ -177,7 +177,9 @@ def prepare(
                     _write_progress(out, progress)
                     advance(len(block))
                 if len(state["skipped"]) == len(files):
-                    raise DataError(f"{part}: all images are bad, {files.name(0)} for one")
+                    raise DataError(
+                        f"{part}: none of the images can be read (for example, {files.name(0)})"
+                    )
                 _write_header(array, len(files) - len(state["skipped"]), size)
             np.save(labels, np.delete(source.labels[split], state["skipped"]).astype(np.int32))
             for written in (part, labels):
@@ -185,8 +187,8 @@ def prepare(
             part.replace(path)
     except OSError as error:
         raise DataError(
-            f"{out} cannot be written ({error.strerror}): make room or make it writable, and run "
-            "the same command again: it continues"
+            f"cannot write to {out} ({error.strerror}). Free up disk space or make the directory "
+            "writable, then run the same command again to continue where it stopped."
         ) from None
     return [
         source.files[split].name(index)
@@ -220,7 +222,9 @@ def _append(
                 skipped.append(index)
             else:
                 pool.shutdown(cancel_futures=True)
-                raise DataError(f"{image}: replace it, or leave out such files with --skip-bad")
+                raise DataError(
+                    f"{image}. Replace the file, or pass --skip-bad to skip unreadable images."
+                )
     array.flush()
     os.fsync(array.fileno())
     return skipped
@@ -237,15 +241,18 @@ def _read_progress(out: Path, source: str, pixels: Pixels) -> dict[str, Any]:
     """What prepare.json says: the digest of the source, and how far each split is written."""
     if not (out / _PROGRESS).exists():
         if others := sorted(entry.name for entry in out.iterdir()):
-            raise DataError(f"{out} holds other files ({others[0]}): name a new or empty folder")
+            raise DataError(
+                f"{out} already contains other files ({others[0]}). Choose a new or empty "
+                "directory."
+            )
         splits = {name: {"done": 0, "skipped": []} for name in _NAMES.values()}
         how = {"reader": pixels.reader, "pixel_levels": pixels.levels}
         _write_progress(out, {"format": FORMAT, "source": source, **how, **splits})
     progress = _read_record(out)
     if progress.get("source") != source:
         raise DataError(
-            f"{out} was written from another SRC or with another --size: name another folder, or "
-            "remove it first"
+            f"{out} was prepared from a different SRC or with a different --size. Choose another "
+            "output directory, or delete this one first."
         )
     return progress
 
@@ -262,7 +269,7 @@ def _read_record(folder: Path) -> dict[str, Any]:
         record = dict(json.loads(read_bytes(path, most_bytes=2**28)))
     except (OSError, ValueError, TypeError, RecursionError):
         raise DataError(
-            f"{path} cannot be read: copy it again, or prepare the data in a new folder"
+            f"cannot read {path}. Copy the file again, or prepare the dataset in a new directory."
         ) from None
     require_known(record.get("format", 2), folder)
     return record

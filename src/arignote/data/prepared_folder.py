@@ -49,7 +49,9 @@ def remove_prepared(folder: Path) -> None:
         return
     paths, ours = sorted(folder.iterdir()), is_prepared(folder)
     if others := [path.name for path in paths if not (ours and _OURS.fullmatch(path.name))]:
-        raise DataError(f"{folder} holds other files ({others[0]}): name a new or empty folder")
+        raise DataError(
+            f"{folder} already contains other files ({others[0]}). Choose a new or empty directory."
+        )
     # The marks go last, so that the same command can go on after an interruption.
     for path in sorted(paths, key=lambda path: path.name in _MARKS):
         path.unlink()
@@ -80,12 +82,13 @@ def read_checksums(folder: Path) -> dict[str, str]:
         return {name: recorded[name] for name in _FILES}
     except FileNotFoundError:
         raise DataError(
-            f"{folder} has no checksums: if `arignote prepare` wrote it, run the same command "
-            "again, which adds them"
+            f"{folder} has no checksums. If it was created by `arignote prepare`, run the same "
+            "command again to add them."
         ) from None
     except (OSError, LookupError, TypeError, ValueError):
         raise DataError(
-            f"the checksums in {folder} are damaged: copy them again, or use prepare --force"
+            f"the checksums in {folder} are corrupted. Copy them again, or rebuild the dataset "
+            "with `arignote prepare --force`."
         ) from None
 
 
@@ -95,7 +98,10 @@ def damages(folder: Path, checksums: dict[str, str]) -> Iterator[str]:
         if not (folder / name).is_file():
             yield f"{folder / name} is missing"
         elif file_sha256(folder / name) != checksum:
-            yield f"{folder / name} is damaged: its SHA-256 is not the recorded one"
+            yield (
+                f"{folder / name} is corrupted: its SHA-256 checksum does not match the recorded "
+                "value"
+            )
 
 
 def exact_statistics(images: Iterable[Images]) -> tuple[list[float], list[float]]:

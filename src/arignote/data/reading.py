@@ -73,4 +73,4 @@ def listed(names: Sequence[str], most: int = _SHOWN) -> str:
 def _left_out(files: Sequence[str]) -> str:
     suffixes = Counter(PurePath(file).suffix.lower() or "without suffix" for file in files)
     kinds = listed([f"{count:,} {suffix}" for suffix, count in suffixes.most_common()], 3)
-    return f"{counted(len(files), 'file')} left out" + (f" ({kinds})" if files else "")
+    return f"{counted(len(files), 'file')} skipped" + (f" ({kinds})" if files else "")

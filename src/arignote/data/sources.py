@@ -23,7 +23,7 @@ from arignote.data.tars import Member, TarImages, list_members
 _TRAIN, _VALIDATION = "ILSVRC2012_img_train.tar", "ILSVRC2012_img_val.tar"
 _NO_OTHER = ("", "train")
 _LABELS = "val_labels.txt"
-_OR_NAMES = "or add --class-from-name if the images are named CLASS_*.jpg"
+_OR_NAMES = "If the images are named CLASS_*.jpg, add --class-from-name instead."
 
 _File = TypeVar("_File", str, Member)
 
@@ -43,7 +43,10 @@ def open_source(
         DataError: the source is missing or damaged, or has none of these layouts.
     """
     if not path.exists():
-        raise DataError(f"{path} does not exist: name a folder of images, or a tar of one")
+        raise DataError(
+            f"{path} does not exist. Pass a directory of images or a tar archive of such a "
+            "directory."
+        )
     options = ImageFolderOptions(reader=reader, validation=f"{val_share:f}" if val_share else "")
     folders = Folders(image_suffixes(reader), options)
     if val_share is not None and class_from_name:
@@ -54,7 +57,9 @@ def open_source(
         return _by_names(path, files, val_share, ImageFiles)
     if val_share is not None:
         if not path.is_dir():
-            raise UserError(f"--val-share splits class folders: unpack {path}, {_OR_NAMES}")
+            raise UserError(
+                f"--val-share requires class directories, so extract {path} first. {_OR_NAMES}"
+            )
         return list_images(path, options)
     if not path.is_dir():
         return _tar_of_folders(path, reader)
@@ -63,11 +68,15 @@ def open_source(
     names = folders.subfolders(folders.unwrapped(path, is_split=False))
     if not pick_split(names, "train", path):
         raise DataError(
-            f"{path} has no folder train and no {_TRAIN}: expected {path}/train/CLASS/*.jpg; "
-            f"or add --val-share 0.1 for {path}/CLASS/*.jpg; {_OR_NAMES}"
+            f"{path} contains neither a train directory nor {_TRAIN} (expected "
+            f"{path}/train/CLASS/*.jpg). If the layout is {path}/CLASS/*.jpg, add --val-share 0.1 "
+            f"to create a validation split. {_OR_NAMES}"
         )
     if not pick_split(names, "validation", path):
-        raise DataError(f"{path} has no folder val or test: add one, or add --val-share 0.1")
+        raise DataError(
+            f"{path} has no val or test directory. Create one, or add --val-share 0.1 to hold out "
+            "part of the training set."
+        )
     return list_images(path, options)
 
 
@@ -96,8 +105,8 @@ def _labeled(
     for split, pairs in samples.items():
         if not pairs:
             raise DataError(
-                f"{path} has no {split} images: expected train/CLASS/*.jpg and val/CLASS/*.jpg; "
-                + _OR_NAMES
+                f"{path} contains no {split} images (expected train/CLASS/*.jpg and "
+                "val/CLASS/*.jpg). " + _OR_NAMES
             )
         for file, name in pairs:
             if name not in numbers:
@@ -135,7 +144,10 @@ def _imagenet(folder: Path, reader: int) -> EncodedSplits:
     """ImageNet as it is downloaded: its training archive holds one tar for each class."""
     for name in (_VALIDATION, _LABELS):
         if not (folder / name).is_file():
-            raise DataError(f"{folder} has {_TRAIN} but no {name}: see docs/prepare.md")
+            raise DataError(
+                f"{folder} contains {_TRAIN}, but {name} is missing. See docs/prepare.md for the "
+                "expected layout."
+            )
     labels: dict[str, str] = {}
     for number, line in enumerate(read_document(folder / _LABELS).splitlines(), 1):
         match line.split():
@@ -143,13 +155,15 @@ def _imagenet(folder: Path, reader: int) -> EncodedSplits:
                 pass
             case [_, *_]:
                 raise DataError(
-                    f"{folder / _LABELS}, line {number}: got {line!r}, expected FILENAME CLASS, "
-                    "with one class for each file"
+                    f"{folder / _LABELS}, line {number}: expected FILENAME CLASS with exactly one "
+                    f"class per file, but got {line!r}"
                 )
     validation = []
     for member in _images_in(str(folder / _VALIDATION), reader):
         if (name := PurePosixPath(member.name).name) not in labels:
-            raise DataError(f"{folder / _LABELS} has no line for {name}: add '{name} CLASS'")
+            raise DataError(
+                f"{folder / _LABELS} has no entry for {name}. Add the line '{name} CLASS'."
+            )
         validation.append((member, labels[name]))
     train = [
         (member, PurePosixPath(inner.name).stem)
@@ -167,23 +181,27 @@ def _by_names(
 ) -> EncodedSplits:
     """Split images named CLASS_* by a hash of the name, so that adding images moves no others."""
     if not files:
-        raise DataError(f"{path} holds no .jpg, .png or other image: name a folder or a tar")
+        raise DataError(
+            f"{path} contains no images (.jpg, .png or similar). Pass a directory or a tar archive "
+            "of images."
+        )
     samples: dict[Split, list[tuple[_File, str]]] = {"train": [], "validation": []}
     for whole_name, file in files.items():
         name = PurePosixPath(whole_name).name
         label, underscore, _ = name.partition("_")
         if not label or not underscore:
             raise DataError(
-                f"{file} does not begin with a class and an underscore, as --class-from-name "
-                "expects: rename it, or put the images into class folders"
+                "--class-from-name expects file names that start with the class and an underscore, "
+                f"but got {file}. Rename the file, or put the images in one directory per class."
             )
         digest = hashlib.sha256(name.encode(errors="surrogateescape")).digest()
         is_validation = int.from_bytes(digest[:8], "big") / 2**64 < val_share
         samples["validation" if is_validation else "train"].append((file, label))
     if not all(samples.values()):
-        empty, advice = ("training", "lower") if samples["validation"] else ("validation", "raise")
+        empty, advice = ("training", "lower") if samples["validation"] else ("validation", "higher")
         raise DataError(
-            f"--val-share {val_share:g} leaves no {empty} image of {len(files):,}: {advice} it"
+            f"--val-share {val_share:g} leaves none of the {len(files):,} images for {empty}. Use "
+            f"a {advice} value."
         )
     classes = sorted({label for pairs in samples.values() for _, label in pairs})
     return _labeled(path, samples, kind, classes)

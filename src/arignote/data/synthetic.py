@@ -39,14 +39,14 @@ class Synthetic(ImageDataset):
         number = r"[1-9]\d{0,8}"
         if not re.fullmatch(f"{number}(x{number}){{2}},{number}", f"{shape},{classes}", re.ASCII):
             raise UserError(
-                f"data set synthetic: got {shape},{classes}, expected CHANNELSxHEIGHTxWIDTH "
-                f"and the number of classes: write {cls.form}"
+                "dataset synthetic: expected CHANNELSxHEIGHTxWIDTH and the number of classes, but "
+                f"got {shape},{classes}. The format is {cls.form}"
             )
         channels, height, width = (int(side) for side in shape.split("x"))
         if channels * height * width > _POOL_BYTES or int(classes) > _MOST_CLASSES:
             raise UserError(
-                f"data set synthetic: got {shape},{classes}, expected at most {_POOL_BYTES} values "
-                f"an image and {_MOST_CLASSES} classes"
+                f"dataset synthetic supports at most {_POOL_BYTES} values per image and "
+                f"{_MOST_CLASSES} classes, but got {shape},{classes}"
             )
         largest = max(options.train, options.validation)
         fitting = max(1, _POOL_BYTES // (channels * height * width))

@@ -37,12 +37,15 @@ class Member(NamedTuple):
         """
         if self.size < 0:
             raise DataError(
-                f"{self} is a link or a sparse file: make the archive with tar --dereference "
-                "--hard-dereference"
+                f"{self} is a link or a sparse file, which is not supported. Create the archive "
+                "with `tar --dereference --hard-dereference`."
             )
         content = read_file(self.tar, self.offset, self.size)
         if len(content) < self.size:
-            raise DataError(f"{self.tar} has become shorter: do not change data that is in use")
+            raise DataError(
+                f"{self.tar} was truncated while it was being read. Do not modify a dataset that "
+                "is in use."
+            )
         return content
 
 
@@ -67,13 +70,18 @@ def list_members(archive: str | Member, *, needs_end: bool = True) -> list[Membe
                 last = file.seek(tar.offset)
             block = file.read(tarfile.BLOCKSIZE)
     except OSError as error:
-        raise DataError(f"{archive} cannot be read ({error.strerror}): make it readable") from None
+        raise DataError(
+            f"cannot read {archive} ({error.strerror}). Make sure that it is readable."
+        ) from None
     except (tarfile.TarError, ValueError) as error:
         raise DataError(
-            f"{archive} is not a whole, uncompressed tar ({error}): decompress it, or get it again"
+            f"{archive} is not a complete, uncompressed tar archive ({error}). Decompress it, or "
+            "download it again."
         ) from None
     if last > end or any(block) or (needs_end and last == end):
-        raise DataError(f"{archive} is damaged or cut short at byte {last:,}: get it again")
+        raise DataError(
+            f"{archive} is corrupted or truncated at byte {last:,}. Download or copy it again."
+        )
     return [
         Member(e.name, path, e.offset_data, e.size if e.isreg() and not e.issparse() else -1)
         for e in found

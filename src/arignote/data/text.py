@@ -60,9 +60,9 @@ class Text(ArrayDataset):
         self.reading = Reading(str(path), f"its last {100 * options.validation:g} %")
         if self.train_size < 1 or self.validation_size < 1:
             raise DataError(
-                f"{path}: {cut:,} tokens to train on and {len(tokens) - cut:,} to "
-                f"validate, expected at least {2 * length:,} and {length + 1:,} for windows of "
-                f"length={length}: use a longer text or a smaller length"
+                f"{path} has {cut:,} training tokens and {len(tokens) - cut:,} validation tokens, "
+                f"but a sequence length of {length} requires at least {2 * length:,} and "
+                f"{length + 1:,}, respectively. Use a longer text, or reduce the length option."
             )
 
     @classmethod
@@ -108,7 +108,8 @@ def encode(text: str, vocabulary: Sequence[str]) -> list[int]:
     for character in text:
         if character not in numbers:
             raise UserError(
-                f"{character!r} is not in the text that the model was trained on: leave it out"
+                f"{character!r} does not appear in the text that the model was trained on. Remove "
+                "it from the input."
             )
     return [numbers[character] for character in text]
 

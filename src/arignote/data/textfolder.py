@@ -53,7 +53,7 @@ class _Texts:
         self.note = ""
 
     def __iter__(self) -> Iterator[str]:
-        advice = "save it as UTF-8, or add encoding=NAME"
+        advice = "Save it as UTF-8, or add encoding=NAME to specify its encoding."
         for path in map(Path, self._paths):
             encoding = self._encoding or find_encoding(path, advice)
             if encoding == WESTERN and not (self._encoding or self.note):

@@ -67,8 +67,9 @@ def outdated_samplers(dataset: Dataset, epoch: int) -> Iterator[str]:
     for split, (loader, subset) in selections(dataset).items():
         if selects_others(loader, subset, epoch):
             yield (
-                f"the sampler of the {split} set now selects other samples, but the run keeps its "
-                f"first {len(subset):,}: to use all, give TorchData the loader's dataset"
+                f"the sampler of the {split} set now selects different samples, but the run keeps "
+                f"using the {len(subset):,} samples that it selected at first. To use all samples, "
+                "pass the DataLoader's dataset to TorchData instead."
             )
 
 
@@ -127,8 +128,8 @@ class TorchData(Dataset):
         first = self.train_batch(np.zeros(1, np.int64), seed=0, epoch=0)
         if not (self.classes or first.targets.is_floating_point() or isinstance(first, DictBatch)):
             raise UserError(
-                f"TorchData: got classes={classes!r}, expected a name for each class, such as "
-                'classes=["cat", "dog"] or classes=range(10)'
+                'TorchData: classes must contain a name for each class, such as classes=["cat", '
+                f'"dog"] or classes=range(10), but got classes={classes!r}'
             )
         self.sample_shape = tuple(tensors_in(first.inputs)[0].shape[1:])
         self._selections: dict[Split, tuple[DataLoader[Any], Subset[Any]]] = {}
@@ -162,13 +163,13 @@ class TorchData(Dataset):
                 if added is None:
                     raise UserError(
                         f"TorchData: the DataLoader of the {split} set has a collate_fn that does "
-                        "more than stack the items: pad or change each item in __getitem__, or "
-                        "change the batch in the model's loss"
+                        "more than stack the items, which is not supported. Pad or transform each "
+                        "item in __getitem__, or transform the batch in the model's loss method."
                     )
         if added:
             logger.warning(
-                f"the collate_fn of the {split} set adds tensors, which the model does not get: "
-                "if it needs them, add them to each item in __getitem__",
+                f"the collate_fn of the {split} set adds tensors that are not passed to the "
+                "model. If the model needs them, add them to each item in __getitem__.",
                 extra=ONCE,
             )
 
@@ -192,8 +193,8 @@ class TorchData(Dataset):
                 is_pair = isinstance(item, (tuple, list)) and len(item) == 2
                 if not (is_pair or isinstance(item, Mapping)):
                     raise DataError(
-                        f"item {index} of the {split} set is a {type(item).__name__}, expected a "
-                        "pair (input, target) or a dict"
+                        f"item {index} of the {split} set is a {type(item).__name__}, but each "
+                        "item must be an (input, target) pair or a dict"
                     )
                 items.append(item)
         try:
@@ -202,8 +203,9 @@ class TorchData(Dataset):
         except (TypeError, ValueError, RuntimeError, AttributeError, KeyError) as error:
             reason = str(error).partition("\n")[0]
             raise DataError(
-                f"items of the {split} set are not tensors, arrays or numbers of one shape (for "
-                f"images, add ToTensor() to the transform; pad texts to one length): {reason}"
+                f"cannot batch the items of the {split} set ({reason}). They must be tensors, "
+                "arrays or numbers of the same shape. For images, add ToTensor() to the transform. "
+                "For text, pad to a fixed length."
             ) from None
         if split == "validation" and self._numbers and not targets.is_floating_point():
             own = targets.clone()
@@ -214,8 +216,9 @@ class TorchData(Dataset):
             if wrong.any():
                 place = int(wrong.int().argmax())
                 raise DataError(
-                    f"item {indices[place]} of the {split} set has target {targets[place]}, "
-                    f"expected 0..{len(self.classes) - 1}: name all classes in classes=..."
+                    f"item {indices[place]} of the {split} set has target {targets[place]}, which "
+                    f"is outside the range 0..{len(self.classes) - 1}. List all classes in the "
+                    "classes argument."
                 )
         return batch._replace(targets=targets)
 
@@ -295,7 +298,7 @@ def _collated_dicts(items: list[Mapping[str, Any]]) -> dict[str, torch.Tensor]:
         is_kept = column.dtype == torch.bool or key in ("labels", "label")
         columns[key] = column if is_kept else _as_numbers(column)
     if not columns.keys() - {"labels", "label"}:
-        raise ValueError(f"a dict with {', '.join(items[0])} has no input but texts")
+        raise ValueError(f"the dict with keys {', '.join(items[0])} has only strings as inputs")
     return columns
 
 
@@ -305,11 +308,11 @@ def _map_style(split: Split, given: Any) -> Any:
     has_items = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
     if isinstance(dataset, IterableDataset) or not has_items:
         raise UserError(
-            f"TorchData: the {split} set ({type(dataset).__name__}) cannot be asked for an item by "
-            "index: give a torch.utils.data.Dataset with __getitem__ and __len__"
+            f"TorchData: the {split} set ({type(dataset).__name__}) does not support indexing. "
+            "Pass a map-style torch.utils.data.Dataset with __getitem__ and __len__."
         )
     indices = selected(split, given, len(dataset)) if isinstance(given, DataLoader) else None
     dataset = dataset if indices is None else Subset(dataset, indices)
     if not len(dataset):
-        raise DataError(f"TorchData: the {split} set is empty: give it an item")
+        raise DataError(f"TorchData: the {split} set is empty. It must contain at least one item.")
     return dataset

@@ -52,9 +52,10 @@ def selected(split: str, loader: DataLoader[Any], size: int) -> list[int] | None
         indices = _fixed_subset(split, sampler, size)
     if indices is None:
         raise UserError(
-            f"TorchData: the DataLoader of the {split} set has a {type(sampler).__name__}, but "
-            "Arignote takes the same samples in every epoch: give Subset(dataset, indices) with "
-            "seeded indices, which may repeat, or weight the classes in the model's loss"
+            f"TorchData: the DataLoader of the {split} set uses a {type(sampler).__name__}, but "
+            "Arignote uses the same samples in every epoch. Pass Subset(dataset, indices) with "
+            "indices drawn from a fixed seed (duplicates are allowed), or use class weights in the "
+            "model's loss."
         )
     return None if indices == list(range(size)) else indices
 
@@ -64,8 +65,8 @@ def _warn_of_fewer(split: str, sampler: Any, size: int) -> None:
     if (taken := len(sampler) * sampler.num_replicas) < _NEARLY_ALL * size - sampler.num_replicas:
         logger.warning(
             f"TorchData uses all {size:,} samples of the {split} set, although its "
-            f"{type(sampler).__name__} gives the workers only {taken:,}: to use a part, give "
-            "Subset(dataset, indices)",
+            f"{type(sampler).__name__} selects only {taken:,}. To use only part of the dataset, "
+            "pass Subset(dataset, indices).",
             extra=ONCE,
         )
 
@@ -139,8 +140,8 @@ def _fixed_subset(split: str, sampler: Any, size: int) -> list[int] | None:
 
 def _warn_of_draws(split: str, count: int) -> None:
     logger.warning(
-        f"TorchData uses each sample of the {split} set once in an epoch, although its "
-        f"DataLoader draws {count:,} at random",
+        f"TorchData uses each sample of the {split} set once per epoch, although its DataLoader "
+        f"is configured to draw {count:,} random samples",
         extra=ONCE,
     )
 

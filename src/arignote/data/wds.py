@@ -57,7 +57,10 @@ class WebDataset(ImageDataset):
         for split, paths in tars.items():
             samples = [sample for path in paths for sample in _samples(path)]
             if not samples:
-                raise DataError(f"{paths[0]} holds no samples: expected KEY.jpg and KEY.cls")
+                raise DataError(
+                    f"{paths[0]} contains no samples. Each sample must consist of files such as "
+                    "KEY.jpg and KEY.cls"
+                )
             images, values = zip(*samples, strict=True)
             files[split] = TarImages(images)
             located[split] = LocatedLabels(np.array(values), f"{spec}, {split} sample")
@@ -81,9 +84,9 @@ def _samples(path: str) -> Iterator[tuple[Member, int]]:
         label = files.get("cls") or files.get("json")
         if not image or not label or len(files) < len(entries):
             raise DataError(
-                f"{path}: sample {key} has {', '.join(suffix for suffix, _ in entries)}, expected "
-                "one jpg or other image and one cls or json, next to each other (tar "
-                "--sort=name)"
+                f"{path}: sample {key} has the files {', '.join(suffix for suffix, _ in entries)}, "
+                "but each sample needs one image (such as jpg) and one label (cls or json), stored "
+                "next to each other. Create the archive with `tar --sort=name`."
             )
         yield image, _read_label(label, is_json="cls" not in files)
 
@@ -96,5 +99,8 @@ def _read_label(member: Member, *, is_json: bool) -> int:
         label = None
     if type(label) is not int or not 0 <= label < 2**31:
         where = ' under the key "label"' if is_json else ""
-        raise DataError(f"{member} holds {content[:40]!r}, expected a class number from 0{where}")
+        raise DataError(
+            f"{member} should contain a non-negative class index{where}, but contains "
+            f"{content[:40]!r}"
+        )
     return label

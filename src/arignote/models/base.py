@@ -117,7 +117,7 @@ class Model:
         Raises:
             NotImplementedError: the subclass does not define this method.
         """
-        raise NotImplementedError(f"{type(self).__name__} needs a method build()")
+        raise NotImplementedError(f"{type(self).__name__} must implement build()")
 
     def loss(self, batch: Batch) -> torch.Tensor:
         """The mean loss of a batch, a scalar; by default the cross entropy of the outputs.
@@ -136,8 +136,8 @@ class Model:
         loss: torch.Tensor | None = outputs.get("loss")
         if loss is None:
             raise UserError(
-                f"the module returns {', '.join(outputs)}, but no loss: give the samples labels, "
-                f"or define {type(self).__name__}.loss"
+                f"the module returned {', '.join(outputs)}, but no loss. Add labels to the "
+                f"samples, or implement {type(self).__name__}.loss()."
             )
         logits = outputs.get("logits")
         if logits is None or logits.shape[:-1] != batch.targets.shape or logits.ndim != 3:

@@ -38,8 +38,8 @@ class DigitsMLP(Model):
         """
         if self.dataset.vocabulary:
             raise UserError(
-                "this model trains on numbers, but the samples are texts: choose other data, or "
-                "another of `arignote list models`"
+                "this model expects numeric inputs, but the dataset contains text. Choose another "
+                "dataset, or pick a text model from `arignote list models`."
             )
         layers: list[nn.Module] = [nn.Flatten()]
         for inputs, outputs in pairwise((prod(self.dataset.sample_shape), *self.widths)):

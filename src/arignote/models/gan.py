@@ -62,16 +62,16 @@ class GANData:
         dataset = open_data(config["data"], augment="none")
         if not isinstance(dataset, ImageDataset):
             raise UserError(
-                f"GANs generate images, but {config['data']} has none: use --data idx:DIR, for "
-                "example"
+                f"GANs require an image dataset, but {config['data']} contains no images. Use an "
+                "image dataset, for example --data idx:DIR"
             )
         self.dataset = dataset
         self.rank, self.size = int(config["rank"]), int(config["size"])
         self.seed, self.batch_size = int(config["seed"]), int(config["batch_size"])
         if dataset.train_size < self.size:
             raise UserError(
-                f"{self.size} workers but only {dataset.train_size} samples to train on: use fewer "
-                "workers"
+                f"there are {self.size} workers but only {dataset.train_size} training samples. "
+                "Use fewer workers."
             )
         self.n_batch_train = len(self.batches(0))
 
@@ -265,8 +265,9 @@ class LSGAN:
             recorder.note("generator_loss", losses[1])
         if not all(map(math.isfinite, losses)):
             raise NotANumberError(
-                f"the loss of worker {self.rank} is not finite at batch {count + 1} of epoch "
-                f"{self.epoch + 1}: lower learning_rate in a subclass of {type(self).__name__}"
+                f"the loss on worker {self.rank} is NaN or infinite at batch {count + 1} of epoch "
+                f"{self.epoch + 1}. Set a lower learning_rate in a subclass of "
+                f"{type(self).__name__}."
             )
         error = float(self.critic_error(for_real, for_fake))
         recorder.train_error(count, losses[0], error, self.samples)

@@ -47,8 +47,8 @@ class LanguageModel(Model):
         dataset = super().data()
         if not dataset.vocabulary or dataset.vocabulary != dataset.classes:
             raise UserError(
-                f"{self.settings.run.model} predicts the next token of a text, but "
-                f"{self.settings.run.data} is not a text: use --data text:FILE"
+                f"{self.settings.run.model} is a language model, but {self.settings.run.data} is "
+                "not a plain text dataset. Pass --data text:FILE instead."
             )
         return dataset
 
@@ -270,8 +270,8 @@ class LSTM(Model):
         dataset = super().data()
         if not dataset.vocabulary or dataset.vocabulary == dataset.classes:
             raise UserError(
-                f"{self.settings.run.model} classifies texts, but {self.settings.run.data} has no "
-                "texts with labels: use --data hf:DIR"
+                f"{self.settings.run.model} is a text classifier, but {self.settings.run.data} "
+                "does not contain labeled text. Pass --data hf:DIR instead."
             )
         return dataset
 

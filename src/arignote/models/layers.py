@@ -25,14 +25,15 @@ def image_shape(dataset: Dataset, least: int = 1) -> tuple[int, int, int]:
     shape = dataset.sample_shape
     if len(shape) != 3:
         raise UserError(
-            "this model trains on images (channels x height x width), but a sample's shape "
-            f"is {shape}: choose other data, or another of `arignote list models`"
+            "this model expects images (channels x height x width), but the samples have shape "
+            f"{shape}. Choose another dataset, or pick another model from `arignote list models`."
         )
     channels, height, width = shape
     if min(height, width) < least:
         raise UserError(
-            f"this model needs images of at least {least} x {least} pixels, got {height} x "
-            f"{width}: use larger ones, or a model for small ones, such as digits-cnn or resnet18"
+            f"this model needs images of at least {least} x {least} pixels, but got {height} x "
+            f"{width}. Use larger images, or a model designed for small images, such as digits-cnn "
+            "or resnet18."
         )
     return channels, height, width
 

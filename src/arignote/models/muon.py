@@ -81,8 +81,8 @@ class MuonWithAdamW(torch.optim.Optimizer):
     ) -> None:
         if not hasattr(torch.optim, "Muon"):
             raise UserError(
-                f"optimizer muon needs torch 2.9 or newer, got {torch.__version__}: upgrade torch, "
-                "or use adamw"
+                f"the muon optimizer requires torch 2.9 or newer, but torch {torch.__version__} is "
+                "installed. Upgrade torch, or use adamw."
             )
 
         def part(*, is_hidden: bool) -> list[dict[str, Any]]:
@@ -106,8 +106,8 @@ class MuonWithAdamW(torch.optim.Optimizer):
         # Not earlier, because a resumed run first gets the division that it was stored with.
         if not self._has_matrices:
             raise UserError(
-                "optimizer muon is for the matrices of hidden dense or recurrent layers, and this "
-                "model trains none: use adamw"
+                "the muon optimizer updates the weight matrices of hidden linear or recurrent "
+                "layers, but this model has no such trainable layers. Use adamw instead."
             )
         loss, groups = closure() if closure else None, iter(self.param_groups)
         for one in self._parts:

@@ -57,8 +57,8 @@ class ViTTiny(Model):
         patch = 4 if min(height, width) < _SMALL else 16
         if height % patch or width % patch:
             raise UserError(
-                f"vit-tiny splits images into patches of {patch} x {patch} pixels, got "
-                f"{height} x {width}: use sides that are multiples of {patch}"
+                f"vit-tiny splits images into patches of {patch} x {patch} pixels, but the images "
+                f"are {height} x {width}. The height and width must be multiples of {patch}."
             )
         tokens = (height // patch) * (width // patch)
         return ViTModule(

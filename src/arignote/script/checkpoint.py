@@ -75,8 +75,8 @@ def _sessions(things: dict[str, Any]) -> dict[str, Session]:
             continue
         if not own <= given:
             raise UserError(
-                f"a part of the attached {type(session.module).__name__} is missing: pass all "
-                "modules that it consists of to arignote.save and load"
+                f"part of the attached {type(session.module).__name__} is missing. Pass all of its "
+                "modules to arignote.save and arignote.load."
             )
         found[f"{_RULE}{len(found)}"] = session
     return found
@@ -131,7 +131,9 @@ def save(folder: str | Path, **things: Any) -> None:
             attachment.events.step(now=True)
     problem = store.save(_next_number(store), *state)
     if problem:
-        raise CheckpointError(f"{folder}: not saved ({problem}); older checkpoints are untouched")
+        raise CheckpointError(
+            f"could not save a checkpoint in {folder} ({problem}). Earlier checkpoints are intact."
+        )
 
 
 def snapshot(folder: str | Path, **things: Any) -> None:
@@ -180,7 +182,7 @@ def _state(things: dict[str, Any], caller: str) -> State:
             raise UserError(f"{caller}: {name}: {error}") from None
     all_digests = allgather_object(digests)
     if any(theirs.keys() != digests.keys() for theirs in all_digests):
-        raise UserError(f"{caller}: pass the same names on all workers")
+        raise UserError(f"{caller}: all workers must pass the same keyword arguments")
     equal = {name for name in states if len({theirs[name] for theirs in all_digests}) == 1}
     with ExitStack() as consensus:
         for session in sessions.values():
@@ -231,7 +233,7 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
             copies.begins_anew(str(folder))
         is_torchrun_restart = os.environ.get(_RESTARTS, "0") != "0"
         if env_vars.RESTARTED_VARIABLE in os.environ or is_torchrun_restart:
-            warn_once(f"no host has a state in {folder}, so training starts from step 0")
+            warn_once(f"no host has a saved state in {folder}, so training starts from step 0")
         return {}
     states = {**saved.common["things"], **saved.own_part["things"]}
     if saved.name == MEMORY:
@@ -249,11 +251,17 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
     for key, thing in things.items():
         if key not in states:
             known = ", ".join(k for k in states if not k.startswith(_RULE))
-            raise UserError(f"arignote.load: {folder} has no {key!r}, only {known}")
+            raise UserError(
+                f"arignote.load: the checkpoint in {folder} has no entry {key!r}. It contains only "
+                f"{known}."
+            )
         thing.load_state_dict(states.pop(key))
     for key, session in sessions.items():
         if key not in states:
-            raise UserError(f"arignote.load: {folder} was saved when fewer modules were attached")
+            raise UserError(
+                f"arignote.load: the checkpoint in {folder} was saved with fewer attached modules "
+                "than there are now"
+            )
         mine = states.pop(key)
         # A state that was equal on all workers is stored once, and not in each worker's file.
         rule_states = [theirs["things"].get(key, mine) for theirs in saved.states]
@@ -272,11 +280,15 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
         if sessions:
             first = next(iter(sessions.values()))
             of_step = f" of step {first.steps:,}"
-        warn_once(f"the script goes on from the copy{of_step} in memory")
+        warn_once(f"resuming from the in-memory snapshot{of_step}")
     elif "checkpoint" in saved.common and env_vars.RESTARTED_VARIABLE not in os.environ:
-        warn_once(f"the script goes on from the copy that a run saved in {folder} after a failure")
+        warn_once(
+            f"resuming from the snapshot that an earlier run saved in {folder} after a failure"
+        )
     if not saved.same_workers:
         before = saved.common["workers"]
         now = store.comm.size
-        warn_once(f"{folder} was saved by {before} workers, now there are {now}")
+        warn_once(
+            f"the checkpoint in {folder} was saved by {before} workers, but this run has {now}"
+        )
     return states

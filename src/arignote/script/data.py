@@ -103,11 +103,11 @@ class ShardedLoader:
         self._division = division
         self._before_first_epoch = before_first_epoch
         if isinstance(loader, ShardedLoader):
-            raise UserError("this loader is already sharded: call replica.shard on it only once")
+            raise UserError("this loader is already sharded. Call replica.shard on it only once.")
         if not isinstance(loader, Iterable):
             raise UserError(
-                f"shard got a {type(loader).__name__}, expected a DataLoader or an iterable of "
-                "batches"
+                "shard: expected a DataLoader or an iterable of batches, but got "
+                f"{type(loader).__name__}"
             )
         self._comm = comm
         self._loops = loops
@@ -296,8 +296,8 @@ class ShardedLoader:
 
     def _miscounted(self, more: str) -> UserError:
         return UserError(
-            f"{type(self._given).__name__} yields {more} batches than its sampler draws: in every "
-            "epoch, pass it as a stream instead, with replica.shard(iter(loader))"
+            f"{type(self._given).__name__} yields {more} batches than its sampler produces. Shard "
+            "it as a stream instead, by calling replica.shard(iter(loader)) in every epoch."
         )
 
     def _streamed(
@@ -352,8 +352,8 @@ class ShardedLoader:
                 return
             if self._is_divided and not loop.taken and 0 in info.counts:
                 raise UserError(
-                    f"worker {info.counts.index(0)} did not get a single batch: use fewer workers "
-                    "or smaller batches"
+                    f"worker {info.counts.index(0)} did not receive any batches. Use fewer workers "
+                    "or a smaller batch size."
                 )
             if own:
                 yield info, own[0][1]
@@ -396,9 +396,9 @@ class ShardedLoader:
         variance = squares / comm.size - (total / comm.size) ** 2
         if variance > TOLERANCE**2:
             raise UserError(
-                f"the workers read different batches from the stream in step {loop.taken + 1} of "
-                "its epoch: give it the same seed and the same files on all workers; if it is "
-                "divided by rank already, don't call replica.shard"
+                f"the workers read different batches from the data stream at step {loop.taken + 1} "
+                "of the epoch. Use the same seed and the same files on all workers. If the stream "
+                "is already sharded by rank, do not call replica.shard."
             )
         loop.is_uncounted = loop.is_uncounted or min(counts) < 0
         if loop.is_uncounted:
@@ -412,7 +412,8 @@ class ShardedLoader:
         """Return why a resume within an epoch might not repeat the same batches; or nothing."""
         if self._sampler is not None and self._given.num_workers:
             return (
-                "random augmentation in the processes of a loader is not repeated within an epoch"
+                "random augmentations in DataLoader worker processes are not reproduced exactly "
+                "when training resumes in the middle of an epoch"
             )
         return ""
 
@@ -425,8 +426,11 @@ class ShardedLoader:
         if self._sampler is not None:
             return self._sampler.state_dict()
         if self._in_epoch:
-            kind = "data that is divided already" if self._is_divided else "an iterable data set"
-            raise UserError(f"the position in {kind} is unknown: save between two epochs")
+            kind = "data that is already sharded" if self._is_divided else "an iterable dataset"
+            raise UserError(
+                f"cannot save in the middle of an epoch, because the current position in {kind} is "
+                "unknown. Save between epochs instead."
+            )
         return {"batches": 0, "random": None}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -446,17 +450,17 @@ def _refuse_distributed_sampler(loader: DataLoader[Any]) -> None:
     for sampler in (loader.sampler, getattr(loader.batch_sampler, "sampler", None)):
         if isinstance(sampler, DistributedSampler):
             raise UserError(
-                "the loader's DistributedSampler already divides the data: remove it, since "
-                "replica.shard does the same (or don't call replica.shard)"
+                "the loader's DistributedSampler already shards the data, and replica.shard would "
+                "shard it again. Remove the sampler, or do not call replica.shard."
             )
 
 
 def _refuse_cycle(iterator: object) -> None:
     if any(type(user) is cycle for user in gc.get_referrers(iterator)):
         raise UserError(
-            "itertools.cycle would replay the uneven last batches of this epoch without their "
-            "weights: use `while True: yield from loader`, or build the loader with drop_last=True "
-            "and use no shares"
+            "itertools.cycle would replay the unevenly sized last batches of this epoch without "
+            "weighting them correctly. Use `while True: yield from loader` instead, or create the "
+            "loader with drop_last=True and do not use --shares."
         )
 
 

@@ -55,11 +55,22 @@ def all_gather(tensor: Tensor) -> Tensor:
 def _describe(tensor: Any, *, counts: bool) -> dict[str, Any]:
     if not isinstance(tensor, Tensor):
         kind = type(tensor).__name__
-        return {"error": f"a {kind}, expected a tensor: use arignote.allgather_object"}
+        return {
+            "error": (
+                f"a {kind} instead of a tensor. Use arignote.allgather_object for Python objects."
+            )
+        }
     if tensor.layout != torch.strided or tensor.is_nested or tensor.is_quantized:
-        return {"error": "a sparse, nested or quantized tensor: convert it to a dense one"}
+        return {
+            "error": "a sparse, nested or quantized tensor. Convert it to a dense tensor first."
+        }
     if tensor.ndim == 0:
-        return {"error": "a tensor without dimensions, expected rows: pass tensor[None]"}
+        return {
+            "error": (
+                "a zero-dimensional tensor, but at least one dimension is required. Pass "
+                "tensor[None] instead."
+            )
+        }
     return {
         "rows": len(tensor) if counts else 0,
         "shape": list(tensor.shape),
@@ -76,14 +87,15 @@ def _check(parts: list[dict[str, Any]]) -> None:
             raise UserError(f"all_gather: worker {rank} passed {part['error']}")
         if (part["shape"][1:], part["dtype"]) != (first["shape"][1:], first["dtype"]):
             raise UserError(
-                f"all_gather: worker 0 passed shape {tuple(first['shape'])} in {first['dtype']}, "
-                f"worker {rank} shape {tuple(part['shape'])} in {part['dtype']}: only the number "
-                "of rows may differ, so pad or convert the tensors"
+                f"all_gather: worker 0 passed shape {tuple(first['shape'])} with dtype "
+                f"{first['dtype']}, but worker {rank} passed shape {tuple(part['shape'])} with "
+                f"dtype {part['dtype']}. Only the first dimension may differ, so pad or cast the "
+                "tensors."
             )
         if not part["records"] and any(other.get("requires_grad") for other in parts):
             raise UserError(
-                f"all_gather: gradients are disabled on worker {rank}, but other workers need "
-                "them: use torch.no_grad() on all workers or on none"
+                f"all_gather: gradients are disabled on worker {rank}, but other workers require "
+                "them. Use torch.no_grad() either on all workers or on none."
             )
 
 

@@ -40,8 +40,8 @@ def local_rank() -> int:
         return known
     if torch.utils.data.get_worker_info() is not None:
         raise UserError(
-            "a loader's process cannot know its local rank before its worker has joined the run: "
-            "call arignote.local_rank() in the worker first"
+            "arignote.local_rank() was called in a DataLoader worker before the training process "
+            "joined the run. Call arignote.local_rank() in the training process first."
         )
     return process().identity.local_rank
 
@@ -99,11 +99,14 @@ def allreduce(value: Any, op: str = "mean") -> Any:
         LostWorkerError: a worker did not respond in time.
     """
     if op not in ("mean", "sum", "min", "max"):
-        raise UserError(f"allreduce: got op={op!r}, expected mean, sum, min or max")
+        raise UserError(f"allreduce: op must be mean, sum, min or max, but got {op!r}")
     is_tensor = isinstance(value, torch.Tensor)
     tensor = value.detach() if is_tensor else torch.tensor(value, dtype=torch.float64)
     if op == "mean" and not tensor.is_floating_point():
-        raise UserError(f"allreduce: cannot average {tensor.dtype}: use op='sum' or tensor.float()")
+        raise UserError(
+            f"allreduce: cannot average {tensor.dtype} tensors. Pass op='sum', or convert with "
+            "tensor.float()."
+        )
     workers = process().groups.workers
     what = at_line("arignote.allreduce")
     alone.note_exchange()

@@ -50,7 +50,7 @@ CHOICES = Choices(
         mean_of_loss="replica.mean(loss)",
         sharding="replica.shard(loader)",
         rank="arignote.rank()",
-        without_drift_check="attach(check_drift=False) turns this check off",
+        without_drift_check="pass check_drift=False to attach() to disable this check",
         manual_gradients=" (after setting .grad, call replica.average_gradients())",
     ),
     weighs_gradients=True,
@@ -120,8 +120,8 @@ class AttachedReplica:
             length = data.shape[dim]
             if length % self.size:
                 raise UserError(
-                    f"shard: {length} rows along dimension {dim} cannot be split evenly over "
-                    f"{self.size} workers: shorten the tensor to {length - length % self.size}"
+                    f"shard: {length} rows along dimension {dim} cannot be split evenly across "
+                    f"{self.size} workers. Trim the tensor to {length - length % self.size} rows."
                 )
             averaging = self._session.averaging
             if averaging is not None and not averaging.has_padding:
@@ -211,16 +211,16 @@ class AttachedReplica:
     def _refuse_if_detached(self, method: str) -> None:
         if self._session.is_closed:
             raise UserError(
-                f"replica.{method}: this replica is detached, or its module was attached again: "
-                "use the one that the last arignote.attach returned"
+                f"replica.{method}: this replica has been detached, or its module was attached "
+                "again. Use the replica returned by the most recent call to arignote.attach."
             )
 
     def mean(self, value: Any, samples: float = 1) -> float:
         """Return the mean of a number over the workers, weighted by `samples`; collective."""
         if isinstance(value, torch.Tensor) and value.numel() != 1:
             raise UserError(
-                f"replica.mean: got a tensor of shape {tuple(value.shape)}, expected one number: "
-                "use arignote.allreduce for more"
+                "replica.mean: expected a single number, but got a tensor of shape "
+                f"{tuple(value.shape)}. Use arignote.allreduce for tensors with more elements."
             )
         number = float(value.detach() if isinstance(value, torch.Tensor) else value)
         # The mean of no samples may be NaN, which must not reach the sum.
@@ -252,7 +252,10 @@ class AttachedReplica:
         """
         taken = sorted(metrics.keys() & _EVENT_FIELDS)
         if taken:
-            raise UserError(f"log_validation: {taken[0]} is recorded anyway: leave it out")
+            raise UserError(
+                f"log_validation: {taken[0]} is recorded automatically, so do not pass it as a "
+                "metric"
+            )
         values = {name: float(_scalar(value, name)) for name, value in metrics.items()}
         if self._session.events is not None:
             self._session.events.validation(values)
@@ -337,7 +340,7 @@ def _scalar(value: Any, name: str) -> Any:
         return float(value)
     except (TypeError, ValueError, RuntimeError):
         what = f"shape {tuple(value.shape)}" if hasattr(value, "shape") else repr(value)
-        raise UserError(f"{name}: got {what}, expected a single number") from None
+        raise UserError(f"{name}: expected a single number, but got {what}") from None
 
 
 def attach(
@@ -375,8 +378,8 @@ def attach(
     process()  # From now on, an error takes one line.
     if os.environ.get(RULE_VARIABLE):
         raise UserError(
-            "--rule is for scripts with DistributedDataParallel, and this one calls "
-            "arignote.attach: leave it out, and pass rule= there"
+            "--rule applies only to scripts that use DistributedDataParallel, but this script "
+            "calls arignote.attach. Remove --rule, and pass rule= to arignote.attach instead."
         )
     under_ddp.refuse_if_wrapped(module)
     session = start.start_session(

@@ -257,14 +257,15 @@ def is_divided(data: DataLoader[Any] | Sequence[Any], comm: Communicator, what: 
         found = read(random.Random(comm.rank).sample(range(len(items)), count))
     if any(set(found[0]) & set(other) for other in found[1:]):
         raise UserError(
-            "the workers have ordered or split the data differently: call torch.manual_seed(seed) "
-            "before random_split, seed every other shuffle alike on all workers, and sort lists of "
-            "files"
+            "the workers ordered or split the data differently. Call torch.manual_seed(seed) "
+            "before random_split, use the same seed on all workers for any other shuffling, and "
+            "sort any lists of files."
         )
     if comm.rank == 0:
         logger.warning(
-            f"{what}: the workers have different data, so it counts as divided already, and each "
-            "trains on all of its own; if they should have the same, seed all workers alike"
+            f"{what}: the workers have different data, so Arignote assumes that it is already "
+            "sharded, and each worker trains on all of its local data. If the data should be "
+            "identical, use the same seed on all workers."
         )
     return True
 
@@ -295,6 +296,6 @@ def check_indices(own: set[int], first: set[int], length: int, comm: Communicato
     has_enough_indices = len(first) ** 2 >= 16 * length
     if is_partition or (avoiding and has_enough_indices):
         raise UserError(
-            "the loader's sampler already divides the data among the workers: give all of them the "
-            "same sampler, since replica.shard does that (or don't call replica.shard)"
+            "the loader's sampler already shards the data, and replica.shard would shard it again. "
+            "Use the same sampler on all workers, or do not call replica.shard."
         )

@@ -184,9 +184,10 @@ class ShardedBatchSampler:
     def _check_order(self, resume: dict[str, Any]) -> None:
         if self.comm.rank == 0 and resume.get("first", self._first_batch) != self._first_batch:
             logger.warning(
-                f"the sampler of {self._name} draws another order than before the resume, so this "
-                "epoch repeats some samples and skips others: seed it by the epoch, or let it draw "
-                "from a global generator or a torch.Generator in its attribute `generator`"
+                f"the sampler of {self._name} produced a different order after resuming, so this "
+                "epoch will repeat some samples and skip others. Seed the sampler with the epoch "
+                "number, or have it use a global random number generator or a torch.Generator "
+                "stored in its `generator` attribute."
             )
 
     def _note_full_step(self, group: list[Any]) -> None:

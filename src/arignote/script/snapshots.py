@@ -95,22 +95,24 @@ class Copies:
         """Count a call, and return whether it is time for a copy; all workers answer alike."""
         if folder in self._reused:
             warn_once(
-                f"arignote.snapshot no longer copies, because a restart would give the state of "
-                f"this training to the first one that used {folder}: give each its own folder"
+                f"arignote.snapshot has stopped taking snapshots because {folder} is used by more "
+                "than one training loop, and a restart would load this loop's state into the first "
+                "loop. Use a separate directory for each training loop."
             )
             return False
         if self._folders[-1:] != [folder]:
             if folder in self._folders:
                 raise UserError(
-                    f"arignote.snapshot keeps one state, but is called for {folder} and "
-                    f"{self._folders[-1]} in turns: pass all things in one call"
+                    "arignote.snapshot keeps only one snapshot, but it is being called alternately "
+                    f"for {folder} and {self._folders[-1]}. Pass all objects in a single call."
                 )
             self._folders.append(folder)
         is_asynchronous = any(one.rule.options.asynchronous for one in self._here.sessions)
         if self._here.loops.is_open and is_asynchronous:
             warn_once(
-                "with an asynchronous rule, the workers have no common step, so arignote.snapshot "
-                "copies nothing within an epoch: call it after each epoch"
+                "arignote.snapshot cannot take a snapshot in the middle of an epoch with an "
+                "asynchronous rule, because the workers are at different steps. Call it after each "
+                "epoch instead."
             )
             return False
         self._calls += 1
@@ -125,7 +127,10 @@ class Copies:
             for loader in loaders:
                 loader.state_dict()
         except UserError:
-            problem = "the position in a stream is unknown, so it copies only between two epochs"
+            problem = (
+                "the current position in a streaming dataset is unknown, so snapshots are taken "
+                "only between epochs"
+            )
         # Without an optimizer, we cannot see where a step ends.
         sees_steps = any(one.optimizers for one in here.sessions)
         is_in_step = sees_steps and (here.loops.is_in_step or here.loops.has_unused_batch)
@@ -144,14 +149,19 @@ class Copies:
             notes += [loader.reason_not_exact() for loader in loaders]
         if self._incomplete == _PATIENCE:
             notes.append(
-                "it is called within steps, and copies nothing: call it at the end of a step"
+                "no snapshot was taken because the call is in the middle of a training step. Move "
+                "the call to the end of the step."
             )
         if here.loops.is_open and not loaders:
             notes.append(
-                "it got no sharded loader, so a restart repeats this epoch's batches: pass it"
+                "no sharded loader was passed, so a restart would repeat the batches of this "
+                "epoch. Pass the loader returned by replica.shard as well."
             )
         if here.loops.reads_ahead:
-            notes.append("the loop seems to read ahead, and a restart would skip those batches")
+            notes.append(
+                "the training loop appears to prefetch batches, and a restart would skip the "
+                "prefetched batches"
+            )
         for note in filter(None, notes):
             warn_once(f"arignote.snapshot: {note}")
         return is_complete and not any(problems)
@@ -167,8 +177,8 @@ class Copies:
         problem = copies.save(self._calls, state, begun)
         if problem:
             warn_once(
-                f"arignote.snapshot no longer copies ({problem}): if a worker dies, the script "
-                "goes on from its newest checkpoint"
+                f"arignote.snapshot has stopped taking snapshots ({problem}). If a worker fails, "
+                "the script will resume from its latest checkpoint."
             )
 
     def _hand_over(self) -> None:

@@ -52,7 +52,7 @@ class Stepping(EntryPoint):
         loop = self._loops.train(self._session.comm.size)
         epoch = loop.epoch
         if epoch is None:
-            advice = "train within a loop over replica.shard of a map-style DataLoader with batches"
+            advice = "iterate over replica.shard(loader) with a batched, map-style DataLoader"
             raise weighting.division.refusal("draws its own batches", advice)
         weighting.note_training(epoch)
         for other in self._loops.training_epochs:
@@ -113,9 +113,10 @@ class Stepping(EntryPoint):
             return
         if self._backward.has_unsynced:
             raise UserError(
-                "optimizer.step() after a backward pass inside replica.no_sync(): run the last "
-                "backward pass of a step outside it, with require_backward_grad_sync = True if you "
-                "set that, and with a loss that is not a constant"
+                "optimizer.step() was called after a backward pass inside replica.no_sync(), so "
+                "the gradients were not averaged. Run the last backward pass of each step outside "
+                "no_sync(), on a loss that is not constant. If you set require_backward_grad_sync "
+                "yourself, set it to True for that pass."
             )
         is_missing = averaging.exchanges == self._exchanges[optimizer]
         if not is_missing and averaging.exchanges == self._exchanges[None]:

@@ -17,9 +17,10 @@ from arignote.session.session import Session
 _sessions: weakref.WeakSet[Session] = weakref.WeakSet()
 """The sessions that `attach` has started."""
 _UNDER_DDP = (
-    "the module is both attached and wrapped in DistributedDataParallel, perhaps by a framework, "
-    "which would average its gradients in every step whatever the rule: either remove the wrapper, "
-    'or replace arignote.attach by dist.init_process_group("arignote")'
+    "the module is both attached with arignote.attach and wrapped in DistributedDataParallel, "
+    "possibly by a framework. DDP would average the gradients at every step regardless of the "
+    "rule. Either remove the DDP wrapper, or replace arignote.attach with "
+    'dist.init_process_group("arignote").'
 )
 
 

@@ -58,13 +58,14 @@ class UnseenUpdates:
         record.checksums = {checksum}
         if averaging is None:
             raise UserError(
-                "the weights change, but no attached optimizer makes a step, so the workers never "
-                "exchange them: call arignote.attach again with the optimizer that you use now"
+                "the weights are changing, but no attached optimizer is taking steps, so the "
+                "workers never synchronize. Call arignote.attach again with the optimizer that you "
+                "are now using."
             )
         if averaging.drift is not None:
             averaging.drift.compare_now(
                 session.replica.trained,
                 averaging.comm,
-                "no backward() has averaged the gradients of the last updates, so call "
-                "replica.average_gradients() after you have set .grad",
+                "the gradients of the latest updates were not averaged by backward(), so call "
+                "replica.average_gradients() after you set .grad manually",
             )

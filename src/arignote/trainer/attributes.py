@@ -92,7 +92,7 @@ def _encode(value: Any, path: _Path, built: Mapping[_Path, Any]) -> Any:
     kind = type(value).__name__
     if (accessors := _accessors(value)) is not None:
         if type(built.get(path)) is not type(value):
-            raise _UnsavableError(f"a {kind} that build() has not created")
+            raise _UnsavableError(f"a {kind} that was not created in build()")
         return ["state", _encode(accessors[0](), (), {})]
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "biuf":
         return ["numpy", value.dtype.str, torch.from_numpy(np.array(value)), value.ndim == 0]
@@ -106,7 +106,7 @@ def _encode(value: Any, path: _Path, built: Mapping[_Path, Any]) -> Any:
     if type(value) not in (*_DICTS.values(), *_SEQUENCES.values()):
         raise _UnsavableError(f"a {kind}, which has no state_dict")
     if isinstance(value, defaultdict) and not isinstance(built.get(path), defaultdict):
-        raise _UnsavableError("a defaultdict that build() has not created")
+        raise _UnsavableError("a defaultdict that was not created in build()")
     items = [[_encode(k, (), {}), _encode(v, (*path, k), built)] for k, v in _items(value)]
     return [kind, items, getattr(value, "maxlen", None)]
 
@@ -119,7 +119,9 @@ def _decode(saved: Any, present: Any, device: torch.device) -> Any:
     if kind == "state":
         accessors = _accessors(present)
         if accessors is None:
-            raise ValueError(f"it had a state, and is a {type(present).__name__} now")
+            raise ValueError(
+                f"it was saved with a state_dict, but is now a {type(present).__name__}"
+            )
         accessors[1](_decode(content, None, device))
         return present
     if kind == "object":
@@ -273,10 +275,10 @@ class Attributes:
                 encoded[name] = saved
             except (_UnsavableError, TypeError, RecursionError) as error:
                 problems.append(
-                    f"{type(self._model).__name__}.{name} changes during the training, but cannot "
-                    f"be saved, so a resumed or restarted run loses it: it holds {error}; use "
-                    "plain values and tensors, or create an object with state_dict and "
-                    "load_state_dict in build()"
+                    f"{type(self._model).__name__}.{name} changes during training but cannot be "
+                    f"saved because it contains {error}. Its value will be lost when the run is "
+                    "resumed or restarted. Use plain values and tensors, or an object that is "
+                    "created in build() and has state_dict() and load_state_dict() methods."
                 )
         return encoded, problems
 
@@ -293,8 +295,9 @@ class Attributes:
             except (ValueError, RuntimeError, KeyError, TypeError) as error:
                 reason = " ".join(str(error).split())
                 raise CheckpointError(
-                    f"the checkpoint does not fit {type(self._model).__name__}.{name} ({reason}): "
-                    "let build() create it as in the run that was saved"
+                    f"the checkpoint does not match {type(self._model).__name__}.{name} "
+                    f"({reason}). Make sure that build() creates this attribute in the same way as "
+                    "in the original run."
                 ) from None
             if name in state["in_place"] and _are_alike(present, value):
                 # An optimizer or a loss function may refer to this tensor.

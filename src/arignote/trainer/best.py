@@ -54,14 +54,15 @@ class Ranking:
             # The default also serves models that classify nothing.
             if name != "error":
                 self._warn(
-                    f"best_by = {name!r} is no metric of this model, so the checkpoint with the "
-                    f"lowest loss is the best: name one of {', '.join(known)}"
+                    f"best_by = {name!r} is not a metric of this model, so the best checkpoint is "
+                    f"chosen by the lowest loss. Set best_by to one of: {', '.join(known)}"
                 )
             return "loss"
         if self._higher is None:
             self._warn(
-                f"the checkpoint with the lowest {name!r} is the best: set higher_is_better = True "
-                "beside best_by for the highest, or False to end this warning"
+                f"assuming that a lower {name!r} is better when choosing the best checkpoint. Set "
+                "higher_is_better = True next to best_by if higher is better, or False to silence "
+                "this warning."
             )
         return name
 

@@ -33,8 +33,9 @@ _FUSED = ("sgd", "adam", "adamw")
 _VALIDATION = 256
 _GIB = 2.0**30
 _ADVICE = (
-    "use a smaller --batch-size (and train.validation_batch_size, if you have set it) or model, "
-    "fewer workers on it, or another device, or stop other processes that use it (see nvidia-smi)"
+    "Reduce --batch-size (and train.validation_batch_size, if set), use a smaller model, run fewer "
+    "workers on this GPU, choose another device, or stop other processes that are using it (see "
+    "nvidia-smi)."
 )
 
 
@@ -79,8 +80,9 @@ def explain_nondeterminism(error: BaseException) -> BaseException:
     if found is None or not isinstance(error, RuntimeError):
         return error
     return UserError(
-        f"torch has no deterministic {found[1]} on this device, which train.deterministic and "
-        "--logical-workers need: use another layer, or train without these two"
+        f"PyTorch has no deterministic implementation of {found[1]} on this device, but "
+        "train.deterministic and --logical-workers require one. Use a different layer, or train "
+        "without these options."
     )
 
 
@@ -93,12 +95,12 @@ def explain_out_of_memory(
         return error
     own, workers = where[rank], len(sharers(where, rank))
     asked = re.search(r"Tried to allocate ([\d.]+ \w+)", str(error))
-    wanted = f" for {asked[1]} more" if asked else ""
+    wanted = f" while allocating {asked[1]}" if asked else ""
     try:
         free, total = accelerator.memory_bytes(torch.device(own.device).index)
         left = f" ({free / _GIB:.2f} of {total / _GIB:.2f} GiB free)"
     except RuntimeError:
         left = ""
-    shared = f", which {workers} workers share," if workers > 1 else ""
-    device = f"{own.device} of host {own.host} ({own.name})"
-    return UserError(f"worker {rank}: {device}{shared} has no room{wanted}{left}: {_ADVICE}")
+    shared = f", which is shared by {workers} workers," if workers > 1 else ""
+    device = f"{own.device} on host {own.host} ({own.name})"
+    return UserError(f"worker {rank}: {device}{shared} ran out of memory{wanted}{left}. {_ADVICE}")

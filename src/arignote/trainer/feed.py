@@ -210,14 +210,14 @@ def check_mixing(model: object, settings: Settings) -> None:
         return
     if not isinstance(model, Model):
         raise UserError(
-            f"train.mix={mix} needs an arignote.Model, but {name} loads its own batches: leave it "
-            "at 'none'"
+            f"train.mix={mix} requires an arignote.Model, but {name} loads its own batches. Set "
+            "train.mix=none for this model."
         )
     if type(model).loss is not Model.loss and not model.takes_probabilities:
         raise UserError(
-            f"train.mix={mix} turns targets into class probabilities (N, classes), and {name} has "
-            f"its own loss: if that accepts them, set {name}.takes_probabilities = True; otherwise "
-            "use train.mix=none"
+            f"train.mix={mix} converts the targets to class probabilities of shape (N, classes), "
+            f"but {name} defines a custom loss. If that loss accepts probabilities, set "
+            f"{name}.takes_probabilities = True. Otherwise, use train.mix=none"
         )
 
 
@@ -247,7 +247,8 @@ def open_feed(
     """
     if has_dicts and settings.loading.loaders:
         raise UserError(
-            "--loaders is for samples that are pairs of tensors, not dicts: leave it out"
+            "--loaders supports only samples that are (input, target) tensor pairs, not dicts. Run "
+            "without --loaders."
         )
     if server is not None and (own_data or has_dicts) and settings.loading.loaders is None:
         server.close()

@@ -120,8 +120,8 @@ class Trainer:
         values = values_for(options, steps)
         example = f", such as {values}" if values else ""
         return [
-            f"{rule}: workers exchange once in {period:,.0f} steps, but the run has only "
-            f"{steps:,}, so each trains on its own: use a shorter period{example}"
+            f"{rule}: the workers synchronize once every {period:,.0f} steps, but the run has only "
+            f"{steps:,} steps, so each worker trains independently. Use a shorter period{example}."
         ]
 
     def _is_done(self) -> bool:

@@ -33,8 +33,8 @@ _WHAT = "the opening of the data"
 _LINE_SECONDS = 3.0
 _NAP_SECONDS = 0.005
 _ADVICE = (
-    "the workers call data() in turns, so if data() waits for another worker, and not for a "
-    "download, call arignote.barrier() before that wait"
+    "The workers take turns calling data(). If data() is waiting for another worker rather than "
+    "for a download, call arignote.barrier() before it starts waiting."
 )
 _COMPARED_SAMPLES = 8
 _TOLERANCE = 1e-3
@@ -60,7 +60,10 @@ def open_on_all(
     with _without_deadline(comm):
         leader_waits = turns.wait()
         if leader_waits and comm.rank == 1:
-            logger.warning("data() waits for the other workers, so they need not wait for its end")
+            logger.warning(
+                "data() is waiting for the other workers, so they will call data() now instead of "
+                "waiting for the first worker to finish"
+            )
         # A leader that waits inside `data()` would never hear of an error.
         with reading_own_files(comm, _WHAT, alone=leader_waits), turns.leading():
             dataset = data()
@@ -111,8 +114,8 @@ def _join_shards(dataset: Dataset, comm: Communicator) -> Iterator[str]:
         if sizes[0] - holders.count_nonzero() < min(comm.size, *counts):
             ignore_sampler(dataset, split)
             yield (
-                f"the sampler of the {split} set shards it by rank, which Arignote does itself, so "
-                "the run ignores that sampler"
+                f"ignoring the sampler of the {split} set because it shards the data by rank, "
+                "which Arignote already does"
             )
 
 
@@ -122,8 +125,8 @@ def _compare_sizes(dataset: Dataset, comm: Communicator) -> None:
     for peer, its in zip(comm.peers[1:], others, strict=True):
         if its != first:
             raise UserError(
-                f"worker {peer.rank} on {peer.host} has {its}, but worker 0 has {first}: give "
-                "every worker the whole data set, which Arignote divides itself"
+                f"worker {peer.rank} on {peer.host} has {its}, but worker 0 has {first}. Give "
+                "every worker the full dataset, because Arignote shards it for you."
             )
 
 
@@ -140,7 +143,7 @@ def _other_classes(
     pairs = zip(comm.peers[1:], others, strict=True)
     lines = [
         f"worker {peer.rank} on {peer.host} has the classes {shorten(its)}, but worker 0 has "
-        f"{shorten(first)}: give every worker the same ones, and sort them"
+        f"{shorten(first)}. Use the same sorted list of classes on every worker."
         for peer, its in pairs
         if its != first
     ]
@@ -156,10 +159,11 @@ def _other_samples(dataset: Dataset, comm: Communicator) -> Iterator[str]:
         pairs = zip(first, its, strict=False)
         if not all(math.isclose(*pair, rel_tol=_TOLERANCE, abs_tol=_TOLERANCE) for pair in pairs):
             yield (
-                f"data() gives worker {peer.rank} on {peer.host} other samples than worker 0, so "
-                "the training may repeat some, or see those of the validation: data() must not "
-                "shard by rank, since Arignote divides the samples; also use the same files, "
-                "sort lists of files and sets, and seed what is random"
+                f"data() returned different samples on worker {peer.rank} ({peer.host}) than on "
+                "worker 0, so training may repeat samples or include validation samples. Do not "
+                "shard by rank in data(), because Arignote shards the data for you. Use the same "
+                "files on all workers, sort any file lists and sets, and seed any random "
+                "operations."
             )
             return
 

@@ -38,7 +38,10 @@ def reading_own_files(comm: Communicator, what: str, *, alone: bool = False) -> 
         if 0 in comm.neighbors:
             raise
         host = comm.peers[comm.rank].host
-        problem = f"on host {host}, which needs its own copy of each file, in {Path.cwd()}: {error}"
+        problem = (
+            f"on host {host} (every host needs its own copy of the files; the working directory is "
+            f"{Path.cwd()}): {error}"
+        )
         if alone:
             raise UserError(problem) from None
     for line in filter(None, comm.allgather_object(problem, what)):
@@ -53,6 +56,7 @@ def other_code(file: Path, comm: Communicator) -> Iterator[str]:
     hosts = {peer.host for peer, its in zip(comm.peers[1:], others, strict=True) if its != first}
     if hosts:
         yield (
-            f"{file.name} on {', '.join(sorted(hosts))} differs from that on {comm.peers[0].host}: "
-            "`arignote train` copies no code, so copy it after each change"
+            f"{file.name} on {', '.join(sorted(hosts))} differs from the copy on "
+            f"{comm.peers[0].host}. `arignote train` does not sync code, so copy the file to all "
+            "hosts after each change."
         )

@@ -56,13 +56,13 @@ class Piece:
         tensors = [leaf if isinstance(leaf, torch.Tensor) else None for leaf in leaves]
         sample_bytes = sum(t.nbytes for t in tensors if t is not None and t.ndim) / len(targets)
         if sample_bytes * whole_samples > MOST_BYTES:
-            raise NotWholeError(f"its outputs and targets take more than {MOST_BYTES >> 20} MiB")
+            raise NotWholeError(f"the outputs and targets take up more than {MOST_BYTES >> 20} MiB")
         copies = [None if t is None else t.detach().to("cpu", copy=True) for t in tensors]
         try:
             skeleton = pickle.dumps(tree_unflatten(list(range(len(leaves))), structure))
         except (pickle.PicklingError, AttributeError):
             raise NotWholeError(
-                "the class of the outputs cannot be sent to other workers"
+                "the outputs cannot be pickled to send them to other workers"
             ) from None
         return cls(len(targets), copies, skeleton)
 
@@ -75,13 +75,13 @@ def concatenated(pieces: Sequence[Piece], classes: int, device: torch.device) ->
     """
     structure, *others = (tree_flatten(pickle.loads(piece.skeleton))[1] for piece in pieces)
     if any(other != structure for other in others):
-        raise NotWholeError("the module returns another structure for each batch")
+        raise NotWholeError("the structure of the module's output differs between batches")
     samples = [piece.samples for piece in pieces]
     targets, *outputs = zip(*(piece.leaves for piece in pieces), strict=True)
     widths = {classes, *targets[0].shape[1:], 1}
     leaves = [_rows(targets, samples, set(samples))]
     if leaves[0] is None:
-        raise NotWholeError("its batches have targets of different shapes")
+        raise NotWholeError("the shape of the targets differs between batches")
     leaves += [_rows(parts, samples, widths) for parts in outputs]
     on_device = [None if leaf is None else leaf.to(device) for leaf in leaves]
     whole: tuple[Any, Any] = tree_unflatten(on_device, structure)
@@ -138,7 +138,7 @@ class WholeBatch(DictBatch):
 
 class _OfOneBatch:
     def __repr__(self) -> str:
-        return "what the loss has stored for one batch"
+        return "<a value that loss() stored for a single batch>"
 
 
 class Leftovers:
@@ -214,7 +214,7 @@ def number(model: Model, name: str, value: Any) -> float:
         shape = getattr(value, "shape", None)
         got = type(value).__name__ if shape is None else f"shape {tuple(shape)}"
         raise UserError(
-            f"{type(model).__name__}.metrics: {name!r} has {got}, expected a single number"
+            f"{type(model).__name__}.metrics: {name!r} must be a single number, but got {got}"
         ) from None
 
 

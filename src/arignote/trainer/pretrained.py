@@ -34,8 +34,9 @@ def load_pretrained(path: Path, replica: Replica) -> dict[str, list[str]]:
     match = match_tensors(theirs, ours)
     if not match["loaded"]:
         raise UserError(
-            f"train.weights {path}: none of its {len(theirs)} tensors matches the model by name "
-            f"and shape; the file has {_some(theirs)}, the model {_some(ours)}"
+            f"train.weights {path}: none of the {len(theirs)} tensors in the file matches a model "
+            f"tensor by name and shape. The file has {_some(theirs)}, but the model has "
+            f"{_some(ours)}."
         )
     replica.load_named_tensors(ours | {name: theirs[name] for name in match["loaded"]})
     replica.publish_parameters()
@@ -77,14 +78,14 @@ def read_weights(path: Path) -> dict[str, torch.Tensor]:
             content = torch.load(path, map_location="cpu", weights_only=True)
     except pickle.UnpicklingError:
         raise UserError(
-            f"train.weights {path} contains more than tensors and plain containers, which we never "
-            "unpickle: save only the model's state_dict()"
+            f"train.weights {path} contains objects other than tensors and plain containers, which "
+            "Arignote does not unpickle. Save only the model's state_dict()."
         ) from None
     except Exception as error:
         # For damaged files torch raises many types, with several sentences or none.
         reason = str(error).partition("\n")[0].partition(". ")[0] or type(error).__name__
         raise UserError(
-            f"train.weights {path} cannot be read ({reason}): download or copy it again"
+            f"cannot read train.weights {path} ({reason}). Download or copy the file again."
         ) from None
     for key in _WRAPPERS:
         if isinstance(content, Mapping) and isinstance(content.get(key), Mapping):
@@ -93,7 +94,8 @@ def read_weights(path: Path) -> dict[str, torch.Tensor]:
     tensors = {k: v for k, v in items if isinstance(k, str) and isinstance(v, torch.Tensor)}
     if not tensors:
         raise UserError(
-            f"train.weights {path} contains no named tensors: save the model's state_dict()"
+            f"train.weights {path} contains no named tensors. Save the model's state_dict() to "
+            "this file."
         )
     if all(name.startswith(_PREFIX) for name in tensors):
         tensors = {name.removeprefix(_PREFIX): tensor for name, tensor in tensors.items()}

@@ -30,8 +30,8 @@ def rebuild_if_outdated(settings: Settings, task: Task, engine: Engine) -> None:
     assert isinstance(task, TorchTask)
     if old.groups.servers:
         raise UserError(
-            "a layer was frozen or unfrozen after the start, which separate parameter servers "
-            "cannot follow: use --servers 0"
+            "a layer was frozen or unfrozen during training, which is not supported with separate "
+            "parameter servers. Run with --servers 0 instead."
         )
     optimizer_state = task.replica.optimizer_state()
     with engine.consensus(task.replica):

@@ -89,12 +89,13 @@ class Saver:
         # Other hosts may have no folder of their own yet.
         if not self.store.comm.allgather_object(run_folder.exists(), "saving a checkpoint")[0]:
             raise RunFolderError(
-                f"run folder {run_folder} is gone, so step {step} cannot be saved and the run "
-                "ends: if the folder was moved, resume it there; if it was deleted, start over"
+                f"the run directory {run_folder} no longer exists, so step {step} cannot be saved "
+                "and the run is stopping. If the directory was moved, resume the run from its new "
+                "location. If it was deleted, start a new run."
             )
         self.engine.events.warn(
-            f"checkpoint of step {step} NOT SAVED ({self.problem}); older checkpoints are "
-            "untouched: free some disk space"
+            f"the checkpoint for step {step} was NOT SAVED ({self.problem}). Earlier checkpoints "
+            "are intact. Free up some disk space."
         )
 
     def copy_if_due(self, position: Position) -> None:
@@ -106,8 +107,8 @@ class Saver:
         problem = self.memory.save(position.steps, state, begun)
         if problem:
             self.engine.events.warn(
-                f"the state is no longer copied to memory ({problem}): if a worker dies, the run "
-                "goes on from its newest checkpoint"
+                f"in-memory snapshots have been disabled ({problem}). If a worker fails, the run "
+                "will resume from its latest checkpoint."
             )
 
     def _state(self, position: Position, *, with_weights: bool) -> State:
@@ -169,7 +170,7 @@ class Saver:
             try:
                 self.store.note_best(step, value, metric)
             except OSError as error:
-                task.warn(f"step {step} is the best so far but cannot be marked: {error}")
+                task.warn(f"could not mark step {step} as the best checkpoint so far: {error}")
 
     def resume(self) -> Position | None:
         """Load the newest state and return its position; None for a new run.
@@ -191,7 +192,8 @@ class Saver:
             saved = in_memory(copy, self.store.comm.rank)
         if saved is None:
             raise CheckpointError(
-                f"{self.store.folder} has no checkpoint to resume from: the run never saved one"
+                f"{self.store.folder} has no checkpoint to resume from, because the run never "
+                "saved one"
             )
         name, weights = saved.name, saved.read_weights()
         if name != MEMORY:
@@ -221,8 +223,9 @@ class Saver:
         for rank, reason in enumerate(comm.allgather_object(own, "checking the run's folder")):
             if reason:
                 raise UserError(
-                    f"run folder {folder} cannot be written on host {comm.peers[rank].host} "
-                    f"({reason}): make it writable there, or choose another --out"
+                    f"the run directory {folder} is not writable on host {comm.peers[rank].host} "
+                    f"({reason}). Make it writable on that host, or choose another directory with "
+                    "--out."
                 )
 
     def _refuse_run_of_other_hosts(self) -> None:
@@ -240,12 +243,13 @@ class Saver:
         here, there = comm.peers[0].host, comm.peers[ahead].host
         if not newest[0]:
             raise CheckpointError(
-                f"{folder} already holds a run on host {there}: "
-                "resume it with a command on that host, delete it there, or choose another --out"
+                f"{folder} already contains a run on host {there}. Resume the run from that host, "
+                "delete it there, or choose another directory with --out."
             )
         raise CheckpointError(
-            f"{folder} has {newest[ahead]} on host {there}, but only {newest[0]} on host {here}: "
-            f"resume it with a command on host {there}, or delete it there"
+            f"the latest checkpoint in {folder} is {newest[ahead]} on host {there}, but only "
+            f"{newest[0]} on host {here}. Resume the run from host {there}, or delete the run on "
+            "that host."
         )
 
     def _load_own(self, saved: Saved) -> list[str]:
@@ -255,8 +259,9 @@ class Saver:
         before, same_workers = int(common["workers"]), saved.same_workers
         if not (same_workers or self.task.can_change_workers) and common["position"]["consumed"]:
             raise CheckpointError(
-                f"checkpoint {name} was saved by {before} workers in the middle of an epoch, and "
-                f"this model distributes its own data: resume with -n {before}"
+                f"checkpoint {name} was saved by {before} workers in the middle of an epoch. This "
+                "model shards its own data, so the number of workers cannot change. Resume with -n "
+                f"{before}"
             )
         replica.load_optimizer_state((own if "optimizer" in own else common)["optimizer"])
         stored = settings_in(common, name)
@@ -286,15 +291,15 @@ class Saver:
         if link.source == "set" and link.mbit != link_before:
             changes.append(f"launch.link_mbit {link.mbit} instead of {link_before}")
         if own["rule"]["exchange"] and not (same_workers and same_rule and was == now):
-            changes.append(f"the error feedback of {was} is dropped")
+            changes.append(f"the error feedback of {was} is reset")
         return changes
 
     def _warn_of_other_machines(self, before: dict[str, str]) -> None:
         for name, old in before.items():
             if (now := self.computed_with.get(name, old)) != old:
                 self.engine.events.warn(
-                    f"the run goes on with {name}: {now} instead of {old}, so it may not be "
-                    "bitwise reproducible"
+                    f"{name} changed from {old} to {now} since the checkpoint was saved, so the "
+                    "resumed run may not be bitwise reproducible"
                 )
 
     def _check_meanings(self, card: Any, stored: stored_settings.Stored, name: str) -> None:
@@ -311,9 +316,9 @@ class Saver:
             for number, text in enumerate(then):
                 if numbers.get(text, number) != number:
                     raise CheckpointError(
-                        f"{text!r} is {what} {number} in checkpoint {name}, but {numbers[text]} in "
-                        f"{data or 'the data of the model'} now: restore the data, or start a new "
-                        "run with train.weights"
+                        f"{text!r} is {what} {number} in checkpoint {name}, but is now {what} "
+                        f"{numbers[text]} in {data or 'the dataset'}. Restore the original data, "
+                        "or start a new run and load the weights with train.weights."
                     )
 
     def _changes(self, common: Any, stored: stored_settings.Stored) -> list[str]:
@@ -337,7 +342,7 @@ class Saver:
         new_batch = (logical or now) * self.settings.train.batch_size
         if old_batch != new_batch:
             scaled = self.settings.schedule.scaling != "none"
-            rate = ", and the learning rate with it" if scaled else ""
+            rate = ", with the learning rate scaled to match" if scaled else ""
             changes.append(f"global batch {new_batch} instead of {old_batch}{rate}")
         return changes
 

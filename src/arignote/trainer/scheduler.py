@@ -180,8 +180,9 @@ class Sampler:
         each = f" on each of {workers} workers" if workers > 1 else ""
         return [
             *self._lines,
-            f"a batch of {asked}{each} is more than the {self._train_size} training samples: every "
-            f"step uses all of them, with the learning rate for --batch-size {share}",
+            f"a batch size of {asked}{each} exceeds the {self._train_size} training samples. "
+            "Every step will use the whole training set, with the learning rate for --batch-size "
+            f"{share}",
         ]
 
     def steps_left(self, consumed: int) -> int:

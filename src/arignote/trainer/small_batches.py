@@ -26,12 +26,14 @@ def explaining_one_sample(sampler: Sampler, consumed: int) -> Iterator[None]:
         which = "the last batch of the epoch" if is_last else "each batch"
         cause = f"{which} gives a worker only one sample"
         if _OF_BATCH_NORM in str(error):
-            raise UserError(f"{cause}, but batch norm needs two: {_remedy(sampler)}") from None
+            raise UserError(
+                f"{cause}, but batch norm needs at least two. To fix this, {_remedy(sampler)}."
+            ) from None
         if is_last:
-            failure.likely_cause = f"{cause}; if the model needs more, {_remedy(sampler)}"
+            failure.likely_cause = f"{cause}. If the model needs more than one, {_remedy(sampler)}."
         raise
 
 
 def _remedy(sampler: Sampler) -> str:
     size = sampler.batch_size_without_single_samples()
-    return f"use --batch-size {size}" if size else "use fewer workers, or more samples"
+    return f"use --batch-size {size} instead" if size else "use fewer workers or more samples"

@@ -174,12 +174,12 @@ def check_contract(model: object, name: str) -> None:
     missing = [attribute for attribute in _REQUIRED if not hasattr(model, attribute)]
     if missing:
         raise UserError(
-            f"model {name} is not an arignote.Model, and lacks {', '.join(missing)} of "
-            f"Theano-MPI's contract ({', '.join(_REQUIRED)})"
+            f"model {name} is not an arignote.Model, and it is missing {', '.join(missing)} from "
+            f"the Theano-MPI model interface ({', '.join(_REQUIRED)})"
         )
     for attribute in ("n_batch_train", "n_batch_val"):
         if not hasattr(model.data, attribute):  # type: ignore[attr-defined]
-            raise UserError(f"model {name}: its data lacks {attribute}")
+            raise UserError(f"model {name}: its data object is missing the attribute {attribute}")
 
 
 def model_config(settings: Settings, comm: Communicator, device: str = "cpu") -> dict[str, Any]:
@@ -222,8 +222,9 @@ class ContractTask(Task):
         check_mixing(model, settings)
         if settings.loading.normalize != "loader":
             raise UserError(
-                f"loading.normalize={settings.loading.normalize} is for an arignote.Model, but "
-                f"{type(model).__name__} loads its own data: leave it at 'loader'"
+                f"loading.normalize={settings.loading.normalize} requires an arignote.Model, but "
+                f"{type(model).__name__} loads its own data. Keep the default, "
+                "loading.normalize=loader"
             )
         self.model, self._comm, self._workers = model, comm, comm.size
         self.n_epochs = model.n_epochs
@@ -256,8 +257,9 @@ class ContractTask(Task):
         sums = self._comm.allreduce_scalars([steps, steps**2], "the start of an epoch")
         if sums[0] ** 2 != sums[1] * self._workers:
             raise UserError(
-                f"the workers' data have different numbers of batches (worker {self._comm.rank}: "
-                f"{self.model.data.n_batch_train}): give all of them the same n_batch_train"
+                f"the workers have different numbers of batches (worker {self._comm.rank} has "
+                f"{self.model.data.n_batch_train}). Set n_batch_train to the same value on all "
+                "workers."
             )
         self.model.epoch = epoch
         if not (consumed and hasattr(self.model, "shared_lr")):

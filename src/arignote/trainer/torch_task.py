@@ -103,8 +103,8 @@ class TorchTask(Task):
         if self.train_size < workers:
             option = "-n" if logical is None else "--logical-workers"
             raise UserError(
-                f"{workers} workers but only {self.train_size} training samples: "
-                f"use at most {option} {self.train_size}"
+                f"there are {workers} workers but only {self.train_size} training samples. Use "
+                f"{option} {self.train_size} or fewer."
             )
         self.sampler = Sampler(settings, comm, self.train_size, logical)
         self._follow_drop_last(follows=True)
@@ -243,8 +243,9 @@ class TorchTask(Task):
         # A checkpoint does not tell 0.9.0 from 0.8.0, whose epochs were whole.
         if follows is None and "train" in getattr(self.dataset, "_ignored_samplers", ()):
             self._data_warnings.append(
-                "if Arignote 0.9.0 has saved this run, each epoch so far had only one worker's "
-                "shard of the training set; the run goes on with whole epochs"
+                "if this run was saved by Arignote 0.9.0, its earlier epochs covered only one "
+                "worker's shard of the training set. From now on, each epoch covers the full "
+                "training set."
             )
         if self.settings.optimizer.name == "muon":
             by_width = output_weights_by_width(module, len(getattr(self.dataset, "classes", ())))
@@ -305,22 +306,22 @@ class TorchTask(Task):
         classes = getattr(self.dataset, "classes", ())
         is_trivial = len(classes) == 1 and not self.has_own_loss
         trivial = [
-            f"the data has only the class {c}, so there is nothing to learn"
+            f"the dataset contains only one class ({c}), so there is nothing to learn"
             for c in classes
             if is_trivial
         ]
         found = [*self._data_warnings, *self.sampler.warnings(), *trivial]
         if self._cudnn_layers and self.settings.train.precision == "bf16":
             found.append(
-                "with bf16, cuDNN may compute recurrent layers in float16 without a loss scale, so "
-                "small gradients become 0: use --precision fp32 or fp16"
+                "with bf16, cuDNN may run recurrent layers in float16 without loss scaling, so "
+                "small gradients can underflow to zero. Use --precision fp32 or fp16 instead."
             )
         return found
 
     def describe_data(self) -> dict[str, Any]:
         values = describe(self.dataset)
         if dropped := self.dataset.train_size - self.train_size:
-            values["message"] += f" · drop_last leaves out {dropped:,} in each epoch"
+            values["message"] += f" · drop_last skips {dropped:,} in each epoch"
         return values
 
     def chance(self) -> tuple[float, int] | None:
@@ -422,9 +423,10 @@ class TorchTask(Task):
         yield
         for name in self.attributes.changed_since(before)[:1]:
             self.warn(
-                f"{type(self.model).__name__}.loss changes self.{name}, which the logical workers "
-                "of a process share: if the training depends on it, so do the bits on the number "
-                "of processes; use a buffer, or a step hook of the optimizer"
+                f"{type(self.model).__name__}.loss modifies self.{name}, which is shared by all "
+                "logical workers in a process. If training depends on this attribute, the results "
+                "will vary with the number of processes. Use a buffer or an optimizer step hook "
+                "instead."
             )
 
     def _forward_backward(self, batch: Batch) -> tuple[torch.Tensor, list[Term]]:
@@ -432,8 +434,8 @@ class TorchTask(Task):
         if not isinstance(loss, torch.Tensor) or loss.numel() != 1 or not loss.requires_grad:
             what = tuple(loss.shape) if isinstance(loss, torch.Tensor) else type(loss).__name__
             raise UserError(
-                f"{type(self.model).__name__}.loss returned {what}: expected a tensor of one "
-                "element that depends on the parameters"
+                f"{type(self.model).__name__}.loss must return a one-element tensor that depends "
+                f"on the model's parameters, but it returned {what}"
             )
         terms = self.model._take_terms()
         samples = len(tensors_in(batch.inputs)[0])
@@ -460,7 +462,7 @@ class TorchTask(Task):
                 skipped = int(counted[0][~counted[1]][0])
             if not terms and self.replica.gradient_comm is not None and self.comm.rank == 0:
                 call = f"self.weighted(loss, (batch.targets != {skipped}).sum())"
-                logger.warning(padding_warning(f"let Model.loss return {call}", skipped))
+                logger.warning(padding_warning(f"return {call} from Model.loss", skipped))
         # The reported losses are averaged by rows, so the counts must be part of their values.
         scaler = self.replica.scaler
         scale = scaler.get_scale() if terms and scaler is not None else 1.0
@@ -474,8 +476,8 @@ class TorchTask(Task):
             sums = self._counts
             if terms and not sums[2]:
                 raise UserError(
-                    f"{type(self.model).__name__}.loss calls weighted only in some steps: with "
-                    "--logical-workers, call it in every step"
+                    f"{type(self.model).__name__}.loss calls self.weighted() in only some steps. "
+                    "With --logical-workers, it must be called in every step."
                 )
         elif self.replica.gradient_comm is not None and (terms or self._is_weighted is not False):
             # A worker with an empty batch does not run the loss, but must join this call.
@@ -492,8 +494,8 @@ class TorchTask(Task):
         if not finite.all():
             self._bad_input_reported = True
             logger.warning(
-                "%s sample %d of %s contains NaN or infinity, so the loss is not finite: fix or "
-                "remove the sample",
+                "%s sample %d of %s contains NaN or infinity, so the loss is not finite. Fix or "
+                "remove the sample.",
                 "training" if request.split == "train" else request.split,
                 request.indices[int(finite.int().argmin())],
                 self.settings.run.data or "the model's own data",
@@ -520,8 +522,9 @@ class TorchTask(Task):
         groups = self.replica.optimizer.param_groups
         if any(float(g["lr"]) != rate for g, rate in zip(groups, self._rates, strict=True)):
             raise UserError(
-                "the model changed the learning rate, which the settings in [schedule] determine: "
-                "use these, or arignote.attach in a loop of your own"
+                "the model changed the learning rate, but the learning rate is controlled by the "
+                "[schedule] settings. Use those settings, or write your own training loop with "
+                "arignote.attach."
             )
         self._rates = [base * factor for base in self._base_rates]
         for group, rate in zip(groups, self._rates, strict=True):
@@ -554,9 +557,9 @@ class TorchTask(Task):
         self._in_eval = modes.in_eval_mode(module)
         if len(self.replica.optimizer.param_groups) != groups:
             raise UserError(
-                f"{type(self.model).__name__}.on_epoch_end added a parameter group, which a "
-                "resumed run would lack: only call requires_grad_ there, after which optimizer() "
-                "is called again"
+                f"{type(self.model).__name__}.on_epoch_end added a parameter group, which would be "
+                "missing after a resume. To unfreeze parameters, only call requires_grad_() in "
+                "this hook. Arignote then calls optimizer() again."
             )
         self.replica.take_replaced()
         return ends
@@ -568,9 +571,9 @@ class TorchTask(Task):
             if metrics:
                 raise
             raise UserError(
-                f"{type(self.model).__name__}.on_epoch_end asks for {error} after epoch {epoch}, "
-                "before any validation (train.validate_every_epochs): begin it with "
-                "`if not metrics: return`"
+                f"{type(self.model).__name__}.on_epoch_end read the metric {error} after epoch "
+                f"{epoch}, but no validation has run yet (see train.validate_every_epochs). Start "
+                "the method with `if not metrics: return`."
             ) from error
 
     def loading(self) -> dict[str, Any]:

@@ -171,9 +171,10 @@ class Validation:
             part.classes.update(dict(zip(map(str, classes.tolist()), counts.tolist(), strict=True)))
         elif task.scores.is_ambiguous and not batch.targets.is_floating_point():
             task.warn(
-                f"{type(self._model).__name__}.loss calls the module several times, and never with "
-                "batch.inputs itself, so no accuracy is reported, and metrics gets the outputs of "
-                "the last call: prepare the inputs in the module or in the data set"
+                f"{type(self._model).__name__}.loss calls the module several times, but never "
+                "directly on batch.inputs. As a result, accuracy is not reported, and metrics() "
+                "receives the outputs of the last call. Preprocess the inputs in the module or in "
+                "the dataset instead."
             )
 
     def _add_own(self, part: _Part, batch: Batch, accumulated: Accumulated) -> None:
@@ -193,9 +194,10 @@ class Validation:
         """Return the values of torchmetrics' metrics, and warn if others are means; collective."""
         if any(part.averages_own for part in parts):
             self._task.warn(
-                f"{type(self._model).__name__}.metrics cannot see the whole validation set "
-                f"({self._not_whole}), so its numbers are means over the batches, which is wrong "
-                "for an F1 or an AUC: return a metric of torchmetrics for those"
+                f"{type(self._model).__name__}.metrics cannot be computed on the whole validation "
+                f"set ({self._not_whole}), so its results are averaged over batches. This is "
+                "incorrect for metrics such as F1 or AUC, so return a torchmetrics metric for "
+                "those."
             )
         if not any(part.states for part in parts):
             return {}
@@ -240,7 +242,7 @@ class Validation:
         except Exception as error:
             # If it fails for a single batch too, that error ends the run.
             text = str(error) if isinstance(error, ArignoteError) else repr(error)
-            raise NotWholeError(f"it raises {' '.join(text.split())[:120]}") from None
+            raise NotWholeError(f"it raised {' '.join(text.split())[:120]}") from None
 
     def _whole_inputs(self) -> Batch:
         """Load the inputs again, which is faster than to send them; if too large, only shapes."""

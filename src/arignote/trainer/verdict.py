@@ -26,19 +26,26 @@ def no_better_than_chance(
     luck = 2 * math.sqrt(share * (1 - share) / targets)
     if accuracy > share + min(luck, (1 - share) / 4):
         return ""
-    rate = f"--lr than {settings.optimizer.learning_rate:g}"
+    rate = settings.optimizer.learning_rate
+    lower_rate = f"a learning rate (--lr) below {rate:g}"
     rule, workers = settings.run.rule, settings.launch.workers
     if steps < _FEW_STEPS:
-        cause = f"it had only {steps} step{'' if steps == 1 else 's'}, so train for longer"
+        cause = f"The run had only {steps} step{'' if steps == 1 else 's'}, so train for longer."
     elif workers > 1 and rule.options.asynchronous:
-        cause = f"the updates of {rule} are probably too stale, so try bsp or a smaller {rate}"
+        cause = f"The updates are probably too stale with {rule}, so try bsp or {lower_rate}."
     elif workers > 1 and rule.options.steps_apart > 1:
-        cause = f"the workers probably drift apart, so try a shorter period or a smaller {rate}"
+        cause = (
+            "The workers' models are probably drifting apart, so try a shorter synchronization "
+            f"period or {lower_rate}."
+        )
     elif not metrics["loss"] < _DIVERGED * math.log(max(2, 1 / share)):
-        cause = f"the loss has probably diverged, so try a smaller {rate}"
+        cause = f"The loss has probably diverged, so try {lower_rate}."
     else:
-        cause = f"check the labels in the line about the data, or try another {rate}"
+        cause = (
+            "Check the labels in the dataset summary printed at startup, or try a learning rate "
+            f"(--lr) other than {rate:g}."
+        )
     return (
-        f"the accuracy of {accuracy:.1%} is no better than chance (always guessing the most "
-        f"frequent class gives {share:.1%}): {cause}"
+        f"the accuracy of {accuracy:.1%} is no better than chance (always predicting the most "
+        f"frequent class gives {share:.1%}). {cause}"
     )

@@ -149,8 +149,9 @@ def _launchers_file(run_folder: Path) -> Path:
     config = run_folder / NEXT_CONFIG_FILE
     if not config.is_file():
         raise UserError(
-            f"host {platform.node()} does not see the launcher's folder {run_folder}: run the "
-            "command on the first of the hosts, or put --out on a file system that they share"
+            f"host {platform.node()} cannot access the run directory {run_folder} that the "
+            "launcher created. Run the command on the first host in the list, or set --out to a "
+            "directory on a shared file system."
         )
     return config
 
@@ -222,8 +223,8 @@ def build_trainer(
     kinds = sorted({f"{one.name or one.processor} with torch {one.torch_version}" for one in where})
     if logical is not None and len(kinds) > 1:
         rule.warnings.append(
-            f"the workers compute on {' and on '.join(kinds)}, so this run may not be bitwise "
-            "identical to a run on one kind of machine"
+            f"the workers run on different hardware or torch versions ({' and '.join(kinds)}), so "
+            "the results may not be bitwise identical to a run on identical machines"
         )
     engine = Engine(rule, event_log, stop, logical=logical)
     if isinstance(task, TorchTask) and logical is None and not settings.train.balance:
@@ -239,8 +240,9 @@ def _refuse_muon_on_mixed_devices(settings: Settings, where: Sequence[Location])
     kinds = {one.name or f"{one.processor} with {one.threads} threads" for one in where}
     if settings.optimizer.name == "muon" and settings.run.rule.name == "bsp" and len(kinds) > 1:
         raise UserError(
-            f"optimizer muon rounds differently on {' and '.join(sorted(kinds))}, so the weights "
-            "of bsp would drift apart: use one kind and launch.threads, adamw, or the rule diloco"
+            f"the muon optimizer rounds differently on {' and '.join(sorted(kinds))}, so the "
+            "workers' weights would drift apart under bsp. Use identical devices with a fixed "
+            "launch.threads, switch to adamw, or use the diloco rule."
         )
 
 
@@ -257,19 +259,20 @@ def _build_task(
         return TorchTask(model_class(), settings, comm, exchange.route, device, server, logical)
     if settings.train.shares:
         raise UserError(
-            f"--shares is for an arignote.Model, but {settings.run.model} draws its own batches: "
-            "leave it out"
+            f"--shares requires an arignote.Model, but {settings.run.model} loads its own batches. "
+            "Run without --shares."
         )
     if logical is not None:
         raise UserError(
-            f"--logical-workers is for an arignote.Model, but {settings.run.model} loads its own "
-            "data and updates itself: leave it out"
+            f"--logical-workers requires an arignote.Model, but {settings.run.model} loads its own "
+            "data and updates its own weights. Run without --logical-workers."
         )
     if server is not None:
         server.close()
         if settings.loading.loaders:
             raise UserError(
-                f"--loaders is for PyTorch models: {settings.run.model} loads its own data"
+                f"--loaders is supported only for PyTorch models, but {settings.run.model} loads "
+                "its own data"
             )
     seed_build(settings.run.seed)
     model = model_class(model_config(settings, comm, str(device)))
@@ -283,7 +286,8 @@ def _load_pretrained(settings: Settings, task: Task, comm: Communicator) -> dict
         return {}
     if not isinstance(task, TorchTask):
         raise UserError(
-            f"train.weights is for PyTorch models: {settings.run.model} loads its own weights"
+            f"train.weights is supported only for PyTorch models, but {settings.run.model} loads "
+            "its own weights"
         )
     if comm.rank:
         return {}

@@ -43,7 +43,7 @@ class Child:
                 start_new_session=True,
             )
         if not self._channel.recv(1):
-            raise OSError(f"{module} has ended with the exit code {self.process.wait()}")
+            raise OSError(f"{module} exited with code {self.process.wait()}")
 
     def give(self, text: str, sockets: Sequence[socket.socket]) -> None:
         """Pass these sockets to the child, and close them here."""

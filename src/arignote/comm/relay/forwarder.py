@@ -23,7 +23,7 @@ from arignote.comm.relay.streams import (
 )
 
 _DIAL_SECONDS = 60.0
-LOST_RELAY_ADVICE = "check it and the first host, and start the run again"
+LOST_RELAY_ADVICE = "Check the connection and the first host, then start the run again."
 _UNREACHABLE = errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT
 
 
@@ -74,13 +74,16 @@ def main() -> None:
 
     def watch(heartbeat: socket.socket, way: str, seconds: float) -> None:
         def notify(is_silent: bool) -> None:
-            silence = f"has been silent for {NOTICE_SECONDS:g} s; we wait up to {seconds:g} s"
+            silence = (
+                f"has not responded for {NOTICE_SECONDS:g} s; waiting up to {seconds:g} s for it "
+                "to recover"
+            )
             if way and not HAS_LAUNCHER:
                 say(f"{way} {silence if is_silent else 'is back'}")
 
         problem = streams.beat(heartbeat, seconds, notify)
         if problem and way:
-            say(f"{way} {problem}: {LOST_RELAY_ADVICE}")
+            say(f"{way} {problem}. {LOST_RELAY_ADVICE}")
         if problem:
             shut_down(remote_ends)
 

@@ -41,7 +41,9 @@ def dial(relay: tuple[str, int], greeting: Greeting, seconds: float) -> socket.s
                 raise ConnectionError("the connection was closed")
             answer += more
         if answer != ANSWER:
-            raise OSError("another program or another version of Arignote answers there")
+            raise OSError(
+                "another program or a different version of Arignote is listening on that port"
+            )
     except BaseException:
         connection.close()
         raise
@@ -53,4 +55,4 @@ def parse(data: bytes) -> Greeting:
     match json.loads(data.removeprefix(ANSWER)):
         case [str(worker), str(pair), str(host), float(seconds)]:
             return Greeting(worker, pair, host, seconds)
-    raise ValueError("this is no greeting")
+    raise ValueError("invalid relay greeting")

@@ -22,7 +22,7 @@ MOST_UNKNOWN = 256
 """If more connections have not shown that yet, the oldest is dropped."""
 ABOUT_PORT = "the master port "
 """The launcher shows those lines of torchrun and its relay that begin so."""
-HEARS_NOTHING, HEARS_AGAIN = "has heard nothing from", "hears again from"
+HEARS_NOTHING, HEARS_AGAIN = "has received nothing from", "is again receiving data from"
 _MOST_NAMED = 3
 """So many strangers get a line."""
 _RETRY_SECONDS = 0.1
@@ -66,8 +66,9 @@ class Relay:
             self._named.add(source)
             # A host's address may change during a run, and its workers would then wait in vain.
             say(
-                f"{ABOUT_PORT}has refused {source}, which no host of this run had at the start; "
-                "a run cannot follow a host whose address changes, so give the hosts a VPN"
+                f"{ABOUT_PORT}rejected a connection from {source}, because no host had that "
+                "address when the run started. If the addresses of your hosts can change during a "
+                "run, connect them through a VPN."
             )
         return True
 
@@ -140,8 +141,8 @@ class Relay:
         def notify(is_silent: bool) -> None:
             if said.host and is_silent:
                 say(
-                    f"{ABOUT_PORT}{HEARS_NOTHING} {said.host} for {NOTICE_SECONDS:g} s; "
-                    f"we wait up to {said.seconds:g} s"
+                    f"{ABOUT_PORT}{HEARS_NOTHING} {said.host} for {NOTICE_SECONDS:g} s; waiting up "
+                    f"to {said.seconds:g} s for the connection to recover"
                 )
             elif said.host:
                 say(f"{ABOUT_PORT}{HEARS_AGAIN} {said.host}")
@@ -149,8 +150,8 @@ class Relay:
         problem = self._streams.beat(client, said.seconds, notify)
         if problem and said.host:
             say(
-                f"the connection from {said.host} to the master port {problem}: check that host, "
-                "and the tunnel if there is one, and start the run again"
+                f"the connection from {said.host} to the master port {problem}. Check that host "
+                "and the tunnel, if you use one, then start the run again."
             )
         if problem:
             shut_down(connections)

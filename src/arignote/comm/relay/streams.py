@@ -140,7 +140,7 @@ class Streams:
             self._idle_seconds = max(self._idle_seconds, seconds)
         is_silent = False
         connection.settimeout(_BEAT_SECONDS)
-        problem = "has broken"
+        problem = "was lost"
         heard_at = sent_at = time.monotonic()
         with connection, suppress(OSError):
             while time.monotonic() - heard_at < seconds + 2 * _BEAT_SECONDS:
@@ -159,7 +159,7 @@ class Streams:
                     if _GOODBYE in beats:
                         problem = ""
             else:
-                problem = f"has been silent for {seconds:g} s"
+                problem = f"has not responded for {seconds:g} s"
         self._heartbeats.discard(connection)
         return problem
 

@@ -18,9 +18,9 @@ _BUILT = {
 }
 """The answers to the questions that scripts ask about Horovod's build."""
 _ALTERNATIVES = {
-    "elastic": "save checkpoints, and start the script again",
-    **dict.fromkeys(("start_timeline", "stop_timeline"), "use torch.profiler"),
-    "run": "start the script with `arignote run -n 4 SCRIPT`",
+    "elastic": "Save checkpoints and restart the script instead.",
+    **dict.fromkeys(("start_timeline", "stop_timeline"), "Use torch.profiler instead."),
+    "run": "Start the script with `arignote run -n 4 SCRIPT` instead.",
 }
 """Maps the features of Horovod that we lack to what a script should use instead."""
 
@@ -28,5 +28,7 @@ _ALTERNATIVES = {
 def __getattr__(name: str) -> Any:
     if name in _BUILT:
         return lambda: _BUILT[name]
-    instead = _ALTERNATIVES.get(name, "docs/from-horovod.md lists what is missing, and what to use")
-    raise AttributeError(f"arignote.horovod has no {name!r}: {instead}")
+    instead = _ALTERNATIVES.get(
+        name, "See docs/from-horovod.md for unsupported features and their alternatives."
+    )
+    raise AttributeError(f"arignote.horovod has no attribute {name!r}. {instead}")

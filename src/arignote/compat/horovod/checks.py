@@ -35,18 +35,18 @@ def dense(kind: str, tensors: Sequence[Tensor]) -> None:
     for tensor in tensors:
         if not isinstance(tensor, Tensor):
             raise TypeError(
-                f"{kind}: got {type(tensor).__name__}, expected a tensor: use torch.tensor(...), "
-                "or broadcast_object and allgather_object"
+                f"{kind}: expected a tensor, but got {type(tensor).__name__}. Convert it with "
+                "torch.tensor(...), or use broadcast_object or allgather_object for Python objects."
             )
         if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_meta:
             raise ValueError(
-                f"Tensor type {tensor.type()} is not supported. {kind} expects a dense tensor; "
-                "sparse_allreduce_async adds sparse ones"
+                f"Tensor type {tensor.type()} is not supported. {kind} expects a dense tensor. To "
+                "sum sparse tensors, use sparse_allreduce_async."
             )
         if tensor.dim() == 0 and kind in ("allgather", "alltoall", "reducescatter"):
             raise InvalidOperationError(
-                f"{kind}: got a rank-zero tensor, expected at least one dimension: use "
-                "tensor.unsqueeze(0)"
+                f"{kind}: got a rank-zero tensor, but at least one dimension is required. Add one "
+                "with tensor.unsqueeze(0)."
             )
 
 
@@ -55,13 +55,13 @@ def reduction(kind: str, tensors: Sequence[Tensor], op: ReduceOp, factors: Seque
     dense(kind, tensors)
     for factor in factors:
         if not isinstance(factor, Real | Tensor):
-            raise TypeError(f"{kind}: got the scale factor {factor!r}, expected a number")
+            raise TypeError(f"{kind}: the scale factor must be a number, but got {factor!r}")
     for tensor in tensors:
         unordered = tensor.is_complex() and op in (ReduceOp.Min, ReduceOp.Max, ReduceOp.Adasum)
         if unordered or (tensor.dtype == torch.bool and op == ReduceOp.Average):
             raise ValueError(
-                f"Tensor type {tensor.type()} is not supported. {kind} with op={op.name} expects "
-                "real numbers"
+                f"Tensor type {tensor.type()} is not supported. {kind} with op={op.name} requires "
+                "real-valued tensors."
             )
 
 
@@ -86,11 +86,14 @@ def splits(given: Tensor | Sequence[int] | None, rows: int, members: int) -> lis
     # Horovod converts a list to integers, but not a tensor.
     fractions = counts.is_floating_point() and (isinstance(given, Tensor) or counts.frac().any())
     if fractions or torch.as_tensor(given).dim() != 1:
-        raise ValueError(f"alltoall: got splits {given!r}, expected a vector of integers")
+        raise ValueError(
+            f"alltoall: splits must be a one-dimensional sequence of integers, but got {given!r}"
+        )
     parts = [int(count) for count in counts]
     if len(parts) != members or sum(parts) > rows or min(parts) < 0:
         raise ValueError(
-            f"alltoall: got splits {parts}, expected {members} counts with a sum of at most {rows}"
+            f"alltoall: splits must contain {members} non-negative counts that sum to at most "
+            f"{rows}, but got {parts}"
         )
     return parts
 

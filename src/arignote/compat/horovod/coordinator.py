@@ -164,8 +164,8 @@ class Coordinator:
                 raise HorovodInternalError(f"{kind}.{name}: {self._stop_reason}")
             if operation.key in self._pending:
                 raise ValueError(
-                    f"Duplicate name: {kind}.{name} is still under way: synchronize it first, or "
-                    "use another name"
+                    f"Duplicate name: {kind}.{name} is still in progress. Synchronize it first, or "
+                    "use a different name."
                 )
             self._pending[operation.key] = operation
         self._submitted.set()
@@ -214,8 +214,9 @@ class Coordinator:
         leaving = [rank for rank, (_, leaves) in enumerate(workers) if leaves]
         if leaving:
             self._stop(
-                f"Horovod has been shut down: workers {leaving} called hvd.shutdown() or finished "
-                "their script, so all must submit the same operations before"
+                f"Horovod has been shut down because workers {leaving} called hvd.shutdown() or "
+                "reached the end of the script. All workers must submit the same operations before "
+                "they exit."
             )
         return progress
 
@@ -338,9 +339,12 @@ class Coordinator:
         if operation is None or operation.kind == "join":
             return
         age = time.monotonic() - operation.started
-        text = f"{key[1]} waits for workers {missing}, which have not submitted it for {age:.0f} s"
+        text = (
+            f"{key[1]} has been waiting {age:.0f} s for workers {missing}, which have not "
+            "submitted this operation"
+        )
         if instead:
-            text += f", but {', '.join(sorted(name for _, name in instead)[:3])}"
+            text += f" but submitted {', '.join(sorted(name for _, name in instead)[:3])} instead"
         if age > self._fail_seconds:
             self._finish(operation, error=f"{text} (HOROVOD_STALL_SHUTDOWN_TIME_SECONDS)")
         elif age > self._warn_seconds and not operation.warned:
@@ -354,7 +358,8 @@ class Coordinator:
         if operation.arguments.get("op") in (ReduceOp.Average, ReduceOp.Sum):
             return ""
         return (
-            f"{operation.key[1]} is not possible after workers {self._joined_ranks} called join()"
+            f"{operation.key[1]} cannot run because workers {self._joined_ranks} have already "
+            "called join()"
         )
 
 

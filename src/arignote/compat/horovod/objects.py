@@ -47,7 +47,9 @@ def broadcast_parameters(params: Any, root_rank: int) -> None:
         params: `model.state_dict()`, `model.named_parameters()` or `model.parameters()`.
     """
     if not isinstance(params, Iterable) or isinstance(params, str | torch.nn.Module):
-        raise ValueError(f"invalid params of type: {type(params)}: pass model.state_dict()")
+        raise ValueError(
+            f"invalid params of type: {type(params)}. Pass model.state_dict() instead."
+        )
     items = sorted(params.items()) if isinstance(params, Mapping) else list(params)
     named = [item if isinstance(item, tuple) else (None, item) for item in items]
     checks.dense("broadcast_parameters", [tensor for _, tensor in named])

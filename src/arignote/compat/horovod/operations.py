@@ -39,7 +39,7 @@ def _submit(
             f"{kind}: worker {rank()} is not in the process set {list(ranks)}"
         )
     if not isinstance(name, str | None):
-        raise TypeError(f"{kind}: got the name {name!r}, expected a string or None")
+        raise TypeError(f"{kind}: name must be a string or None, but got {name!r}")
     checks.dense(kind, tensors)
     arguments["dtypes"] = [one.dtype for one in tensors]
     arguments["shapes"] = [tuple(one.shape[0 if lengths is None else 1 :]) for one in tensors]
@@ -50,7 +50,9 @@ def _submit(
 def poll(handle: Operation) -> bool:
     """Return whether `synchronize` would return at once."""
     if not isinstance(handle, Operation):
-        raise ValueError(f"poll: got {handle!r}, expected the handle of an asynchronous operation")
+        raise ValueError(
+            f"poll: expected the handle of an asynchronous operation, but got {handle!r}"
+        )
     return handle.future.done()
 
 
@@ -147,7 +149,9 @@ def _choose_op(average: bool | None, op: int | None, process_set: ProcessSet) ->
     chosen = (Sum if average is False else Average) if op is None else ReduceOp(op)
     members = len(process_set.members())
     if chosen == Adasum and members & (members - 1):
-        raise NotImplementedError(f"Adasum needs 2, 4, 8, ... workers, but there are {members}")
+        raise NotImplementedError(
+            f"Adasum requires the number of workers to be a power of two, but there are {members}"
+        )
     return chosen
 
 
@@ -175,7 +179,7 @@ def grouped_allreduce_async_(
 
     def gradient(gradients: list[Tensor]) -> list[Tensor]:
         if chosen not in (Average, Sum):
-            raise NotImplementedError(f"allreduce with op={chosen.name} has no gradient")
+            raise NotImplementedError(f"allreduce with op={chosen.name} is not differentiable")
         options = (Compression.none, chosen, *factors, process_set)
         return grouped_allreduce(gradients, None, None, *options)
 
@@ -250,9 +254,13 @@ def sparse_allreduce_async(
 ) -> Callable[[], Tensor]:
     """Start to add sparse tensors; call the result to wait for their sum, or mean."""
     if not (isinstance(tensor, Tensor) and tensor.is_sparse):
-        raise ValueError("sparse_allreduce_async expects a sparse tensor: use allreduce_async")
+        raise ValueError(
+            "sparse_allreduce_async expects a sparse tensor. Use allreduce_async for dense tensors."
+        )
     if op not in (Average, Sum):
-        raise NotImplementedError(f"sparse_allreduce_async: got op={op}, expected Average or Sum")
+        raise NotImplementedError(
+            f"sparse_allreduce_async: op must be Average or Sum, but got {op}"
+        )
     elements = tensor.coalesce()
     parts = [elements.indices().T, elements.values()]
     handle = grouped_allgather_async(parts, name, process_set)
@@ -349,7 +357,9 @@ def grouped_reducescatter_async(
     """
     chosen, factors = ReduceOp(op), (prescale_factor, postscale_factor)
     if chosen not in (Average, Sum):
-        raise NotImplementedError(f"reducescatter: got {chosen.name}, expected Average or Sum")
+        raise NotImplementedError(
+            f"reducescatter: op must be Average or Sum, but got {chosen.name}"
+        )
     checks.reduction("reducescatter", tensors, chosen, factors)
 
     def gradient(gradients: list[Tensor]) -> list[Tensor]:

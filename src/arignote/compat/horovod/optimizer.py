@@ -108,7 +108,7 @@ class _Distributed:
             if self._synchronized:
                 warnings.warn(
                     "optimizer.step() called without optimizer.skip_synchronize() context after "
-                    "optimizer.synchronize(): the gradients are averaged twice.",
+                    "optimizer.synchronize(). As a result, the gradients are averaged twice.",
                     stacklevel=2,
                 )
             self.synchronize()

@@ -33,7 +33,7 @@ class ProcessSet:
     def __init__(self, ranks_or_comm: Iterable[int]) -> None:
         ranks: list[Any] = [*ranks_or_comm] if isinstance(ranks_or_comm, Iterable) else [None]
         if not all(isinstance(one, Integral) for one in ranks):
-            raise ValueError(f"ProcessSet: got {ranks_or_comm!r}, expected a list of ranks")
+            raise ValueError(f"ProcessSet: expected a list of ranks, but got {ranks_or_comm!r}")
         self.ranks = sorted(map(int, ranks))
         self.process_set_id: int | None = None
 
@@ -45,7 +45,9 @@ class ProcessSet:
     def members(self) -> tuple[int, ...]:
         """Return the ranks of a registered set."""
         if self.process_set_id is None:
-            raise ValueError("the process set is not registered: pass it to hvd.add_process_set")
+            raise ValueError(
+                "this process set is not registered. Pass it to hvd.add_process_set() first."
+            )
         running()
         return tuple(self.ranks)
 
@@ -81,26 +83,28 @@ def init(comm: Any = None, process_sets: Any = None) -> None:
     global _coordinator
     if comm not in (None, []):
         raise ValueError(
-            "hvd.init(comm=...) is not supported: leave it out, and use hvd.add_process_set(ranks)"
+            "hvd.init(comm=...) is not supported. Remove the comm argument and use "
+            "hvd.add_process_set(ranks) instead."
         )
     if isinstance(process_sets, str) and process_sets.lower() != "dynamic":
         raise ValueError(
-            f'hvd.init: got process_sets={process_sets!r}, expected "dynamic" or a list of '
-            "ProcessSet"
+            'hvd.init: process_sets must be "dynamic" or a list of ProcessSet objects, but got '
+            f"{process_sets!r}"
         )
     if _coordinator is not None:
         return
     if os.environ.get(SHARES_VARIABLE):
         process()  # From now on, an error takes one line.
         raise UserError(
-            "shares are for DDP scripts and arignote.attach, not Horovod: leave them out"
+            "uneven batch splits (--shares) are supported only for DDP scripts and "
+            "arignote.attach, not for Horovod. Run without --shares."
         )
     # A check must not run within a forward pass, which may be part of a checkpoint.
     internals.require("the kinds of backward passes", "hvd.SyncBatchNorm")
     # Handlers run in reverse order, and that of `init_process_group` must run before ours: it
     # records why this worker has ended, which the others then report.
     atexit.register(shutdown)
-    require_mpi(process().groups.workers, "hvd.init", "with mpirun")
+    require_mpi(process().groups.workers, "hvd.init", "launch them with mpirun")
     if not dist.is_initialized():
         dist.init_process_group("arignote", init_method="mpi://")
     # Horovod gets a group of its own, so that the script may use torch.distributed too.
@@ -199,9 +203,12 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
         process_set = ProcessSet(process_set)
     ranks = process_set.ranks
     if not ranks or len(set(ranks)) < len(ranks) or not set(ranks) <= set(range(size())):
-        raise ValueError(f"process set: got ranks {ranks}, expected some of 0 to {size() - 1}")
+        raise ValueError(
+            f"a process set needs one or more distinct ranks from 0 to {size() - 1}, but got "
+            f"{ranks}"
+        )
     if any(ranks == other.ranks for other in _sets.values()):
-        raise ValueError(f"duplicate process set: one with the ranks {ranks} exists already")
+        raise ValueError(f"duplicate process set: a process set with ranks {ranks} already exists")
     process_set.process_set_id = max(_sets) + 1
     _sets[process_set.process_set_id] = process_set
     running().add_group(tuple(ranks))

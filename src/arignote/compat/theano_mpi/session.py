@@ -37,7 +37,7 @@ def model_name(modelfile: str, modelclass: str) -> str:
     """
     if not modelfile or not modelclass:
         raise UserError(
-            f"a model needs a file and a class: got modelfile={modelfile!r}, "
+            f"both modelfile and modelclass are required, but got modelfile={modelfile!r} and "
             f"modelclass={modelclass!r}"
         )
     return f"{modelfile}:{modelclass}"
@@ -63,8 +63,8 @@ def device_settings(entries: Sequence[str], rule: str) -> dict[str, Any]:
     if rule.partition(":")[0] in ("easgd", "asgd"):
         if sum(slots.values()) < 2:
             raise UserError(
-                f"devices {list(entries)}: the first is the server's, which leaves none for a "
-                "worker: name more, or choose another rule"
+                f"the first device in {list(entries)} is used by the parameter server, which "
+                "leaves no device for a worker. List more devices, or choose another rule."
             )
         first = next(host for host in slots if slots[host])
         by_host[first], settings["servers"] = by_host.pop(first)[1:], 1
@@ -118,11 +118,14 @@ class _Session:
         """
         if control.folder() is not None:
             raise UserError(
-                "a worker's own file starts another run: put the lines with init() and wait() "
-                "under `if __name__ == '__main__':` or into a file of their own"
+                "the model file tried to start another run when a worker imported it. Put the "
+                "init() and wait() calls under `if __name__ == '__main__':` or move them to a "
+                "separate file."
             )
         if self._process is not None:
-            raise UserError("this rule is running already: call wait(), or create another one")
+            raise UserError(
+                "this rule is already running. Call wait() first, or create a new rule object."
+            )
         run = {"run.rule": str(self._rule), "run.exchange": self._exchange}
         own = nest(_respelled({**run, "run.model": model_name(modelfile, modelclass)}), "")
         own["launch"] = device_settings(devices, self._rule.name)
@@ -145,7 +148,9 @@ class _Session:
             ArignoteError: the run failed; the reason is on stderr.
         """
         if self._process is None:
-            raise UserError("nothing was started: call init(devices, modelfile, modelclass) first")
+            raise UserError(
+                "no run has been started. Call init(devices, modelfile, modelclass) first."
+            )
         try:
             code = self._process.wait()
         finally:

@@ -49,7 +49,7 @@ def parse_session(text: str, path: str) -> dict[str, Any]:
         entries = shlex.split(devices[1:-1] if devices[0] + devices[-1] == "()" else devices)
     except ValueError as error:
         problem = str(error).lower()
-        raise UserError(f"{path}: DEVICES={devices} cannot be split: {problem}") from None
+        raise UserError(f"{path}: cannot parse DEVICES={devices}: {problem}") from None
     return {"run": run, "launch": device_settings(entries, run["rule"])}
 
 
@@ -62,10 +62,10 @@ def _assignments(text: str, path: str) -> Iterator[tuple[str, str]]:
             continue
         match = _ASSIGNMENT.fullmatch(statement)
         if match is None:
-            raise UserError(f"{path}: got {statement!r} in line {number}, expected KEY=value")
+            raise UserError(f"{path}: expected KEY=value on line {number}, but got {statement!r}")
         key, value, statement = match[1], match[2].strip(), ""
         if key not in _KEYS:
             raise UserError(f"{path}: {unknown('key', key, _KEYS)}")
         yield key, value if key == "DEVICES" else value.strip("'\"")
     if statement:
-        raise UserError(f"{path}: {statement!r} lacks its closing parenthesis: add it")
+        raise UserError(f"{path}: {statement!r} is missing its closing parenthesis")

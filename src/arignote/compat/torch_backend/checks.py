@@ -17,18 +17,22 @@ def operation(opts: Any, tensors: Sequence[Tensor]) -> int:
     number = int(opts.reduceOp.op)
     if number not in OPERATIONS:
         known = ", ".join(name for name, _ in OPERATIONS.values())
-        raise UserError(f"got {opts.reduceOp.op}, expected one of ReduceOp.{known}")
+        raise UserError(f"expected one of ReduceOp.{known}, but got {opts.reduceOp.op}")
     if number == SUM:
         return number
     name = OPERATIONS[number][0]
     for tensor in tensors:
         whole_numbers = not (tensor.is_floating_point() or tensor.is_complex())
         if tensor.is_sparse:
-            raise UserError(f"all_reduce: got ReduceOp.{name} for a sparse tensor, expected SUM")
+            raise UserError(
+                f"all_reduce: sparse tensors support only ReduceOp.SUM, but got ReduceOp.{name}"
+            )
         if number == AVG and tensor.dtype == torch.bool:
-            raise UserError(f"cannot average {tensor.dtype}: use ReduceOp.SUM")
+            raise UserError(f"cannot average {tensor.dtype} tensors. Use ReduceOp.SUM instead.")
         if (name[0] == "B" and not whole_numbers) or (name[0] == "M" and tensor.is_complex()):
-            raise UserError(f"Cannot use ReduceOp.{name} with {tensor.dtype}: use ReduceOp.SUM")
+            raise UserError(
+                f"Cannot use ReduceOp.{name} with {tensor.dtype}. Use ReduceOp.SUM instead."
+            )
     return number
 
 
@@ -37,15 +41,17 @@ def dense(call: str, *tensors: Tensor) -> None:
     for tensor in tensors:
         if tensor.layout is not torch.strided:
             raise UserError(
-                f"{call}: got a tensor of layout {tensor.layout}, expected a dense one: only "
-                "all_reduce takes sparse tensors, of layout torch.sparse_coo"
+                f"{call}: expected a dense tensor, but got layout {tensor.layout}. Only all_reduce "
+                "supports sparse tensors, and only with the torch.sparse_coo layout."
             )
 
 
 def single(call: str, tensors: Sequence[Tensor]) -> Tensor:
     """Return the only tensor of a list."""
     if len(tensors) != 1:
-        raise UserError(f"{call}: got a list of {len(tensors)} tensors, expected one")
+        raise UserError(
+            f"{call}: expected a single tensor, but got a list of {len(tensors)} tensors"
+        )
     dense(call, tensors[0])
     return tensors[0]
 
@@ -54,13 +60,13 @@ def alike(call: str, tensors: Sequence[Tensor]) -> None:
     """Refuse an empty list, and tensors that differ in dtype or shape."""
     if len(tensors) != 1 and len({(one.dtype, one.shape) for one in tensors}) != 1:
         got = ", ".join(f"{one.dtype} {list(one.shape)}" for one in tensors) or "no tensor"
-        raise UserError(f"{call}: got {got}, expected tensors of one dtype and shape")
+        raise UserError(f"{call}: expected tensors with the same dtype and shape, but got {got}")
 
 
 def member(call: str, rank: int, size: int) -> int:
     """Return `rank` if a group of `size` members has such a rank."""
     if not 0 <= rank < size:
-        raise UserError(f"{call}: got the invalid rank {rank}, expected 0 to {size - 1}")
+        raise UserError(f"{call}: invalid rank {rank}, expected a rank from 0 to {size - 1}")
     return rank
 
 
@@ -68,7 +74,8 @@ def one_each(call: str, tensors: Sequence[Tensor], size: int) -> None:
     """Refuse a list that does not have one tensor for each member."""
     if len(tensors) != size:
         raise UserError(
-            f"{call}: got {len(tensors)} tensors, expected one for each of {size} workers"
+            f"{call}: expected one tensor for each of the {size} workers, but got {len(tensors)} "
+            "tensors"
         )
 
 
@@ -86,8 +93,9 @@ def parts(
     for index, one in enumerate(tensors):
         if one.dtype != dtype or ((equal or index == rank) and one.numel() != elements):
             raise UserError(
-                f"{call}: got {one.dtype} {list(one.shape)} in the list, but {dtype} "
-                f"{list(local.shape)} as this worker's tensor: both need the same dtype and size"
+                f"{call}: the list contains a tensor of {one.dtype} {list(one.shape)}, but this "
+                f"worker's tensor is {dtype} {list(local.shape)}. They must have the same dtype "
+                "and size."
             )
 
 
@@ -96,8 +104,8 @@ def split(call: str, whole: Tensor, part: Tensor, size: int) -> Sequence[Tensor]
     dense(call, whole)
     if whole.numel() != part.numel() * size:
         raise UserError(
-            f"{call}: got tensors of {whole.numel()} and {part.numel()} elements: with "
-            f"{size} workers, one must be {size} times as large as the other"
+            f"{call}: got tensors with {whole.numel()} and {part.numel()} elements. With {size} "
+            f"workers, one tensor must be {size} times as large as the other."
         )
     if whole.is_contiguous():
         return whole.view(size, part.numel()).unbind()
@@ -110,12 +118,12 @@ def rows(call: str, whole: Tensor, counts: Sequence[int], size: int) -> Sequence
     total = len(whole) if whole.dim() else -1
     if not counts and (total < 0 or total % size):
         raise UserError(
-            f"{call}: the first dimension of a tensor of shape {list(whole.shape)} does not "
-            f"divide equally among {size} workers"
+            f"{call}: the first dimension of a tensor of shape {list(whole.shape)} does not divide "
+            f"equally among {size} workers"
         )
     if counts and (len(counts) != size or sum(counts) != total or min(counts) < 0):
         raise UserError(
-            f"{call}: got the split sizes {list(counts)} for a tensor of shape "
-            f"{list(whole.shape)}, expected {size} that add up to its first dimension"
+            f"{call}: expected {size} split sizes that sum to the first dimension of the tensor "
+            f"(shape {list(whole.shape)}), but got {list(counts)}"
         )
     return whole.split_with_sizes(counts or [total // size] * size)

@@ -184,8 +184,9 @@ def _reduce_op(boxed: Any) -> Any:
     # Old versions of torch do not let Python look inside, so we look at the method's arguments.
     if getattr(_current_call, "given", None) is None:
         raise UserError(
-            f"with torch {torch.__version__}, the backend cannot serve a direct call of a reducing "
-            "operator in torch.ops.c10d: call torch.distributed instead, or upgrade torch"
+            f"with torch {torch.__version__}, this backend does not support calling a reduction "
+            "operator in torch.ops.c10d directly. Use the torch.distributed functions instead, or "
+            "upgrade torch."
         )
     options = [getattr(value, "reduceOp", value) for value in _current_call.given]
     kinds = (c10d.ReduceOp, c10d.ReduceOp.RedOpType)

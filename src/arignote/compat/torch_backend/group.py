@@ -126,8 +126,8 @@ class Group(Members):
         """Gather several tensors; `lists[rank]` has an output for each of them."""
         if any(len(outputs) != len(inputs) for outputs in lists):
             raise UserError(
-                f"all_gather_coalesced: got lists of {[len(one) for one in lists]} tensors, "
-                f"expected {len(inputs)} in each, as many as this worker sends"
+                f"all_gather_coalesced: each output list must contain {len(inputs)} tensors, one "
+                f"for each input, but the lists have lengths {[len(one) for one in lists]}"
             )
         result = [one for outputs in lists for one in outputs]
         return self._all_gather(zip(*lists, strict=True), inputs, result, opts)
@@ -316,8 +316,8 @@ class Group(Members):
             checks.member(call, other, self._size)
         if not 0 <= tag <= self._comm.mailbox.largest_tag:
             raise UserError(
-                f"{call}: got the tag {tag}, but this group allows 0 to "
-                f"{self._comm.mailbox.largest_tag}"
+                f"{call}: tag {tag} is out of range. This group allows tags from 0 to "
+                f"{self._comm.mailbox.largest_tag}."
             )
         note_exchange()
         return self._comm

@@ -52,9 +52,10 @@ def connect(
         members = announce(store, ranks, rank, str(workers.peers[workers.rank]), seconds, name)
     if not members or not known.keys() >= set(members):
         raise UserError(
-            f"torch.distributed was told rank {ranks[rank]}, group of {len(ranks)}, but MPI "
-            f"started this as worker {workers.rank} of {workers.size}: start it with `arignote "
-            f'run -n {len(ranks)} SCRIPT`, or mpirun and init_method="mpi://"'
+            f"torch.distributed was initialized with rank {ranks[rank]} and world size "
+            f"{len(ranks)}, but MPI started this process as rank {workers.rank} of {workers.size}. "
+            f"Launch the script with `arignote run -n {len(ranks)} SCRIPT`, or use mpirun with "
+            'init_method="mpi://".'
         )
     tag = zlib.crc32(name.encode()) % _TAGS
     comm = MPIGroup([known[member] for member in members], tag, max(seconds, _MIN_CONNECT_SECONDS))
@@ -85,17 +86,17 @@ def announce(
             missing = [str(worker) for worker in ranks if not store.check([_key(worker)])]
             store.delete_key(keys[rank])
             raise LostWorkerError(
-                f"workers {', '.join(missing)} did not create the group {name!r} of workers "
-                f"{ranks} within {seconds:g} s: all members must call new_group"
+                f"workers {', '.join(missing)} did not create the process group {name!r} (ranks "
+                f"{ranks}) within {seconds:g} s. All members of a group must call new_group."
             )
         time.sleep(0.001)
     notes = [json.loads(store.get(key)) for key in keys]
     for worker, (theirs, _) in zip(ranks, notes, strict=True):
         if theirs != ranks:
             raise UserError(
-                f"new_group: worker {ranks[rank]} creates a group of workers {ranks}, but worker "
-                f"{worker} one of {theirs}: all workers must create the same groups in the same "
-                "order"
+                f"new_group: worker {ranks[rank]} is creating a group with ranks {ranks}, but "
+                f"worker {worker} is creating a group with ranks {theirs}. All workers must create "
+                "the same groups in the same order."
             )
     return [member for _, member in notes]
 

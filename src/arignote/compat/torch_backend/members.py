@@ -159,7 +159,7 @@ class Members(NamedGroup):
         """Return the group of the members `ranks`, or None if this worker is not among them."""
         if not ranks or len(set(ranks) & set(range(self._size))) != len(ranks):
             raise UserError(
-                f"split_group: got ranks {ranks}, expected some of 0 to {self._size - 1}"
+                f"split_group: expected distinct ranks from 0 to {self._size - 1}, but got {ranks}"
             )
         self._split_count += 1
         if self._rank not in ranks:

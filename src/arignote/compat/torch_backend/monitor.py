@@ -46,7 +46,9 @@ def monitored_barrier(
     first_late += min(late, default=0)
     _wait_for_peers(comm, [comm.send(first_late, other, _TAG) for other in others], seconds)
     if not seconds:
-        raise LostWorkerError("Rank 0 timed out in monitoredBarrier after 0 ms: raise its timeout")
+        raise LostWorkerError(
+            "Rank 0 timed out in monitoredBarrier after 0 ms. Increase the timeout."
+        )
     if late:
         named = late if wait_all_ranks else late[:1]
         raise LostWorkerError(

@@ -34,7 +34,7 @@ def rendezvous(
     store = dist.HashStore() if workers.size == 1 else open_store(workers, "torch.distributed")[0]
     store.set_timeout(timeout)
     yield store, workers.rank, workers.size
-    raise RuntimeError("mpi:// has no second rendezvous")
+    raise RuntimeError("mpi:// does not support a second rendezvous")
 
 
 def create(options: Any, backend_options: Any) -> Group:
@@ -47,7 +47,8 @@ def create(options: Any, backend_options: Any) -> Group:
     process()
     if backend_options is not None:
         warnings.warn(
-            f'the backend "arignote" has no options, and ignores {type(backend_options).__name__}',
+            f'the "arignote" backend takes no options, so {type(backend_options).__name__} is '
+            "ignored",
             stacklevel=1,
         )
     internals.require("its process groups", 'the backend "arignote"')

@@ -86,14 +86,16 @@ class Queued(Completed):
         """Wait for the operation, and raise its error. After a timeout, you may wait again."""
         if threading.current_thread() is self._thread and not self._job.done():
             raise UserError(
-                "a callback waits for an operation that runs after it: wait outside of callbacks"
+                "a callback is waiting for an operation that can only run after the callback "
+                "returns. Move the wait() call out of the callback."
             )
         seconds = timeout.total_seconds() if timeout else None
         try:
             self._job.result(seconds)
         except TimeoutError:
             raise LostWorkerError(
-                f"Operation timed out! It did not end within the {seconds:g} s given to wait"
+                f"Operation timed out! It did not finish within the {seconds:g} s timeout passed "
+                "to wait()."
             ) from None
         return True
 
@@ -230,7 +232,7 @@ class WorkQueue:
         with self._run_lock, below_autograd():
             if self._earlier_error:
                 raise LostWorkerError(
-                    f"an earlier operation of this process group failed: {self._earlier_error}"
+                    f"an earlier operation on this process group failed: {self._earlier_error}"
                 )
             if self._comm is not None:
                 self._comm.timeout_seconds, self._comm.yield_when_idle = seconds, in_thread

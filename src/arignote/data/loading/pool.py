@@ -281,8 +281,9 @@ class Pool:
             if left <= 0 and batch.parts_left:
                 late = next(n for n, loader in enumerate(self._loaders) if loader.orders)
                 raise LoaderError(
-                    f"loader {late} of worker {self._worker} has delivered nothing for "
-                    f"{self._timeout_seconds:g} s (loading.timeout_seconds): check its storage"
+                    f"data loader {late} of worker {self._worker} has not returned any data for "
+                    f"{self._timeout_seconds:g} s (loading.timeout_seconds). Check the storage "
+                    "that it reads from."
                 )
 
     def _handle_answers(self, seconds: float) -> None:
@@ -294,8 +295,9 @@ class Pool:
             if received is not None:
                 _raise_failure(received[0])
             raise LoaderError(
-                f"the process that starts the loaders of worker {self._worker} has died: if it was "
-                "killed for lack of memory, use fewer --loaders; then continue with --resume"
+                f"the process that starts the data loaders of worker {self._worker} has died. If "
+                "it was killed because the host ran out of memory, reduce --loaders. Then continue "
+                "the run with --resume."
             )
         for number, loader in enumerate(self._loaders):
             if loader.channel not in ready:
@@ -318,8 +320,9 @@ class Pool:
         loader.deaths += 1
         if loader.deaths >= _MAX_DEATHS:
             raise LoaderError(
-                f"loader {number} of worker {self._worker} died {_MAX_DEATHS} times on the same "
-                "samples: is there too little memory, or a file that breaks the decoder?"
+                f"data loader {number} of worker {self._worker} died {_MAX_DEATHS} times on the "
+                "same samples. The host may be out of memory, or a file may be crashing the "
+                "decoder."
             )
         self.restarts += 1
         loader.channel.close()
@@ -338,8 +341,8 @@ def _share_memory(size: int) -> tuple[int, mmap.mmap]:
     except (OSError, ValueError, OverflowError) as error:
         os.close(file)
         raise UserError(
-            f"cannot get {size / 2**20:,.0f} MiB of memory for the loaders ({error}): lower "
-            "loading.ahead_mib or train.batch_size"
+            f"cannot allocate {size / 2**20:,.0f} MiB of memory for the data loaders ({error}). "
+            "Reduce loading.ahead_mib or train.batch_size."
         ) from None
 
 

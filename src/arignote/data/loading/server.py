@@ -111,8 +111,10 @@ def _open(given: Message) -> Dataset:
 def _report_end(number: int, process: int) -> None:
     _, status = os.waitpid(process, 0)
     code = os.waitstatus_to_exitcode(status)
-    cause = f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}"
-    logger.warning("loader %d (pid %d) %s: a new loader replaces it", number, process, cause)
+    cause = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+    logger.warning(
+        "data loader %d (pid %d) %s, so a new one is being started", number, process, cause
+    )
 
 
 def _fork(dataset: Dataset, given: Message, server: socket.socket, files: list[int]) -> int:
@@ -169,9 +171,10 @@ def _load_part(dataset: Dataset, order: Message, indices: Any, out: Arrays, seed
             # NumPy would silently broadcast or convert.
             if (got := tensor.numpy()).dtype != array.dtype or got.shape != array.shape:
                 raise DataError(
-                    f"a {split} batch of {type(dataset).__name__} has {name} {got.dtype} of shape "
-                    f"{got.shape}, expected {array.dtype} of shape {array.shape} like its first "
-                    "sample: use the same dtype and shape for all samples, or --loaders 0"
+                    f"a {split} batch from {type(dataset).__name__} has {name} of dtype "
+                    f"{got.dtype} and shape {got.shape}, but {array.dtype} and {array.shape} were "
+                    "expected based on the first sample. Use the same dtype and shape for all "
+                    "samples, or pass --loaders 0"
                 )
             array[:] = got
 

@@ -93,12 +93,15 @@ class Columns:
         label = label or (inputs and self._other_column(inputs))
         if not (inputs and label) or inputs == label:
             raise DataError(
-                f"{self.path} needs a column of images or texts, and another one of labels: "
-                f"{self}; name them with image= or text=, and label=; for numbers as inputs, use "
-                "npy:"
+                f"{self.path} needs an image or text column and a separate label column ({self}). "
+                "Select them with image= or text=, and label=. For numeric inputs, use an npy: "
+                "dataset instead."
             )
         if self._kinds[label] in ("image", "other"):
-            raise UserError(f"{self.path}: column {label} holds no whole numbers or names: {self}")
+            raise UserError(
+                f"{self.path}: column {label} cannot be used as the label because it contains "
+                f"neither integers nor class names ({self})"
+            )
         if text:
             return Chosen(text, "texts", label)
         return Chosen(image, "images" if self._kinds[image] == "image" else "file names", label)
@@ -118,11 +121,13 @@ class Columns:
     def _one(self, role: str, found: Sequence[str]) -> str:
         if len(found) > 1:
             cure = (
-                "rename one"
+                "Rename one of them."
                 if len(set(map(str.strip, found))) == 1
-                else f"choose one with {role}=COLUMN"
+                else f"Choose one with {role}=COLUMN"
             )
-            raise UserError(f"{self.path}: {', '.join(found)} may all be the {role}: {cure}")
+            raise UserError(
+                f"{self.path}: any of {', '.join(found)} could be the {role} column. {cure}"
+            )
         return "".join(found)
 
     def _named_label(self, taken: set[str]) -> str:
@@ -140,8 +145,8 @@ class Columns:
         integers = [name for name in others if self._kinds[name] == "integer"]
         if self.prefers_types and len(others) > 1 and len(integers) == 1:
             logger.warning(
-                f"{self.path}: column {integers[0]} is taken as the label, since no other holds "
-                f"whole numbers; {self}: confirm or change that with label=COLUMN",
+                f"{self.path}: using column {integers[0]} as the label because it is the only "
+                f"integer column ({self}). Add label=COLUMN to confirm or change this choice.",
                 extra=ONCE,
             )
             return integers[0]
@@ -165,15 +170,16 @@ class Columns:
     def _check_inputs(self, image: str, text: str) -> None:
         if text and (self._kinds[text] != "text" or self._is(_NUMBER, text)):
             raise UserError(
-                f"{self.path}: column {text} holds no texts: {self}; for numbers, use npy:"
+                f"{self.path}: column {text} does not contain text ({self}). For numeric inputs, "
+                "use an npy: dataset instead."
             )
         if text and not self.options.text and self._is(_FILE_NAME, text):
             raise UserError(
-                f"{self.path}: column {text} holds the names of files that are no images: put the "
-                f"texts into the table, or add text={text} to classify the names"
+                f"{self.path}: column {text} contains names of files that are not images. Put the "
+                f"text itself in the table, or add text={text} to classify the file names."
             )
         if image and not text and self._kinds[image] not in ("image", "text", "integer"):
-            raise UserError(f"{self.path}: column {image} holds no images: {self}")
+            raise UserError(f"{self.path}: column {image} does not contain images ({self})")
 
     def _by_types(self, image: str, text: str, label: str) -> Chosen:
         """Choose as `reader=1` does."""
@@ -189,7 +195,9 @@ class Columns:
             label = label or (typed[0] if len(typed) == 1 else find("label", "integer", "label"))
         label = label or find("label", "integer", *LABELS[0])
         if not ((image or text) and label):
-            raise DataError(f"{self.path} needs a column of images or texts, and of labels: {self}")
+            raise DataError(
+                f"{self.path} needs an image or text column and a label column ({self})"
+            )
         return Chosen(image or text, "images" if image else "texts", label)
 
 

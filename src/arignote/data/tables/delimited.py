@@ -19,7 +19,7 @@ from arignote.data.tables.names import column_key, is_usual
 from arignote.data.tables.rows import FileTable
 
 SUFFIXES = (".csv", ".tsv", ".tab", ".psv")
-ENCODING_ADVICE = "save it as UTF-8, or add encoding=NAME, such as cp1250, cp1251 or gbk"
+ENCODING_ADVICE = "Save it as UTF-8, or add encoding=NAME (for example cp1250, cp1251 or gbk)."
 _SEPARATORS = ",\t;|"
 _FIRST_LINES, _LONGEST_TITLE, _LONGEST_NAME = 200, 30, 40
 _NUMBER = re.compile(r"[-+]?[0-9][0-9 .,:/]*")
@@ -75,22 +75,25 @@ class _Layout:
                     if self.quotes == "loose" and self.lines_before + reader.line_num > line:
                         raise csv.Error("a quote is not closed")
                     if any(cell.strip() for cell in cells[len(header) :]):
-                        raise csv.Error(f"got {len(cells)} cells under {len(header)} names")
+                        raise csv.Error(
+                            f"the row has {len(cells)} fields, but the header has {len(header)}"
+                        )
                     # Files that were joined repeat the header.
                     if all(map(_RULE.fullmatch, cells)) or (keys := _keys(cells)) == header:
                         continue
                     if len(cells) == 1:
-                        raise csv.Error(f"got one cell under {len(header)} names")
+                        raise csv.Error(f"the row has one field, but the header has {len(header)}")
                     if sorted(keys) == sorted(header):
                         raise DataError(
-                            f"{self.path}, line {line} is a header with another order of the "
-                            "columns: give all rows the same order"
+                            f"{self.path}, line {line} repeats the header with the columns in a "
+                            "different order. Use the same column order for all rows."
                         )
                     yield line, cells
             except csv.Error as error:
                 raise DataError(
-                    f"{self.path}, line {line}: {ascii(str(error))[1:-1]}: quote a text that has "
-                    f'{self.separator!r}, " or a line break, and double the quotes in it'
+                    f"{self.path}, line {line}: {ascii(str(error))[1:-1]}. Enclose any field that "
+                    f"contains {self.separator!r}, a double quote or a line break in double "
+                    "quotes, and double any quotes inside it."
                 ) from None
 
     def count(self) -> _Count:
@@ -142,8 +145,9 @@ def _find_header(
                 found.append(((*score, -place), layout(tuple(header), end)))
     if not found:
         raise DataError(
-            f"{path} has no line with the names of two columns, such as text,label: add one, or "
-            "name the columns with columns=text+label; separate cells by commas, tabs, ; or |"
+            f"{path} has no header row with at least two column names, such as text,label. Add a "
+            "header, or name the columns with columns=text+label. Fields must be separated by "
+            "commas, tabs, semicolons or pipes."
         )
     return max(found, key=lambda one: one[0])[1]
 
@@ -228,7 +232,7 @@ class DelimitedTable(FileTable):
             if layout.quotes == "none":
                 self.notes += (f"quotes in {path.name} are read as text",)
             if layout.lines_before > 1:
-                self.notes += (f"the header of {path.name} is line {layout.lines_before}",)
+                self.notes += (f"the header of {path.name} is on line {layout.lines_before}",)
         self.kinds = dict.fromkeys((name for _, names in self._files for name in names), "text")
 
     def __len__(self) -> int:

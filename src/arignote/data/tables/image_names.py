@@ -32,15 +32,15 @@ def named_images(rows: Rows, column: str) -> ImageFiles:
     folder, *others = folders_with(rows.table.folder, names[0]) or [rows.table.folder]
     if others:
         raise DataError(
-            f"{rows.place(0)}: {names[0]} is in {folder} and in {others[0]}: write the folder into "
-            f"column {column}"
+            f"{rows.place(0)}: {names[0]} exists in both {folder} and {others[0]}. Include the "
+            f"directory in the file names in column {column}."
         )
     paths = [_find_image(folder, name) for name in names]
     if not all(paths):
         index = paths.index("")
         raise DataError(
-            f"{rows.place(index)}: there is no image {names[index]!r} in {folder}: correct column "
-            f"{column}, or choose another one with image= or text="
+            f"{rows.place(index)}: the image {names[index]!r} was not found in {folder}. Correct "
+            f"column {column}, or choose another column with image= or text="
         )
     return ImageFiles(paths)
 

@@ -54,8 +54,8 @@ class JsonTable(FileTable):
                 if not isinstance(row, dict):
                     where = f"{path}, line {line}" if line else path
                     raise DataError(
-                        f'{where}: got {str(row)[:40]}, expected rows such as {{"text": "fine", '
-                        '"label": 1}'
+                        f'{where}: expected JSON objects such as {{"text": "fine", "label": 1}}, '
+                        f"but got {str(row)[:40]}"
                     )
                 if row:
                     yield path, line, dict(self._flat(row, ""))
@@ -88,7 +88,7 @@ def _objects(path: Path, encoding: str) -> Iterator[tuple[int, Any]]:
                 row = json.loads(text.removesuffix(","))
             except (ValueError, RecursionError) as error:
                 if has_lines:
-                    raise DataError(f"{path}, line {number} is not JSON ({error})") from None
+                    raise DataError(f"{path}, line {number} is not valid JSON ({error})") from None
                 break
             if not has_lines and _rows_of(row) is not None and _is_one_line(path, encoding):
                 yield from ((0, each) for each in _rows_of(row) or ())
@@ -101,7 +101,10 @@ def _objects(path: Path, encoding: str) -> Iterator[tuple[int, Any]]:
 
 
 def _too_large(path: Path) -> DataError:
-    return DataError(f"{path} is a JSON document of over 1 GiB: save one row in each line")
+    return DataError(
+        f"{path} is a single JSON document larger than 1 GiB. Save it as JSON Lines, with one row "
+        "per line."
+    )
 
 
 def _is_one_line(path: Path, encoding: str) -> bool:
@@ -121,7 +124,7 @@ def _documents(path: Path, encoding: str) -> Iterator[tuple[int, Any]]:
             value, end = decoder.raw_decode(text, start)
             values.append(value)
     except (ValueError, RecursionError) as error:
-        raise DataError(f"{path} is not JSON ({error}): correct it") from None
+        raise DataError(f"{path} is not valid JSON ({error})") from None
     rows = _rows_of(values[0]) if len(values) == 1 else None
     yield from ((0, row) for row in (values if rows is None else rows))
 
@@ -136,7 +139,8 @@ def _rows_of(value: Any) -> list[Any] | None:
         return [dict(zip(map(str, value["columns"]), row, strict=False)) for row in cells]
     if sum(isinstance(one[0], dict) for one in lists) > 1 and all(map(split_in, value)):
         raise DataError(
-            f"a JSON file holds {' and '.join(value)}: save each in a file of that name"
+            f"a single JSON file contains the splits {' and '.join(value)}. Save each split in a "
+            "separate file named after the split."
         )
     if len(lists) == len(value) > 1 and len(set(map(len, lists))) == 1:
         return [dict(zip(value, row, strict=True)) for row in zip(*lists, strict=True)]

@@ -31,8 +31,8 @@ def open_rows(splits: dict[Split, Rows], columns: Columns, name: str, augment: s
     train, validation = splits.values()
     if len(set(values["validation"].distinct)) == 1 < min(len(classes.names), len(validation.rows)):
         logger.warning(
-            f"{validation.name}: all rows have the label {values['validation'].distinct[0]}: "
-            "shuffle the rows if they are sorted by label",
+            f"{validation.name}: all rows have the label {values['validation'].distinct[0]}. If "
+            "the rows are sorted by label, shuffle them.",
             extra=ONCE,
         )
     tables = dict.fromkeys((train.table, validation.table))
@@ -46,7 +46,7 @@ def open_rows(splits: dict[Split, Rows], columns: Columns, name: str, augment: s
     if train.table is validation.table and range(
         max(train.rows.start, validation.rows.start), min(train.rows.stop, validation.rows.stop)
     ):
-        reading = reading.noting("the validation has rows of the training")
+        reading = reading.noting("the validation set overlaps the training set")
     if chosen.holds != "texts":
         files = {
             split: rows.table.images(inputs[split], rows.rows, rows.name)
@@ -76,8 +76,9 @@ def _in_both(path: str, splits: dict[Split, Rows], column: str) -> dict[Split, s
     found = find_column(column, theirs)
     if found is None or (ours[column] == "image") != (theirs[found] == "image"):
         raise DataError(
-            f"{path}: column {column} is missing in the validation files, or has another type "
-            "there: write both splits in the same way, or add validation=0.1"
+            f"{path}: column {column} is missing from the validation files or has a different type "
+            "there. Use the same columns in both splits, or add validation=0.1 to hold out part of "
+            "the training set."
         )
     return {"train": column, "validation": found}
 
@@ -103,4 +104,4 @@ class _Texts:
         if not self._empty:
             return ""
         first = self._rows.place(self._first_empty)
-        return f"{counted(self._empty, 'row')} without a text, first {first}"
+        return f"{counted(self._empty, 'row')} without text, starting with {first}"

@@ -24,7 +24,10 @@ _BATCH = 1000
 def check_library(name: str) -> None:
     """Raise a UserError unless the library is installed, which the data set `name` needs."""
     if importlib.util.find_spec("datasets") is None:
-        raise UserError(f"data set {name} needs the package datasets: pip install datasets")
+        raise UserError(
+            f"dataset {name} requires the Hugging Face datasets package. Install it with `pip "
+            "install datasets`."
+        )
 
 
 @contextmanager
@@ -47,7 +50,7 @@ def library(path: object) -> Iterator[Any]:
             error = error.__cause__  # type: ignore[assignment]
         reason = str(error).partition("\n")[0]
         raise DataError(
-            f"{path} cannot be read by datasets ({type(error).__name__}: {reason})"
+            f"the datasets library cannot read {path} ({type(error).__name__}: {reason})"
         ) from None
 
 
@@ -135,5 +138,5 @@ class _Images(ImageFiles):
     def read(self, index: int) -> bytes:
         image = self._rows[index][self._column]
         if image is None or (image["bytes"] is None and not image["path"]):
-            raise DataError(f"{self.name(index)} is missing: leave out that row")
+            raise DataError(f"{self.name(index)} is missing. Remove that row.")
         return image["bytes"] if image["bytes"] is not None else read_file(image["path"])

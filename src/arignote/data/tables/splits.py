@@ -73,7 +73,7 @@ def find_splits(path: Path, options: ColumnOptions) -> dict[str, Found]:
                 for name, paths in splits.items()
             }
     if suffixes and set(suffixes.values()) <= set(_SPREADSHEETS):
-        raise DataError(f"{files[0]} is a spreadsheet: save it as CSV")
+        raise DataError(f"{files[0]} is a spreadsheet. Export it as CSV first.")
     return _by_library(path)
 
 
