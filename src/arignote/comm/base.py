@@ -49,7 +49,7 @@ class LinkRate:
                 "faster communication)"
             )
         rate = f"{self.mbit / 1000:g} Gbit/s" if self.mbit >= 1000 else f"{self.mbit} Mbit/s"
-        how = {"measured": "as at the start of the run", "stored": "as when the run began"}
+        how = {"measured": "measured and rounded", "stored": "as at the start of the run"}
         return f"link {rate} ({how.get(self.source, 'as set')})"
 
     def resume(self, stored: int, *, same_workers: bool) -> bool:
