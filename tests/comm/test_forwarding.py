@@ -80,9 +80,9 @@ def test_stores_share_the_relay_which_ends_with_them(monkeypatch):
         ("auto", PUBLIC, ["blocked"], False, "direct"),
         ("direct", PUBLIC, ["blocked"], True, "direct"),
         ("one-port", PUBLIC, [], True, "forwarded"),
-        ("one-port", None, [], True, "needs its relay"),
-        ("one-port", PUBLIC, [], False, "the gloo of torch 9"),
-        ("tunnel", PUBLIC, [], True, "before the launcher"),
+        ("one-port", None, [], True, "needs a relay"),
+        ("one-port", PUBLIC, [], False, "Gloo backend of torch 9"),
+        ("tunnel", PUBLIC, [], True, "before you start the launcher"),
     ],
 )
 def test_the_way(monkeypatch, mode, relay, failures, torch_works, expected):
@@ -113,7 +113,9 @@ def test_a_master_port_that_is_in_use(monkeypatch, mode):
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
         first = rendezvous.Rendezvous(0, 2, f"tcp://127.0.0.1:{port}")
-        with pytest.raises(UserError, match=f"^the master port {port} is already in use .*: end "):
+        with pytest.raises(
+            UserError, match=rf"^the master port {port} is already in use .*\. Stop "
+        ):
             rendezvous.wait_for_workers(first, 60.0)
 
 
@@ -125,7 +127,7 @@ def test_a_launcher_that_connects_to_a_port_in_use_says_so(monkeypatch):
     monkeypatch.setenv("ARIGNOTE_CONNECT", "tunnel")
 
     def connect(*_, **__):
-        while "if this is the first host, that port is already in use" not in said.get(
+        while "If this is the first host, the port is already in use" not in said.get(
             timeout=WAIT_SECONDS
         ):
             pass
@@ -141,5 +143,5 @@ def test_mpi_between_hosts_is_no_tunnel(monkeypatch):
     monkeypatch.setenv("ARIGNOTE_CONNECT", "tunnel")
     monkeypatch.setenv("ARIGNOTE_WORKERS", "2")
     monkeypatch.setattr("arignote.comm.mpi.join_mpi", lambda **_: SimpleNamespace(host_count=2))
-    with pytest.raises(UserError, match="MPI has started the workers"):
+    with pytest.raises(UserError, match="workers started by MPI"):
         process_groups.open_communicator(1.0)

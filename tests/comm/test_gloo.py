@@ -159,7 +159,7 @@ def test_a_long_vector_fits_into_the_window_of_a_ring_on_a_link_that_seems_slow(
 
 def test_sums_of_different_lengths_are_an_error():
     def work(comm):
-        with pytest.raises(UserError, match="all workers must make the same calls"):
+        with pytest.raises(UserError, match="All workers must make the same calls"):
             comm.allreduce_scalars([1.0] * (1 + comm.rank), "a mean")
 
     on_workers(2, work)
@@ -170,7 +170,7 @@ def test_a_worker_may_end_first_and_what_it_has_sent_arrives():
         if comm.rank == 1:
             comm.wait([comm.send(torch.ones(1), 0, 0) for _ in range(100)], "its last words")
             return
-        with pytest.raises(LostWorkerError, match=r"^worker 1 .* has ended .* at step 2: see"):
+        with pytest.raises(LostWorkerError, match=r"^worker 1 .* exited .* at step 2\. Check"):
             comm.synchronize("step 2")
         got = torch.zeros(100, 1)
         comm.wait([comm.receive(row, 1, 0) for row in got], "its last words")
@@ -199,7 +199,7 @@ def test_a_worker_closes_while_its_goodbye_is_held_back(monkeypatch, waits_at):
         first = pool.submit(Messages(groups[1]).close, 20.0 if waits_at == "the end" else 0.0)
         try:
             if waits_at == "a step":
-                with pytest.raises(LostWorkerError, match=r"^worker 1 .* has ended or lost"):
+                with pytest.raises(LostWorkerError, match=r"^worker 1 .* exited or lost"):
                     comm.synchronize("step 1")
             comm.close()
         finally:
@@ -213,5 +213,7 @@ def test_the_end_has_a_deadline():
     peers = Peer(0, "a", 1), Peer(1, "b", 2)
     comm = GlooCommunicator(Messages(groups[0]), 0, peers, [1, 1], 0.1)
     comm.store = store
-    with pytest.raises(LostWorkerError, match=r"^worker 1 \(host b, pid 2\) did not answer at the"):
+    with pytest.raises(
+        LostWorkerError, match=r"^worker 1 \(host b, pid 2\) did not respond .* at the end"
+    ):
         comm.close()

@@ -91,8 +91,8 @@ def test_gpus_that_are_there_are_used_unasked_if_all_workers_have_one(gpus, monk
 
 def test_a_number_that_a_host_does_not_have(gpus):
     message = (
-        r"^worker 4 \(host b, pid \d+\) cannot use device cuda:2: it sees 2 GPUs there; use "
-        r"--devices cuda, which distributes the GPUs of each host$"
+        r"^worker 4 \(host b, pid \d+\) cannot use device cuda:2 because it sees only 2 GPUs\. "
+        r"Pass --devices cuda to assign each host's GPUs to its workers automatically\.$"
     )
     with pytest.raises(UserError, match=message):
         pick_device(["cuda"] * 4 + ["cuda:2"], thread_comms(5, hosts=HOSTS)[4])

@@ -34,7 +34,7 @@ def test_missing_worker_is_named(mpi_cli: Any, how: str, size: int) -> None:
     (line,) = ended.err.strip().splitlines()
     here = ", ".join(str(rank) for rank in range(size) if rank != 1)
     assert line.startswith("arignote: error: worker 1 (host ")
-    assert f"did not reach step 17 within 3 s (waiting there: {here})" in line
+    assert f"did not reach step 17 within 3 s (ranks waiting there: {here})" in line
 
 
 @pytest.mark.slow
@@ -43,14 +43,14 @@ def test_worker_stopped_inside_an_exchange(mpi_cli: Any) -> None:
     (line,) = ended.err.strip().splitlines()
     assert line.startswith("arignote: error: worker 1 (host ")
     assert "did not finish the exchange of step 17 within 3 s, although all workers had" in line
-    assert line.endswith("(waiting there: 0)")
+    assert line.endswith("(ranks waiting there: 0)")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "place", "after"),
     [
-        ("late", "step 17", r"arignote: worker 0: step 17 continues after \d+ s\n"),
+        ("late", "step 17", r"arignote: worker 0: step 17 is continuing after a wait of \d+ s\n"),
         ("late-in-sum", "the exchange of step 17", ""),
     ],
 )
@@ -61,8 +61,8 @@ def test_late_worker_is_named_while_the_others_wait(
     with process:
         line = process.stderr.readline()
         found = re.fullmatch(
-            r"arignote: worker 0: waiting for worker 1 \(host .*, pid (\d+)\) at "
-            rf"{place} since \d\d:\d\d:\d\d\n",
+            r"arignote: worker 0: still waiting for worker 1 \(host .*, pid (\d+)\) at "
+            rf"{place} \(since \d\d:\d\d:\d\d\)\n",
             line,
         )
         if found is None:
@@ -83,10 +83,10 @@ def test_call_that_only_one_worker_makes_is_named(cli: Any, how: str, place: str
     ended = cli("run", "-n", "3", PROGRAM, how, code=2)
     (line,) = ended.err.strip().splitlines()
     assert line == (
-        f"arignote: error: workers 0, 2 are at step 17, worker 1 is at {place}: all workers must "
-        "make the same calls in the same order; look for a call that only some of them make, such "
-        "as under `if rank == 0`, in a loop that is longer on some workers, or a backward() of a "
-        "constant loss"
+        f"arignote: error: workers 0, 2 are at step 17, worker 1 is at {place}. All workers must "
+        "make the same calls in the same order. Look for a call that only some workers make, such "
+        "as one under `if rank == 0`, one in a loop that runs longer on some workers, or "
+        "backward() on a constant loss."
     )
 
 
@@ -138,4 +138,4 @@ def test_a_job_of_the_wrong_size(monkeypatch: pytest.MonkeyPatch, tmp_path: Path
     code = "from arignote.comm.mpi import join_mpi; join_mpi(expected_size=2, timeout_seconds=280)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     assert UserError.__name__ in done.stderr
-    assert "2 workers were started but MPI_COMM_WORLD has size 1" in done.stderr
+    assert "2 workers were started, but MPI_COMM_WORLD has size 1" in done.stderr

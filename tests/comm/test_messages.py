@@ -132,7 +132,9 @@ def test_an_expected_message_of_a_worker_that_has_ended_its_loop() -> None:
         if comm.rank == 0:
             box.say_goodbye()
         else:
-            with pytest.raises(UserError, match=r"^worker 0 .* finished its loop .* at step 3"):
+            with pytest.raises(
+                UserError, match=r"^worker 0 .* finished its training loop .* at step 3"
+            ):
                 box.wait(box.expect(0), "step 3")
 
     run_threads(thread_comms(2), work)

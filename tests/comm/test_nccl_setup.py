@@ -109,7 +109,7 @@ def test_a_proxy_that_accepts_the_connection_does_not_count():
     with socket.create_server(("127.0.0.1", 0)) as proxy, ThreadPoolExecutor(1) as pool:
         cause = pool.submit(ports._dial, {"place": proxy.getsockname(), "word": "word"})
         proxy.accept()[0].close()
-        assert cause.result() == "something else answers there"
+        assert cause.result() == "a different program answered"
 
 
 TWO = {"interfaces": ["eth0", "eth1"], "named": "eth"}
@@ -121,7 +121,7 @@ TWO = {"interfaces": ["eth0", "eth1"], "named": "eth"}
         ({}, "", ""),
         ({"version": "2.28.3"}, "", "b has NCCL 2.28.3, but worker 0 on a has NCCL 2.27.3"),
         ({"uses": False}, "", "worker 0 on a would use NCCL, but worker 1 on b would not"),
-        ({"card": True}, "", "card on b, but sockets on a: set NCCL_IB_DISABLE=1"),
+        ({"card": True}, "", "RoCE on b, but TCP sockets on a. Set NCCL_IB_DISABLE=1"),
         ({}, "eth0", "NCCL uses eth0 on b, but a cannot reach"),
         ({"interfaces": ["ib0", "eth0"]}, "ib0", ""),
         ({"interfaces": ["ib0", "eth0"]}, "ib0 eth0", "NCCL uses eth0 on b, but a cannot reach"),
@@ -182,11 +182,15 @@ HOME = ["eth0", "wlan0", "tailscale0"]
 @pytest.mark.parametrize(
     ("given", "expected", "said"),
     [
-        ({}, "eth0", "because NCCL might prefer wlan0 or tailscale0, whose speed is unknown"),
-        ({"names": [*HOME, "eth1"]}, "eth0,eth1", "might prefer"),
-        ({"names": ["eth0", "eth0x"]}, "=eth0", "might prefer eth0x"),
+        (
+            {},
+            "eth0",
+            "because NCCL might otherwise choose wlan0 or tailscale0, whose speed is unknown",
+        ),
+        ({"names": [*HOME, "eth1"]}, "eth0,eth1", "might otherwise choose"),
+        ({"names": ["eth0", "eth0x"]}, "=eth0", "might otherwise choose eth0x"),
         ({"names": [*HOME, "eth1"], "blocked": "eth1"}, "eth0", "cannot reach"),
-        ({"blocked": "wlan0"}, "eth0", "might prefer"),
+        ({"blocked": "wlan0"}, "eth0", "might otherwise choose"),
         ({"names": ["eth0", "eth1", "docker0"]}, "", ""),
         ({"routed": "tailscale0"}, "", ""),
         ({"NCCL_SOCKET_IFNAME": "wlan0,eth0"}, "", ""),

@@ -82,7 +82,7 @@ def test_only_the_admitted_addresses_pass_and_few_strangers_get_a_line(capfd):
     assert refused([], strangers) == []
     admitted = ["10.0.0.2", "::ffff:10.9.9.9", "fd00::2", "fe80::2"]
     assert refused(admitted, hosts + strangers) == strangers
-    assert capfd.readouterr().err.count("the master port has refused") == 3
+    assert capfd.readouterr().err.count("the master port rejected a connection") == 3
 
 
 def test_strays_are_dropped_while_the_store_works(relay, stack, monkeypatch):
@@ -132,7 +132,7 @@ def test_a_silent_host_is_named_and_cut_off(relay, stack, monkeypatch, wait_unti
             live = end
     # After its first beat, the relay has begun to count.
     assert beats.recv(1)
-    line = "the connection from b to the master port has been silent for 600 s"
+    line = "the connection from b to the master port has not responded for 600 s"
     skipped.append(300.0)
     wait_until(lambda: any("from b" in one for one in lines), "the notice")
     assert not any(line in one for one in lines)
@@ -154,7 +154,11 @@ def test_a_silence_within_the_limit_gets_two_lines_and_cuts_nothing(
     )
     wait_until(lambda: lines, "the line")
     wait_until(lambda: heartbeat.send(b".") and len(lines) > 1, "the second line")
-    assert "nothing from b" in lines[0] and "600 s" in lines[0] and "again from b" in lines[1]
+    assert (
+        "nothing from b" in lines[0]
+        and "600 s" in lines[0]
+        and "again receiving data from b" in lines[1]
+    )
     one.sendall(b"x")
     assert other.recv(1) == b"x"
 

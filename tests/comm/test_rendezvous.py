@@ -79,7 +79,7 @@ def test_the_launchers_decide(chosen, capsys, variables, expected):
 
 def test_the_only_task_of_srun_is_alone_unless_it_has_a_process_group(chosen, capsys, monkeypatch):
     assert chosen(TORCH | ONE_TASK) == "serial"
-    assert "WORLD_SIZE is 4, but srun has started one task" in capsys.readouterr().err
+    assert "WORLD_SIZE is 4, but srun started only one task" in capsys.readouterr().err
     pretend_process_group(monkeypatch, 2, 3)
     assert chosen(TORCH | ONE_TASK) == "gloo 2/3"
 
@@ -88,7 +88,7 @@ def test_the_only_task_of_srun_is_alone_unless_it_has_a_process_group(chosen, ca
     ("change", "words"),
     [
         ({"MASTER_ADDR": ""}, "WORLD_SIZE is 4, but MASTER_ADDR is not set"),
-        ({"RANK": "first"}, "RANK is 'first': expected a number"),
+        ({"RANK": "first"}, "RANK must be an integer, but got 'first'"),
     ],
 )
 def test_wrong_variables(chosen, change, words):
@@ -117,7 +117,7 @@ def test_each_start_has_new_keys_and_names_who_is_missing():
         assert parts[2].get("address") == b"here"
     for ranks, missing in (([0], "worker 1, worker 2"), ([1, 2], "worker 0")):
         for one in start(store, ranks, 0.1):
-            words = f"^{missing} did not join the run within .* all of them make the first call"
+            words = f"^{missing} did not join the run within .* reaches the script's first call"
             with pytest.raises(LostWorkerError, match=words):
                 one.result()
 
@@ -128,17 +128,15 @@ def test_under_our_launcher_nobody_is_sent_to_check_its_work(monkeypatch, tmp_pa
     monkeypatch.setenv("ARIGNOTE_RULE", "auto")
     monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", restarts)
     (one,) = start(dist.HashStore(), [0], 0.1)
-    with pytest.raises(LostWorkerError, match="a host may still be starting") as raised:
+    with pytest.raises(LostWorkerError, match="A host may still be starting") as raised:
         one.result()
     assert "torchrun" not in str(raised.value) and "ARIGNOTE_" not in str(raised.value)
 
 
 def test_a_store_that_cannot_be_used(monkeypatch):
-    with pytest.raises(UserError, match="got rank 3 among 3 workers"):
+    with pytest.raises(UserError, match="rank 3 is out of range for 3 workers"):
         wait_for_workers(Rendezvous(3, 3), 1.0)
-    with pytest.raises(
-        UserError, match=r"the rendezvous of the workers failed: .*port number missing"
-    ):
+    with pytest.raises(UserError, match=r"^rendezvous failed: .*port number missing"):
         wait_for_workers(Rendezvous(1, 3, "tcp://127.0.0.1"), 1.0)
 
     def unreachable(*_, **__):

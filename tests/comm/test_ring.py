@@ -83,7 +83,7 @@ def test_the_rate_can_be_set(monkeypatch) -> None:
     monkeypatch.setenv(LINK_VARIABLE, "250")
     assert found("ab") == LinkRate(250, "set")
     monkeypatch.setenv(LINK_VARIABLE, "1gbit")
-    with pytest.raises(UserError, match="ARIGNOTE_LINK_MBIT is '1gbit': expected Mbit/s"):
+    with pytest.raises(UserError, match=r"ARIGNOTE_LINK_MBIT must be .* Mbit/s.* '1gbit'"):
         found("ab")
 
 

@@ -102,7 +102,9 @@ def test_a_stopped_holder_is_named_and_a_killed_one_releases_its_lock(
         # Another lock is free.
         with locks.held(1, "it"):
             pass
-        message = r"^worker 1 \(host .*, pid \d+\) has not released the counter for 0\.3 s: check"
+        message = (
+            r"^worker 1 \(host .*, pid \d+\) has held the counter for 0\.3 s without releasing it\."
+        )
         with pytest.raises(LostWorkerError, match=message), locks.held(0, "the counter"):
             pass
         os.kill(child.pid, signal.SIGKILL)
@@ -122,7 +124,8 @@ def test_a_holder_that_is_not_known_yet(shared: tuple[str, np.ndarray]) -> None:
         cells[1024] = 0
         with (
             pytest.raises(
-                LostWorkerError, match=r"^a worker has not released it for 0\.05 s: check"
+                LostWorkerError,
+                match=r"^a worker has held it for 0\.05 s without releasing it\. Check",
             ),
             second.held(0, "it"),
         ):

@@ -57,7 +57,7 @@ def test_harmless_differences_get_one_line_each(monkeypatch, capsys):
     ours, torch, variable = capsys.readouterr().err.splitlines()
     assert "has Arignote 9.9, but worker 0" in ours
     assert "has torch 8.8, but worker 0" in torch
-    assert variable.endswith("has no ARIGNOTE_OUT: the run follows worker 0")
+    assert variable.endswith("has no ARIGNOTE_OUT. The run uses the value from worker 0.")
 
 
 def test_different_shares_stop_all_workers(monkeypatch):
@@ -67,7 +67,7 @@ def test_different_shares_stop_all_workers(monkeypatch):
 
 
 def test_a_release_with_other_messages_is_refused(monkeypatch):
-    with pytest.raises(UserError, match=r"^worker 1 .* Arignote 0.3.0, .* cannot work together"):
+    with pytest.raises(UserError, match=r"^worker 1 .* Arignote 0.3.0, .* are incompatible"):
         join_with(monkeypatch, {})[0].result()
 
 
@@ -94,7 +94,7 @@ def test_a_late_worker_is_named_once_and_may_still_come(monkeypatch, said):
 
 def test_a_worker_that_ends_after_the_rendezvous(monkeypatch):
     monkeypatch.setattr(rendezvous, "_GATHER_SECONDS", 0)
-    with pytest.raises(LostWorkerError, match=r"^worker 1 \(host b.* has stopped answering"):
+    with pytest.raises(LostWorkerError, match=r"^worker 1 \(host b.* stopped responding"):
         Members(dist.HashStore(), 0, PEERS, [], "").gather("route", None)
 
 

@@ -248,11 +248,11 @@ def test_one_wrong_label_gives_a_warning_that_names_its_sample(name, tmp_path, c
     assert len(open_data(f"{spec},num_classes=300", "none").classes) == 300
     [warning] = caplog.messages
     assert re.search(
-        rf"{place}: got label 200, but no sample has label {classes}, so only {classes + 1} of 201 "
-        r"classes have samples: correct the labels, or add num_classes=201 if",
+        rf"{place} has label 200, but no sample has label {classes}, so only {classes + 1} of 201 "
+        r"classes have samples\. Correct the labels, or add num_classes=201 if",
         warning,
     )
-    with pytest.raises(DataError, match=rf"{place}: got label 200, expected 0\.\.199, the"):
+    with pytest.raises(DataError, match=rf"{place}: got label 200, but .* 0\.\.199 \(the"):
         open_data(f"{spec},num_classes=200", "none")
 
 
@@ -302,7 +302,7 @@ def test_training_inputs_are_normalized(images):
 def test_what_is_no_image_cannot_be_augmented(name, tmp_path):
     spec = MAKERS[name](tmp_path)
     with pytest.raises(
-        UserError, match=f"data set {name.split()[0]} holds no images to augment: use train.a"
+        UserError, match=f"dataset {name.split()[0]} contains no images to augment. Set train.a"
     ):
         open_data(spec, "mirror")
 

@@ -58,7 +58,7 @@ def test_settings_from_the_model_a_file_and_the_command_line(call, started):
 
 def test_pair_is_no_mean(call):
     said = call("train digits-mlp --rule local-sgd --exchange pair", 2).err
-    assert "local-sgd needs their mean" in said
+    assert "local-sgd needs to average them" in said
 
 
 def test_a_cfg_file_is_theano_mpis_or_toml(call, started):
@@ -66,7 +66,7 @@ def test_a_cfg_file_is_theano_mpis_or_toml(call, started):
         "MODELFILE=theanompi.models.cifar10\nMODELCLASS=Cifar10_model\nDEVICES=cpu0,cpu1\n"
     )
     Path("toml.cfg").write_text("[run]\nmodel='digits-mlp'\n")
-    assert "use a TOML file" in call("train -c session.cfg --data synthetic:3x32x32,10").err
+    assert "Use a TOML file" in call("train -c session.cfg --data synthetic:3x32x32,10").err
     assert call("train -c toml.cfg").err == ""
     found = [(settings.run.model, settings.launch.workers) for settings in started]
     assert found == [("cifar10-toy", 2), ("digits-mlp", 1)]
@@ -105,19 +105,19 @@ def test_submit(call, tmp_path, monkeypatch):
     assert "job-name=digits-mlp" not in script
     assert "| sbatch --job-name=mine --partition=gpu --account=me\n" in said
     assert "use -n" in call("submit digits-mlp --sbatch=--ntasks=3", 2).err
-    assert "expected an option of sbatch" in call("submit digits-mlp --sbatch=account", 2).err
+    assert "expected an sbatch option" in call("submit digits-mlp --sbatch=account", 2).err
     assert "grace_seconds=3600 " in call("submit digits-mlp --save-before 7200").out
 
     with monkeypatch.context() as patch:
         patch.setenv("PATH", str(tmp_path))
-        assert "no sbatch on PATH" in call(f"{line} --go", 2).err
+        assert "sbatch was not found on PATH" in call(f"{line} --go", 2).err
         patch.setenv("PATH", f"{tmp_path}:{os.defpath}")
         Path("sbatch").write_text("#!/bin/sh\ncat > received; echo '17;cluster'\n")
         Path("sbatch").chmod(0o755)
-        assert call(f"{line} --to job.sh --go").out.startswith("submitted job 17: run folder r,")
+        assert call(f"{line} --to job.sh --go").out.startswith("submitted job 17: run directory r,")
         assert Path("received").read_text() == Path("job.sh").read_text() == script
         Path("sbatch").write_text("#!/bin/sh\necho 'sbatch: error: no partition' >&2; exit 1\n")
-        assert "Slurm refuses the job: no partition" in call(f"{line} --go", 2).err
+        assert "Slurm rejected the job: no partition" in call(f"{line} --go", 2).err
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
@@ -152,12 +152,12 @@ def test_prepare_and_data(call):
     stored[0, 0, 0, 0] ^= 1
     np.save("out/x_train.npy", stored)
     call(f"prepare photos.tar out --size 8 {naming}")
-    assert call("data verify out", 2).out.startswith("out/x_train.npy is damaged")
+    assert call("data verify out", 2).out.startswith("out/x_train.npy is corrupted")
 
     call(f"prepare photos.tar out --size 4 {naming}", 2)
     Path("out/notes.txt").touch()
     said = call(f"prepare photos.tar out --size 4 {naming} --force", 2).err
-    assert "holds other files (notes.txt)" in said
+    assert "contains other files (notes.txt)" in said
     assert np.array_equal(np.load("out/x_train.npy"), stored)
     Path("out/notes.txt").unlink()
     call(f"prepare photos.tar out --size 4 {naming} --force")
@@ -165,12 +165,12 @@ def test_prepare_and_data(call):
     call("data verify out")
 
     Path("out/SHA256SUMS").write_text("")
-    assert "the checksums in out are damaged" in call("data verify out", 2).err
+    assert "the checksums in out are corrupted" in call("data verify out", 2).err
     Path("out/SHA256SUMS").unlink()
     assert "has no checksums" in call("data verify out", 2).err
     # Arrays of the user's own have the same names as ours.
     Path("out/prepare.json").unlink()
-    assert "holds other files" in call(f"prepare photos.tar out {naming} --force", 2).err
+    assert "contains other files" in call(f"prepare photos.tar out {naming} --force", 2).err
     assert "is not prepared" in call("data info out", 2).err
     assert "add --class-from-name" in call("prepare photos.tar new --val-share 0.4", 2).err
 

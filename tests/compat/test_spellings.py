@@ -124,13 +124,13 @@ def test_session_file():
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("echo hello", "got 'echo hello' in line 1, expected KEY=value"),
+        ("echo hello", "expected KEY=value on line 1, but got 'echo hello'"),
         ("RULES=BSP", "unknown key 'RULES': did you mean 'RULE'"),
         ("BSP_SYNC_TYPE=sum", "unknown BSP_SYNC_TYPE 'sum'"),
-        ("MODELFILE=a.py", "a model needs a file and a class"),
-        ("DEVICES=(cuda0", "lacks its closing parenthesis"),
-        ("DEVICES='cuda0", "cannot be split"),
-        ("RULE=ASGD\nDEVICES=cuda0", "leaves none for a worker"),
+        ("MODELFILE=a.py", "both modelfile and modelclass are required"),
+        ("DEVICES=(cuda0", "is missing its closing parenthesis"),
+        ("DEVICES='cuda0", "cannot parse DEVICES"),
+        ("RULE=ASGD\nDEVICES=cuda0", "leaves no device for a worker"),
     ],
 )
 def test_mistakes_in_a_session_file(text, message):

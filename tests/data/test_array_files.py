@@ -60,18 +60,21 @@ def test_idx(idx):
 def test_damaged_idx(idx):
     images = idx / "train-images-idx3-ubyte"
     for content, message in (
-        (encode(noise(6)), "begins with 00000801, expected 00000803"),
-        (encode(noise(6, 4, 5))[:-1], r"should hold 136 bytes .* 135: "),
-        (encode(noise(0, 4, 5)), "at least one sample, got 16: get it again"),
+        (encode(noise(6)), "starts with 00000801 instead of 00000803"),
+        (encode(noise(6, 4, 5))[:-1], r"specifies 136 bytes, .* has 135\."),
+        (encode(noise(0, 4, 5)), r"has no samples: .* has 16\. Download"),
         (encode(noise(5, 4, 5)), "holds 5 images, .* 6 labels"),
-        (encode(noise(6, 4, 4)), "images are 4x4 with 1 channels, validation images 5x4"),
+        (
+            encode(noise(6, 4, 4)),
+            "images are 4x4 with 1 channels, but the validation images are 5x4",
+        ),
     ):
         images.write_bytes(content)
         refused(f"idx:{idx}", message)
     images.unlink()
-    refused(f"idx:{idx}", r"has no train-images-idx3-ubyte and no .*\.gz: idx:DIR needs")
+    refused(f"idx:{idx}", r"neither train-images-idx3-ubyte nor .*\.gz, but idx:DIR requires")
     images.with_suffix(".gz").write_bytes(gzip.compress(encode(noise(6, 4, 5)))[:-9])
-    refused(f"idx:{idx}", "cannot be read .*get it again")
+    refused(f"idx:{idx}", "cannot read .*Download the file again")
 
 
 # cifar10
@@ -92,13 +95,16 @@ def test_cifar10(tmp_path, folder):
     check_pixels(data, records[:, 1:].reshape(-1, 3, 32, 32), records[:, 0] % 10)
     path = tmp_path / folder / "data_batch_3.bin"
     for content, message in (
-        (bytes([9]) * 3073 + bytes([10]) * 3073, r"3.bin, sample 1: got label 10, expected 0\.\.9"),
-        (bytes(3072), "data_batch_3.bin holds 3,072 bytes, expected a multiple of 3,073"),
+        (bytes([9]) * 3073 + bytes([10]) * 3073, r"3.bin, sample 1: got label 10, but .* 0\.\.9"),
+        (
+            bytes(3072),
+            "data_batch_3.bin is 3,072 bytes long, but its size should be a multiple of 3,073",
+        ),
     ):
         path.write_bytes(content)
         refused(f"cifar10:{tmp_path}", message)
     path.unlink()
-    refused(f"cifar10:{tmp_path}", r"has no data_batch_3.bin: unpack cifar-10-binary.tar.gz there")
+    refused(f"cifar10:{tmp_path}", r"not contain data_batch_3.bin\. Extract cifar-10-binary.tar.gz")
 
 
 # npy
@@ -142,30 +148,40 @@ def test_npy_class_names(npy):
     names = npy / "classes.txt"
     names.write_text("red fox\nwolf\nÄsche\nlynx\n")
     assert open_data(f"npy:{npy}", "none").classes == ("red fox", "wolf", "Äsche", "lynx")
-    refused(f"npy:{npy},num_classes=3", r"got num_classes=3, but classes.txt names 4 classes: leav")
+    refused(
+        f"npy:{npy},num_classes=3", r"got num_classes=3, but classes.txt defines 4 classes\. Rem"
+    )
     names.write_text("fox\nwolf\n")
-    refused(f"npy:{npy}", r"y_train.npy, sample 2: got label 2, expected 0\.\.1, the classes of c")
+    refused(f"npy:{npy}", r"y_train.npy, sample 2: got label 2, .* 0\.\.1 \(the classes of c")
     names.write_text("fox\nwolf\nfox\n")
-    refused(f"npy:{npy}", r"classes.txt holds no names or one twice")
+    refused(f"npy:{npy}", r"classes.txt is empty or contains a duplicate name")
 
 
 @pytest.mark.parametrize(
     ("name", "array", "message"),
     [
-        ("x_train", np.zeros((6, 4), complex), r"holds complex128 .*expected images or numbers"),
-        ("x_train", np.zeros(6), r"holds float64 of shape \(6,\), expected images"),
-        ("x_train", np.zeros((6, 4), object), "x_train.npy is no plain, whole .npy array"),
-        ("x_train", np.zeros((0, 4, 4)), r"x_train.npy has the shape \(0, 4, 4\): at least one"),
-        ("x_test", noise(3, 4, 5, 3), r"\(4, 6, 3\), those for validation uint8 of shape \(4, 5, "),
-        ("x_test", np.zeros((3, 4, 6, 3)), r"are uint8 .* validation float64 .*: both must be ali"),
-        ("x_test", noise(2, 4, 6, 3), r"x_test.npy holds 2 samples, y_test.npy 3 labels"),
-        ("y_train", np.arange(6) / 2, "y_train.npy, sample 1: got label 0.5, expected a whole nu"),
+        ("x_train", np.zeros((6, 4), complex), r"contains complex128 .*must be images or numbers"),
+        ("x_train", np.zeros(6), r"contains float64 values of shape \(6,\), .* must be images"),
+        ("x_train", np.zeros((6, 4), object), "x_train.npy is not a complete .npy array"),
+        ("x_train", np.zeros((0, 4, 4)), r"x_train.npy has shape \(0, 4, 4\), .* at least one"),
+        (
+            "x_test",
+            noise(3, 4, 5, 3),
+            r"\(4, 6, 3\), but the validation .* uint8 of shape \(4, 5, ",
+        ),
+        (
+            "x_test",
+            np.zeros((3, 4, 6, 3)),
+            r"are uint8 .* validation samples are float64 .*Use the same",
+        ),
+        ("x_test", noise(2, 4, 6, 3), r"x_test.npy contains 2 samples, .* contains 3 labels"),
+        ("y_train", np.arange(6) / 2, "y_train.npy, sample 1: the label 0.5 is not an integer"),
         (
             "y_train",
             np.arange(6) - 1,
-            r"y_train.npy, sample 0: got label -1, which often stands for",
+            r"y_train.npy, sample 0: the label -1 is negative, which often marks",
         ),
-        ("y_test", np.arange(3) + 1, r"y_test.npy, sample 2: got label 3, expected 0\.\.2, the cl"),
+        ("y_test", np.arange(3) + 1, r"y_test.npy, sample 2: got label 3, .* 0\.\.2 \(the cl"),
     ],
 )
 def test_npy_arrays_that_do_not_fit(npy, name, array, message):
@@ -177,7 +193,7 @@ def test_npy_files_that_are_missing_or_no_arrays(npy):
     path = npy / "x_train.npy"
     for content in (b"", b"PK\x03\x04", pickle.dumps([1, 2, 3]), path.read_bytes()[:-1]):
         path.write_bytes(content)
-        refused(f"npy:{npy}", r"x_train.npy is no plain, whole .npy array \(.*\): sav")
+        refused(f"npy:{npy}", r"x_train.npy is not a complete .npy array .*\(.*\)\. Save")
     path.unlink()
     refused(f"npy:{npy}", r"has no x_train.npy: expected x_train.npy, y_train.npy, x")
 
@@ -199,7 +215,7 @@ def test_the_digits_are_split_by_class_and_none_is_in_both_splits():
 
 def test_the_digits_without_scikit_learn(monkeypatch):
     monkeypatch.setitem(sys.modules, "sklearn", None)
-    refused("digits", r"needs scikit-learn: pip install scikit-learn$")
+    refused("digits", r"requires scikit-learn\. Install it with `pip install scikit-learn`\.$")
 
 
 # synthetic
@@ -213,8 +229,10 @@ def test_synthetic():
     data = open_data("synthetic:3x1024x1024,10,train=20,validation=1", "none")
     batch = data.train_batch(np.array([0, 10, 1]), seed=0, epoch=0)
     assert batch.inputs[0].equal(batch.inputs[1]) and not batch.inputs[0].equal(batch.inputs[2])
-    refused("synthetic:3x0x32,10", "got 3x0x32,10, expected CHANNELSxHEIGHTxWIDTH and the number")
-    refused("synthetic:9999x9999x9,10", "at most 33554432 values an image and 1000000 classes$")
+    refused("synthetic:3x0x32,10", "expected CHANNELSxHEIGHTxWIDTH and .* got 3x0x32,10")
+    refused(
+        "synthetic:9999x9999x9,10", "at most 33554432 values per image and 1000000 classes, but"
+    )
 
 
 # Without torch

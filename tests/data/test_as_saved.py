@@ -67,7 +67,7 @@ def test_folders_as_they_come(kind, monkeypatch):
     assert values(spec, "validation") == [(4, "café")]
     assert values(f"{spec},validation=test", "validation") == [(5, "tea")]
     line = describe(open_data(spec, "none"))["message"]
-    assert "2024/valid)" in line and line.endswith("café, tea · 1 file left out (1 .txt)")
+    assert "2024/valid)" in line and line.endswith("café, tea · 1 file skipped (1 .txt)")
 
 
 def test_a_tar_as_it_comes():
@@ -88,7 +88,7 @@ def test_the_first_reader_keeps_its_files_and_its_split():
 def test_a_share_of_each_class_validates():
     write(Path(), {f"{'ab'[value % 2]}/{value}.png": png(value) for value in range(20)})
     Path("a/loop").symlink_to(Path("a").absolute())
-    with pytest.raises(UserError, match=r"has no folder train: .*validation=0\.1"):
+    with pytest.raises(UserError, match=r"has no subdirectory named train .*validation=0\.1"):
         values("imagefolder:.")
     train, validation = (values("imagefolder:.,validation=0.2", s) for s in ("train", "validation"))
     assert [name for _, name in validation] == ["a", "a", "b", "b"]
@@ -110,7 +110,7 @@ def test_folders_around_the_data_are_no_classes(folders, options):
 
 def test_two_folders_that_may_be_the_split():
     write(Path(), {f"{name}/a/1.png": png(1) for name in ("train_a", "train_b", "val")})
-    with pytest.raises(UserError, match="train_a, train_b may all be the train split: choose"):
+    with pytest.raises(UserError, match=r"train_a, train_b could be the train split\. Choose"):
         values("imagefolder:.")
     assert values("imagefolder:.,train=train_b") == [(1, "a")]
 
@@ -155,7 +155,7 @@ def test_all_deep_images_have_one_range(kind, black, white):
     assert np.abs(pixels[0] - np.arange(256)).max() <= 1 and pixels[1].max() in (63, 64)
     assert np.array_equal(images("imagefolder:d", "validation")[0][0, ..., 0].ravel(), pixels[1])
     line = describe(open_data("imagefolder:d", "none"))["message"]
-    assert f"pixel values {black} to {white} become 0 to 255" in line
+    assert f"pixel values {black} to {white} are rescaled to 0 to 255" in line
     prepare(open_source(Path("d")), Path("p"), size=16, workers=1, skip_bad=False, advance=int)
     assert np.array_equal(images("prepared:p")[0], images("imagefolder:d")[0])
     assert open_data("prepared:p", "none").pixel_levels == (black, white)
@@ -225,7 +225,9 @@ def test_floats_get_their_channels_first_except_for_a_model_of_the_user():
 def test_a_sample_that_is_not_finite_is_named(monkeypatch, value, searched):
     monkeypatch.setattr(npy, "_SEARCHED_BYTES", searched)
     save(x=np.where(np.arange(8).reshape(4, 2) == 5, value, 0))
-    with pytest.raises(UserError, match=r"x_train.npy, sample 2: got .* at \[1\].*allow_nan=true"):
+    with pytest.raises(
+        UserError, match=r"x_train.npy, sample 2: .* at index \[1\].*allow_nan=true"
+    ):
         open_data("npy:.", "none").train_batch(np.array([3, 2]), seed=0, epoch=0)
     batch = open_data("npy:.,allow_nan=true", "none").validation_batch(np.arange(4))
     assert not batch.inputs.isfinite().all()
@@ -238,7 +240,7 @@ def test_one_hot_rows_tell_the_number_of_classes():
 
 def test_rows_with_several_labels():
     save(y=np.array([[1, 0], [1, 1], [0, 1], [0, 1]]))
-    with pytest.raises(UserError, match=r"sample 1: its row is not one-hot: .*argmax"):
+    with pytest.raises(UserError, match=r"sample 1: the label is not one-hot\. .*argmax"):
         open_data("npy:.", "none")
 
 
@@ -290,5 +292,5 @@ def test_a_text_is_not_held_in_memory(level):
     tracemalloc.stop()
     assert peak < 5_000_000 and out.inputs.any()
     Path("t").write_text("short")
-    with pytest.raises(UserError, match="has changed during the run"):
+    with pytest.raises(UserError, match="was modified during the run"):
         data.load("train", np.arange(2), out)

@@ -70,5 +70,5 @@ def test_absent_data_has_attributes_and_no_samples():
         lambda: data.train_batch(np.zeros(1, np.int64), seed=0, epoch=0),
         lambda: data.validation_batch(np.zeros(1, np.int64)),
     ):
-        with pytest.raises(NotImplementedError, match="the data is absent"):
+        with pytest.raises(NotImplementedError, match="the dataset is not loaded"):
             use()

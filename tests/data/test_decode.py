@@ -66,12 +66,12 @@ def test_a_large_picture_is_decoded_without_a_warning(tmp_path, monkeypatch):
 
 def test_files_that_hold_no_image():
     content = encoded(Image.fromarray(picture(64, 64)), "PNG")
-    with pytest.raises(BadImageError, match=r"a is damaged"):
+    with pytest.raises(BadImageError, match=r"a is corrupted"):
         decode(content[: len(content) // 2], "a", None)
     # Pillow would start Ghostscript for it.
     script = b"%!PS-Adobe-3.0 EPSF-3.0\n%%BoundingBox: 0 0 9 9\n%%EndComments\nshowpage\n%%EOF\n"
     for content in (b"none", script):
-        with pytest.raises(BadImageError, match=r"a is no image that Pillow can read"):
+        with pytest.raises(BadImageError, match=r"a is not an image that Pillow can read"):
             decode(content, "a", None)
 
 
@@ -147,7 +147,7 @@ def test_other_kinds_of_jpeg_at_a_smaller_scale(decoded_sizes, options):
     content = encoded(image, quality=90, progressive="progressive" in options)
     assert difference(decode(content, "a", (32, 32)), fully(content)) < 2
     assert decoded_sizes == [(75, 50)]
-    with pytest.raises(BadImageError, match=r"a is damaged \(.*truncated"):
+    with pytest.raises(BadImageError, match=r"a is corrupted \(.*truncated"):
         decode(content[: len(content) // 2], "a", (32, 32))
 
 
@@ -181,11 +181,11 @@ def test_reading_is_tried_again_for_a_while(tmp_path, monkeypatch):
     assert read_file(str(tmp_path / "a")) == b"content"
     assert pauses == [0.1, 0.2, 0.4]
     left[:] = [errno.EIO] * 1000
-    with pytest.raises(DataError, match=r"cannot be read \(Input/output error\), tried for 20 s"):
+    with pytest.raises(DataError, match=r"read .* \(Input/output error\), .* retrying for 20 s"):
         read_file(str(tmp_path / "a"))
     assert 15 < sum(pauses) <= 21
     del pauses[:]
     left[:] = [errno.EACCES]
-    with pytest.raises(DataError, match=r"/a cannot be read \(Permission denied\): make it read"):
+    with pytest.raises(DataError, match=r"cannot read .*/a \(Permission denied\)\. Make sure"):
         read_file(str(tmp_path / "a"))
     assert pauses == []

@@ -98,7 +98,7 @@ def test_texts(tmp_path):
     batch = data.validation_batch(np.arange(data.validation_size - 2, data.validation_size))
     assert batch.inputs.tolist() == [[4, 1, 2, 0, 0], [0, 0, 0, 0, 0]]
     assert open_data(f"hf:{tmp_path},vocabulary=4", "none").vocabulary == VOCABULARY[:4]
-    with pytest.raises(UserError, match="data set hf holds no images to augment"):
+    with pytest.raises(UserError, match="dataset hf contains no images to augment"):
         open_data(f"hf:{tmp_path}", "mirror")
 
 
@@ -128,14 +128,17 @@ def test_parts_of_a_split_and_named_columns(rows):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("", r"unknown split 'validation': known: train; a part of one is validation=train\[90%:"),
-        ("validation=train", r"title, body may all be the text: choose one with text=COLUMN"),
+        ("", r"unknown split 'validation': known: train \(to use part .*=train\[90%:"),
+        ("validation=train", r"title, body could be the text column\. Choose one with text=COLUMN"),
         ("validation=train,text=boddy", r"unknown column 'boddy': did you mean 'body'\?"),
-        ("validation=train,text=body", r"stars, meta.year may all be the label: choose one with l"),
-        ("validation=train,text=stars", r"column stars holds no texts: its columns are title"),
-        ("validation=train[:0]", r"train\[:0\] is empty: choose a larger part"),
+        ("validation=train,text=body", r"stars, meta.year could be the label column\. Choose"),
+        (
+            "validation=train,text=stars",
+            r"column stars does not contain text \(its columns are title",
+        ),
+        ("validation=train[:0]", r"train\[:0\] is empty\. Choose a larger slice"),
         ("validation=train[", r"got validation=train\[, expected NAME, NAME\[:90%\]"),
-        ("text=body,label=stars,validation=train,num_classes=1", r"row 1 .*: got label 1, e"),
+        ("text=body,label=stars,validation=train,num_classes=1", r"row 1 .*: got label 1, b"),
     ],
 )
 def test_options_that_do_not_fit(rows, options, message):
@@ -145,10 +148,12 @@ def test_options_that_do_not_fit(rows, options, message):
 
 
 def test_what_cannot_be_read(tmp_path):
-    with pytest.raises(DataError, match="gone does not exist: name a folder or a file"):
+    with pytest.raises(
+        DataError, match=r"gone does not exist\. Pass an existing directory or file"
+    ):
         open_data(f"hf:{tmp_path / 'gone'}", "none")
     (tmp_path / "train.parquet").write_bytes(b"no parquet")
-    with pytest.raises(DataError, match=r"cannot be read by datasets \(.*\)$"):
+    with pytest.raises(DataError, match=r"datasets library cannot read .* \(.*\)$"):
         open_data(f"hf:{tmp_path}", "none")
 
 
@@ -162,7 +167,10 @@ def test_a_file_in_the_current_folder(rows, monkeypatch):
     ("labels", "message"),
     [
         (["a", None, "b"], r"train row 1 \(line 2 of rows.jsonl\) has no label"),
-        (["a", "b", "c"], "validation row 1 .*: got label c, expected a class of the training"),
+        (
+            ["a", "b", "c"],
+            "validation row 1 .*: the label c is not one of the classes in the training",
+        ),
     ],
 )
 def test_labels_that_are_no_class(tmp_path, labels, message):

@@ -72,7 +72,9 @@ def test_size_resizes_the_shorter_side_and_keeps_the_middle(folder):
     data = open_data(f"imagefolder:{folder},size=10", "none")
     assert data.sample_shape == (3, 10, 10)
     assert (pixels(data, 3)[0, :, 1:-1] == 255).all()
-    with pytest.raises(DataError, match=r"d.png is 60x20 pixels, the first image 8x8: .*size=N$"):
+    with pytest.raises(
+        DataError, match=r"d.png is 60x20 pixels, but the first image is 8x8.*size=N "
+    ):
         pixels(open_data(f"imagefolder:{folder}", "none"), 3)
 
 
@@ -87,7 +89,7 @@ def test_images_are_kept_if_they_fit(folder, monkeypatch):
     shutil.rmtree(folder / "train")
     np.testing.assert_array_equal(pixels(kept, 4, 0, 4), expected)
     for data in others:
-        with pytest.raises(DataError, match=r"dog/a.png cannot be read \(No such file.*make it re"):
+        with pytest.raises(DataError, match=r"cannot read .*dog/a.png \(No such file.*readable"):
             pixels(data, 3)
 
 
@@ -114,9 +116,9 @@ def test_a_resized_crop_is_cut_out_of_the_file(folder):
 @pytest.mark.parametrize(
     ("content", "reason"),
     [
-        (b"", "is no image that Pillow can read"),
-        (b"<html>not found</html>", "is no image that Pillow can read"),
-        (None, r"is damaged \(.*truncated.*\)"),
+        (b"", "is not an image that Pillow can read"),
+        (b"<html>not found</html>", "is not an image that Pillow can read"),
+        (None, r"is corrupted \(.*truncated.*\)"),
     ],
 )
 def test_bad_images_are_named(folder, content, reason):
@@ -124,7 +126,7 @@ def test_bad_images_are_named(folder, content, reason):
     path = folder / "train" / "cat" / "bad.jpg"
     Image.fromarray(noise).save(path)
     path.write_bytes(path.read_bytes()[:-2000] if content is None else content)
-    message = f"cat/bad.jpg {reason}: replace it, .* arignote prepare --skip-bad, .* skip_bad=true"
+    message = rf"cat/bad.jpg {reason}\. Replace .* `arignote prepare --skip-bad` .* skip_bad=true"
     with pytest.raises(DataError, match=message):
         open_data(f"imagefolder:{folder}", "none")
 
@@ -134,7 +136,7 @@ def test_folders_that_cannot_be_listed(folder, monkeypatch):
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr("os.scandir", refuse)
-    with pytest.raises(DataError, match=r" cannot be listed \(Permission denied\): make"):
+    with pytest.raises(DataError, match=r"cannot list .* \(Permission denied\)\. Make"):
         open_data(f"imagefolder:{folder}", "none")
 
 
@@ -146,11 +148,11 @@ def test_missing_and_unexpected_folders(folder):
     write_image(folder / "test" / "dogs" / "a.png", (0, 0, 0))
     check(r"test: unknown class 'dogs': did you mean 'dog'\?")
     (folder / "train" / "dogs").mkdir()
-    check(r"train/dogs holds no .jpg, .jpeg, .png, ... file: put some there")
+    check(r"train/dogs contains no .jpg, .jpeg, .png, ... files\. Add some")
     shutil.rmtree(folder / "test")
-    check(r"has no folder val or validation or test: expected .*/val/CLASS")
+    check(r"has no subdirectory named val or validation or test \(expected .*/val/CLASS")
     shutil.rmtree(folder / "train")
-    check(r"has no folder train: expected .*/train/CLASS")
+    check(r"has no subdirectory named train \(expected .*/train/CLASS")
     (folder / "train").mkdir()
     (folder / "test").mkdir()
-    check("train has no class folders: expected")
+    check(r"train contains no class directories \(expected")

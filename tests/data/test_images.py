@@ -69,7 +69,7 @@ def test_a_smaller_sample_is_a_window_of_the_image(side):
     for augment, split in (("none", "train"), ("crop+mirror", "validation")):
         found = loaded(dataset(images, augment, side - 2), split)
         np.testing.assert_array_equal(found, images[:, 1:-1, 1:-1])
-    with pytest.raises(UserError, match=f"got size={side + 1}, but images are {side}x{side}"):
+    with pytest.raises(UserError, match=f"size={side + 1} is larger .* are {side}x{side}"):
         dataset(images, size=side + 1)
 
 
@@ -149,9 +149,9 @@ def test_functions_come_last_and_draw_the_numbers_of_their_sample(functions, cha
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("broken", r"broken returned float64 of shape \(8, 8, 3\), expected an image like the one"),
-        ("missing", r"missing cannot be imported: AttributeError: "),
-        ("constant", r"constant is no function of an image"),
+        ("broken", r"broken returned float64 of shape \(8, 8, 3\), but it must return an image"),
+        ("missing", r"cannot import .*missing: AttributeError: "),
+        ("constant", r"constant must be a function that takes an image"),
     ],
 )
 def test_functions_that_do_not_fit(functions, name, message):

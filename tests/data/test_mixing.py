@@ -97,8 +97,8 @@ def test_refusals(tmp_path):
         parse_mix("mixpu")
     with pytest.raises(UserError, match=r"mixup: alpha: got '0', input should be greater than 0"):
         parse_mix("mixup:alpha=0")
-    with pytest.raises(UserError, match=r"randaugment needs images of 1 or 3 channels, got 5"):
+    with pytest.raises(UserError, match=r"randaugment requires images with 1 or 3 channels, .* 5"):
         open_data("synthetic:5x8x8,10", "randaugment")
     (tmp_path / "text").write_text("abc" * 999)
-    with pytest.raises(UserError, match=r"train.mix=mixup is for images .* leave it at 'none'"):
+    with pytest.raises(UserError, match=r"train.mix=mixup works only .* default value, 'none'"):
         fed(f"text:{tmp_path / 'text'}", mix="mixup")

@@ -91,7 +91,7 @@ def test_sizes_of_samples(tmp_path):
         np.save(tmp_path / f"y_{split}.npy", np.arange(2))
     assert open_data(f"prepared:{tmp_path}", "crop").sample_shape == (3, 224, 224)
     assert open_data(f"prepared:{tmp_path},size=256", "crop").sample_shape == (3, 256, 256)
-    with pytest.raises(UserError, match="got size=300, but images are 256x256"):
+    with pytest.raises(UserError, match="size=300 is larger than the images, which are 256x256"):
         open_data(f"prepared:{tmp_path},size=300", "none")
 
 
@@ -109,7 +109,7 @@ def test_it_continues_after_an_interruption(source, tmp_path):
     # What was written after the last entry of prepare.json does not count.
     with (tmp_path / "out" / "x_train.npy.part").open("ab") as file:
         file.write(b"half an image")
-    with pytest.raises(DataError, match=r"out is not complete: run `arignote prepare` again"):
+    with pytest.raises(DataError, match=r"out is incomplete\. Run `arignote prepare` again"):
         open_data(f"prepared:{tmp_path / 'out'}", "none")
     advanced = [0] * 10
     run(source, tmp_path / "out", advance=interrupt)
@@ -121,7 +121,7 @@ def test_bad_images_are_named_and_then_left_out(source, tmp_path):
     bad = [source / "train/class1/2.png", source / "val/class0/1.png"]
     for path in bad:
         path.write_bytes(path.read_bytes()[:60])
-    with pytest.raises(DataError, match=r"class1/2.png is damaged .*: replace it, or .*--skip-bad"):
+    with pytest.raises(DataError, match=r"class1/2.png is corrupted .*\. Replace .*--skip-bad"):
         run(source, tmp_path / "out")
     assert run(source, tmp_path / "out", skip_bad=True) == [str(path) for path in bad]
     for path in bad:
@@ -131,17 +131,17 @@ def test_bad_images_are_named_and_then_left_out(source, tmp_path):
     np.testing.assert_array_equal(stored, decoded(source, "train"))
     for path in source.glob("val/*/*"):
         path.write_bytes(b"")
-    with pytest.raises(DataError, match=r"x_val.npy.part: all images are bad, .*0.png for one"):
+    with pytest.raises(DataError, match=r"x_val.npy.part: none of the images can .*0.png\)"):
         run(source, tmp_path / "other", skip_bad=True)
 
 
 def test_other_folders_are_left_alone(source, tmp_path, monkeypatch):
     run(source, tmp_path / "out")
     before = contents(tmp_path / "out")
-    with pytest.raises(DataError, match="out was written from another SRC or with another --size"):
+    with pytest.raises(DataError, match="out was prepared from a different SRC or with a diff"):
         run(source, tmp_path / "out", size=SIZE + 1)
     assert contents(tmp_path / "out") == before
-    with pytest.raises(DataError, match=r"source holds other files \(train\): name a new or empty"):
+    with pytest.raises(DataError, match=r"source already contains other files \(train\)\. Choose"):
         run(source, source)
 
     def full(file):
@@ -149,6 +149,6 @@ def test_other_folders_are_left_alone(source, tmp_path, monkeypatch):
 
     monkeypatch.setattr("os.fsync", full)
     with pytest.raises(
-        DataError, match=r"cannot be written \(No space left on device\): make room"
+        DataError, match=r"cannot write to .* \(No space left on device\)\. Free up"
     ):
         run(source, tmp_path / "new")

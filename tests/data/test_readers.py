@@ -44,9 +44,9 @@ def test_patterns():
     assert split_files("[d]/a.x", "[d]/test-{0..0}.x")["validation"] == ["[d]/test-0.x"]
     for pattern, message in [
         ("[d]/train-{09..11}.x", r"no file matches \[d\]/train-11.x"),
-        ("[d]/train-{10..09}.x", r"counts downward: write \{09..10\}"),
-        ("[d]/a.x", r"has no 'train' in its name, .* add validation=PATTERN"),
-        ("[d]/train-09.x", r"no file matches \[d\]/val-09.x, .* add validation=PATTERN"),
+        ("[d]/train-{10..09}.x", r"descending order\. Write \{09..10\}"),
+        ("[d]/a.x", r"does not have 'train' in its name\. Add validation=PATTERN"),
+        ("[d]/train-09.x", r"no validation files match \[d\]/val-09.x .* Add validation=PATTERN"),
     ]:
         with pytest.raises(DataError, match=message):
             split_files(pattern, "")
@@ -71,16 +71,25 @@ def test_wds():
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (tar(), "holds no samples"),
-        (tar(SAMPLE[0], ("b.png", png(2)), SAMPLE[1]), "sample a has png, expected one jpg"),
-        (tar(*SAMPLE, SAMPLE[1]), "sample a has png, cls, cls, expected one"),
-        (tar(SAMPLE[0], ("a.cls", b"cat")), "a.cls holds b'cat', expected a class number"),
+        (tar(), "contains no samples"),
+        (
+            tar(SAMPLE[0], ("b.png", png(2)), SAMPLE[1]),
+            "sample a has the files png, but each sample needs one",
+        ),
+        (
+            tar(*SAMPLE, SAMPLE[1]),
+            "sample a has the files png, cls, cls, but each sample needs one",
+        ),
+        (
+            tar(SAMPLE[0], ("a.cls", b"cat")),
+            "a.cls should contain .* class index, but contains b'cat'",
+        ),
         (tar(SAMPLE[0], ("a.json", b'{"label": true}')), 'from 0 under the key "label"'),
         (tar(("a.png", "elsewhere"), SAMPLE[1]), "a.png is a link"),
-        (tar(("a.png", b"text"), SAMPLE[1]), "train.tar: a.png is no image"),
-        (gzip.compress(tar(*SAMPLE)), "is not a whole, uncompressed tar"),
-        (tar(*SAMPLE)[:550], "is not a whole, uncompressed tar"),
-        (tar(*SAMPLE)[:2048] + b"x" * 1024, "is damaged or cut short at byte 2,048"),
+        (tar(("a.png", b"text"), SAMPLE[1]), "train.tar: a.png is not an image"),
+        (gzip.compress(tar(*SAMPLE)), "is not a complete, uncompressed tar"),
+        (tar(*SAMPLE)[:550], "is not a complete, uncompressed tar"),
+        (tar(*SAMPLE)[:2048] + b"x" * 1024, "is corrupted or truncated at byte 2,048"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -94,7 +103,7 @@ def test_a_tar_that_changes_while_it_is_used():
     put({"train.tar": tar(*SAMPLE), "val.tar": tar(*SAMPLE)})
     data = open_data("wds:train.tar", "resized-crop")
     put({"train.tar": b""})
-    with pytest.raises(DataError, match=r"train\.tar has become shorter"):
+    with pytest.raises(DataError, match=r"train\.tar was truncated while"):
         data.train_batch(np.arange(1), seed=0, epoch=0)
 
 
@@ -114,15 +123,15 @@ def test_parquet_chooses_columns_by_type():
     texts = open_data("parquet:train-{0..1}.parquet,text=label,length=1", "none")
     assert texts.vocabulary[2:] == ("z", "a")
     write_table("other", jpg=images, z=[0, 1])
-    with pytest.raises(DataError, match="column y is missing in the validation files"):
+    with pytest.raises(DataError, match="column y is missing from the validation files"):
         samples("parquet:.,validation=other.parquet")
     write_table("null", jpg=images, y=[0, None])
     with pytest.raises(DataError, match="validation row 1 has no label"):
         samples("parquet:.,validation=null.parquet")
     put({"bad.parquet": b"PAR1", "empty/x": b""})
-    with pytest.raises(DataError, match=r"^bad\.parquet cannot be read by datasets"):
+    with pytest.raises(DataError, match=r"^the datasets library cannot read bad\.parquet"):
         samples("parquet:.,validation=bad.parquet")
-    with pytest.raises(DataError, match=r"empty holds none of train-\*\.parquet"):
+    with pytest.raises(DataError, match=r"empty contains none of train-\*\.parquet"):
         samples("parquet:empty")
 
 
@@ -154,12 +163,12 @@ def test_textfolder():
 def test_skip_bad():
     put({"train/a/1.png": png(1)[:50], "train/a/2.png": png(2), "train/b/3.png": png(3, "BMP")})
     put({"train/b/4.png": png(4), "val/a/5.png": png(5)})
-    with pytest.raises(DataError, match=r"1\.png is damaged .* skip_bad=true"):
+    with pytest.raises(DataError, match=r"1\.png is corrupted .* skip_bad=true"):
         samples("imagefolder:.")
     assert samples("imagefolder:.,skip_bad=true") == (("a", "b"), [(2, 0), (3, 1), (4, 1)])
     assert samples("imagefolder:.,skip_bad=true,reader=1") == (("a", "b"), [(2, 0), (4, 1)])
     put({"val/a/5.png": b""})
-    with pytest.raises(DataError, match="val/a holds only bad images"):
+    with pytest.raises(DataError, match="val/a contains only unreadable images"):
         samples("imagefolder:.,skip_bad=true")
 
 
@@ -174,7 +183,7 @@ def test_cifar10_as_arrays(axes):
     assert np.array_equal(loaded, images)
     assert [data.classes[label] for label in data.labels("train", [0, 1])] == ["truck", "cat"]
     np.save("x_test.npy", images / 255)
-    with pytest.raises(DataError, match=r"x_test\.npy holds float64 .* expected uint8 of shape"):
+    with pytest.raises(DataError, match=r"x_test\.npy contains float64 .* must be uint8 of shape"):
         open_data("cifar10:.", "none")
 
 
@@ -216,9 +225,9 @@ def test_imagenet():
     put({"val_labels.txt": b"\xef\xbb\xbfv.JPEG\tn2\r\n\r\n"})
     assert listed(".") == [[(1, "n1"), (2, "n2")], [(3, "n2")]]
     for lines, message in [
-        (b"v.JPEG,n2", "line 1: got 'v.JPEG,n2', expected FILENAME CLASS"),
-        (b"v.JPEG n2\nv.JPEG n1", "line 2: .* one class for each file"),
-        (b"w.JPEG n2", "has no line for v.JPEG"),
+        (b"v.JPEG,n2", "line 1: expected FILENAME CLASS .* got 'v.JPEG,n2'"),
+        (b"v.JPEG n2\nv.JPEG n1", "line 2: .* one class per file"),
+        (b"w.JPEG n2", "has no entry for v.JPEG"),
         (b"v.JPEG n3", "v.JPEG: unknown class 'n3'"),
     ]:
         put({"val_labels.txt": lines})
@@ -230,12 +239,12 @@ def test_imagenet():
     ("path", "val_share", "message"),
     [
         ("nothing", None, "nothing does not exist"),
-        ("d", None, "d has no folder train .* or add --class-from-name"),
+        ("d", None, "d contains neither a train directory .* add --class-from-name"),
         ("d.tar", None, "d.tar has no train images"),
-        ("cut.tar", 0.5, "is damaged or cut short at byte 1,024"),
-        ("d.tar", 0.5, "a.png does not begin with a class and an underscore"),
-        ("empty.tar", 0.5, "holds no .jpg"),
-        ("d", 1e-9, "--val-share 1e-09 leaves no validation image of 1: raise it"),
+        ("cut.tar", 0.5, "is corrupted or truncated at byte 1,024"),
+        ("d.tar", 0.5, "start with the class and an underscore, but got .*a.png"),
+        ("empty.tar", 0.5, "contains no images"),
+        ("d", 1e-9, "--val-share 1e-09 leaves none of the 1 images for validation. Use a higher"),
     ],
 )
 def test_bad_sources(path, val_share, message):

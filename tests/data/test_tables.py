@@ -119,28 +119,34 @@ def with_label(value):
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (with_label(""), r"train row 2 \(line 4 of t.csv\) has no label: "),
-        (with_label("NaN"), r"row 2 .* has no label, but NaN: .*as_names=true"),
-        (with_label(-1), r"row 2 .*: got label -1, .*as_names=true"),
-        (with_label(0.5), r"row 2 .*: got label 0.5, expected a whole number"),
-        (table().replace("None,café", "None,N/A"), r"row 2 .* has no label, but N/A"),
-        (table([(t, y, 1) for t, y in ROWS], ("text", "mood", "verified")), "with label=COLUMN"),
-        (table([(t, y, y) for t, y in ROWS], ("text", "label", "Label")), "rename one"),
-        (table([(n, y) for n, (_, y) in enumerate(ROWS)], ("id", "label")), "needs a column of"),
-        (table([(n, y) for n, (_, y) in enumerate(ROWS)]), "column text holds no texts"),
+        (with_label(""), r"train row 2 \(line 4 of t.csv\) has no label\. "),
+        (with_label("NaN"), r"row 2 .* has the label NaN, .*missing value.*as_names=true"),
+        (with_label(-1), r"row 2 .*: the label -1 is negative, .*as_names=true"),
+        (with_label(0.5), r"row 2 .*: the label 0.5 is not an integer"),
+        (table().replace("None,café", "None,N/A"), r"row 2 .* has the label N/A, .* missing"),
+        (table([(t, y, 1) for t, y in ROWS], ("text", "mood", "verified")), "Add label=COLUMN"),
+        (table([(t, y, y) for t, y in ROWS], ("text", "label", "Label")), "Rename one"),
+        (table([(n, y) for n, (_, y) in enumerate(ROWS)], ("id", "label")), "needs an image"),
+        (table([(n, y) for n, (_, y) in enumerate(ROWS)]), "column text does not contain text"),
         (table([(f"{n}.wav", n % 2) for n in range(6)], ("clip", "label")), "names of files"),
-        (table([(f"{n}.jpg", n % 2) for n in range(6)]), "row 0 .*: there is no image '0.jpg'"),
-        (table(ROWS[1:], ROWS[0]), r"no line with the names .* columns=text\+label"),
-        (table().replace("None,café", "None,#VALUE!"), r"row 2 .* has no label, but #VALUE!"),
-        ("label,text\n0,a\n1,b\nc\n", "line 4: got one cell under 2 names"),
-        (table() + table(header=("label", "text")), "line 9 is a header with another order"),
+        (table([(f"{n}.jpg", n % 2) for n in range(6)]), "row 0 .*: the image '0.jpg' was not"),
+        (table(ROWS[1:], ROWS[0]), r"no header row .* columns=text\+label"),
+        (
+            table().replace("None,café", "None,#VALUE!"),
+            r"row 2 .* has the label #VALUE!, .* missing",
+        ),
+        ("label,text\n0,a\n1,b\nc\n", "line 4: the row has one field, but the header has 2"),
+        (
+            table() + table(header=("label", "text")),
+            "line 9 repeats the header with the columns in",
+        ),
         (table([("değil", 0)] * 6).encode("cp1254"), "encoding=NAME"),
-        (table().replace("fine,", "fine, really,"), r"line 7: got 3 cells under 2 names"),
-        (table().replace("fine,", '"fine,'), r"line 7: .*quote a text"),
+        (table().replace("fine,", "fine, really,"), r"line 7: the row has 3 fields, .* has 2"),
+        (table().replace("fine,", '"fine,'), r"line 7: .*Enclose any field"),
         (table().replace("Très", "Очень").replace("é", "e").encode("cp1251"), "encoding=NAME"),
-        (table().encode().replace(b"fine", b"fin\xe9"), r"not UTF-8 \(byte 0xe9 in line 7\)"),
-        ("one column\nof text\n", "no line with the names of two columns"),
-        ("", "no line with the names of two columns"),
+        (table().encode().replace(b"fine", b"fin\xe9"), r"not valid UTF-8 \(byte 0xe9 on line 7\)"),
+        ("one column\nof text\n", "no header row with at least two column names"),
+        ("", "no header row with at least two column names"),
     ],
     ids=lambda value: value[:30] if isinstance(value, str) and "\n" not in value else "",
 )
@@ -186,7 +192,7 @@ def test_splits_with_similar_names_stay_apart():
     names = ["train-1", "train-2", "backup/train-1", "test_matched", "test_mismatched", "holdout"]
     write(Path("d"), {f"{name}.csv": table().encode() for name in names})
     write(Path("d"), {"plots/a.png": png(1), "docs/b.png": png(2)})
-    with pytest.raises(UserError, match="test_matched, test_mismatched may all be the validation"):
+    with pytest.raises(UserError, match="test_matched, test_mismatched could be the validation"):
         open_data("hf:d", "none")
     for name in ("test_matched", "holdout"):
         data = open_data(f"hf:d,validation={name}", "none")
@@ -201,8 +207,8 @@ def test_a_folder_of_tables():
     assert seen(data)[1:3] == ([0, 1] * 3, [1])
     assert describe(data)["message"] == (
         "data: 6 texts for training (d/Train.csv), 1 for validation (d/valid.csv) · shape 200 · "
-        "columns text (input) and label (label) · 16 tokens · 2 classes: café, neg · 3 files left "
-        "out (3 .csv) · not read: sample_submission.csv, test.csv, train_small.csv"
+        "columns text (input) and label (label) · 16 tokens · 2 classes: café, neg · 3 files "
+        "skipped (3 .csv) · not read: sample_submission.csv, test.csv, train_small.csv"
     )
 
 

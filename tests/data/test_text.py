@@ -84,19 +84,19 @@ def test_the_shortest_text(path):
     # 8 train, of which 2 windows leave one for any offset; 6 validate, a window and its target.
     data = numbered(path, 14, 4, 0.4)
     assert (data.train_size, data.validation_size) == (1, 1)
-    message = r"text.txt: 7 tokens to train on and 6 to validate, expected at least 8 and 5 for win"
+    message = r"text.txt has 7 training tokens and 6 validation tokens, .* at least 8 and 5,"
     with pytest.raises(DataError, match=message):
         numbered(path, 13, 4, 0.4)
 
 
 def test_a_missing_file(path):
-    with pytest.raises(DataError, match=r"text.txt cannot be read \(No such file .*check the path"):
+    with pytest.raises(DataError, match=r"cannot read .*text.txt \(No such file .*Check the path"):
         open_data(f"text:{path}", "none")
 
 
 def test_no_utf8(path):
     path.write_bytes(b"a" * 1500 + b"\xff" + b"a" * 1500)
-    message = r"is not UTF-8: byte 0xff at offset 1,500: convert it, or use level=byte$"
+    message = r"is not valid UTF-8 \(byte 0xff at offset 1,500\)\. Convert it .* level=byte "
     with pytest.raises(DataError, match=message):
         open_data(f"text:{path}", "none")
     assert open_data(f"text:{path},level=byte", "none").train_size == 41
@@ -104,5 +104,5 @@ def test_no_utf8(path):
 
 def test_an_unknown_character(path):
     data = numbered(path, 400, 7)
-    with pytest.raises(UserError, match="'x' is not in the text that the model was trained on"):
+    with pytest.raises(UserError, match="'x' does not appear in the text that the model"):
         encode("x", data.vocabulary)

@@ -110,7 +110,7 @@ def test_names_of_the_classes():
     assert TorchData(train, train).classes == ("cat", "dog")
     assert TorchData(train, train, classes=range(3)).classes == ("0", "1", "2")
     for classes in ((), 10, "cats", []):
-        message = r"got classes=.*, expected a name for each class, such as .*range\(10\)"
+        message = r"a name for each class, such as .*range\(10\), but got classes="
         with pytest.raises(UserError, match=message):
             TorchData(Items(PAIR), Items(PAIR), classes=classes)
 
@@ -243,28 +243,28 @@ def test_a_loader_stands_for_the_samples_that_it_selects(options, samples, caplo
 
 def test_a_users_sampler_that_draws_evenly_gets_a_warning(caplog):
     assert samples_of(sampler=ByEpoch([1] * 20)) == [*range(20)]
-    assert "draws 20 at random" in caplog.text
+    assert "draw 20 random samples" in caplog.text
 
 
 def test_a_loader_that_draws_evenly_gets_a_warning(caplog):
     sampler = torch_data.RandomSampler(NUMBERS, replacement=True, num_samples=5)
-    assert samples_of(sampler=sampler) == [*range(20)] and "draws 5 at random" in caplog.text
+    assert samples_of(sampler=sampler) == [*range(20)] and "draw 5 random samples" in caplog.text
 
 
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"sampler": torch_data.WeightedRandomSampler(range(20), 20)}, "weight the classes"),
+        ({"sampler": torch_data.WeightedRandomSampler(range(20), 20)}, "use class weights"),
         ({"collate_fn": lambda items: [2 * x for x in torch_data.default_collate(items)]}, "stack"),
         ({"collate_fn": list}, "collate_fn"),
         ({"collate_fn": lambda items: torch_data.default_collate(items)[::-1]}, "collate_fn"),
         ({"batch_size": None, "collate_fn": lambda item: (2 * item[0], item[1])}, "collate_fn"),
-        ({"sampler": ByEpoch([9, 9] + [1] * 18)}, "has a ByEpoch"),
-        ({"sampler": ByEpoch([0, 0] + [1] * 18)}, "has a ByEpoch"),
-        ({"sampler": distributed(weights=torch.arange(20))}, "weight the classes"),
+        ({"sampler": ByEpoch([9, 9] + [1] * 18)}, "uses a ByEpoch"),
+        ({"sampler": ByEpoch([0, 0] + [1] * 18)}, "uses a ByEpoch"),
+        ({"sampler": distributed(weights=torch.arange(20))}, "use class weights"),
         (
             {"sampler": distributed(sampler=torch_data.WeightedRandomSampler(range(20), 20))},
-            "has a WeightedRandomSampler",
+            "uses a WeightedRandomSampler",
         ),
     ],
 )
@@ -304,14 +304,14 @@ def validated(train, validation):
         ("abcd", "dcba", True, [0, 1, -100], [3, 2, -100], "renumbers"),
         ("abcd", "abd", False, [2, 1, 0], [3, 1, 0], "renumbers"),
         ([0, 1, 2, 3], [0, 2, 3], False, [0, 1, 2], [0, 2, 3], "renumbers"),
-        ("abcd", "dcba", False, [0, 1, 2], [0, 1, 2], "keeps its labels.*class_to_idx"),
-        ("abcd", "db", False, [0, 1], [0, 1], "keeps its labels.*class_to_idx"),
-        ("abcd", "abcde", False, [0, 3], [0, 3], "keeps its labels.*class_to_idx"),
+        ("abcd", "dcba", False, [0, 1, 2], [0, 1, 2], "labels unchanged.*class_to_idx"),
+        ("abcd", "db", False, [0, 1], [0, 1], "labels unchanged.*class_to_idx"),
+        ("abcd", "abcde", False, [0, 3], [0, 3], "labels unchanged.*class_to_idx"),
         # These have the training set's numbers already.
-        ("abcd", "acd", False, [0, 2, 3], [0, 2, 3], "keeps its labels.*class_to_idx"),
-        ("abcd", "acd", True, [0, 2, 3], [0, 2, 3], "keeps its labels.*class_to_idx"),
-        ([2, 0, 3, 1], [2, 0, 1], False, [2, 0, 1], [2, 0, 1], "keeps its labels"),
-        ("ab", "AB", True, [0, 1], [0, 1], "keeps its labels: A, B must mean the same"),
+        ("abcd", "acd", False, [0, 2, 3], [0, 2, 3], "labels unchanged.*class_to_idx"),
+        ("abcd", "acd", True, [0, 2, 3], [0, 2, 3], "labels unchanged.*class_to_idx"),
+        ([2, 0, 3, 1], [2, 0, 1], False, [2, 0, 1], [2, 0, 1], "labels unchanged"),
+        ("ab", "AB", True, [0, 1], [0, 1], "labels unchanged.*A, B refer to the same"),
         ("abcd", "ab", True, [0, 1], [0, 1], "^$"),
         ("abcd", "abcd", False, [3, 1], [3, 1], "^$"),
     ],
@@ -338,7 +338,7 @@ def test_a_class_to_idx_counts_if_only_one_set_has_it(caplog):
 @pytest.mark.parametrize("labels", [[[0, 1, 0], [0, 1, 1]], [0.0, 1.0]])
 def test_flags_and_floats_are_no_class_numbers(labels, caplog):
     sets = (labeled(map(torch.tensor, labels), names) for names in ("abc", "bc"))
-    assert validated(*sets) == labels and "no class numbers" in caplog.text
+    assert validated(*sets) == labels and "not class indices" in caplog.text
 
 
 def test_the_evidence_about_a_subset_comes_from_the_whole_set():
@@ -350,19 +350,19 @@ def test_the_evidence_about_a_subset_comes_from_the_whole_set():
 def test_a_target_transform_keeps_the_labels(caplog):
     validation = labeled([0, 1, 2], "abd", stated=True, target_transform=int)
     assert validated(labeled([0], "abcd", stated=True), validation) == [0, 1, 2]
-    assert re.search("target_transform must.*class_to_idx", caplog.text)
+    assert re.search("target_transform .* must.*class_to_idx", caplog.text)
 
 
 @pytest.mark.parametrize("theirs", ["ade", "abcde"])
 def test_a_class_without_an_output_is_refused(theirs):
     validation = labeled(range(len(theirs)), theirs, stated=True)
-    with pytest.raises(UserError, match="validation set has the classes e, which"):
+    with pytest.raises(UserError, match="validation set contains the classes e, which"):
         validated(labeled([0], "abcd", stated=True), validation)
 
 
 def test_a_distributed_sampler_that_also_selects_gets_a_warning(caplog):
     assert samples_of(sampler=distributed(num_samples=2)) == [*range(20)]
-    assert "gives the workers only 8: to use a part" in caplog.text
+    assert "selects only 8. To use only part" in caplog.text
 
 
 def test_a_collate_fn_may_name_and_order_the_tensors():
@@ -385,33 +385,33 @@ def test_a_collate_fn_that_adds_a_tensor_gets_a_warning_and_one_that_swaps_is_re
 
     assert opened(lambda batch: {}).train_size == 4 and not caplog.text
     assert opened(lambda batch: {"lengths": torch.ones(4)}).train_size == 4
-    assert "adds tensors, which the model does not get" in caplog.text
+    assert "adds tensors that are not passed to the model" in caplog.text
     with pytest.raises(UserError, match="collate_fn"):
         opened(lambda batch: {"noisy": batch["labels"], "labels": batch["noisy"]})
 
 
 def test_data_sets_without_items_by_index():
     for given in (Stream(), DataLoader(Stream()), 3, iter([])):
-        with pytest.raises(UserError, match=r"the train set \(.*\) cannot be asked for an item by"):
+        with pytest.raises(UserError, match=r"the train set \(.*\) does not support indexing"):
             TorchData(given, Items(PAIR), classes=range(2))
-    with pytest.raises(DataError, match=r"the validation set is empty: give it an item"):
+    with pytest.raises(DataError, match=r"the validation set is empty\. It must contain"):
         TorchData(Items(PAIR), Items(), classes=range(2))
 
 
 @pytest.mark.parametrize(
     ("item", "message"),
     [
-        (torch.zeros(2), r"item 1 of the train set is a Tensor, expected a pair \(input, target\)"),
-        ((1, 2, 3), "item 1 of the train set is a tuple, expected a pair"),
-        ((Image.new("L", (2, 2)), 0), r"not tensors, .*add ToTensor\(\) to the transform"),
-        (("text", 0), "items of the train set are not tensors, arrays or numbers"),
+        (torch.zeros(2), r"item 1 of the train set is a Tensor, but .* \(input, target\) pair"),
+        ((1, 2, 3), "item 1 of the train set is a tuple, but each item must be"),
+        ((Image.new("L", (2, 2)), 0), r"must be tensors, .*add ToTensor\(\) to the transform"),
+        (("text", 0), "items of the train set .* must be tensors, arrays or numbers"),
         (
             (torch.zeros(3), 0),
-            r"not .* numbers of one shape .*: stack expects each tensor to be eq",
+            r"\(stack expects each tensor to be eq.* numbers of the same shape",
         ),
         (
             (torch.zeros(2), 10),
-            r"item 1 .* has target 10, expected 0\.\.9: name all classes in cla",
+            r"item 1 .* has target 10, .* range 0\.\.9\. List all classes",
         ),
         ((torch.zeros(2), -1), r"has target -1, expected 0\.\.9"),
     ],

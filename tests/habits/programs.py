@@ -76,12 +76,12 @@ def check_all_gather_without_attach_differentiates_the_sum_of_all_losses():
 def check_all_gather_refuses_on_all_workers():
     fits = torch.zeros(2, 3, requires_grad=True)
     for other, words in [
-        (torch.zeros(2, 4), r"worker 0 passed shape \(2, 3\) in float32, worker 1 shape \(2, 4\)"),
+        (torch.zeros(2, 4), r"worker 0 passed shape \(2, 3\) .* float32, but worker 1 .* \(2, 4\)"),
         (torch.zeros(2), r"worker 1 shape \(2,\)"),
-        (torch.zeros(2, 3).double(), "in float64: only the number of rows may differ"),
-        (torch.tensor(1.0), r"worker 1 passed a tensor without dimensions.*tensor\[None\]"),
+        (torch.zeros(2, 3).double(), "dtype float64. Only the first dimension may differ"),
+        (torch.tensor(1.0), r"worker 1 passed a zero-dimensional tensor.*tensor\[None\]"),
         (torch.zeros(2, 3).to_sparse(), "worker 1 passed a sparse"),
-        ([1.0], "worker 1 passed a list, expected a tensor"),
+        ([1.0], "worker 1 passed a list instead of a tensor"),
     ]:
         with pytest.raises(arignote.UserError, match=words):
             arignote.all_gather(other if arignote.rank() == 1 else fits)

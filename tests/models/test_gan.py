@@ -56,7 +56,7 @@ def test_each_sample_is_used_once_per_epoch(workers: int) -> None:
 
 
 def test_more_workers_than_digits() -> None:
-    with pytest.raises(UserError, match=r"^1438 workers but only 1437 samples to train on: use"):
+    with pytest.raises(UserError, match=r"^there are 1438 workers but only 1437 training samples"):
         make(size=1438)
 
 
@@ -87,7 +87,7 @@ def test_a_loss_that_is_not_a_number_ends_the_run() -> None:
     model = make(1, 2)
     model.epoch = 4
     model.params[0].fill_(math.nan)
-    with pytest.raises(NotANumberError, match=r"^the loss of worker 1 .* at batch 2 of epoch 5:"):
+    with pytest.raises(NotANumberError, match=r"^the loss on worker 1 .* at batch 2 of epoch 5\."):
         model.train_iter(1, Recorder())
 
 
@@ -232,6 +232,6 @@ def test_wgan_clips_the_critic_and_updates_the_generator_every_fifth_step() -> N
 def test_data_without_images(tmp_path: Any) -> None:
     (tmp_path / "text.txt").write_text("word " * 200)
     with pytest.raises(
-        UserError, match=r"^GANs generate images, but text:.* has none: use --data id"
+        UserError, match=r"^GANs require an image dataset, but text:.* no images\..* --data idx"
     ):
         make_image_gan(WGAN, data=f"text:{tmp_path / 'text.txt'},length=8")

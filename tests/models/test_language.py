@@ -145,6 +145,6 @@ def test_resuming_gives_the_same_weights(train: Any, text: Any, name: str) -> No
 
 @pytest.mark.parametrize("name", ["gpt-nano", "char-lstm"])
 def test_data_that_is_not_text(train: Any, name: str) -> None:
-    message = rf"^{name} predicts the next token of a text, but digits is not a text: use --data"
+    message = rf"^{name} is a language model, but digits is not a plain text dataset\. Pass --data"
     with pytest.raises(UserError, match=message):
         train(1, {"run.model": name, "run.data": "digits"})

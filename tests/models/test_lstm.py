@@ -78,6 +78,8 @@ def test_it_learns_the_meaning_of_a_word(train: Any, tmp_path: Path) -> None:
 def test_data_without_labeled_texts(train: Any, tmp_path: Path) -> None:
     (tmp_path / "text.txt").write_text("word " * 100)
     for data in ("digits", f"text:{tmp_path / 'text.txt'},length=8"):
-        message = r"^lstm classifies texts, but .* has no texts with labels: use --data hf:DIR"
+        message = (
+            r"^lstm is a text classifier, but .* not contain labeled text\. Pass --data hf:DIR"
+        )
         with pytest.raises(UserError, match=message):
             train(1, {"run.model": "lstm", "run.data": data})

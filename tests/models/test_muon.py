@@ -38,7 +38,7 @@ def test_it_equals_the_two_optimizers_of_torch() -> None:
 
 def test_a_model_without_a_hidden_matrix_is_refused() -> None:
     module = nn.Linear(4, 3)
-    with pytest.raises(UserError, match="this model trains none: use adamw"):
+    with pytest.raises(UserError, match=r"no such trainable layers\. Use adamw"):
         build_optimizer(module, module.parameters(), SETTINGS, ["weight"]).step()
 
 

@@ -137,10 +137,14 @@ def test_other_sizes_of_images(name: str, data: str, parameters: int) -> None:
 @pytest.mark.parametrize(
     ("name", "data", "message"),
     [
-        ("alexnet", "3x62x224,10", r"this model needs images of at least 63 x 63 pixels, got 62 x"),
-        ("vgg16", "3x32x16,10", r"this model needs images of at least 32 x 32 pixels, got 32 x 16"),
-        ("vit-tiny", "3x30x32,10", r"patches of 4 x 4 pixels, got 30 x 32: use sides that are mu"),
-        ("vit-tiny", "3x96x100,10", r"patches of 16 x 16 pixels, got 96 x 100: use sides that are"),
+        ("alexnet", "3x62x224,10", r"needs images of at least 63 x 63 pixels, but got 62 x"),
+        ("vgg16", "3x32x16,10", r"needs images of at least 32 x 32 pixels, but got 32 x 16"),
+        ("vit-tiny", "3x30x32,10", r"patches of 4 x 4 pixels, but .* 30 x 32\..* multiples of 4"),
+        (
+            "vit-tiny",
+            "3x96x100,10",
+            r"patches of 16 x 16 pixels, but .* 96 x 100\..* multiples of 16",
+        ),
     ],
 )
 def test_unsuitable_image_sizes_are_refused(name: str, data: str, message: str) -> None:
@@ -151,11 +155,11 @@ def test_unsuitable_image_sizes_are_refused(name: str, data: str, message: str) 
 def test_other_samples_are_refused() -> None:
     model = model_for("digits-mlp", "1x4x4,10")
     model.dataset.vocabulary = ("a", "b")
-    with pytest.raises(UserError, match="this model trains on numbers, but the samples are texts"):
+    with pytest.raises(UserError, match="expects numeric inputs, but the dataset contains text"):
         model.build()
     model = model_for("digits-cnn", "3x8x8,2")
     model.dataset.sample_shape = (64,)
-    with pytest.raises(UserError, match=r"trains on images .* a sample's shape is \(64,"):
+    with pytest.raises(UserError, match=r"expects images .* the samples have shape \(64,"):
         model.build()
 
 

@@ -193,7 +193,7 @@ def test_data_that_differs_between_workers(wrap: Any, caplog: pytest.LogCaptureF
     found = run(2, lambda comm: epoch(wrap(values[comm.rank :: 2]), comm))
     assert sorted(v for own in found for _, batch in own for v in batch) == values.tolist()
     assert [samples for samples, _ in found[1]] == [2, 2, 1]
-    assert caplog.text.count("counts as divided already") == 1
+    assert caplog.text.count("assumes that it is already sharded") == 1
     with pytest.raises(UserError, match="ordered or split the data differently"):
         run(2, lambda comm: epoch(wrap(values.roll(3 * comm.rank)), comm))
 
@@ -217,7 +217,7 @@ def test_a_sampler_that_is_divided_by_rank_is_refused() -> None:
     def work(comm: Communicator) -> Any:
         return epoch(DataLoader(range(90), 2, sampler=range(comm.rank, 80, 2)), comm)
 
-    with pytest.raises(UserError, match="sampler already divides the data"):
+    with pytest.raises(UserError, match="sampler already shards the data"):
         run(2, work)
 
 
@@ -246,7 +246,7 @@ def test_subclasses_of_the_loader() -> None:
     found = run(2, lambda comm: epoch(Started(range(7), 2), comm))
     assert found == [[(2, [0, 1]), (2, [4, 5])], [(2, [2, 3]), (1, [6])]]
     for kind, word in ((Skipping, "fewer"), (Echoing, "more")):
-        with pytest.raises(UserError, match=f"yields {word} batches than its sampler draws"):
+        with pytest.raises(UserError, match=f"yields {word} batches than its sampler produces"):
             list(sharded(kind(range(7), 2)))
 
 
@@ -299,7 +299,7 @@ def test_a_cycle_of_uneven_batches_is_refused() -> None:
             loops.train(2, weighs=True)
 
     run(2, lambda comm: work(comm, 8))
-    with pytest.raises(UserError, match="cycle would replay the uneven last batches"):
+    with pytest.raises(UserError, match="cycle would replay the unevenly sized last batches"):
         run(2, lambda comm: work(comm, 7))
 
 
@@ -316,23 +316,23 @@ def test_samples_of_many_kinds_are_told_apart(sample: Any) -> None:
 
 
 def test_streams_that_differ_are_refused() -> None:
-    with pytest.raises(UserError, match="different batches from the stream in step 1"):
+    with pytest.raises(UserError, match="different batches from the data stream at step 1"):
         run(2, lambda comm: epoch(iter(torch.arange(8)[comm.rank :: 2, None]), comm))
 
 
 def test_a_worker_whose_own_data_is_empty_is_named() -> None:
-    with pytest.raises(UserError, match="worker 1 did not get a single batch"):
+    with pytest.raises(UserError, match="worker 1 did not receive any batches"):
         run(2, lambda comm: epoch([torch.ones(2)] * (1 - comm.rank), comm))
 
 
 def test_what_is_shared_out_already() -> None:
     data = TensorDataset(torch.arange(10))
     loader = DataLoader(data, sampler=DistributedSampler(data, num_replicas=2, rank=0))
-    with pytest.raises(UserError, match="DistributedSampler already divides the data"):
+    with pytest.raises(UserError, match="DistributedSampler already shards the data"):
         sharded(loader)
     with pytest.raises(UserError, match="already sharded"):
         sharded(sharded(DataLoader(data)))
-    with pytest.raises(UserError, match="shard got a int, expected a DataLoader"):
+    with pytest.raises(UserError, match=r"shard: expected a DataLoader .* but got int"):
         sharded(3)
 
 
@@ -343,7 +343,7 @@ def test_workers_must_split_the_data_alike() -> None:
         return len(sharded(DataLoader(train, batch_size=2), comm=comm))
 
     assert run(2, lambda comm: work(comm, 0)) == [2, 2]
-    with pytest.raises(UserError, match="split the data differently: call torch"):
+    with pytest.raises(UserError, match=r"split the data differently\. Call torch"):
         run(2, lambda comm: work(comm, comm.rank))
 
 
@@ -413,7 +413,7 @@ def test_a_sampler_with_a_state_of_its_own_is_noticed(caplog):
         return DataLoader(data, 4, sampler=Rotates(data))
 
     rest_of_three_epochs(build, saved=rest_of_three_epochs(build, (1, 1)))
-    assert "draws another order than before the resume" in caplog.text
+    assert "produced a different order after resuming" in caplog.text
 
 
 def test_a_loader_that_has_not_run_since_a_resume_saves_the_present_generator():

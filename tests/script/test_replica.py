@@ -152,7 +152,9 @@ def test_a_loop_without_a_loader_records_steps(tmp_path: Any, monkeypatch: Any) 
     (history,) = read_histories([tmp_path])
     assert [event["loss"] for event in history.steps] == [None, 3]
     assert chart_data([history])["runs"][0]["tables"]["steps"]["samples"] == [1, 3]
-    with pytest.raises(UserError, match=r"log_loss: got shape \(2,\), expected a single number"):
+    with pytest.raises(
+        UserError, match=r"log_loss: expected a single number, but got shape \(2,\)"
+    ):
         replica.log_loss(torch.ones(2))
-    with pytest.raises(UserError, match="epoch is recorded anyway"):
+    with pytest.raises(UserError, match="epoch is recorded automatically"):
         replica.log_validation(epoch=1)

@@ -16,7 +16,7 @@ from arignote.base.errors import UserError
         (
             "params = data = epoch = n_epochs = 0\n"
             "    train_iter = val_iter = adjust_hyperp = cleanup = None",
-            r"model \S+:Thing: its data lacks n_batch_train",
+            r"model \S+:Thing: its data object is missing the attribute n_batch_train",
         ),
     ],
     ids=["nothing", "data"],
@@ -115,5 +115,7 @@ def test_models_of_theano_mpi(train: Any, tmp_path: Any, rule: str) -> None:
 def test_workers_need_equally_many_batches(train: Any, tmp_path: Any) -> None:
     uneven = OLD.replace("Data(), 0, 3", "Data(), 0, 3; self.data.n_batch_train = config['rank']+1")
     (tmp_path / "old.py").write_text(uneven)
-    with pytest.raises(UserError, match=r"different numbers of batches .* the same n_batch_train"):
+    with pytest.raises(
+        UserError, match=r"different numbers of batches .* n_batch_train to the same"
+    ):
         train(2, {"run.model": f"{tmp_path}/old.py:Old"})

@@ -21,7 +21,7 @@ from arignote.trainer.device import (
 
 CPU, GPU = torch.device("cpu"), torch.device("cuda:0")
 GIB = 2**30
-ADVICE = r": use a smaller --batch-size \(and train.validation_batch_size, .*\) or model, fewer"
+ADVICE = r"\. Reduce --batch-size \(and train.validation_batch_size, .*\), use a smaller model"
 
 
 def settings(**sections: Any) -> Settings:
@@ -86,13 +86,15 @@ def at(rank: int, gpu: int) -> Location:
 def test_an_error_of_a_full_device_becomes_one_line(gpu: torch.device) -> None:
     where, full = [at(0, 0), at(1, 1), at(2, 0)], torch.cuda.OutOfMemoryError(TORCH)
     assert re.match(
-        r"worker 2: cuda:0 of host a \(H100\), which 2 workers share, has no room for 1.50 GiB "
-        r"more \(1.00 of 80.00 GiB free\)" + ADVICE,
+        r"worker 2: cuda:0 on host a \(H100\), which is shared by 2 workers, ran out of memory "
+        r"while allocating 1.50 GiB \(1.00 of 80.00 GiB free\)" + ADVICE,
         str(explain_out_of_memory(full, where, 2)),
     )
-    assert "(H100) has no room for 1.50" in str(explain_out_of_memory(full, where, 1))
+    assert "(H100) ran out of memory while allocating 1.50" in str(
+        explain_out_of_memory(full, where, 1)
+    )
     bare = RuntimeError("CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`")
-    assert "(H100) has no room (1.00 of" in str(explain_out_of_memory(bare, where, 1))
+    assert "(H100) ran out of memory (1.00 of" in str(explain_out_of_memory(bare, where, 1))
     other = RuntimeError("shape mismatch")
     assert explain_out_of_memory(other, where, 0) is other
     # A server, and a worker that is not connected yet, have no location.
@@ -103,7 +105,7 @@ def test_an_error_of_a_full_device_becomes_one_line(gpu: torch.device) -> None:
 def test_a_missing_deterministic_kernel_names_both_settings_that_need_it() -> None:
     refusal = RuntimeError("avg_pool3d_backward_cuda does not have a deterministic implementation")
     assert str(explain_nondeterminism(refusal)) == (
-        "torch has no deterministic avg_pool3d_backward_cuda on this device, which "
-        "train.deterministic and --logical-workers need: use another layer, or train without "
-        "these two"
+        "PyTorch has no deterministic implementation of avg_pool3d_backward_cuda on this device, "
+        "but train.deterministic and --logical-workers require one. Use a different layer, or "
+        "train without these options."
     )

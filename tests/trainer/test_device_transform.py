@@ -43,5 +43,5 @@ def test_the_same_run_also_if_resumed_in_the_middle(train: Any) -> None:
 def test_only_images_are_normalized_on_the_device(train: Any, tmp_path: Any) -> None:
     (tmp_path / "text.txt").write_text("to be or not to be " * 99)
     given = {"run.model": "char-lstm", "run.data": f"text:{tmp_path / 'text.txt'}"}
-    with pytest.raises(UserError, match=r"loading.normalize=device is for images that Arignote "):
+    with pytest.raises(UserError, match=r"loading.normalize=device works only with .* image"):
         train(1, given | {"loading.normalize": "device"}, folder="text")

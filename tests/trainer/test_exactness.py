@@ -142,7 +142,9 @@ def test_resume_with_another_number_of_workers(train: Any) -> None:
     assert resumed.summary["steps"] == 2 + 4 + 7
     (event,) = [e for e in resumed.events if e["event"] == "resume"]
     assert "2 workers instead of 3" in event["changes"]
-    assert "global batch 32 instead of 48, and the learning rate with it" in event["changes"]
+    assert (
+        "global batch 32 instead of 48, with the learning rate scaled to match" in event["changes"]
+    )
     # Two epochs of 203 samples, counted once each, and the loss of the first epoch over all.
     assert resumed.summary["samples"] == 406
     elements = resumed.summary["parameters"]
@@ -269,8 +271,10 @@ def test_a_batch_larger_than_the_data_set_trains_as_the_full_batch(
     assert large.sha == whole.sha
     assert warnings(whole) == []
     (warning,) = warnings(large)
-    assert warning.startswith(f"a batch of {batch} ")
-    assert "more than the 1437 training samples: every step uses all of them" in warning
+    assert warning.startswith(f"a batch size of {batch} ")
+    assert (
+        "exceeds the 1437 training samples. Every step will use the whole training set" in warning
+    )
     assert f"for --batch-size {full}" in warning
 
 
@@ -281,7 +285,7 @@ def test_a_batch_larger_than_the_data_set_trains_as_the_full_batch(
 def test_a_run_shorter_than_its_period_gives_a_warning(train: Any, rule: str, apart: str) -> None:
     settings = {"run.rule": rule, "train.epochs": 1, "train.batch_size": 32}
     found = warnings(train(2, settings))
-    expected = f"{rule}: workers exchange once in {apart} steps, but the run has only 23, so each"
+    expected = f"{rule}: the workers synchronize once every {apart} steps, but the run has only 23 "
     assert [text.startswith(expected) for text in found] == ([True] if apart else [])
 
 

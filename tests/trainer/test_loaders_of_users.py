@@ -58,7 +58,7 @@ def counts(result):
 def test_drop_last_is_followed_unless_no_step_would_remain(train, model, loader, expected):
     result = train(2, model(loader))
     assert counts(result) == expected
-    assert ("drop_last leaves out 2 in each epoch" in str(result.events)) == (expected[0] == 6)
+    assert ("drop_last skips 2 in each epoch" in str(result.events)) == (expected[0] == 6)
 
 
 @pytest.mark.parametrize("more", [{}, {"train.logical_workers": 2}])
@@ -92,7 +92,7 @@ def test_an_old_run_whose_sampler_shards_hears_once_of_its_longer_epochs(train, 
     begin_as_an_old_release(train, settings)
     train(2, settings, folder="old", resume=True, stop_at=2)
     events = str(train(2, settings, folder="old", resume=True).events)
-    assert events.count("goes on with whole epochs") == 1
+    assert events.count("each epoch covers the full training set") == 1
 
 
 def test_a_run_that_began_without_dropping_keeps_its_last_batch(train, model):
@@ -143,7 +143,7 @@ def test_a_sampler_that_grows_gets_a_warning(train, model, later):
     )
     result = train(1, model("DataLoader(points(16), sampler=SubsetRandomSampler(range(8)))", grows))
     assert "the sampler of the train set selects 8 of 16" in str(result.events)
-    assert ("now selects other samples" in str(result.events)) == (later == 16)
+    assert ("now selects different samples" in str(result.events)) == (later == 16)
 
 
 @pytest.mark.slow
@@ -156,7 +156,7 @@ def test_evaluate_accepts_any_training_loader_and_tells_of_the_labels(cli):
     named = "\ndef named(n, names):\n    (one := points(n)).classes = [*names]\n    return one\n"
     file.write_text(NET.format(train=weighted).replace("points(6)", "named(6, 'ba')") + named)
     after = cli("evaluate", "run")
-    assert after.out == before and after.err.count("keeps its labels") == 1
+    assert after.out == before and after.err.count("labels unchanged") == 1
     assert "WeightedRandomSampler" in cli("train", "net.py:Net", code=2).err
 
 

@@ -203,14 +203,14 @@ def test_what_cannot_be_saved_is_named_once_at_the_first_checkpoint(train):
     result = train(2, settings("Unsavable"))
     names = [text.split()[0] for text in warnings(result)]
     assert names == [f"Unsavable.{name}" for name in ("counts", "numbers", "function", "late")]
-    assert "it holds a Linear that build() has not created" in warnings(result)[3]
+    assert "it contains a Linear that was not created in build()" in warnings(result)[3]
     kinds = [event["event"] for event in result.events]
     assert "checkpoint" not in kinds[: kinds.index("warning")]
 
 
 def test_logical_workers_share_attributes(train):
     result = train(1, settings("Unsavable", **{"train.logical_workers": 2}))
-    assert "changes self.counts, which the logical workers" in warnings(result)[0]
+    assert "modifies self.counts, which is shared by all logical workers" in warnings(result)[0]
 
 
 class AddsGroup(Plain):
@@ -230,8 +230,8 @@ class Impatient(Plain):
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("AddsGroup", "added a parameter group, which a resumed run would lack"),
-        ("Impatient", "asks for 'loss' after epoch 1, before any validation"),
+        ("AddsGroup", "added a parameter group, which would be missing after a resume"),
+        ("Impatient", "read the metric 'loss' after epoch 1, but no validation has run"),
     ],
 )
 def test_callbacks_that_are_refused(train, name, message):
@@ -278,11 +278,11 @@ class Swaps(Highest):
 @pytest.mark.parametrize(
     ("name", "every", "epoch", "warning"),
     [
-        ("Scored", 1, 3, "the checkpoint with the lowest 'score' is the best"),
+        ("Scored", 1, 3, "assuming that a lower 'score' is better"),
         ("Highest", 1, 4, None),
         ("Highest", 3, 5, None),
         ("Swaps", 3, 3, None),
-        ("Misspelled", 1, 5, "best_by = 'f1' is no metric of this model"),
+        ("Misspelled", 1, 5, "best_by = 'f1' is not a metric of this model"),
     ],
 )
 def test_the_best_checkpoint(train, tmp_path, name, every, epoch, warning):

@@ -92,7 +92,7 @@ def test_another_order_gets_a_warning(other):
         return TorchData(*(other if rank == 2 else (PAIRS, PAIRS)), classes=range(2))
 
     (warning,) = opened(data, "aab")
-    assert warning.startswith("data() gives worker 2 on b other samples than worker 0")
+    assert warning.startswith("data() returned different samples on worker 2 (b) than on worker 0")
 
 
 def test_another_order_of_only_the_names_gets_a_warning():
@@ -107,7 +107,7 @@ def test_a_subset_that_shards_equal_targets_by_rank_gets_a_warning():
         return TorchData(Subset(train, range(rank, 20, 2)), PAIRS, classes=range(2))
 
     (warning,) = opened(data)
-    assert "data() must not shard by rank" in warning
+    assert "Do not shard by rank in data()" in warning
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ def test_a_sampler_that_only_shards_by_rank_is_ignored(sampler, size):
     ]
     warnings = opened(sets.__getitem__)
     assert [one.train_size for one in sets] == [size, size]
-    assert ["ignores that sampler" in line for line in warnings] == [True] * (size == 20)
+    assert ["ignoring the sampler" in line for line in warnings] == [True] * (size == 20)
 
 
 def test_a_file_that_only_another_host_lacks_is_named_with_it():
@@ -134,7 +134,9 @@ def test_a_file_that_only_another_host_lacks_is_named_with_it():
             raise DataError("no file points.npy")
         return TorchData(PAIRS, PAIRS, classes=range(2))
 
-    with pytest.raises(UserError, match=r"^on host b, which needs its own .*: no file points.npy"):
+    with pytest.raises(
+        UserError, match=r"^on host b \(every host needs its own .*: no file points.npy"
+    ):
         opened(data, "abb")
 
 
@@ -156,14 +158,14 @@ def test_a_long_download_is_no_timeout_and_gets_a_line(mpi_cli):
     (cli.folder / "net.py").write_text(slow + impatient)
     ended = cli("train", "net.py:Net", "-n", "2")
     said = ended.err
-    assert "worker 1: waiting for worker 0" in said and "at the opening of the data" in said
-    assert "in turns" in said and "call arignote.barrier() before that wait" in said
-    assert "UCX" not in ended.out + said and "need not wait" not in said
+    assert "worker 1: still waiting for worker 0" in said and "at the opening of the data" in said
+    assert "take turns" in said and "call arignote.barrier() before it starts waiting" in said
+    assert "UCX" not in ended.out + said and "will call data() now" not in said
 
 
 def test_a_model_that_orders_its_workers_itself_is_not_held_up(cli):
     (cli.folder / "net.py").write_text(WAITS_ITSELF % "barrier")
-    assert "data() waits for the other workers" in cli("train", "net.py:Net", "-n", "2").err
+    assert "data() is waiting for the other workers" in cli("train", "net.py:Net", "-n", "2").err
 
 
 IN_A_HELPER = """
@@ -202,7 +204,7 @@ def test_a_wait_in_a_helper_lets_the_others_in_after_one_download(mpi_cli, meeti
     (mpi_cli.folder / "helper.py").write_text(f"def meet(rank, size):\n    {MEETINGS[meeting]}\n")
     ended = mpi_cli("train", "net.py:Net", "-n", "3")
     assert ended.out.count("a download") == 1 and "UCX" not in ended.out + ended.err
-    assert ended.err.count("data() waits for the other workers") == 1
+    assert ended.err.count("data() is waiting for the other workers") == 1
 
 
 @pytest.mark.slow
@@ -210,7 +212,7 @@ def test_a_collective_that_data_does_not_call_leaves_the_turns(cli):
     (cli.folder / "net.py").write_text(IN_A_HELPER + "\ndef unused():\n    arignote.barrier()\n")
     (cli.folder / "helper.py").write_text("def meet(rank, size):\n    pass\n")
     ended = cli("train", "net.py:Net", "-n", "2")
-    assert ended.out.count("a download") == 1 and "need not wait" not in ended.err
+    assert ended.out.count("a download") == 1 and "will call data() now" not in ended.err
 
 
 def test_a_loader_may_ask_for_its_rank_and_call_a_barrier(cli):

@@ -71,14 +71,14 @@ def test_files_without_weights_are_refused_and_never_unpickled(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     trap = Path(write(tmp_path / "trap.pth", {"state_dict": weights(), "hyper": Trap()}))
-    with pytest.raises(UserError, match=r"trap\.pth contains more than tensors and plain"):
+    with pytest.raises(UserError, match=r"trap\.pth contains objects other than tensors and"):
         read_weights(trap)
     assert not (tmp_path / "trapped").exists()
     for name in ("w.pth", "w.safetensors"):
         (tmp_path / name).write_bytes(b"no weights")
-        with pytest.raises(UserError, match=rf"{name} (cannot be read|contains more than)"):
+        with pytest.raises(UserError, match=rf"cannot read .*{name}|{name} contains objects other"):
             read_weights(tmp_path / name)
-    with pytest.raises(UserError, match=r"gone\.safetensors cannot be read"):
+    with pytest.raises(UserError, match=r"cannot read .*gone\.safetensors"):
         read_weights(tmp_path / "gone.safetensors")
     numbers = Path(write(tmp_path / "numbers.pth", {"epoch": 3}))
     with pytest.raises(UserError, match=r"numbers\.pth contains no named tensors"):
@@ -127,7 +127,7 @@ def test_a_file_of_another_model_is_refused(train: Any, tmp_path: Path) -> None:
     path = write(tmp_path / "w.pth", {"fc.weight": torch.ones(2, 2)})
     with pytest.raises(
         UserError,
-        match=r"none of its 1 tensors matches .*the file has fc\.weight \(2, 2\), the model 1",
+        match=r"none of the 1 tensors .*The file has fc\.weight \(2, 2\), but the model has 1",
     ):
         train(1, SMALL | {"train.weights": path})
 
@@ -170,7 +170,7 @@ def test_models_of_other_frameworks_refuse_a_weights_file(train: Any, tmp_path: 
         "run.rule": "bsp:scheme=weights",
         "train.weights": path,
     }
-    with pytest.raises(UserError, match=r"for PyTorch models: lsgan-digits loads its own weights"):
+    with pytest.raises(UserError, match=r"PyTorch models, but lsgan-digits loads its own weights"):
         train(1, settings)
 
 
@@ -179,6 +179,6 @@ def test_a_truncated_file_is_reported_in_one_line(tmp_path: Path, kept: int) -> 
     path = tmp_path / "cut.pth"
     torch.save({"a": torch.ones(3)}, path, _use_new_zipfile_serialization=False)
     path.write_bytes(path.read_bytes()[:kept])
-    with pytest.raises(UserError, match=r"cut\.pth cannot be read \(.+\): download or") as caught:
+    with pytest.raises(UserError, match=r"cannot read .*cut\.pth \(.+\)\. Download or") as caught:
         read_weights(path)
     assert "\n" not in str(caught.value)

@@ -86,7 +86,9 @@ def test_a_damaged_checkpoint_is_reported_and_an_older_one_used(
 
 
 def test_resuming_without_an_undamaged_checkpoint_fails(train: Any, tmp_path: Path) -> None:
-    with pytest.raises(CheckpointError, match="no checkpoint to resume from: the run never saved"):
+    with pytest.raises(
+        CheckpointError, match="no checkpoint to resume from, because the run never"
+    ):
         train(1, SMALL, resume=True)
     train(1, SMALL, stop_at=1)
     (tmp_path / "run/checkpoints/step-00000001/weights.safetensors").unlink()
@@ -128,7 +130,7 @@ def test_a_full_disk_gives_a_warning_and_training_continues(
     assert result.summary["status"] == "finished"
     assert result.sha == straight.sha
     assert re.search(
-        r"checkpoint of step 4 NOT SAVED \(worker [01]: \[Errno 28\] No space", caplog.text
+        r"checkpoint for step 4 was NOT SAVED \(worker [01]: \[Errno 28\] No space", caplog.text
     )
     assert names(tmp_path / "run") == ["step-00000002", "step-00000006"]
     left = [p.name for p in (tmp_path / "run/checkpoints").iterdir() if p.name.startswith(".sav")]
@@ -209,7 +211,7 @@ def test_a_run_continues_if_the_best_checkpoint_cannot_be_marked(
 
     monkeypatch.setattr(CheckpointStore, "note_best", full)
     assert train(1, SMALL).summary["status"] == "finished"
-    assert "step 4 is the best so far but cannot be marked: [Errno 28] No space" in caplog.text
+    assert "not mark step 4 as the best checkpoint so far: [Errno 28] No space" in caplog.text
 
 
 def test_a_deleted_run_folder_ends_the_run_and_does_not_reappear(
@@ -221,6 +223,6 @@ def test_a_deleted_run_folder_ends_the_run_and_does_not_reappear(
         f"        shutil.rmtree({str(tmp_path / 'run')!r}, ignore_errors=True)\n"
         "        return super().loss(batch)\n"
     )
-    with pytest.raises(RunFolderError, match=r"run is gone, so step 4 cannot be saved and the run"):
+    with pytest.raises(RunFolderError, match=r"run no longer exists, so step 4 cannot be saved"):
         train(1, SMALL | {"run.model": f"{tmp_path}/mine.py:Mine"})
     assert not (tmp_path / "run").exists()

@@ -78,7 +78,9 @@ def test_compiled_equals_eager(train: Any, relative_difference: Any) -> None:
 
 def test_more_workers_than_samples(train: Any) -> None:
     few = SMALL | {"run.data": "synthetic:1x8x8,2,train=3,validation=3"}
-    with pytest.raises(UserError, match=r"4 workers but only 3 training samples: use at most -n 3"):
+    with pytest.raises(
+        UserError, match=r"4 workers but only 3 training samples\. Use -n 3 or fewer"
+    ):
         train(4, few)
 
 
@@ -168,7 +170,7 @@ def test_model_without_build(train: Any, tmp_path: Any) -> None:
     (tmp_path / "lazy.py").write_text(
         "from arignote import Model\nclass Lazy(Model):\n    defaults = {'run.data': 'digits'}\n"
     )
-    with pytest.raises(NotImplementedError, match=r"Lazy needs a method build\(\)"):
+    with pytest.raises(NotImplementedError, match=r"Lazy must implement build\(\)"):
         train(1, {"run.model": f"{tmp_path}/lazy.py:Lazy"})
 
 
@@ -214,7 +216,7 @@ def test_a_loss_that_is_not_a_scalar_is_refused(train: Any, tmp_path: Any) -> No
     ):
         path = tmp_path / f"{name}_loss.py"
         path.write_text(NET + f"    def loss(self, batch):\n        {body}\n")
-        with pytest.raises(UserError, match=r"Net\.loss returned .*: expected a tensor of one"):
+        with pytest.raises(UserError, match=r"Net\.loss must return a one-element .* it returned"):
             train(1, {"run.model": f"{path}:Net"}, folder=name)
 
 
@@ -231,7 +233,7 @@ def test_a_model_with_a_scheduler_of_its_own_is_refused(train: Any, tmp_path: An
         self.schedule.step()
 """
     )
-    with pytest.raises(UserError, match=r"changed the learning rate, which .* \[schedule\]"):
+    with pytest.raises(UserError, match=r"changed the learning rate, but .* \[schedule\]"):
         train(1, {"run.model": f"{path}:Net"})
 
 

@@ -40,11 +40,11 @@ def test_a_model_must_accept_probabilities(train, tmp_path):
         "class Ready(Own):\n"
         "    takes_probabilities = True\n"
     )
-    with pytest.raises(UserError, match=r"its own loss: .* set Own\.takes_probabilities = True"):
+    with pytest.raises(UserError, match=r"a custom loss\. .* set Own\.takes_probabilities = True"):
         train(1, MIXED | {"run.model": f"{tmp_path}/losses.py:Own"})
     ready = train(1, MIXED | {"run.model": f"{tmp_path}/losses.py:Ready"}, folder="ready")
     assert ready.summary["status"] == "finished"
-    with pytest.raises(UserError, match=r"needs an arignote.Model, but LSGANDigits loads its own"):
+    with pytest.raises(UserError, match=r"requires an arignote.Model, but LSGANDigits loads its"):
         train(1, {"run.model": "lsgan-digits", "train.mix": "mixup"}, folder="gan")
 
 

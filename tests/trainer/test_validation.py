@@ -105,12 +105,12 @@ class Small(Sorted):
 @pytest.mark.parametrize(
     ("name", "most_bytes", "why"),
     [
-        ("Leaves", 1 << 20, "it raises AttributeError"),
-        ("InLayer", 1 << 20, "it raises AttributeError"),
-        ("InObject", 1 << 20, "it raises AttributeError"),
-        ("TwoRows", 1 << 20, "it raises TypeError"),
-        ("Small", 1 << 20, "it raises RuntimeError"),
-        ("Small", 100, "its outputs and targets take more than"),
+        ("Leaves", 1 << 20, "it raised AttributeError"),
+        ("InLayer", 1 << 20, "it raised AttributeError"),
+        ("InObject", 1 << 20, "it raised AttributeError"),
+        ("TwoRows", 1 << 20, "it raised TypeError"),
+        ("Small", 1 << 20, "it raised RuntimeError"),
+        ("Small", 100, "the outputs and targets take up more than"),
     ],
 )
 def test_a_method_for_one_batch_keeps_the_mean_of_batches(
@@ -120,7 +120,7 @@ def test_a_method_for_one_batch_keeps_the_mean_of_batches(
     result = run(train, name)
     assert result.metrics["share"] == pytest.approx(13 / 23)
     (warning,) = (text for text in result.warnings if "cannot be saved" not in text)
-    assert f"{name}.metrics cannot see the whole validation set ({why}" in warning
+    assert f"{name}.metrics cannot be computed on the whole validation set ({why}" in warning
 
 
 class Unused(Sorted):
@@ -212,7 +212,7 @@ class Vector(Sorted):
 
 
 def test_a_metric_is_one_number(train):
-    with pytest.raises(UserError, match=r"Vector.metrics: 'each' has shape \(2,\), expected a"):
+    with pytest.raises(UserError, match=r"Vector.metrics: 'each' must be .* got shape \(2,\)"):
         run(train, "Vector", 1)
 
 
@@ -249,4 +249,4 @@ class TwoViews(Sorted):
 def test_no_accuracy_is_guessed(train):
     result = run(train, "TwoViews")
     assert "accuracy" not in result.metrics
-    assert ["never with batch.inputs itself" in text for text in result.warnings] == [True]
+    assert ["never directly on batch.inputs" in text for text in result.warnings] == [True]

@@ -23,9 +23,12 @@ def test_the_line_about_the_data_is_recorded(train):
 @pytest.mark.parametrize(
     ("settings", "cause"),
     [
-        ({"optimizer.learning_rate": 1e-9, "train.epochs": 1}, "it had only 23 steps"),
-        ({"optimizer.learning_rate": 1e-9}, "try another --lr than 1e-09"),
-        ({"optimizer.learning_rate": 30, "run.rule": "local-sgd"}, "try a shorter period"),
+        ({"optimizer.learning_rate": 1e-9, "train.epochs": 1}, "The run had only 23 steps"),
+        ({"optimizer.learning_rate": 1e-9}, "try a learning rate (--lr) other than 1e-09"),
+        (
+            {"optimizer.learning_rate": 30, "run.rule": "local-sgd"},
+            "try a shorter synchronization period",
+        ),
     ],
 )
 def test_a_run_that_has_learned_nothing_says_so(train, settings, cause):

@@ -63,7 +63,7 @@ def test_signatures_are_those_of_horovod(name: str) -> None:
 
 @pytest.mark.parametrize(
     ("name", "instead"),
-    [("elastic", "save checkpoints"), ("start_timeline", "torch.profiler"), ("nonsense", "docs/")],
+    [("elastic", "Save checkpoints"), ("start_timeline", "torch.profiler"), ("nonsense", "docs/")],
 )
 def test_what_is_missing_says_what_to_use_instead(name: str, instead: str) -> None:
     with pytest.raises(AttributeError, match=f"arignote.horovod has no '{name}': .*{instead}"):

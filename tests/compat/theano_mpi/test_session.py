@@ -48,7 +48,9 @@ def test_sync_types():
 
 
 def test_wait_before_init():
-    with pytest.raises(UserError, match=r"nothing was started: call init\(devices, modelfile, mod"):
+    with pytest.raises(
+        UserError, match=r"no run has been started\. Call init\(devices, modelfile,"
+    ):
         BSP().wait()
 
 
@@ -57,7 +59,7 @@ def test_wait_before_init():
     [
         (["cpu"], "none.py", "Net", {}, r"no file '.*none\.py' for the model"),
         (["cpu"], "no_such_module", "Net", {}, r"no module 'no_such_module' for the model"),
-        (["cpu"], "", "Net", {}, r"a model needs a file and a class"),
+        (["cpu"], "", "Net", {}, r"both modelfile and modelclass are required"),
         (["cpu"], "{net}", "Nett", {}, r"net\.py: unknown class 'Nett': did you mean 'Net'"),
         (["gpu0"], "{net}", "Net", {}, r"got device 'gpu0'"),
         (["cpu"], "{net}", "Net", {"train.epochs": 0}, r"settings: train\.epochs: got 0"),
@@ -70,7 +72,7 @@ def test_mistakes_are_found_before_anything_is_started(
     with pytest.raises(UserError, match=message):
         rule.init(devices, modelfile.format(net=net), modelclass, settings=more)
     assert started == []
-    with pytest.raises(UserError, match="nothing was started"):
+    with pytest.raises(UserError, match="no run has been started"):
         rule.wait()
 
 
@@ -87,11 +89,11 @@ def test_what_is_started(net, started, out):
     assert (str(made.run.rule), str(made.run.exchange)) == ("bsp:scheme=weights", "ar")
     assert (made.launch.workers, made.launch.devices) == (2, ["cpu", "cpu"])
     assert (made.train.epochs, made.train.steps) == (5, 9)
-    with pytest.raises(UserError, match="running already"):
+    with pytest.raises(UserError, match="already running"):
         rule.init(["cpu0"], net, "Net")
     rule.wait()
     assert not config.exists()
-    with pytest.raises(UserError, match="nothing was started"):
+    with pytest.raises(UserError, match="no run has been started"):
         rule.wait()
 
 
@@ -130,7 +132,7 @@ def test_mistakes_of_asynchronous_rules(net, started):
     with pytest.raises(UserError, match=r"rule gosgd: p: got '2'"):
         GOSGD(p=2)
     for rule in (EASGD(), ASGD()):
-        with pytest.raises(UserError, match="leaves none for a worker"):
+        with pytest.raises(UserError, match="leaves no device for a worker"):
             rule.init(["cpu0"], net, "Net")
         with pytest.raises(UserError, match=r"1 server for one worker: use --servers 0"):
             rule.init(["cpu0", "cpu1"], net, "Net")

@@ -45,7 +45,7 @@ def test_more_workers_than_mpi_has_started_are_refused_in_one_line():
         "dist.init_process_group('arignote', store=dist.HashStore(), rank=0, world_size=2)"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
-    assert "group of 2, but MPI started this as worker 0 of 1: start it with" in done.stderr
+    assert "size 2, but MPI started this process as rank 0 of 1. Launch the script" in done.stderr
     assert done.stderr.count("\n") == 1
 
 
@@ -79,17 +79,17 @@ def test_one_worker_alone():
 def test_groups_in_another_order_are_refused():
     store = dist.HashStore()
     store.set("member 1", '[[1, 2], ""]')
-    with pytest.raises(RuntimeError, match=r"workers \[0, 1\], but worker 1 one of \[1, 2\]"):
+    with pytest.raises(RuntimeError, match=r"ranks \[0, 1\], but worker 1 is creating .* \[1, 2\]"):
         announce(store, [0, 1], 0, "", 5, "1")
 
 
 def test_a_member_that_does_not_create_the_group_is_named():
-    with pytest.raises(RuntimeError, match="workers 1, 2 did not create the group '1' of"):
+    with pytest.raises(RuntimeError, match="workers 1, 2 did not create the process group '1'"):
         announce(dist.HashStore(), [0, 1, 2], 0, "", 0.1, "1")
 
 
 def test_options_of_another_backend_are_ignored_as_gloo_does():
-    with pytest.warns(UserWarning, match="has no options, and ignores object"):
+    with pytest.warns(UserWarning, match="takes no options, so object is ignored"):
         dist.init_process_group(
             "arignote", store=dist.HashStore(), rank=0, world_size=1, pg_options=object()
         )
@@ -107,7 +107,7 @@ def test_a_callback_cannot_wait_for_a_later_operation():
         following = first.get_future().then(lambda _: later.wait())
         later = group.barrier()
         hold.set()
-        with pytest.raises(RuntimeError, match="wait outside of callbacks"):
+        with pytest.raises(RuntimeError, match="call out of the callback"):
             following.wait()
     finally:
         group.shutdown()

@@ -114,7 +114,7 @@ def test_its_batches_and_its_failures(pool: Pool) -> None:
         with pytest.raises(kind, match=message):
             take(pool, "train", index)
     for index, message in (
-        (6, r"batch of Own has inputs float32 of shape \(1, 1, 1\), expected float32 of shape \(1"),
+        (6, r"from Own has inputs of dtype float32 and shape \(1, 1, 1\), but float32 and \(1"),
         (5, r"a validation batch of Own has targets float32 of shape \(1,\), expected int64 of"),
     ):
         with pytest.raises(DataError, match=message):

@@ -76,7 +76,7 @@ def test_memory_for_batches_is_limited(open_pool: Any) -> None:
     assert [pool.request(request) for request in training[:3]] == [True, True, False]
     for request in training:
         check(data, pool, request)
-    with pytest.raises(UserError, match=r"cannot get .* MiB of memory for the loaders \(.*\): low"):
+    with pytest.raises(UserError, match=r"cannot allocate .* MiB .* data loaders \(.*\)\. Reduce"):
         _share_memory(2**62)
 
 
@@ -100,8 +100,9 @@ def test_killed_loaders_are_replaced(open_pool: Any, capfd: Any) -> None:
     check(data, pool, requests("train", 50)[4])
     assert pool.restarts == 4
     error = capfd.readouterr().err
-    assert f"worker 1: loader 1 (pid {victim}) was killed by signal 9: a new loader" in error or (
-        f"worker 1: loader 0 (pid {victim}) was killed by signal 9: a new loader" in error
+    assert (
+        f"worker 1: data loader 1 (pid {victim}) was killed by signal 9, so a new one" in error
+        or (f"worker 1: data loader 0 (pid {victim}) was killed by signal 9, so a new one" in error)
     )
 
 
@@ -110,7 +111,7 @@ def test_a_dead_server_ends_the_run(open_pool: Any) -> None:
     pool.take(requests("train", 50)[0])
     os.kill(pool._server.pid, signal.SIGKILL)
     with pytest.raises(
-        LoaderError, match="that starts the loaders of worker 1 has died: if it was"
+        LoaderError, match=r"that starts the data loaders of worker 1 has died\. If it was"
     ):
         for request in requests("train", 50) * 20:
             pool.take(request)
@@ -123,7 +124,7 @@ def test_a_loader_that_hangs(open_pool: Any) -> None:
     pool._timeout_seconds = 0.2
     (loader,) = loaders(pool)
     loader.suspend()
-    with pytest.raises(LoaderError, match=r"loader 0 of worker 1 has delivered nothing for 0\.2 s"):
+    with pytest.raises(LoaderError, match=r"loader 0 of worker 1 has not returned .* for 0\.2 s"):
         pool.take(requests("train", 50)[1])
 
 
@@ -146,7 +147,7 @@ def test_a_data_set_that_was_deleted(open_pool: Any, tmp_path: Path, monkeypatch
         lambda size: ((tmp_path / "text.txt").unlink(), _share_memory(size))[1],
     )
     _, pool = open_pool(spec)
-    with pytest.raises(DataError, match=r"text\.txt cannot be read"):
+    with pytest.raises(DataError, match=r"cannot read .*text\.txt"):
         pool.take(SampleRequest("train", 0, np.array([0, 1])))
 
 

@@ -32,7 +32,7 @@ loader = AXES["loader"]
 
 DIVIDED = Refusal("already divide|differ")
 TOO_FEW = Refusal(
-    "did not get a single batch",
+    "did not receive any batches",
     when=lambda example: example.samples <= (example.workers - 1) * example.batch_size,
 )
 
