@@ -149,13 +149,13 @@ def together(hosts, mbit, script, slower, *, shares="", text=""):
     starts = (f'ssh h{n} "cd $PWD;" {shlex.quote(one)} &' for n, one in enumerate(others, 1))
     lab = sys.executable, NETLAB, str(hosts), f"{mbit:.0f}mbit", "--", "sh", "-ec"
     speed, said = output_of([*lab, f"{' '.join(starts)} {first}; wait"])
-    rule = "`trickle`" if "auto hands" in said else "`qsgd`"
-    return speed, rule, said.partition("hosts train ")[2]
+    rule = "`trickle`" if re.search("switching .* to .*trickle", said) else "`qsgd`"
+    return speed, rule, said.partition("the estimated speedup ")[2]
 
 
 def gains(line, measured):
     """Return the cells with the estimated and the measured gain."""
-    return re.search(r"([\d.]+) times", line)[1], f"{measured:.2f}"
+    return re.search(r"at most ([\d.]+)x", line)[1], f"{measured:.2f}"
 
 
 @click.group(help=__doc__)

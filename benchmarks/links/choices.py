@@ -18,8 +18,9 @@ def lines_of_rules(output: str) -> list[str]:
 def has_chosen(rule: str, lines: list[str]) -> bool:
     """Return whether the rule has ended its trials, so that its next steps are ordinary ones."""
     text = "\n".join(lines)
-    keeps_qsgd = rule == plan.QSGD or "auto keeps" in text
-    return bool(re.search(_BITS if keeps_qsgd else _AMOUNT, text))
+    # auto only reports a bit width once it has decided to stay with qsgd.
+    patterns = {plan.QSGD: _BITS, plan.AUTO: f"{_BITS}|{_AMOUNT}"}
+    return bool(re.search(patterns.get(rule, _AMOUNT), text))
 
 
 def choice_in(lines: list[str]) -> str:

@@ -66,10 +66,10 @@ def why_unusable(most: int | None = None) -> str:
 def explain_failure(error: RuntimeError) -> str:
     """Return in one line why a small computation has failed on a GPU, and what to do."""
     cause = str(error).strip().partition("\n")[0]
-    advice = "check the driver, and install a torch that is built for this GPU"
+    advice = "check the driver and install a torch build that supports this GPU"
     if is_out_of_memory(error):
-        advice = "end the programs that fill its memory"
-    return f"a small computation has failed ({cause}): {advice}"
+        advice = "stop the other programs that are using its memory"
+    return f"a small test computation failed ({cause}), so {advice}"
 
 
 def count() -> int:
@@ -363,7 +363,7 @@ def borrow(loan: dict[str, Any], like: torch.Tensor) -> torch.Tensor:
     """
     here = {identity(torch.device(ACCELERATOR, n)): n for n in range(count())}
     if loan["device"] not in here:
-        raise LookupError(f"GPU {loan['device']} is hidden from it")
+        raise LookupError(f"GPU {loan['device']} is not visible to this process")
     device = torch.device(ACCELERATOR, here[loan["device"]])
     fields = [bytes.fromhex(field) if isinstance(field, str) else field for field in loan["fields"]]
     storage = internals.open_gpu_memory(device.index, fields)

@@ -82,7 +82,9 @@ def _import(path: str) -> ModuleType:
     if path in DEPRECATED:
         public = "arignote" if real.startswith("arignote.compat") else real
         # `warnings` skips the frames of importlib, so this is the user's line.
-        warnings.warn(f"{path} has moved: import from {public}", DeprecationWarning, stacklevel=3)
+        warnings.warn(
+            f"{path} has moved. Import from {public} instead.", DeprecationWarning, stacklevel=3
+        )
     return importlib.import_module(real)
 
 

@@ -41,8 +41,8 @@ def parse_device(text: str) -> str:
     match = _DEVICE.match(text.strip())
     if match is None:
         raise UserError(
-            f"got device {text.strip()!r}, expected {CPU}, {ACCELERATOR} or {ACCELERATOR}:N "
-            f"(as in {ACCELERATOR}:0)"
+            f"invalid device {text.strip()!r}: expected {CPU}, {ACCELERATOR} or {ACCELERATOR}:N "
+            f"(for example, {ACCELERATOR}:0)"
         )
     kind, index = match.groups()
     return kind if kind == CPU or index is None else f"{kind}:{index}"

@@ -21,8 +21,7 @@ import difflib
 import sys
 from collections.abc import Iterable, Sequence
 
-_LONGEST = 1500
-"""The middle of an error with more characters is left out."""
+_LOWERCASE_NAMES = ("auto", "bsp", "gloo", "mpirun", "qsgd", "ssh", "torch", "torchrun", "trickle")
 
 
 class ArignoteError(RuntimeError):
@@ -84,13 +83,31 @@ def require_linux(advice: str = "") -> None:
     if system != "linux":
         name = {"darwin": "macOS", "win32": "Windows"}.get(system, system)
         way = "WSL 2" if system == "win32" else "a container or a virtual machine"
-        advice = advice or f"log in to your first Linux host and run it there, or use {way}"
-        raise UserError(f"Arignote needs Linux, and this is {name}: {advice}")
+        advice = (
+            advice or f"Log in to your first Linux host and run the command there, or use {way}."
+        )
+        raise UserError(sentences(f"Arignote requires Linux, but this machine runs {name}", advice))
 
 
 def quantity(number: int, noun: str) -> str:
     """Return a number with its noun for a message, such as `1 worker` or `2 workers`."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def sentences(*messages: str) -> str:
+    """Join the non-empty messages as sentences. A single message is returned unchanged.
+
+    >>> sentences("b is full", "", "free some space.", "qsgd needs less")
+    'b is full. Free some space. qsgd needs less.'
+    """
+    parts = [message for message in messages if message]
+    if len(parts) < 2:
+        return "".join(parts)
+    for index, part in enumerate(parts[1:], 1):
+        word = part.partition(" ")[0]
+        if word.isalpha() and word.islower() and word not in _LOWERCASE_NAMES:
+            parts[index] = part[0].upper() + part[1:]
+    return " ".join(part if part.endswith((".", "?")) else f"{part}." for part in parts)
 
 
 def unknown(kind: str, got: str, known: Iterable[str], meant: str = "") -> str:
@@ -120,8 +137,6 @@ def as_last_line(message: str) -> str:
     if message.startswith("arignote:"):
         return message
     escaped = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in message)
-    if len(escaped) > _LONGEST:
-        escaped = f"{escaped[: _LONGEST // 2]} ... {escaped[-_LONGEST // 2 :]}"
     return f"arignote: error: {escaped}"
 
 

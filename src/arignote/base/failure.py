@@ -27,6 +27,7 @@ from arignote.base.errors import (
     LoaderError,
     LostWorkerError,
     UserError,
+    sentences,
 )
 from arignote.base.log import on_own_line
 
@@ -40,6 +41,7 @@ _LOST_PEER = re.compile(
 )
 _TRANSPORT = re.compile(r"gloo|NCCL|torch\.distributed\.Dist")
 _HANGS_UNDER_QSGD = re.compile("same number of batches|call the same collectives")
+_DROPS_SHARES = re.compile("(leave out|remove|without) (the |--)?shares", re.IGNORECASE)
 _NO_MEMORY = re.compile("MemoryError|out of memory|allocate memory|ALLOC_FAILED")
 _OF_RULES = re.compile(
     r"arignote\.(unchanged\.(?!frameworks)|session\.|base\.internals\.(ddp|reducer|fsdp|dtensor)$)"
@@ -90,7 +92,7 @@ class Report(BaseModel):
 def with_advice(line: str) -> str:
     """Return a warning or an error, with `advice` unless it names qsgd, or qsgd may not help."""
     is_due = advice and rule_names.QSGD not in line and not _HANGS_UNDER_QSGD.search(line)
-    return f"{line}; {advice}" if is_due else line
+    return sentences(line, advice) if is_due else line
 
 
 def has_lost_peer(error: str) -> bool:
@@ -111,10 +113,11 @@ def _doubt_about_rule(error: BaseException) -> str:
         return ""
     kind = type(error)
     name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
+    name = name.removeprefix("__main__.")
     option = "--rule" if "ARIGNOTE_STARTED" in os.environ else rule_names.RULE_VARIABLE
     return (
-        f"this {name.removeprefix('__main__.')} has passed through a part of torch that the rule "
-        f"replaces, so the script may run without {option}"
+        f"this {name} was raised inside PyTorch code that Arignote patches for the rule. Try "
+        f"running the script without {option} to see whether the rule causes it."
     )
 
 
@@ -127,12 +130,12 @@ def describe(error: BaseException, rank: int) -> Report:
     code = error.exit_code if isinstance(error, ArignoteError) else 1
     if isinstance(error, UserError):
         message = with_advice(message)
-    if expected and likely_cause and "leave out the shares" not in message:
-        message += f"; {likely_cause}"
+    if expected and likely_cause and not _DROPS_SHARES.search(message):
+        message = sentences(message, likely_cause)
     cause = likely_cause
     if lacks_memory := _NO_MEMORY.search(message):
-        of_hand_over = advice and f"{advice}: qsgd needs less memory"
-        cause = "; ".join(filter(None, [memory_cause, of_hand_over]))
+        of_hand_over = advice and sentences(advice, "qsgd also needs less memory")
+        cause = sentences(memory_cause, of_hand_over)
     is_lost = LOST_LOADER.search(str(error)) or has_lost_peer(str(error))
     return Report(
         rank=rank,

@@ -83,7 +83,7 @@ def _private_folder() -> Path:
         with suppress(OSError):
             if _is_private(_create(folder)):
                 return folder
-    raise PermissionError(f"{Path(_TEMPORARY, name)} is no private folder of this user")
+    raise PermissionError(f"{Path(_TEMPORARY, name)} is not a private directory of this user")
 
 
 def _create(folder: Path) -> os.stat_result:
@@ -171,8 +171,9 @@ def start_server(
     except OSError as error:
         if lasts:
             sys.stderr.write(
-                "arignote: if a worker dies, the run will go on from its newest checkpoint, "
-                f"because {error}: set TMPDIR to a folder that can be written\n"
+                f"arignote: cannot create a private temporary directory ({error}). If a worker "
+                "dies, the run will have to resume from its latest checkpoint. Set TMPDIR to a "
+                "writable directory to avoid this.\n"
             )
         raise
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:

@@ -87,9 +87,9 @@ def wait_for(module: str) -> None:
     loops, say = _expected.pop(module, (None, None))
     if loops is None or say is None or loops.are_cached():
         return
-    line = f"this step waits for Numba to compile the loops of {loops.rule}, which is"
+    line = f"waiting for Numba to compile the CPU kernels for {loops.rule}"
     if not cache_folder(loops.source):
-        say(f"{line} repeated without NUMBA_CACHE_DIR")
+        say(f"{line}. To avoid this delay in every run, set NUMBA_CACHE_DIR to a writable path.")
     source = _FIRST_HELPER
     if loops not in _needed and _is_helper_running(source):
         # A busy machine may starve that helper, whose priority cannot be raised again. Without a
@@ -100,7 +100,7 @@ def wait_for(module: str) -> None:
     while _is_helper_running(source) and not loops.are_cached():
         seconds = time.monotonic() - begun
         if line and seconds > _WAIT_SECONDS / 3:
-            say(f"{line} only needed once")
+            say(f"{line} (only needed once)")
             line = ""
         if seconds > _WAIT_SECONDS:
             return
@@ -116,7 +116,7 @@ def _take_lock(source: Path = _FIRST_HELPER) -> int:
     """
     folder = cache_folder(source)
     if folder is None:
-        raise FileNotFoundError("Numba has no writable folder")
+        raise FileNotFoundError("Numba has no writable cache directory")
     folder.mkdir(parents=True, exist_ok=True)
     lock = os.open(folder, os.O_RDONLY)
     try:

@@ -75,7 +75,7 @@ def describe_topology() -> dict[str, str]:
         parts += [gpu for home, gpu in gpus if home == node.name[4:] or len(nodes) == 1]
         rows[f"node {node.name[4:]}"] = "; ".join(parts)
     if len(nodes) != 1 and (rest := [gpu for home, gpu in gpus if not home.isdecimal()]):
-        rows["near no known node"] = ", ".join(rest)
+        rows["unknown NUMA node"] = ", ".join(rest)
     return rows
 
 
@@ -245,22 +245,29 @@ def why_no_gpu(reason: str = "") -> str:
     """
     build = torch_build()
     if not (build.cuda or build.hip):
-        return f"its torch ({build.version}) is built without CUDA and ROCm: see {_GET_TORCH}"
+        return (
+            f"torch {build.version} was built without CUDA or ROCm support (see {_GET_TORCH} for a "
+            "GPU build)"
+        )
     for variable in VISIBLE_OF_AMD if build.hip else (VISIBLE,):
         if os.environ.get(variable, "0") in ("", "-1"):
-            return f"{variable}={os.environ[variable]!r} hides all GPUs: unset it"
+            return f"{variable}={os.environ[variable]!r} hides all GPUs (unset it to use them)"
     if build.hip:
-        return f"torch {build.version} finds none: check that rocm-smi works for this user"
+        return (
+            f"torch {build.version} cannot find an AMD GPU (check that rocm-smi works for this "
+            "user)"
+        )
     with _nvml() as nvml:
         if nvml is None:
             return (
-                "no NVIDIA driver is loaded: install one (nvidia-smi must work), or start the "
-                "container with GPUs (docker: --gpus all)"
+                "no NVIDIA driver is loaded (install one and check that nvidia-smi works, or start "
+                "your Docker container with --gpus all)"
             )
         driver = nvml.nvmlSystemGetDriverVersion()
         known = nvml.nvmlSystemGetCudaDriverVersion()
+    supported, details = f"{known // 1000}.{known % 1000 // 10}", reason and f" ({reason})"
     return (
-        f"torch {build.version} is built for CUDA {build.cuda}, and driver {driver} supports CUDA "
-        f"up to {known // 1000}.{known % 1000 // 10}{f' ({reason})' if reason else ''}: update the "
-        f"driver, or install a torch for an older CUDA from {_GET_TORCH}"
+        f"torch {build.version} was built for CUDA {build.cuda} and driver {driver} supports CUDA "
+        f"up to {supported}{details}, so update the driver or install a torch build for an older "
+        f"CUDA version from {_GET_TORCH}"
     )

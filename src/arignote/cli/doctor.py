@@ -24,22 +24,32 @@ _NODE_OPTIONS = ("nnodes", "node_rank", "master_addr")
 _MOST_WORKERS = 1024
 
 
-@click.command(short_help="What this machine, or each host, has and lacks.")
+@click.command(short_help="Check this machine or several hosts for problems.")
 @where_options
 @click.option(
     "--nnodes",
     type=click.IntRange(2, 1024),
     metavar="N",
-    help="Without ssh: the number of hosts on which you start this command.",
+    help="Number of hosts, if you start this command on each host yourself instead of using ssh.",
 )
-@click.option("--node-rank", "--node_rank", type=click.IntRange(0), help="This host's number.")
-@click.option("--master-addr", "--master_addr", metavar="HOST", help="The address of host 0.")
+@click.option(
+    "--node-rank",
+    "--node_rank",
+    type=click.IntRange(0),
+    help="Rank of this host, from 0 (with --nnodes).",
+)
+@click.option(
+    "--master-addr",
+    "--master_addr",
+    metavar="HOST",
+    help="Address of the host with node rank 0 (with --nnodes).",
+)
 @click.option(
     "--master-port",
     "--master_port",
     type=click.IntRange(1, 65535),
     metavar="PORT",
-    help="The port on which host 0 listens.  [default: a free one; with --nnodes 29500]",
+    help="Port that the first host listens on.  [default: a free port, or 29500 with --nnodes]",
 )
 @set_options
 @click.option(
@@ -47,33 +57,45 @@ _MOST_WORKERS = 1024
     type=click.FloatRange(1, 3600),
     default=60.0,
     show_default=True,
-    help="Seconds that a host may take to answer.",
+    help="How long to wait for each host to respond, in seconds.",
 )
 @click.option(
     "--seconds",
     type=click.FloatRange(0, 3600),
     default=60.0,
     show_default=True,
-    help="After this time, no further link between hosts is measured.",
+    help=(
+        "Time limit for measuring the network, in seconds. Any remaining pairs of hosts are "
+        "skipped."
+    ),
 )
 @click.option(
     "--train",
     is_flag=True,
-    help="Instead, check the kernels, train small models, and write a report.",
+    help=(
+        "Test the kernels, train small models and write a report, instead of running the usual "
+        "checks."
+    ),
 )
-@click.option("--patches", is_flag=True, help="Instead, list what we may replace in a worker.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of a table.")
+@click.option(
+    "--patches",
+    is_flag=True,
+    help="List the functions that Arignote may patch in a worker, and exit.",
+)
+@click.option(
+    "--json", "as_json", is_flag=True, help="Print the results as JSON instead of a table."
+)
 def doctor(timeout: float, seconds: float, train: bool, as_json: bool, **given: Any) -> int:
-    """Report software, cores, memory and GPUs, with advice for what is wrong.
+    """Check the software, CPUs, memory and GPUs, and suggest fixes for any problems.
 
-    With --hosts or --hostfile, it reaches the hosts over ssh as `arignote run --rule auto` does,
-    and also measures their links and speeds. It checks MPI where one is installed, and needs it
-    only in an allocation (Slurm, LSF, PBS) or with --set launch.launcher=mpirun. The exit code is
-    1 if anything is wrong.
+    With --hosts or --hostfile, this command connects to the hosts over ssh in the same way as
+    `arignote run --rule auto`, and also measures the network and the speed of each worker. MPI is
+    tested if it is installed, but is only required in a Slurm, LSF or PBS allocation, or with
+    --set launch.launcher=mpirun. The exit code is 1 if a problem is found.
 
-    Without ssh or MPI, start it on each host with torchrun's --nnodes, --node-rank and
-    --master-addr. It then tests interfaces and ports, measures the links and the hosts, and prints
-    the variables to set.
+    If you have neither ssh nor MPI, start this command on each host with --nnodes, --node-rank and
+    --master-addr, as you would start torchrun. It then tests the network interfaces and ports,
+    measures the network and the hosts, and prints the environment variables that you should set.
     """
     from arignote.config.load import resolve
     from arignote.tools.doctor import checks, over_ssh
@@ -91,7 +113,9 @@ def doctor(timeout: float, seconds: float, train: bool, as_json: bool, **given: 
     has_hosts = settings.hosts or settings.hostfile or settings.launcher == "ssh"
     is_over_ssh = bool(has_hosts) and not asks_for_mpi(settings)
     if given["master_port"] and not is_over_ssh:
-        raise UserError("--master-port only serves --nnodes, and --hosts over ssh: leave it out")
+        raise UserError(
+            "--master-port only applies with --nnodes, or with --hosts over ssh. Remove the option."
+        )
     if train:
         return _try_training(given, timeout, as_json=as_json)
     if is_over_ssh:
@@ -122,7 +146,8 @@ def _job(settings: Launch, given: dict[str, Any]) -> Job:
 
 def _echo_hosts(found: Diagnosis, *, is_over_ssh: bool) -> None:
     for host, facts in found.hosts.items():
-        click.echo(host if facts else f"{host} {'cannot run' if is_over_ssh else 'did not answer'}")
+        failure = "cannot run workers" if is_over_ssh else "did not respond"
+        click.echo(host if facts else f"{host} {failure}")
         if facts:
             # Under MIG, and with unified memory, NVML tells no sizes.
             gpus = [
@@ -142,7 +167,7 @@ def _echo_hosts(found: Diagnosis, *, is_over_ssh: bool) -> None:
                 "C compiler": facts.c_compiler,
             }
             if is_over_ssh and str(rows.get("MPI")).startswith("unusable"):
-                rows["MPI"] = "none that works, and a run over ssh needs none"
+                rows["MPI"] = "not usable (not needed for runs over ssh)"
             for rank, worker in enumerate(found.workers):
                 if worker.host == host:
                     rows[f"worker {rank}"] = f"{worker.device}, {worker.gflops:,.0f} GFLOP/s"
@@ -159,17 +184,22 @@ def _check_node(node: dict[str, Any], workers: int | None, *, has_other_options:
     for name in _NODE_OPTIONS:
         if node[name] is None:
             raise UserError(
-                f"--{name.replace('_', '-')} is missing: give --nnodes, --node-rank and "
-                "--master-addr on each host, as for torchrun"
+                f"--{name.replace('_', '-')} is missing. Pass --nnodes, --node-rank and "
+                "--master-addr on each host, as you would for torchrun."
             )
     if node["node_rank"] >= node["nnodes"]:
-        raise UserError(f"got --node-rank {node['node_rank']}: give 0 to {node['nnodes'] - 1}")
+        raise UserError(
+            f"--node-rank must be between 0 and {node['nnodes'] - 1}, but got {node['node_rank']}"
+        )
     if workers is not None and not 1 <= workers <= _MOST_WORKERS:
-        raise UserError(f"got --nproc-per-node {workers}: give 1 to {_MOST_WORKERS}")
+        raise UserError(
+            f"--nproc-per-node must be between 1 and {_MOST_WORKERS}, but got {workers}"
+        )
     if has_other_options:
         raise UserError(
-            "--nnodes starts no workers: leave out --train, --hosts, --hostfile, -n, --servers "
-            "and settings, and give this host's number of workers with --nproc-per-node"
+            "--nnodes cannot be combined with --train, --hosts, --hostfile, -n, --servers or "
+            "settings, because it does not start any workers. Use --nproc-per-node to specify the "
+            "number of workers on this host."
         )
 
 
@@ -198,25 +228,30 @@ def _examine_together(
         _echo_rows(rows)
     _echo_links(found.links, found.links_left_out)
     for host, command in found.tunnels.items():
-        click.echo(f"on {host}: keep the tunnel open, as with `{command}`")
+        click.echo(f"on {host}: keep the ssh tunnel open, for example with `{command}`")
     for host, variables in found.variables.items():
         words = (f"{name}={shlex.quote(value)}" for name, value in variables.items())
         if variables:
             click.echo(f"on {host}: export {' '.join(words)}")
     has_rule = any(RULE_VARIABLE in variables for variables in found.variables.values())
     if found.links and not has_rule:
-        click.echo("the measured links are fast: set no rule, and use plain DDP or FSDP")
+        click.echo(
+            "the network is fast enough for plain DDP or FSDP, so you do not need to set a rule"
+        )
     return _echo_advice(found.advice)
 
 
 def _echo_links(links: Sequence[LinkReport], left_out: int) -> None:
     for link in links:
         click.echo(
-            f"link {link.first} - {link.second}: {link.there_mbit:,.0f} Mbit/s there, "
-            f"{link.back_mbit:,.0f} back, latency {link.latency_us:,.0f} µs"
+            f"link {link.first} - {link.second}: {link.there_mbit:,.0f} Mbit/s outbound, "
+            f"{link.back_mbit:,.0f} Mbit/s inbound, latency {link.latency_us:,.0f} µs"
         )
     if left_out:
-        click.echo(f"{left_out} links were not measured within --seconds")
+        click.echo(
+            f"{left_out} pairs of hosts were not measured within the time limit. Increase "
+            "--seconds to include them."
+        )
 
 
 def _echo_advice(advice: Sequence[str]) -> int:
@@ -224,7 +259,7 @@ def _echo_advice(advice: Sequence[str]) -> int:
     for line in advice:
         click.echo(f"advice: {line}")
     if not advice:
-        click.echo("nothing is wrong")
+        click.echo("no problems found")
     return 1 if advice else 0
 
 
@@ -249,7 +284,11 @@ def _try_training(given: dict[str, Any], timeout: float, *, as_json: bool) -> in
         trial, details = over_ssh.try_training(_job(settings, given), timeout_seconds=timeout)
     click.echo(json.dumps(vars(trial), indent=1) if as_json else trial.text())
     file = write_report(trial.text(), details)
-    click.echo(f"arignote: {file} has these results and the details, for a bug report", err=True)
+    click.echo(
+        f"arignote: saved these results and further details to {file} (attach this file to bug "
+        "reports)",
+        err=True,
+    )
     return 1 if trial.problems else 0
 
 
@@ -257,7 +296,7 @@ def _list_patches(*, as_json: bool) -> int:
     from arignote.base.internals.registry import REASONS
 
     if as_json:
-        raise UserError("--patches only prints a table: leave out --json")
+        raise UserError("--patches cannot be combined with --json, because it only prints a table")
     for reason, targets in REASONS.items():
         click.echo(reason)
         _echo_rows({f"{owner:<23}": names for owner, names in targets.items()})

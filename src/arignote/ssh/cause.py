@@ -90,18 +90,18 @@ class Failure:
             return self.why
         name = "a worker" if self.rank is None else f"worker {self.rank}"
         name = f"{'torchrun' if self.how is FailureKind.TORCHRUN_ENDED else name} on {self.host}"
-        name = "the workers of every host" if self.is_common else name
+        name = "the workers on every host" if self.is_common else name
         if self.how is FailureKind.LEFT:
             return (
-                f"{name} has ended with the exit code 0 without joining the process group, and "
-                f"{self.why} in init_process_group"
+                f"{name} exited with code 0 without joining the process group, while {self.why} in "
+                "init_process_group"
             )
         if self.outlived is not None:
-            how = "has failed" if self.code > 0 else killed_by(-self.code)
+            how = "failed" if self.code > 0 else killed_by(-self.code)
             return f"{name} {how}, probably because {wording.call_too_many(self.outlived)}"
         if self.code > 0:
-            ended = f"{'have' if self.is_common else 'has'} ended with the exit code {self.code}"
-            return f"{name} {ended}{self.why and f': {self.why}'}"
+            ended = f"{name} exited with code {self.code}"
+            return f"{ended}: {self.why}" if self.why else ended
         return f"{name} {killed_by(-self.code)}"
 
 

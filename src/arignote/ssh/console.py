@@ -19,7 +19,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from arignote.base.failure import has_lost_peer
-from arignote.base.wording import ALONE, TWO_ROWS
+from arignote.base.wording import ALONE
 from arignote.ssh.log_dedup import Repeats, continues
 
 _HOLD_SECONDS = 3.0
@@ -114,7 +114,7 @@ class Console:
         for text in tracebacks:
             if text not in self._crashes:
                 self._crashes.add(text)
-                self.say(f"our process on {host} has failed:\n{text}")
+                self.say(f"an Arignote process on {host} crashed:\n{text}")
 
     def remark(self, line: str) -> None:
         """Keep a line for `flush_remarks`, so that a run that cannot start shows only its error."""
@@ -193,18 +193,12 @@ class Console:
 
     def summarize(self, verb: str) -> None:
         """Print one line for the transfers since the last one."""
-
-        def listed(things: list[str], most: int) -> str:
-            more = f" and {len(things) - most} more" if len(things) > most else ""
-            return ", ".join(things[:most]) + more
-
-        ways = {way: list(dict.fromkeys(things)) for way, things in self._transfers.items()}
-        for most in range(max(map(len, ways.values()), default=0), 0, -1):
-            parts = "; ".join(f"{listed(things, most)} {way}" for way, things in ways.items())
-            line = f"{verb} {parts} ({size_text(self._transferred_bytes)})"
-            if len(line) <= TWO_ROWS or most == 1:
-                self.say(line)
-                break
+        if self._transfers:
+            parts = "; ".join(
+                f"{', '.join(dict.fromkeys(things))} {way}"
+                for way, things in self._transfers.items()
+            )
+            self.say(f"{verb} {parts} ({size_text(self._transferred_bytes)})")
         self._transfers.clear()
         self._transferred_bytes = 0
 
@@ -215,9 +209,10 @@ class Console:
         counts: list[int] = []
         done, is_terminal = 0, 2 in self._terminal.descriptors
         begun_at = shown_at = self._clock()
+        has_title_line = False
 
         def show() -> None:
-            nonlocal done, shown_at
+            nonlocal done, shown_at, has_title_line
             while counts:
                 done += counts.pop()
             # A file keeps each line, so it gets them ever more rarely.
@@ -230,9 +225,13 @@ class Console:
             if shown_at - begun_at >= _ESTIMATE_SECONDS and min(size / 100, 1e6) < done < size:
                 text += f", about {duration((shown_at - begun_at) * (size / done - 1))} left"
             if is_terminal:
-                # We could not erase a line that has wrapped.
-                room = max(0, (self._terminal.size[0] or 80) - len(text) - 1)
-                _write(2, _ERASE + (f"arignote: {title}"[:room] + text).encode(errors="replace"))
+                line = f"arignote: {title}{text}"
+                # A line that wraps cannot be erased, so a long title gets a line of its own.
+                if not has_title_line and len(line) >= (self._terminal.size[0] or 80):
+                    has_title_line = True
+                    _write(2, _ERASE + f"arignote: {title}\n".encode(errors="replace"))
+                line = f"arignote{text}" if has_title_line else line
+                _write(2, _ERASE + line.encode(errors="replace"))
             else:
                 self.say(title + text)
 

@@ -67,7 +67,9 @@ class Output:
         self._console.show_crashes(host, crashes_in(whole_lines).values())
         for line in text.splitlines():
             if line.startswith("arignote: waiting"):
-                self._console.say(f"{host} is still waiting for the other hosts' torchrun")
+                self._console.say(
+                    f"{host} is still waiting for torchrun to start on the other hosts"
+                )
             elif line.startswith(f"arignote: {ABOUT_PORT}") and self._is_news(line):
                 self._console.say(line.removeprefix("arignote: "))
 
@@ -107,7 +109,7 @@ class Output:
 def _error_in(log: str) -> str:
     # torchrun's report about killed wrappers has the first of them last.
     if signals := re.findall(r"exitcode +: -(\d+)", log):
-        return f"the parent of a worker was killed by signal {signals[-1]}"
+        return f"a worker's parent process was killed by signal {signals[-1]}"
     lines = [line.strip() for line in log.splitlines() if any(map(str.isalnum, line))]
     telling = [line for line in lines if "error: " in line.lower() or "Exception: " in line]
     return (telling or lines or [""])[-1].removeprefix("arignote: error: ")

@@ -20,12 +20,17 @@ class Obstacle(NamedTuple):
     advice: str
 
 
-_OVER_A_PART = "DDP over a part of the workers"
-ONLY_FSDP = "shard only with fully_shard, on a mesh of all workers, or run it without a rule"
-OTHER_SHARDING = Obstacle("tensor or expert parallelism, or other DTensors of its own", ONLY_FSDP)
+_OVER_A_PART = "DDP on a subset of the workers"
+ONLY_FSDP = (
+    "Shard the model only with fully_shard, on a device mesh that spans all workers, or run the "
+    "script without a rule."
+)
+OTHER_SHARDING = Obstacle(
+    "tensor parallelism, expert parallelism or other custom DTensors", ONLY_FSDP
+)
 _VERSION_2 = (
-    "use FSDP2, which is fully_shard in torch, fsdp_version: 2 in Accelerate, "
-    'fsdp_config={"version": 2} in the Trainer, and ModelParallelStrategy in Lightning'
+    "Use FSDP2 instead: fully_shard in PyTorch, fsdp_version: 2 in Accelerate, "
+    'fsdp_config={"version": 2} in the Trainer, or ModelParallelStrategy in Lightning.'
 )
 FSDP1 = Obstacle("FSDP1 (FullyShardedDataParallel)", _VERSION_2)
 
@@ -55,14 +60,14 @@ def refuse_without_reducer(feature: str) -> NoReturn:
 def _needs_reducer(feature: str) -> Obstacle:
     # `shares/weighted_gradients.py` refuses these.
     lacks_shares = feature in ("join()", _OVER_A_PART, "a delayed or compiled all_reduce")
-    shares = ", without shares" if lacks_shares and os.environ.get(SHARES_VARIABLE) else ""
-    return Obstacle(feature, f"use {rule_option('qsgd')}{shares}")
+    shares = " and remove --shares" if lacks_shares and os.environ.get(SHARES_VARIABLE) else ""
+    return Obstacle(feature, f"Use {rule_option('qsgd')} instead{shares}.")
 
 
 def refuse(feature: str, advice: str = "") -> NoReturn:
     """Stop the run with one line, because `feature` does not go with a rule."""
-    advice = advice or f"run the script without {rule_option()}"
-    stop(f"{rule_option()} cannot take over a script that uses {feature}: {advice}")
+    advice = advice or f"Run the script without {rule_option()} instead."
+    stop(f"{rule_option()} does not support scripts that use {feature}. {advice}")
 
 
 def stop(line: str) -> NoReturn:
@@ -109,11 +114,11 @@ def obstacle_of_wrapper(ddp: Any, workers: int) -> Obstacle | None:
         return _needs_reducer(_OVER_A_PART)
     trained = {name for name, parameter in module.named_parameters() if parameter.requires_grad}
     if trained & ddp.parameters_to_ignore:
-        return _needs_reducer("trained parameters that DDP is told to ignore")
+        return _needs_reducer("trainable parameters that DDP is configured to ignore")
     if any(map(is_sharded, module.parameters())):
-        return Obstacle("DDP around sharded weights", ONLY_FSDP)
+        return Obstacle("DDP on a model with sharded parameters", ONLY_FSDP)
     for layer in module.modules():
         group = layer.process_group if isinstance(layer, SyncBatchNorm) else None
         if group is not None and group.size() != workers:
-            return _needs_reducer("SyncBatchNorm over a part of the workers")
+            return _needs_reducer("SyncBatchNorm on a subset of the workers")
     return None

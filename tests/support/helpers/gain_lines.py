@@ -1,7 +1,6 @@
-"""How the lines about a run's gain begin, for tests that look for all other lines."""
+"""How the messages about a run's speedup begin, for tests that look for all other messages."""
 
 ABOUT_GAIN = (
-    r"\d+ hosts train on |\d+% of a step waits for the link|the exchange takes \d+%"
-    r"|the program's own collectives take |.* has \d+% of .*'s speed: "
-    r"|the global batch is |\S+ of one machine's |Accelerate advances the scheduler "
+    r"the estimated speedup on \d+ hosts is at most "
+    r"|the global batch size is |Accelerate advances the learning rate scheduler "
 )

@@ -50,6 +50,6 @@ def require(assumption: str, purpose: str) -> None:
     """Raise a UserError unless an assumption holds without which `purpose` would be wrong."""
     if not works(assumption):
         raise UserError(
-            f"torch {torch.__version__} has changed {assumption}, on which {purpose} relies: "
-            "upgrade Arignote, or install an older torch"
+            f"torch {torch.__version__} has changed internal behavior ({assumption}) that Arignote "
+            f"relies on for {purpose}. Upgrade Arignote or install an older version of torch."
         )

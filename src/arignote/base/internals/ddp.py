@@ -62,7 +62,7 @@ UNSUPPORTED_CALLS = (
 
 BROADCAST_OF_WEIGHTS = "_broadcast_coalesced"
 SAVER_MODULE = "torch.distributed.checkpoint.state_dict_saver"
-SAVE = "the save of a checkpoint"
+SAVE = "a checkpoint save"
 """Our name for the collectives within that module."""
 _COLLECTIVES = (
     "all_gather",
@@ -200,8 +200,8 @@ def _warn_of_call(name: str, *_: object, **__: object) -> None:
     if name not in _unknown_calls and torch.distributed.get_rank() == 0:
         _unknown_calls.add(name)
         logger.warning(
-            f"DDP's reducer was asked for {name}, which Arignote's reducer ignores: compare the "
-            "result with that of plain DDP"
+            f"the script uses {name} on DDP's reducer, but Arignote replaces that reducer and "
+            "ignores the call. Check your results against a run with plain DDP."
         )
 
 

@@ -289,8 +289,10 @@ def start_in_place(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> No
     def main(original: Callable[..., None], args: Any = None) -> None:
         given = _get("launcher.runner:parse_args")(args)
         if given.autotuning:
-            line = "the command deepspeed has --autotuning, which starts runs of its own"
-            sys.stderr.write(f"arignote: error: {line}: tune without Arignote, and leave it out\n")
+            sys.stderr.write(
+                "arignote: error: deepspeed --autotuning is not supported because it launches its "
+                "own runs. Run the autotuner without Arignote, then remove the option.\n"
+            )
             raise SystemExit(2)
         words = [] if given.no_python else [sys.executable, "-u", *["-m"] * given.module]
         words += [given.user_script, *["--local_rank=${local_rank}"] * (not given.no_local_rank)]

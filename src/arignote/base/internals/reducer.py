@@ -105,7 +105,10 @@ _slots: weakref.WeakKeyDictionary[Any, _Slot | None] = weakref.WeakKeyDictionary
 """For each reducer that has been used; None if it has no hook of ours."""
 _wrappers: weakref.WeakKeyDictionary[Any, list[int]] = weakref.WeakKeyDictionary()
 """All wrappers and their copies, each with the ids of the parameters that its reducer has."""
-_OWN_HOOK = "it has another communication hook, from the script, a framework or mixed_precision"
+_OWN_HOOK = (
+    "the script, its framework or DDP's mixed_precision option has already registered a "
+    "communication hook"
+)
 
 
 def _ddp() -> Any:
@@ -237,7 +240,9 @@ def _patches_for(rule: Rule) -> list[Patch]:
             if uses_python_reducer(ddp):
                 rule.stays_plain(Wrapper(ddp), "torch.compile is set to use the Python reducer")
             elif not hasattr(ddp, "reducer"):
-                rule.stays_plain(Wrapper(ddp), "it delays the all-reduce of all parameters")
+                rule.stays_plain(
+                    Wrapper(ddp), "DDP is set to delay the all-reduce of all parameters"
+                )
 
         return construct
 

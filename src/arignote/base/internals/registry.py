@@ -15,41 +15,44 @@ from typing import Any
 _DDP = "DistributedDataParallel"
 
 REASONS: dict[str, dict[str, str]] = {
-    "One worker's failure ends all": {"sys": "excepthook exit", "os": "_exit"},
-    "A killed worker leaves no folder": {"multiprocessing": "get_temp_dir"},
-    "A rule sees passes and steps": {
+    "Stop all workers when one of them fails": {"sys": "excepthook exit", "os": "_exit"},
+    "Clean up the temporary directories of killed workers": {"multiprocessing": "get_temp_dir"},
+    "Let rules observe backward passes and optimizer steps": {
         "torch": "backward",
         "Optimizer": "__init__",
         "GradScaler": "_maybe_opt_step",
     },
-    "A script joins the run, also through one port": {
+    "Connect the script's process groups, through a single port if necessary": {
         "torch": "init_process_group _get_pg_default_device _new_group_with_tag",
         "TCPStore": "__init__",
         "ProcessGroupGloo": "__init__",
         "*Rendezvous*": "next_rendezvous",
         "multiprocessing": "spawnv_passfds",
     },
-    "NCCL's groups wait as long as gloo's": {
+    "Give NCCL process groups the same timeout as gloo groups": {
         "torch": "_get_default_timeout _new_process_group_helper"
     },
-    "A rule takes over DDP's exchange": {
+    "Replace DDP's gradient synchronization with a rule": {
         _DDP: "__init__ __setstate__ _ddp_init_helper _lazy_init _pre_forward _sync_buffers "
         "_match_all_reduce_for_bwd_pass",
         "torch": "_register_comm_hook _sync_params_and_buffers",
     },
-    "A script's collectives are watched, and barriers wait for files": {
+    "Monitor the script's collective calls, and make barriers wait for file sync": {
         "torch": "*all_gather* all_reduce* all_to_all* *barrier *broadcast* gather* reduce "
         "*scatter* *send* *recv* new_group destroy_process_group async_save "
         "_new_process_group_helper",
     },
-    "The estimate of the gain times waits": {"*DataLoaderIter": "_next_data", "Work": "wait"},
-    "A run names Accelerate's repeated steps of a scheduler": {"AcceleratedScheduler": "step"},
-    "Shares divide the batches": {
+    "Measure batch sizes and waiting times for the speedup estimate": {
+        "*DataLoaderIter": "_next_data",
+        "Work": "wait",
+    },
+    "Report that Accelerate steps the scheduler once per worker": {"AcceleratedScheduler": "step"},
+    "Split each batch between the workers according to `--shares`": {
         "DataLoader": "__iter__",
         "_BaseDataLoaderIter": "__init__ __next__ _reset",
         "SyncBatchNorm": "forward",
     },
-    "FSDP shards within each host": {
+    "Keep FSDP sharding within each host": {
         "torch": "fully_shard distribute_tensor context_parallel _dtensor_init_helper",
         "FSDPModule": "unshard set_gradient_divide_factor set_all_reduce_hook",
         "FSDPState": "_root_pre_forward _pre_backward wait_for_gradient_reduction",
@@ -58,17 +61,17 @@ REASONS: dict[str, dict[str, str]] = {
         "ShardingPropagator": "propagate_op_sharding*",
         "GenerationMixin": "_has_unfinished_sequences",
     },
-    "FSDP's checkpoints stay whole": {
+    "Save and load complete FSDP checkpoints": {
         "torch": "save load dedup_save_plans _stateful_to_state_dict",
         "safetensors": "save_file",
         "DTensor": "copy_ to_local device_mesh _local_tensor item __float__",
         "Optimizer": "load_state_dict",
     },
-    "Our backend serves DDP": {
+    "Support DDP on the `arignote` process group backend": {
         "Reducer": "_set_forward_pass_work_handle",
         "torch": "monitored_barrier _set_pg_timeout",
     },
-    "Over ssh, all hosts see your folder": {
+    "Sync the files that the script reads and writes over ssh": {
         "builtins": "open",
         "io": "FileIO open_code",
         "SourceFileLoader": "__init__",
@@ -81,8 +84,8 @@ REASONS: dict[str, dict[str, str]] = {
         "torch": "save",
         "safetensors": "safe_open serialize_file",
     },
-    "A missing variable is named": {"_Environ": "__class__"},
-    "A launcher within the command starts one worker": {
+    "Report environment variables that are missing on a remote host": {"_Environ": "__class__"},
+    "Make a nested launcher, such as `accelerate launch`, start a single worker": {
         "torch": "launch_agent _update_default_pg rendezvous",
         "accelerate": "is_port_in_use default_config_file",
         "deepspeed": "main",
@@ -90,12 +93,12 @@ REASONS: dict[str, dict[str, str]] = {
         "Popen": "wait",
         "Process": "wait",
     },
-    "The Trainer has one folder, and resumes": {
+    "Give the Trainer one output directory, and resume it after a restart": {
         "Trainer": "train",
         "TrainerState": "save_to_json",
         "os": "makedirs",
     },
-    "Lightning and Ultralytics use all workers": {
+    "Make Lightning and Ultralytics use all workers": {
         "*Connector": "_set_parallel_devices_and_init_accelerator",
         "Strategy": "setup_optimizer*",
         "Fabric": "_validate_launched init_module",
@@ -104,12 +107,12 @@ REASONS: dict[str, dict[str, str]] = {
         "Model": "val",
         "ultralytics": "get_save_dir is_dir_writeable *RANK",
     },
-    "Lightning agrees on SIGTERM without waiting": {
+    "Let Lightning handle SIGTERM without a blocking broadcast in every step": {
         "_SignalConnector": "_sigterm_notifier_fn",
         "*Loop": "_broadcast_sigterm_tensor _evaluation_step on_run_end",
         "Trainer": "_teardown",
     },
-    "ZeRO stays within each host": {
+    "Keep DeepSpeed ZeRO partitioning within each host": {
         "DeepSpeedEngine": "__init__ backward step _configure_distributed_model "
         "_reduce_non_expert_gradients load_module_state_dict _load_zero_checkpoint",
         "PipelineEngine": "train_batch",
@@ -119,8 +122,8 @@ REASONS: dict[str, dict[str, str]] = {
         "GatheredParameters": "__init__ __exit__",
         "deepspeed": "broadcast _get_sequence_data_parallel_*",
     },
-    "Compiled loops load quickly": {"numba": "_rebuild_env"},
-    "The doctor simulates hosts": {"platform": "node"},
+    "Load cached Numba kernels faster": {"numba": "_rebuild_env"},
+    "Simulate several hosts in `arignote doctor`": {"platform": "node"},
 }
 """For each reason, the names by their class or package. A star stands for any text."""
 

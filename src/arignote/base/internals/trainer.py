@@ -22,7 +22,10 @@ def before_logging(trainer: Any, hook: Callable[[Any], None]) -> None:
     """Pass a Trainer's sum of losses to `hook` before it may log that; no callback gets it."""
     original = getattr(trainer, "_maybe_log_save_evaluate", None)
     if original is None:
-        logger.warning("with this transformers, the logged loss is not weighted by the shares")
+        logger.warning(
+            "with this version of transformers, the logged loss is not weighted by each worker's "
+            "share of the batch"
+        )
     else:
         trainer._maybe_log_save_evaluate = partial(_hooked, hook, original)
 
@@ -89,7 +92,10 @@ def without_epochs(trainer: Any) -> Holder:
     """Let a Trainer load its checkpoint and end its training as usual, but make no step."""
     name = "set_initial_training_values"
     if (original := getattr(trainer, name, None)) is None:
-        logger.warning("with this transformers, a finished training may make one more step")
+        logger.warning(
+            "with this version of transformers, resuming a training run that has already finished "
+            "may run one extra step"
+        )
         return Holder()
     setattr(trainer, name, lambda *given, **options: (0, *original(*given, **options)[1:]))
     return Holder(partial(delattr, trainer, name))

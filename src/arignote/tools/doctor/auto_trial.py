@@ -67,11 +67,20 @@ def _train(comm: Communicator, device: torch.device) -> dict[str, dict[str, Any]
     )
     if comm.size == 1:
         own.step()
-        return {"auto": {"refused": "it needs two workers, as with --hosts HOST:2"}}
+        return {
+            "auto": {
+                "refused": "this test needs at least two workers (for example, --hosts HOST:2)"
+            }
+        }
     steps, initial = 0, alone.weights()
     while rule_names.is_auto(rule_names.running_rule()):
         if steps == _MOST_QSGD_STEPS:
-            return {"auto": {"difference": 1.0, "how": f"it has not handed over in {steps} steps"}}
+            return {
+                "auto": {
+                    "difference": 1.0,
+                    "how": f"auto did not switch to trickle within {steps} steps",
+                }
+            }
         own.step()
         alone.step()
         steps += 1
@@ -91,7 +100,7 @@ def _train(comm: Communicator, device: torch.device) -> dict[str, dict[str, Any]
         "auto with qsgd": {
             "difference": apart,
             "tolerance": _QSGD_TOLERANCE,
-            "how": f"the weights after {steps} steps with 4 bits",
+            "how": f"the weights after {steps} steps with 4-bit gradients",
         },
         "auto after its hand-over": {
             "difference": missed,

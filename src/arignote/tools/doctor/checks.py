@@ -11,7 +11,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from arignote.base.errors import UserError
+from arignote.base.errors import UserError, sentences
 from arignote.config.settings import Launch
 from arignote.launch.command import NO_MPI, find_launcher, prepare
 from arignote.launch.connecting import CONNECT_SECONDS
@@ -26,8 +26,8 @@ from arignote.launch_common.placement import place
 from arignote.tools.doctor.launching import asks_for_mpi
 
 _WITHOUT_MPI = (
-    "MPI is not installed: `arignote run --rule auto` needs none, but `arignote train` does for "
-    "several workers"
+    "MPI is not installed. `arignote run --rule auto` does not need it, but `arignote train` needs "
+    "it to run more than one worker."
 )
 _JOB = """
 import ctypes, json, platform, sys
@@ -128,7 +128,9 @@ def examine(settings: Launch, *, timeout_seconds: float, link_seconds: float = 0
             else:
                 advice.append(problem)
         if mpi.get("CUDA-aware") == "no" and any(one.gpus for one in facts.values()):
-            line = "this MPI is not CUDA-aware: vectors on GPUs go through host memory"
+            line = (
+                "this MPI library is not CUDA-aware, so GPU tensors are copied through host memory"
+            )
             (notes if may_lack_mpi else advice).append(line)
     names = list(slots)
     links = [
@@ -173,18 +175,24 @@ def _mismatches(
     for host, facts in hosts.items():
         if abs(ahead := facts.clock_seconds or 0) > 1:
             off = f"{abs(ahead):.1f} s {'ahead of' if ahead > 0 else 'behind'}"
-            yield f"the clock of {host} is {off} that of {first}: set both by NTP"
+            yield (
+                f"the clock on {host} is {off} the clock on {first}. Synchronize both clocks with "
+                "NTP."
+            )
         if back := [other for other, interface in facts.ways.items() if interface == "lo"]:
             yield (
-                f"on {host}, the name {back[0]} leads back to the host itself: correct its "
-                "/etc/hosts, or name each machine only once"
+                f"on {host}, the hostname {back[0]} resolves to the host itself. Correct "
+                "/etc/hosts on that host, or make sure that each machine is listed only once."
             )
         if gpus[host] != gpus[first]:
-            yield f"{host} has {gpus[host]}, but {first} has {gpus[first]}: use equal hosts"
+            yield (
+                f"{host} has {gpus[host]}, but {first} has {gpus[first]}. Use hosts with the same "
+                "GPUs."
+            )
         if slots[host] <= facts.cores < slots[host] * threads:
             yield (
-                f"{host}: {slots[host]} x {threads} threads share {facts.cores} cores: use "
-                f"--set launch.threads={facts.cores // slots[host]}"
+                f"{host} has only {facts.cores} cores for {slots[host]} x {threads} threads. Use "
+                f"--set launch.threads={facts.cores // slots[host]} to avoid oversubscribing them."
             )
 
 
@@ -214,17 +222,19 @@ def run_job(
     printed = run_child(launched.argv, environment, timeout_seconds + link_seconds)
     found = [json.loads(line) for line in printed.splitlines() if line.startswith("{")]
     if not found:
-        line = f"{count} processes under {launcher.program}: {printed}"
-        return facts, [launched.problem or "; ".join(filter(None, [line, launched.doubt]))]
+        line = f"a test job with {count} processes under {launcher.program} failed: {printed}"
+        return facts, [launched.problem or sentences(line, launched.doubt)]
     facts |= found[0]
     problems = []
     if facts["processes"] != count:
         problems.append(
-            f"{count} processes under {launcher.program} have an MPI_COMM_WORLD of size "
-            f"{facts['processes']}: "
-            "mpi4py loads another MPI; install one MPI only, or set launch.mpirun to the one that "
-            "mpi4py loads"
+            f"{launcher.program} started {count} processes, but MPI_COMM_WORLD has size "
+            f"{facts['processes']}, which means that mpi4py loads a different MPI library. Install "
+            "only one MPI, or set launch.mpirun to the launcher of the library that mpi4py loads."
         )
     if facts["thread level"] != "MULTIPLE":
-        problems.append("this MPI has no THREAD_MULTIPLE: exchanges cannot overlap with backward")
+        problems.append(
+            "this MPI library does not support MPI_THREAD_MULTIPLE, so communication cannot "
+            "overlap with the backward pass"
+        )
     return facts, problems

@@ -35,7 +35,12 @@ def _row(find_fault: Callable[[torch.device], str], device: torch.device) -> dic
             raise
         # Triton may be missing, lack a C compiler, or not know this GPU. A run works without it.
         cause = f"{type(error).__name__}: " + str(error).strip().rpartition("\n")[2]
-        return {"refused": f"Triton cannot run them ({cause}), so torch's slower operations do"}
+        return {
+            "refused": (
+                f"Triton cannot run the kernels ({cause}), so slower PyTorch operations are used "
+                "instead"
+            )
+        }
     return {"difference": float(bool(fault)), "how": fault or ("Triton" if is_gpu else "Numba")}
 
 
@@ -45,7 +50,7 @@ def _fault_of_qsgd(device: torch.device) -> str:
         found = _coded(_compiled_code(device, bits), values.to(device))
         wanted = _coded(Rounded(bits), values)
         if not all(map(torch.equal, found, wanted)):
-            return f"with {bits} bits, their results differ from those of the CPU"
+            return f"at {bits} bits, the kernels give different results than the CPU implementation"
     return ""
 
 

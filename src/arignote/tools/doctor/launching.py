@@ -20,7 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from arignote.base import env_vars, orphans, rule_names
+from arignote.base import env_vars, orphans, rule_names, wording
 from arignote.base.errors import UserError, shorten
 from arignote.config.settings import Launch
 from arignote.launch_common.hosts import find_allocation, is_here
@@ -37,7 +37,7 @@ _OF_THE_USERS_RUN = (rule_names.EXCHANGE_VARIABLE, env_vars.SHARES_VARIABLE)
 
 def say_progress(doing: str) -> None:
     """Tell the user what doctor begins to do, from its own process or from worker 0."""
-    sys.stderr.write(f"arignote: doctor {doing}\n")
+    sys.stderr.write(f"arignote: doctor is {doing}\n")
     sys.stderr.flush()
 
 
@@ -45,8 +45,9 @@ def announce(job: Job) -> None:
     """Say what the other hosts will get, before the first of them is reached."""
     if others := [host.name for host in job.hosts if "@" in host.name or not is_here(host.name)]:
         say_progress(
-            f"starts a small run on {shorten(others)}; a host without Arignote first gets a copy "
-            "of this Python and all its packages, in ~/.cache/arignote, but not your folder"
+            f"starting a small test run on {shorten(others)}. Any host that does not have Arignote "
+            "first receives a copy of this Python environment in ~/.cache/arignote (your working "
+            "directory is not copied)."
         )
 
 
@@ -78,11 +79,12 @@ class Outcome:
             return []
         lines = [line for line in self.err.splitlines() if line.strip()]
         errors = [line.removeprefix(_ERROR) for line in lines if line.startswith(_ERROR)]
-        return errors or lines[-1:] or [f"the run has ended with the exit code {self.code}"]
+        return errors or lines[-1:] or [f"the test run exited with code {self.code}"]
 
     def way(self) -> str:
         """Return the launcher's words on how the workers connect; empty for a single host."""
-        found = re.search(r"^arignote: (?:starting .*; )?they connect (.*)", self.err, re.MULTILINE)
+        pattern = rf"^arignote: starting .*\. {wording.WORKERS_CONNECT} (.*)\.$"
+        found = re.search(pattern, self.err, re.MULTILINE)
         return found[1] if found else ""
 
     def text(self) -> str:
@@ -171,10 +173,11 @@ def _own_folder() -> Path:
     try:
         folder.mkdir(parents=True, exist_ok=True)
         # A changed file has to travel, which tries rsync or tar.
-        (folder / "README").write_text("`arignote doctor` copies this folder to other hosts.\n")
+        (folder / "README").write_text("`arignote doctor` copies this directory to other hosts.\n")
     except OSError as error:
         raise UserError(
-            f"cannot write to {folder} ({error.strerror}): set XDG_CACHE_HOME to another folder"
+            f"cannot write to {folder} ({error.strerror}). Set XDG_CACHE_HOME to a writable "
+            "directory."
         ) from None
     return folder
 

@@ -11,7 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from arignote.base.errors import ArignoteError, UserError
+from arignote.base import wording
+from arignote.base.errors import ArignoteError, UserError, sentences
 from arignote.config.settings import Launch
 from arignote.launch.host_facts import HostFacts
 from arignote.launch.host_problems import differences, shortages, unusable_gpus
@@ -26,7 +27,7 @@ from arignote.tools.doctor.self_test import Trial
 _RULE = "qsgd:bits=32"
 """It gets one worker for each GPU, as auto does, but has no kernels to compile."""
 _HOSTS_AT_ONCE = 16
-_NOT_NEEDED = "`arignote run --rule auto` needs no MPI"
+_NOT_NEEDED = "`arignote run --rule auto` does not need MPI"
 
 
 def examine(job: Job, *, timeout_seconds: float, link_seconds: float) -> Diagnosis:
@@ -74,7 +75,7 @@ def _one_by_one(job: Job, timeout_seconds: float) -> dict[str, Any]:
 def _way(outcome: Outcome) -> str:
     way = outcome.way()
     if way.startswith("directly") and outcome.results().get("is_forwarded"):
-        return f"{way}; all their messages go through the master port"
+        return f"{way}, with all traffic going through the master port"
     return way
 
 
@@ -93,13 +94,13 @@ def _notes(found: Diagnosis, facts: Mapping[str, HostFacts], shares: str) -> Ite
     with_gpus = [name for name, one in facts.items() if not one.gpu_problem]
     if with_gpus and (without := [name for name in facts if name not in with_gpus]):
         yield (
-            f"torch has a GPU on {with_gpus[0]}, but none on {without[0]}, so a script needs the "
-            'backend "gloo" on all hosts'
+            f"torch can use a GPU on {with_gpus[0]} but not on {without[0]}, so your script must "
+            'use the "gloo" backend on all hosts'
         )
     if shares:
         yield (
-            "the workers' speeds differ, and the faster ones wait; "
-            f"--shares {shares} gives them more samples"
+            "the workers run at different speeds, so the faster ones have to wait. Use --shares "
+            f"{shares} to give the faster workers more samples."
         )
 
 
@@ -117,17 +118,20 @@ def _examine_mpi(
         # MPI would wait in vain at a firewall, or open the ports that the tunnel keeps closed.
         settings, names = settings.model_copy(update={"hosts": [], "hostfile": ""}), names[:1]
         notes.append(
-            "MPI was not tried between the hosts, because it needs all ports open, and so does "
-            "`arignote train`; "
-            f"{_NOT_NEEDED}, and --set launch.launcher=mpirun tries it"
+            "MPI was not tested between the hosts because it requires all ports to be open, as "
+            f"does `arignote train`. {_NOT_NEEDED}. Add --set launch.launcher=mpirun to test MPI "
+            "anyway."
         )
-    say_progress("tries MPI")
+    say_progress("testing MPI")
     facts, problems = checks.run_job(settings, names, timeout_seconds, 0)
     facts.pop("links", None)
     if len(names) > 1 and "processes" not in facts:
         # For a missing program, mpirun only has an exit code.
-        problems = [f"{line}; MPI needs this Python on all hosts" for line in problems]
-    return facts, notes + [f"{problem}; {_NOT_NEEDED}" for problem in problems]
+        problems = [
+            sentences(line, "MPI requires the same Python installation on all hosts")
+            for line in problems
+        ]
+    return facts, notes + [sentences(problem, _NOT_NEEDED) for problem in problems]
 
 
 def _for_mpi(settings: Launch) -> Launch:
@@ -147,13 +151,13 @@ def try_training(job: Job, *, timeout_seconds: float) -> tuple[Trial, dict[str, 
     if way := _way(outcome):
         trial.notes.append(f"the workers connect {way}")
     # If auto has not handed over, its own line says why.
-    trial.notes += re.findall(r"^arignote: (.*auto keeps .*)", outcome.err, re.MULTILINE)
+    trial.notes += re.findall(rf"(?m)^arignote: (.*(?:{wording.KEEPS_QSGD}).*)", outcome.err)
     trial.problems += results.get("problems", [])
     for name, row in trial.runs.items():
         if "difference" in row and not self_test.is_run_right(row):
             trial.problems.append(f"{name}: the result is wrong ({row['how']})")
     last = next(reversed(trial.runs), "the start")
-    trial.problems += [f"{last} has failed: {error}" for error in outcome.errors()]
+    trial.problems += [f"{last} failed: {error}" for error in outcome.errors()]
     details = {
         "Software of worker 0": results.get("software", ""),
         "Output of auto": outcome.text(),
@@ -178,7 +182,10 @@ def _train_over_mpi(
         theirs, details = Trial(problems=[str(error)]), {}
     if not theirs.routes:
         # Its workers have not started, as when the hosts do not share this folder.
-        trial.notes += [f"MPI has not trained: {one}; {_NOT_NEEDED}" for one in theirs.problems]
+        trial.notes += [
+            sentences(f"training over MPI did not start: {one}", _NOT_NEEDED)
+            for one in theirs.problems
+        ]
         return details
     trial.machines |= theirs.machines
     trial.routes, trial.runs = theirs.routes, trial.runs | theirs.runs

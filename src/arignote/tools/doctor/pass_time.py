@@ -28,7 +28,7 @@ def describe(device: torch.device) -> str:
     means = "Numba"
     if accelerator.is_gpu(device):
         count = GPU_WEIGHTS
-        means = "Triton" if has_kernel(torch.float32, device) else "torch's operations"
+        means = "Triton" if has_kernel(torch.float32, device) else "PyTorch operations"
     tensors = [torch.randn(count // _TENSORS, device=device) for _ in range(_TENSORS)]
     for tensor in tensors:
         tensor.grad = torch.randn_like(tensor)
@@ -36,8 +36,8 @@ def describe(device: torch.device) -> str:
     adam_ms = _milliseconds(optimizer.step, device)
     pass_ms = _milliseconds(_pass_after(optimizer, count), device)
     return (
-        f"its pass with {means} takes {pass_ms:.1f} ms for {count / 1e6:.0f} M weights, "
-        f"and fused AdamW {adam_ms:.1f} ms"
+        f"for {count / 1e6:.0f}M parameters, trickle's update takes {pass_ms:.1f} ms with {means}, "
+        f"compared with {adam_ms:.1f} ms for a fused AdamW step"
     )
 
 

@@ -65,7 +65,7 @@ def main(task: Task) -> None:
     if task.trains:
         from arignote.tools.doctor import auto_trial
 
-        _progress(comm, "compiles the kernels, and trains a small model")
+        _progress(comm, "compiling the kernels and training a small model")
         for found in auto_trial.results(comm, host, device, gpu_problem):
             _say(comm, **found)
     else:
@@ -114,10 +114,10 @@ def _examine(
         facts.gpu_problem, facts.c_compiler = gpu_problem, find_c_compiler()
         hosts = dict(firsts.allgather_object([host, facts.model_dump()], _WHAT))
         yield {"hosts": hosts}
-        _progress(comm, "measures the links")
+        _progress(comm, "measuring the network between the hosts")
         links = speeds.measure_links(firsts, task.link_seconds, list(hosts))
         yield {"links": [link.model_dump() for link in links]}
-        _progress(comm, "measures the workers' speeds")
+        _progress(comm, "measuring the speed of each worker")
         own = speeds.measure_workers(int(os.environ["LOCAL_WORLD_SIZE"]))
         measured = firsts.allgather_object(own, _WHAT)
         by_host = [[speeds.Speed(*one) for one in its["speeds"]] for its in measured]

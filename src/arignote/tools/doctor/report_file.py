@@ -53,7 +53,7 @@ def write_report(results: str, details: Mapping[str, str]) -> Path:
         path.write_text(_without_secrets("\n\n".join(parts)) + "\n", encoding="utf-8")
     except OSError as error:
         raise UserError(
-            f"cannot write {path} ({error.strerror}): run this in another folder"
+            f"cannot write {path} ({error.strerror}). Run this command in a writable directory."
         ) from None
     return path
 

@@ -40,14 +40,17 @@ class Trial:
             f"{name}: {', '.join(value) if isinstance(value, list) else value}"
             for name, value in self.machines.items()
         )
-        rows = [["route", "result", "difference to one process", "resume"]]
+        rows = [["route", "result", "difference from one process", "resume"]]
         rows += [[route, *_cells(found)] for route, found in self.routes.items()]
-        verdict = [f"problem: {problem}" for problem in self.problems] or ["nothing is wrong"]
+        verdict = [f"problem: {problem}" for problem in self.problems] or ["no problems found"]
         if not self.problems and any("refused" in found for found in self.runs.values()):
-            verdict = ["nothing stops a run, but see what is not available above"]
+            verdict = [
+                "no problems found that would prevent a run, but some features above are not "
+                "available"
+            ]
         notes = [f"- {route}: {note}" for route, one in self.routes.items() for note in _notes(one)]
         first = [markdown_table(rows).rstrip(), "", *notes, ""] if self.routes else []
-        runs = [["run", "result", "difference to the CPU", "how"]]
+        runs = [["run", "result", "difference from the CPU", "how"]]
         runs += [[name, *_run_cells(found)] for name, found in self.runs.items()]
         second = [markdown_table(runs).rstrip(), ""] if self.runs else []
         head = [" · ".join(facts), ""] if self.machines else []
@@ -105,8 +108,8 @@ def try_training(settings: Launch) -> tuple[Trial, dict[str, str]]:
         temporary = TemporaryDirectory(prefix="arignote-doctor-", dir=Path.cwd())
     except OSError as error:
         raise UserError(
-            f"cannot write to {Path.cwd()} ({error.strerror}): run this in a folder that all hosts "
-            "can write to"
+            f"cannot write to {Path.cwd()} ({error.strerror}). Run this command in a directory "
+            "that all hosts can write to."
         ) from None
     with temporary as folder:
         reference = _try_routes(settings, folder, trial, details)
@@ -165,16 +168,20 @@ def _try_routes(
     details["Output of the routes"] = attempt.text()
     for route, found in trial.routes.items():
         if "difference" in found and not _is_right(found):
-            trial.problems.append(f"{route} does not give the right weights: do not use it")
+            trial.problems.append(
+                f"the exchange strategy {route} produced incorrect weights. Do not use it."
+            )
     if refusal := trial.routes.get("auto", {}).get("refused"):
-        trial.problems.append(f"no route works: {refusal}")
+        trial.problems.append(f"no exchange strategy works: {refusal}")
     for found in attempt.results("trickle"):
         trial.runs.update(found)
         if not found["trickle"].get("difference", 0) <= whole_runs.TOLERANCE:
-            trial.problems.append("trickle does not give the weights that it gives on CPUs")
+            trial.problems.append(
+                "trickle produced different weights on these devices than on CPUs"
+            )
     if attempt.failure is not None:
         last = next(reversed(trial.routes | trial.runs), "the start")
-        trial.problems.append(f"{last} has failed: {attempt.failure}")
+        trial.problems.append(f"{last} failed: {attempt.failure}")
     return next(iter(attempt.results("moved")), {})
 
 
@@ -187,9 +194,9 @@ def _try_whole_runs(
         trial.runs[name], details[f"Output of {name}"] = found, attempt.text()
         if attempt.failure is not None or not found:
             trial.runs[name] = {}
-            trial.problems.append(f"{name} has failed: {attempt.failure or 'it has no result'}")
+            trial.problems.append(f"{name} failed: {attempt.failure or 'it produced no result'}")
         elif not is_run_right(found):
-            trial.problems.append(f"{name} does not give the right weights")
+            trial.problems.append(f"{name} produced incorrect weights")
 
     for name, kills in (("train", False), ("train with a restart", True)):
         found: dict[str, Any] = {}

@@ -147,7 +147,10 @@ def main(folder: Path, launch: Launch) -> None:
         log.set_up(rank)
         comm.timeout_seconds = 60
         if not all(comm.allgather_object(folder.is_dir(), "the start")):
-            raise UserError(f"not all hosts see {folder}: run this in a folder that they share")
+            raise UserError(
+                f"{folder} is not visible on all hosts. Run this command in a directory on a "
+                "shared file system."
+            )
         given = _SETTINGS | {f"launch.{key}": getattr(launch, key) for key in ("devices", "bind")}
         given["run.data"] = f"synthetic:1x8x8,10,train={2 * _STEPS * _BATCH * comm.size}"
         where = locate(comm, launch)

@@ -74,9 +74,9 @@ def try_defaults(launch: Launch, folder: Path, moved: float, *, kills: bool) -> 
         os.environ.pop(faults.VARIABLE, None)
     last = {event["event"]: event for event in read_events(run)}
     if "restart" in last and not kills:
-        raise failed(f"it needed a restart: {last['restart']['reason']}")
+        raise failed(f"the run restarted unexpectedly: {last['restart']['reason']}")
     if kills and not faults.happened(folder):
-        raise failed("no worker was killed, so no restart was tried")
+        raise failed("the test did not kill a worker, so restarting was not tested")
     how = [last["begin"]["exchange"], last.get("exchange", {}).get("update", "")]
     if kills:
         how = ["from the copy in memory" if "resume" in last else "from the beginning"]

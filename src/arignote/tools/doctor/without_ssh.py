@@ -72,8 +72,8 @@ def examine_together(
     """
     found = Findings()
     absence = (
-        "start this command on every host, each with its own --node-rank, and check that no "
-        f"firewall blocks port {master[1]} of {master[0]}; {_through_ssh(*master)}"
+        "start this command on every host, each with a different --node-rank, and check that no "
+        f"firewall blocks port {master[1]} on {master[0]}. {_through_ssh(*master)}"
     )
     try:
         store = _open_store(master, rank, timeout_seconds)
@@ -128,8 +128,8 @@ def _open_store(master: tuple[str, int], rank: int, seconds: float) -> Any:
             )
     except RuntimeError as error:
         raise UserError(
-            f"port {master[1]} of {master[0]} cannot be used ({first_line(error)}): end the "
-            "program that has it, or give all hosts another --master-port"
+            f"cannot listen on port {master[1]} of {master[0]} ({first_line(error)}). Stop the "
+            "program that is using the port, or pass a different --master-port on all hosts."
         ) from None
 
 
@@ -138,15 +138,18 @@ def _wait_for_port(host: str, port: int, seconds: float) -> None:
         cause = master_port.wait_for_port(host, port, seconds)
     if cause:
         raise LostWorkerError(
-            f"this host cannot reach port {port} of {host} ({cause}): check --master-addr, start "
-            "this command there with --node-rank 0, and open that port in the firewall; "
-            f"{_through_ssh(host, port)}"
+            f"this host cannot reach port {port} on {host} ({cause}). Check that --master-addr is "
+            "correct, that this command is running there with --node-rank 0, and that the firewall "
+            f"allows the port. {_through_ssh(host, port)}"
         )
 
 
 def _through_ssh(host: str, port: int) -> str:
     first = "FIRST_HOST" if is_loopback_name(host) else host
-    return f"if only ssh connects the hosts, {connect_mode.tunnel_recipe(first, port)}"
+    return (
+        "If the hosts can only reach each other over ssh, "
+        f"{connect_mode.tunnel_recipe(first, port)}"
+    )
 
 
 def _describe(found: Findings, members: Members, endpoints: Sequence[Endpoint] | None) -> None:
@@ -177,8 +180,8 @@ def _missing_gpus(found: Findings) -> Iterator[str]:
             yield f"{host}: torch cannot use its GPUs: {problem}"
         elif with_gpus and host not in with_gpus:
             yield (
-                f"torch finds no GPU on {host}, but one on {with_gpus[0]}: run `arignote doctor` "
-                f'on {host} to see why, or let the script use the backend "gloo" on all hosts'
+                f"torch found a GPU on {with_gpus[0]} but not on {host}. Run `arignote doctor` on "
+                f'{host} to see why, or use the "gloo" backend on all hosts.'
             )
 
 

@@ -66,7 +66,11 @@ class Watch:
                 self._by_size.setdefault(size, []).append(parameter)
         # Check the types first, because a subclass may lack the operations that take a sample.
         is_ordinary = all(map(_is_ordinary, parameters))
-        self._obstacle = "" if is_ordinary else "it trains a complex parameter or a tensor subclass"
+        self._obstacle = (
+            ""
+            if is_ordinary
+            else "the model has a trainable parameter that is complex-valued or a tensor subclass"
+        )
         self.steps = 0
         self._stepped: WeakSet[Optimizer] = WeakSet()
         """The optimizers that have stepped since the last pass."""
@@ -95,7 +99,9 @@ class Watch:
         if self._calls:
             self.steps += 1
             if self._calls < self._most_calls:
-                self._obstacle = self._obstacle or "an optimizer does not take part in every step"
+                self._obstacle = (
+                    self._obstacle or "one of the optimizers is not called in every step"
+                )
             self._most_calls = max(self._most_calls, self._calls)
             self._bytes.append(0)
         self._calls = 0
@@ -115,7 +121,10 @@ class Watch:
         self.before_step(optimizer, has_closure=False)
         if self._obstacle or self._weights is None or torch.equal(self._weights, self.weights()):
             return
-        self._obstacle = "the script changes the weights between steps, in a step hook or a closure"
+        self._obstacle = (
+            "the script modifies the weights outside the optimizer update (between steps, in a "
+            "step hook or in a closure)"
+        )
 
     def after_update(self) -> None:
         """Sample the weights that an optimizer has just updated, before its post-hooks run."""
@@ -139,7 +148,7 @@ class Watch:
         payload = payload_of(collective, torch.distributed.get_world_size())
         if self._updating is not None and self._updating[0] == threading.get_ident():
             place = collectives.place_of(collective.name)
-            self._obstacle = f"the step of {self._updating[1]} calls {place}"
+            self._obstacle = f"{self._updating[1]}.step() calls {place}"
         elif payload is not None:
             self._bytes[-1] += payload.size_bytes
             if any(map(self._is_weight_or_gradient, (*payload.given, *payload.written))):
@@ -163,7 +172,7 @@ class Watch:
     def obstacle(self) -> str:
         """Return the first obstacle so far, or an empty text."""
         if not (self._obstacle or self.steps or self.own_optimizers()):
-            return "no torch.optim.Optimizer has its parameters"
+            return "no torch.optim.Optimizer holds the model's parameters"
         return self._obstacle
 
     def last_obstacle(self) -> str:
@@ -191,42 +200,54 @@ class Watch:
         for involved in (optimizer, *_calling_optimizers()):
             if not is_known(involved):
                 kind = type(involved)
-                yield f"it does not know the optimizer {kind.__name__} of {kind.__module__}"
+                yield (
+                    f"the optimizer {kind.__module__}.{kind.__name__} is not known to work with "
+                    "trickle"
+                )
         name = type(optimizer).__name__
         if internals.is_in_backward():
-            yield f"{name} steps within the backward pass"
+            yield f"{name}.step() is called inside the backward pass"
         if optimizer in self._stepped:
-            yield f"{name} also steps without a synchronizing backward pass"
+            yield (
+                f"{name}.step() is sometimes called without a backward pass that synchronizes "
+                "gradients"
+            )
         for group in optimizer.param_groups:
             if any(
                 parameter.requires_grad and id(parameter) not in self.ids
                 for parameter in group["params"]
             ):
-                yield f"{name} also updates other tensors, such as masters or a second model"
+                yield (
+                    f"{name} also updates tensors outside the model, such as master weights or a "
+                    "second model"
+                )
             is_decoupled = name in _WITH_ANY_DECAY or group.get("decoupled_weight_decay")
             if group.get("weight_decay") and not is_decoupled:
-                yield f"the weight_decay of {name}, unlike AdamW's, can erase other workers' steps"
+                yield (
+                    f"{name} uses coupled weight_decay (unlike AdamW), which can cancel out "
+                    "updates from other workers"
+                )
             if group.get("capturable"):
-                yield f"a CUDA graph may replay the steps of {name}, which is capturable"
+                yield f"{name} has capturable=True, so its steps may be replayed by a CUDA graph"
 
     def _obstacles_at_end(self) -> Iterator[str]:
         for optimizer in self.own_optimizers():
             if optimizer not in self._stepped:
-                yield f"its optimizer {type(optimizer).__name__} does not take part in every step"
+                yield f"the optimizer {type(optimizer).__name__} is not called in every step"
         parts = [dense_values(parameter) for parameter in self._parameters]
         for parameter in self._parameters:
             if parameter.grad is not None and parameter.grad.layout != torch.strided:
-                yield "it has sparse gradients"
+                yield "the model has sparse gradients"
         addresses = [part.data_ptr() for part in parts if part.numel()]
         if len(set(addresses)) < len(addresses):
-            yield "two of its parameters share their memory"
+            yield "two of the model's parameters share memory"
         # The median ignores an evaluation.
         carried = median_low(self._bytes)
         gradients = sum(
             parameter.numel() * parameter.element_size() for parameter in self._parameters
         )
         if carried > max(_SMALL_PART * gradients, _SMALL_BYTES):
-            yield f"the script's own collectives carry {carried:,} bytes in a step"
+            yield f"the script's own collective calls send {carried:,} bytes per step"
 
     def learning_rate(self) -> float:
         """Return the sum of the rates of the optimizers that have just stepped."""

@@ -27,7 +27,7 @@ from arignote.unchanged.tracking import optimizers, workers
 from arignote.unchanged.tracking.optimizer_order import parameter_ids
 from arignote.unchanged.unsupported import sharding
 
-_WHAT = "the state of the optimizers that trickle has left"
+_WHAT = "the broadcast of optimizer state after trickle"
 _left: WeakSet[Optimizer] = WeakSet()
 """The optimizers of the sessions that we have ended. Their states differ between the workers."""
 _has_left = False

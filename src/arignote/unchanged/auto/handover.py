@@ -74,8 +74,8 @@ def obstacle_beside(parameters: Sequence[Tensor]) -> str:
         if ids & own:
             others += 1
         elif ddp in trained or ids & optimized:
-            return "the script trains several wrappers"
-    return "several wrappers have its parameters" if others > 1 else ""
+            return "the script trains several DDP models"
+    return "several DDP wrappers share the model's parameters" if others > 1 else ""
 
 
 def refused_feature() -> str:

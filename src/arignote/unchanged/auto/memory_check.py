@@ -60,7 +60,8 @@ def obstacle(
         spare = max(spare_bytes(device), 0)
         if needed > spare:
             return (
-                f"a hand-over needs about {needed / 1e6:,.0f} MB more on GPU {device.index} of "
-                f"worker {torch.distributed.get_rank()}, where a step leaves {spare / 1e6:,.0f} MB"
+                f"switching needs about {needed / 1e6:,.0f} MB of extra memory on GPU "
+                f"{device.index} of worker {torch.distributed.get_rank()}, but only "
+                f"{spare / 1e6:,.0f} MB is free during a step"
             )
     return ""

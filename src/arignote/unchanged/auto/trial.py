@@ -248,7 +248,7 @@ class Trial:
         self._roll = self._missed_after = None
         if len(places) == 1 and self._roll_calls < _MOST_ROLL_CALLS:
             return ""
-        return "the workers do not all make the same optimizer steps"
+        return "the workers do not all take the same optimizer steps"
 
     def _judge_timing(self, votes: list[_Vote], passes: int) -> None:
         self._is_beside_trickle = any(vote.is_beside_trickle for vote in votes)
@@ -265,7 +265,7 @@ class Trial:
             obstacles += [vote.obstacle_in_steps for vote in votes]
         obstacle = next(filter(None, obstacles), "")
         if not obstacle and self._passes >= _MOST_PASSES:
-            obstacle = f"it has seen too few optimizer steps in {self._passes} backward passes"
+            obstacle = f"the script took too few optimizer steps in {self._passes} backward passes"
         if obstacle:
             self._stay(obstacle)
         elif all(vote.has_seen_enough for vote in votes):
@@ -278,7 +278,11 @@ class Trial:
     def _last_obstacle(self) -> str:
         if self._is_beside_trickle:
             are_known = all(map(is_known, self.watch.own_optimizers()))
-            unknown = "" if are_known else "it does not know an optimizer of the script"
+            unknown = (
+                ""
+                if are_known
+                else "one of the script's optimizers is not known to work with trickle"
+            )
             return self._model.obstacle() or unknown or handover.refused_feature()
         own = self._model.obstacle() or self.watch.last_obstacle()
         return own or handover.obstacle_beside(self._parameters) or self._lack_of_room()
@@ -316,7 +320,10 @@ class Trial:
             recorder.end()
         rule_names.hand_over_to(rule)
         collectives.observer = None
-        failure.advice = f"auto has handed over to {rule}, which {rule_option('qsgd')} avoids"
+        failure.advice = (
+            f"the auto rule switched to {rule} during this run, which you can prevent by using "
+            f"{rule_option('qsgd')} instead"
+        )
         # The script may step within `no_grad`, but a session looks at the graph.
         with torch.inference_mode(False), torch.enable_grad():
             self._model.hand_over(rule)

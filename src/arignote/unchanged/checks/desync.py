@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from arignote.base import failure, internals, wording
-from arignote.base.errors import LostWorkerError, UserError
+from arignote.base.errors import LostWorkerError, UserError, sentences
 from arignote.base.internals.ddp import SAVE
 from arignote.base.log import logger
 from arignote.comm.base import Communicator
@@ -43,10 +43,10 @@ _STUCK_SECONDS = 3.0
 """A collective that does not wait for all workers, such as a broadcast, has ended by then. This is
 an estimate; `late_skip` in that script is later, and must not count as stuck."""
 _IDLE_NAP_SECONDS = 0.02
-_SAME_FOR_SAVES = "decide in the same way whether to save a checkpoint"
+_SAME_FOR_SAVES = "All workers must also agree on when to save a checkpoint."
 _SAVE_ADVICE = (
-    "all workers must save a checkpoint together, but their own validation losses can differ, so "
-    "decide what is best by a value that all workers share, such as an all_reduce of the loss"
+    "All workers must save a checkpoint together. Their validation losses can differ, so choose "
+    "the best checkpoint by a value that is the same on all workers, such as the all-reduced loss."
 )
 
 
@@ -207,10 +207,10 @@ class Progress:
         if abs(own - theirs) > _RATE_TOLERANCE * max(own, theirs):
             self._warn(
                 "rates",
-                f"the learning rate of step {step.number}, as a mean over the parameter groups, is "
-                f"{own:g} on worker 0, but {theirs:g} on worker {other}: give all workers the same "
-                "rate; a schedule must go on when one worker skips a step, and ReduceLROnPlateau "
-                "needs an all_reduce of the loss",
+                f"the learning rate at step {step.number} is {own:g} on worker 0 but {theirs:g} "
+                f"on worker {other} (averaged over parameter groups). All workers must use the "
+                "same learning rate. Step the scheduler even when a worker skips an optimizer "
+                "step, and all-reduce the loss before passing it to ReduceLROnPlateau.",
                 logger.warning,
             )
 
@@ -238,7 +238,9 @@ class Progress:
             if peer.doing == ENDED:
                 raise self._stuck(peer, what)
             # An error would make the launcher kill that worker, which may be saving now.
-            line = f"{self._stuck(peer, what)}; the run stops when it has ended"
+            line = sentences(
+                str(self._stuck(peer, what)), f"The run will stop when worker {peer.rank} exits."
+            )
             self._warn("left", line, name_wait)
 
     def _refuse_vanished_host(self, what: str) -> None:
@@ -248,9 +250,9 @@ class Progress:
         # An error would make the launcher kill a worker that is still saving.
         if lost and (self._own.doing != ENDED or set(busy) <= set(lost)):
             raise LostWorkerError(
-                f"the host of {lost[0]} has not answered for {self._keepalive.timeout_seconds:g} "
-                f"s, while worker {self.comm.rank} waits at {what}: check that host, and whether "
-                "it has saved its results"
+                f"the host of {lost[0]} has not responded for {self._keepalive.timeout_seconds:g} "
+                f"s, while worker {self.comm.rank} is waiting at {what}. Check that the host is "
+                "still running and that it saved its results."
             )
 
     def explain_failure(self) -> None:
@@ -306,22 +308,28 @@ class Progress:
         own = self._own.position.passes
         places = (
             f"worker {peer.rank} is at {peer.doing or STEP} after {theirs:,} backward passes, but "
-            f"worker {self.comm.rank} has made {own:,} and waits at {what}"
+            f"worker {self.comm.rank} is waiting at {what} after {own:,} backward passes"
         )
         if failure.likely_cause:
             return UserError(places)  # The report adds that cause, which is not the script's fault.
         if self._is_apart_at_save(peer) or peer.doing.startswith(SAVE) != what.startswith(SAVE):
-            return UserError(f"{places}: {_SAVE_ADVICE}, and give all the same number of batches")
+            return UserError(
+                f"{places}. {_SAVE_ADVICE} Also give every worker the same number of batches."
+            )
         if theirs != own:
-            line = f"{places}, so one of them has left its loop: {wording.SAME_NUMBER_OF_BATCHES}"
+            line = (
+                f"{places}. One of them has left its training loop early. "
+                f"{wording.SAME_NUMBER_OF_BATCHES}"
+            )
             # A collective may also be the barrier that follows a save by worker 0.
-            return UserError(line if peer.has_left else f"{line}; {_SAME_FOR_SAVES}")
+            return UserError(line if peer.has_left else f"{line} {_SAME_FOR_SAVES}")
         if self._has_skipped(peer):
             return UserError(
-                f"{places}, because the first has skipped an optimizer.step(): decide that by a "
-                "value that all workers share, such as an all_reduce of the gradient's norm"
+                f"{places}. Worker {peer.rank} skipped an optimizer.step() call. Decide whether to "
+                "skip a step from a value that is the same on all workers, such as the all-reduced "
+                "gradient norm."
             )
-        return UserError(f"{places}: {wording.SAME_COLLECTIVES}")
+        return UserError(f"{places}. {wording.SAME_COLLECTIVES}")
 
     def _warn(self, kind: str, line: str, say: Callable[[str], None]) -> None:
         if kind not in self._warnings:

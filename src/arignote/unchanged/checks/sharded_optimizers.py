@@ -284,17 +284,18 @@ class DividedUpdates:
         self._forget_update()
         if verdict is Verdict.YES:
             refuse(
-                f"an optimizer that divides its work among the workers, as "
-                f"{type(optimizer).__name__} does with {place}, since each weight would learn from "
-                "only some of the samples",
-                f"use {equal_weights_rule()}, which averages the gradients first",
+                f"an optimizer that shards its update across workers ({type(optimizer).__name__} "
+                f"calls {place}), because each weight would learn from only some of the samples",
+                f"Use {equal_weights_rule()} instead, which averages the gradients before the "
+                "update.",
             )
         if verdict is Verdict.MAYBE and self._comm.rank == 0 and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                f"{type(optimizer).__name__} may divide its work among the workers with {place}: "
-                "unless it averages the gradients itself, each weight learns from only some of the "
-                f"samples, so use {equal_weights_rule()}, which averages them first"
+                f"{type(optimizer).__name__} calls {place}, so it may be sharding its update "
+                "across workers. Unless it averages the gradients itself, each weight learns from "
+                f"only some of the samples. Use {equal_weights_rule()} to average the gradients "
+                "before the update."
             )
 
     def _forget_update(self) -> None:

@@ -32,6 +32,7 @@ T = TypeVar("T")
 PASS, BUFFERS, CONSTRUCTOR = "a backward pass", "DDP's forward pass", "DDP's constructor"
 LEFT_GROUP, ENDED = "destroy_process_group", "the end of its script"
 EXCHANGE = "the rule's exchange"
+_LEFT_LOOP = "One of them has probably left its training loop early."
 """The names of calls, beside those of the collectives. `BUFFERS` and `EXCHANGE` are not counted."""
 SPEAK_SECONDS = 30.0
 """A wait gets a line after this time. We begin to ask after a third of it."""
@@ -97,15 +98,15 @@ def parted(
         if differs or goes_on:
             advice = wording.SAME_COLLECTIVES
             if own.passes or theirs.passes:
-                advice = f"one has probably left its loop, so {wording.SAME_NUMBER_OF_BATCHES}"
-            here = f"waits at {own.place()} after {own.passes:,} backward passes, but"
-            there = f"is at {theirs.place()} after {theirs.passes:,}"
+                advice = f"{_LEFT_LOOP} {wording.SAME_NUMBER_OF_BATCHES}"
+            here = f"is waiting at {own.place()} after {own.passes:,} backward passes"
+            there = f"is at {theirs.place()} after {theirs.passes:,} backward passes"
             if goes_on:
-                there = f"has begun a further batch, and is at {theirs.place()}"
+                there = f"has started another batch and is at {theirs.place()}"
             elif own.calls > theirs.calls:
                 # The call has returned, as on a GPU, or the backend has paired it with the other.
-                here, there = f"has begun {calls[theirs.calls]}, where", f"{there} backward passes"
-            return f"{names[rank]} {here} {names[other]} {there}: {advice}"
+                here = f"has started {calls[theirs.calls]}"
+            return f"{names[rank]} {here}, but {names[other]} {there}. {advice}"
     return ""
 
 
@@ -124,8 +125,8 @@ def awaited(rank: int, positions: Mapping[int, Position], names: Sequence[str]) 
     if not own.inside or len(positions) < len(names):
         return ""
     if any(theirs.inside not in ("", own.inside) for theirs in positions.values()):
-        return "other workers, which wait in other calls"
-    return "the link, since all workers have come that far"
+        return "other workers, which are blocked in different calls"
+    return "the network (all workers have reached this point)"
 
 
 def _another_speaks(rank: int, positions: Mapping[int, Position]) -> bool:
@@ -327,10 +328,10 @@ class StallWatch:
             if questions > _UNANSWERED and other not in positions and may_blame
         ]
         whom = awaited(rank, positions, self._names)
-        line = whom and f"{name} has waited {waited:.0f} s at {place} for {whom}"
+        line = whom and f"{name} has been waiting for {waited:.0f} s at {place} for {whom}"
         if silent:
             whom = shorten(silent)
-            line = f"no answer comes from {whom}, for which {name} may be waiting at {place}"
+            line = f"there is no response from {whom}, so {name} may be blocked at {place}"
         kind = f"{place} {whom.partition(',')[0]}"
         if line and waited >= self._patience[kind]:
             self._patience[kind] *= _LATER

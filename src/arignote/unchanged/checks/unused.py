@@ -85,8 +85,11 @@ def look_for_unseen_updates(session: Session) -> None:
     if not session.optimizers and verdict(record) == "unseen updates":
         of_process.checksums |= record.checksums
         if record.passes >= _PASSES_WITHOUT_OPTIMIZER:
-            feature = f"no torch.optim.Optimizer, in whose step {session.name} works"
-            refuse(feature, f"use {equal_weights_rule()}")
+            feature = (
+                f"manual weight updates, because {session.name} runs in the step() of a "
+                "torch.optim.Optimizer"
+            )
+            refuse(feature, f"Use {equal_weights_rule()} instead.")
     # An accumulation that has ended in a step before is not looked at again.
     if record.passes < record.most_passes or record.has_warned:
         return
@@ -94,9 +97,10 @@ def look_for_unseen_updates(session: Session) -> None:
     if verdict(record, _LOADS) == "unseen updates":
         record.has_warned = True
         session.warn(
-            f"the script changes the weights of {type(session.module).__name__} without the "
-            f"step of a torch.optim.Optimizer that has them, so {session.name} never runs and "
-            f"each worker trains on its own: use such an optimizer, or {equal_weights_rule()}"
+            f"the script updates the weights of {type(session.module).__name__} without calling "
+            f"step() on a torch.optim.Optimizer that holds them, so {session.name} never runs and "
+            f"each worker trains separately. Use such an optimizer, or use {equal_weights_rule()} "
+            "instead."
         )
 
 

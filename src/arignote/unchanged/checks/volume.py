@@ -75,13 +75,14 @@ class Volume:
 
         places = [place for place, _ in self._total.most_common(2)]
         line = (
-            f"the script's own collectives carry {size_text(carried)} per step, most of it in "
-            f"{' and '.join(places)}, while the rule saves at most the gradients' "
-            f"{size_text(gradients)}: "
+            f"the script's own collective calls send {size_text(carried)} per step, mostly in "
+            f"{' and '.join(places)}. The rule cannot reduce this traffic, only the "
+            f"{size_text(gradients)} of gradients."
         )
         if self._handing_over.isdisjoint(places):
-            return line + "if they average gradients or weights, leave that to the rule"
-        return line + (
-            "send less; if they hand over weights that one worker has updated alone, those learn "
-            f"only from its samples, so use {equal_weights_rule()}"
+            return f"{line} If these calls average gradients or weights, remove them."
+        return (
+            f"{line} Try to send less data. If these calls share weights that only one worker "
+            "updates, those weights learn only from that worker's samples, so use "
+            f"{equal_weights_rule()} instead."
         )

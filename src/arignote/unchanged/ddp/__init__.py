@@ -86,5 +86,8 @@ def _on_new_child(parent: torch.nn.Module, name: str, child: Any) -> None:
     lightning.note_wrapper()
     if not has_rule:
         if os.environ.get(SHARES_VARIABLE):
-            stop(f"a DDP script needs a rule to use shares: add {rule_option('auto')}")
+            stop(
+                "uneven batch shares only work with a synchronization rule. Add "
+                f"{rule_option('auto')} to use them with a DDP script."
+            )
         unused.mention_rules(child)

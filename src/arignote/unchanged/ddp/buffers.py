@@ -92,8 +92,8 @@ def broadcast_at_start(buffers: Sequence[Tensor], comm: Communicator) -> None:
     sizes = comm.allgather_object([buffer.numel() for buffer in dense], _WHAT)
     if any(theirs != sizes[0] for theirs in sizes):
         raise UserError(
-            "the workers' buffers differ in number or size: build the same ones on all workers, or "
-            "pass broadcast_buffers=False to DDP"
+            "the model's buffers differ in number or size between workers. Create the same buffers "
+            "on all workers, or pass broadcast_buffers=False to DDP."
         )
     broadcast_differing_(dense, comm, _WHAT)
 
@@ -421,10 +421,11 @@ class Sender:
         sizes = {name: transfer.value.nbytes for name, transfer in self._transfers.items()}
         largest = max(sizes, key=sizes.__getitem__)
         return (
-            f"worker 0's changed buffers are too large to reach the others in {_TRANSFER_STEPS} "
-            f"steps (the largest is {largest}, with {sizes[largest] / 1000:,.0f} kB), so the "
-            "workers' buffers stay different for longer: use the rule bsp if they must be equal, "
-            "or pass broadcast_buffers=False to DDP if each worker may keep its own"
+            "the buffers that changed on worker 0 are too large to send to the other workers "
+            f"within {_TRANSFER_STEPS} steps (the largest is {largest}, "
+            f"{sizes[largest] / 1000:,.0f} kB), so the buffers will stay out of sync for longer. "
+            "Use the bsp rule if they must be identical, or pass broadcast_buffers=False to DDP if "
+            "each worker can keep its own buffers."
         )
 
     def end(self) -> None:
@@ -461,9 +462,10 @@ class Receiver:
             return ""
         self._has_warned = True
         return (
-            f"the buffer {self._buffers.uncorrected} has changed here but not on worker 0, and is "
-            "too large to be set back as under DDP: use the rule bsp if the buffers must be equal, "
-            "or pass broadcast_buffers=False to DDP if each worker may keep its own"
+            f"the buffer {self._buffers.uncorrected} changed on this worker but not on worker 0, "
+            "and it is too large to reset to worker 0's value as DDP would. Use the bsp rule if "
+            "buffers must be identical, or pass broadcast_buffers=False to DDP if each worker can "
+            "keep its own buffers."
         )
 
     def end(self) -> None:

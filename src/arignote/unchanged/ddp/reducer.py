@@ -141,19 +141,23 @@ def _description(session: Session) -> str:
     size = session.comm.size
     parameters = sum(parameter.numel() for parameter in session.replica.trained)
     what = (
-        f"the exchange of DDP({type(session.module).__name__}): "
-        f"{parameters:,} parameters, {size} worker{'s' if size > 1 else ''}, {rule.description}"
+        f"DDP({type(session.module).__name__}) with {parameters:,} parameters on "
+        f"{size} worker{'s' if size > 1 else ''} ({rule.description})"
     )
     if size == 1:
-        return wording.takes_over(["there is only one worker"], session.name, what)
-    effects, own = [], "a worker validates and saves its own weights, which lack the others'"
+        return wording.takes_over(
+            ["With one worker, there is nothing to exchange."], session.name, what
+        )
+    effects, own = [], "Each worker evaluates and saves its own weights, which do not include"
     if rule.options.steps_apart > 1:
         steps = rule.options.steps_apart
-        effects.append(f"{own} work since the last round (one in {steps:,.0f} steps)")
+        effects.append(
+            f"{own} the other workers' progress since the last sync (every {steps:,.0f} steps)."
+        )
     elif rule.weights_are_local:
-        effects.append(f"{own} last steps")
+        effects.append(f"{own} the other workers' most recent steps.")
     if rule.weights_are_local and session.replica.has_synchronized_layers:
         effects.append(
-            "SyncBatchNorm makes the workers wait for each other in every layer and step"
+            "SyncBatchNorm makes the workers wait for each other at each such layer in every step."
         )
     return wording.takes_over(effects, session.name, what)

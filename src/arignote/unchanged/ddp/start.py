@@ -26,17 +26,17 @@ def session_for(module: nn.Module, call: str, rule: RuleSpec, **options: Any) ->
     """Start a session for the script's `call`; the `options` are those of `start_session`."""
     exchange = exchange_spec(os.environ.get(rule_names.EXCHANGE_VARIABLE) or "auto")
     if rule.options.asynchronous:
-        refuse(f"its own loader with the asynchronous rule {rule.name}")
+        refuse(f"their own data loader with the asynchronous rule {rule.name}")
     plain = (
-        "FSDP has no copies that could differ"
+        "FSDP keeps only one copy of each weight"
         if "peers" in options
-        else "DDP lets that pass in silence"
+        else "DDP does not check for this"
     )
     advice = Advice(
         start=call,
         rule_option=rule_option(rule_names.AUTO_RULE),
         mean_of_loss="an all_reduce of the loss",
-        sharding="a DistributedSampler with the global rank, and not LOCAL_RANK",
+        sharding="a DistributedSampler with the global rank (not LOCAL_RANK)",
         rank="rank",
         without_drift_check=f"without {rule_option()}, {plain}",
     )

@@ -110,7 +110,7 @@ class _Qsgd:
 
     def hook_for(self, wrapper: Wrapper) -> CommHook | None:
         if not _spans_hosts(wrapper.group):
-            self.stays_plain(wrapper, "all its workers are on one host")
+            self.stays_plain(wrapper, "all of its workers are on the same host")
             return None
         from arignote.unchanged.qsgd.route import Route
         from arignote.unchanged.speedup.step_timer import meter
@@ -172,7 +172,7 @@ class _Passes:
                 report,
             )
         elif rule_names.is_auto(rule_names.running_rule()):
-            trial.stay(report, "it has only a part of the workers")
+            trial.stay(report, "the model is trained by only a subset of the workers")
         if self._trial:
             self._hook.auto_is_deciding = self._trial.after_pass
         self._hook.on_pass = partial(_Passes.on_pass, weakref.proxy(self))
@@ -207,7 +207,7 @@ class _Passes:
             module = weakref.ref(ddp.module)
             choice, device = self._hook.choice, self._wrapper.device
             measure_gain(choice, device, lambda: getattr(module(), "training", False))
-        if self._is_measured and not optimizers.created and internals.is_in_backward():
+        if self._has_all and not optimizers.created and internals.is_in_backward():
             self._meter.after_step(self._hook)  # The script updates its weights by hand.
         self._meter.note_pass(self._hook.choice.settled)
 
@@ -218,6 +218,7 @@ class _Passes:
         handover.trained.add(ddp)
         if self._has_all:
             self._meter.pause()
+            self._meter.batch_counter.start()
             fallback.before_first_pass(list(ddp.parameters()))
         names = reducer.parameters_of_reducer(ddp).keys()
         ranks = dist.get_process_group_ranks(self._wrapper.group)

@@ -13,7 +13,7 @@ from arignote.comm import waiting
 
 WRAPPERS_OF_COLLECTIVES = ("accelerate.utils", "accelerate.state", "accelerate.accelerator")
 """These modules call a collective for somebody else, whose place a warning should name."""
-ADVICE = {"accelerate.data_loader": "set dispatch_batches=False, so that no batch is broadcast"}
+ADVICE = {"accelerate.data_loader": "set dispatch_batches=False to stop broadcasting batches"}
 """What helps if such a module calls a collective in every step."""
 
 _GPU_FILES = {
@@ -39,8 +39,8 @@ def mention_unused_accelerator() -> None:
     # Accelerate has no DDP on Apple's GPUs.
     if device is not None and device.type != "mps":
         waiting.say(
-            "Accelerate trains on the CPU, because `import torch` has found no GPU: set "
-            f"ACCELERATE_USE_CPU=false to train on {device.type}"
+            "Accelerate is training on the CPU because no GPU was detected when torch was "
+            f"imported. Set ACCELERATE_USE_CPU=false to train on {device.type} instead."
         )
 
 

@@ -24,7 +24,7 @@ WRAPPERS_OF_COLLECTIVES = tuple(
 )
 """These modules call a collective for somebody else, whose place a warning should name."""
 _ADVICE_BY_MODULE = {
-    "trainer.connectors.logger_connector": "log without sync_dist in training_step",
+    "trainer.connectors.logger_connector": "log without sync_dist=True in training_step",
 }
 ADVICE = {
     f"{package}.{module}": advice
@@ -33,8 +33,8 @@ ADVICE = {
 }
 """What helps if such a module calls a collective in every step."""
 WEIGHTS_ADVICE = (
-    "Lightning does so in validate, test and predict, but not in the validation within fit; to "
-    "avoid it, evaluate with a Trainer that has one device"
+    "Lightning does this in validate(), test() and predict(), but not during validation inside "
+    "fit(). To avoid the transfer, evaluate with a single-device Trainer."
 )
 HARMLESS_SECONDS = 5.0
 """Most scripts end with such a call, so a shorter broadcast of the weights gets no warning."""

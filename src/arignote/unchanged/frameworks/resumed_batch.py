@@ -64,7 +64,7 @@ def _integer(values: list[object], *path: str) -> int:
     for name in path:
         place = values.index(name, place) + 1
     if not isinstance(value := values[place], int):
-        raise ValueError(f"{path} is no integer")
+        raise ValueError(f"{path} is not an integer")
     return value
 
 

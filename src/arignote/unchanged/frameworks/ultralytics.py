@@ -40,7 +40,10 @@ def _workers() -> int:
 def _construct(original: Callable[..., None], trainer: Any, /, *given: Any, **options: Any) -> None:
     if (workers := _workers()) == 1 or not internals.is_known():
         if workers > int(os.environ.get("LOCAL_WORLD_SIZE", workers)) and os.environ["RANK"] == "0":
-            say("this version of Ultralytics only knows one host: install ultralytics==8.4.190")
+            say(
+                "Arignote cannot run this version of Ultralytics on more than one host. Install "
+                "ultralytics==8.4.190 for multi-node training."
+            )
         original(trainer, *given, **options)
         return
     holder = internals.patch_of_folder(partial(_join, trainer, workers)).hold()
@@ -57,8 +60,9 @@ def _construct(original: Callable[..., None], trainer: Any, /, *given: Any, **op
     # A worker without the best weights would skip the last validation, for which the others wait.
     if not (trainer.save_dir / "args.yaml").exists():
         stop(
-            f"Ultralytics saves into {trainer.save_dir}, which worker {dist.get_rank()} cannot "
-            'read: choose a place in the working folder, such as project="$PWD/runs"'
+            f"Ultralytics saves its results to {trainer.save_dir}, which worker {dist.get_rank()} "
+            "cannot read. Choose a location inside the working directory, for example by passing "
+            'project="$PWD/runs" to Ultralytics.'
         )
 
 
@@ -79,13 +83,21 @@ def _join(trainer: Any, workers: int, folder: Path) -> Path:
 
 
 def _check_options(options: Any, device: torch.device, workers: int) -> None:
-    cannot = f"Ultralytics cannot train on {workers} workers with"
     if device.type != "cuda":
-        stop(f"{cannot} device={device.type}: give each worker a GPU, and pass device=0")
+        stop(
+            f"Ultralytics cannot train on {workers} workers with device={device.type}. Give each "
+            "worker a GPU and pass device=0 instead."
+        )
     if options.batch < workers:
-        stop(f"{cannot} batch={options.batch}: pass the batch of all, such as batch={16 * workers}")
+        stop(
+            f"Ultralytics cannot train on {workers} workers with batch={options.batch}. Pass the "
+            f"total batch size for all workers (for example, batch={16 * workers})."
+        )
     if options.rect:
-        stop(f"{cannot} rect=True, which gives them unequal numbers of batches: pass rect=False")
+        stop(
+            f"Ultralytics cannot train on {workers} workers with rect=True, because the workers "
+            "would get different numbers of batches. Pass rect=False instead."
+        )
 
 
 def _own_gpu(listed: str) -> torch.device:

@@ -93,7 +93,7 @@ class _Watched:
             mean_of_loss="an all_reduce of the loss",
             sharding="a DistributedSampler",
             rank="rank",
-            without_drift_check=f"without {rule_option()}, FSDP has no copies that could differ",
+            without_drift_check=f"without {rule_option()}, FSDP keeps only one copy of each weight",
         )
         self.drift = ShardDrift(DriftCheck(nn.Module(), self._optimizers, advice))
         self._updates = 0
@@ -206,12 +206,15 @@ class Comparison:
         steps, steps_squared, units, units_squared = sent.position.wait(_WHAT)
         if not all_equal(steps, steps_squared, self._peers.size):
             stop(
-                f"the workers have drifted apart: this host has made {self._steps:,} optimizer "
-                "steps, but another has not; decide to skip a step from a value that all workers "
-                "share, such as an all_reduce of the loss"
+                f"the workers are out of sync: this host has taken {self._steps:,} optimizer "
+                "steps, but another host has taken a different number. Decide whether to skip a "
+                "step from a value that is the same on all workers, such as the all-reduced loss."
             )
         if not all_equal(units, units_squared, self._peers.size):
-            stop("a parameter had a gradient on only some hosts: use the same layers on all")
+            stop(
+                "a parameter received a gradient on some hosts but not on others. Make sure that "
+                "all hosts run the same layers in every step."
+            )
         for watched, request in sent.fingerprints.items():
             watched.check(request.wait(_WHAT).tolist(), self._peers)
             self.has_mended |= watched.drift.has_mended
@@ -220,8 +223,8 @@ class Comparison:
 @functools.cache
 def _mention_drift() -> None:
     hosts.say(
-        "the hosts' shards drift apart, so they take the first host's whenever they do, which "
-        "sends weights over the link: the script changes weights or gradients with a worker's own "
-        "values or random numbers, as stochastic rounding does; to save that, seed those alike on "
-        "all hosts"
+        "the FSDP shards keep diverging between hosts, because the script modifies weights or "
+        "gradients with values or random numbers that differ between workers (as in stochastic "
+        "rounding). Each time, Arignote copies the first host's shards over the network. To avoid "
+        "this traffic, use the same random seed for these operations on all hosts."
     )

@@ -23,7 +23,8 @@ def agree(model: Model) -> None:
     layout = zlib.crc32(repr([parameter.shape for parameter in parameters]).encode())
     if len(set(hosts.grid().peers.allgather_object(layout, "the comparison of the models"))) > 1:
         stop(
-            f"the parameters of {model.name} differ in shape or order: build it alike on all hosts"
+            f"the parameters of {model.name} differ in shape or order between hosts. Build the "
+            "same model on all hosts."
         )
     differed = traffic.take_first_host(parameters, "the broadcast of the initial weights")
     if differed:
@@ -33,6 +34,7 @@ def agree(model: Model) -> None:
 @functools.cache
 def _mention_copies() -> None:
     hosts.say(
-        "if the script has already copied its weights, as for an EMA or for master weights, those "
-        "copies still differ between the hosts: seed all hosts alike while it builds the model"
+        "the initial weights differed between hosts and were replaced with the first host's "
+        "weights. Any copies that the script made earlier, such as EMA or master weights, still "
+        "differ. To avoid this, use the same random seed on all hosts when building the model."
     )

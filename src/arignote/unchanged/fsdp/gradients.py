@@ -47,7 +47,7 @@ def wire_dtype(reduced_in: torch.dtype) -> torch.dtype | None:
 def average_now(gradients: Tensor, dtype: torch.dtype | None) -> None:
     """Average one unit's gradients within backward, through host memory; collective."""
     global _bytes_of_hooks
-    what = f"the exchange of {len(gradients):,} gradients for a hook of the script"
+    what = f"the exchange of {len(gradients):,} gradients for one of the script's hooks"
     mean = gradients.to("cpu")
     hosts.grid().peers.synchronize(what)
     _bytes_of_hooks += _exchange_of_hooks(dtype).mean_(mean, what=what)
@@ -67,7 +67,10 @@ def _ring(comm: Communicator) -> Route:
 
 def stop_for_uneven_gradient(shard: Shard) -> None:
     """Stop the run, because the hosts disagree on whether `shard` has a gradient."""
-    stop(f"{shard.name} has a gradient on only some hosts: use the same layers on all")
+    stop(
+        f"{shard.name} received a gradient on some hosts but not on others. Make sure that all "
+        "hosts run the same layers in every step."
+    )
 
 
 class NewGradients:

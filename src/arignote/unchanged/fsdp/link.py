@@ -57,7 +57,10 @@ class ShardExchange:
         """NCCL allocates in the first call of each kind, and backward may leave it no memory."""
         values = torch.zeros(BLOCK, dtype=torch.float32, device=device)
         route = self._route
-        line = "qsgd waits for its first message to the other hosts: check the network between them"
+        line = (
+            "qsgd is still waiting for its first exchange with the other hosts. Check the network "
+            "connection between the hosts."
+        )
         with waiting.notice(line):
             list(route.all_reduce_(values))
             list(route.sum_(values, Exact(values.dtype), lambda: 0))

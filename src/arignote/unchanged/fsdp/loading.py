@@ -87,8 +87,9 @@ def _is_within_own_step() -> bool:
 @functools.cache
 def _mention_scatters(place: str) -> None:
     hosts.say(
-        f"{place} sends the first host's values over the link in every step, and the other hosts "
-        "lose theirs: pass src_data_rank=None, or use the rule bsp"
+        f"{place} sends the first host's tensor over the network in every step and overwrites the "
+        "values on the other hosts. Pass src_data_rank=None to keep each host's values, or use the "
+        "bsp rule."
     )
 
 

@@ -127,10 +127,11 @@ def _mention_dimensions(call: str, dimension: int) -> None:
     _has_said = True
     answers.say(
         "dimensions",
-        f"{collectives.place_of(call)} names no dimension, so it refers to this host's workers, "
-        "but unlike in version 0.5.0, the parameters stay on your mesh of hosts x workers, "
-        "whose size() counts all workers, and whose placements have an entry for each dimension: "
-        f"use size({dimension}), placements[{dimension}] and {call}({dimension}) for this host",
+        f"{collectives.place_of(call)} does not specify a mesh dimension, so it refers to the "
+        "workers on this host. Unlike in Arignote 0.5.0, parameters stay on your 2D (hosts x "
+        "workers) mesh, where size() counts all workers and placements has one entry per "
+        f"dimension. To refer to this host, use size({dimension}), placements[{dimension}] and "
+        f"{call}({dimension}).",
     )
 
 

@@ -125,11 +125,11 @@ def _lines_that_only_load(file: str) -> set[int]:
 
 def _line(name: str) -> str:
     place = collectives.place_of("float" if name == "__float__" else name)
-    used = "a parameter's mesh" if name == _MESH else "a worker's own shard"
+    used = "a parameter's device mesh" if name == _MESH else "a parameter's local shard"
     return (
-        f"{place} reads {used}; each of the {hosts.grid().peers.size} hosts has all shards, so "
-        "a parameter's mesh has only this host's workers, and a sum over all workers counts each "
-        "shard once for each host (docs/fsdp.md#shards-by-hand)"
+        f"{place} accesses {used} directly. Each of the {hosts.grid().peers.size} hosts holds a "
+        "full set of shards, so a parameter's mesh contains only this host's workers, and a sum "
+        "over all workers counts every shard once per host (see docs/fsdp.md#shards-by-hand)."
     )
 
 

@@ -31,27 +31,33 @@ def obstacle_to(modules: Sequence[nn.Module], layout: Layout) -> Obstacle | None
     hosts = ranks_by_host()
     counts = [len(ranks) for ranks in hosts]
     if not works("FSDP2") or (layout.named is not None and not works("dp_mesh_dims")):
-        advice = "upgrade Arignote, or use an older torch"
-        return Obstacle(f"the FSDP of torch {torch.__version__}", advice)
+        advice = "Upgrade Arignote or install an older version of torch."
+        return Obstacle(f"FSDP from torch {torch.__version__}", advice)
     if os.environ.get(SHARES_VARIABLE):
-        return Obstacle("FSDP with shares", f"leave out --shares and {SHARES_VARIABLE}")
+        return Obstacle(
+            "FSDP together with --shares",
+            f"Remove --shares and unset {SHARES_VARIABLE} for this run.",
+        )
     if len(set(counts)) > 1:
-        feature = f"FSDP on hosts with {' and '.join(map(str, counts))} workers"
-        return Obstacle(feature, "start the same number of workers on each host")
+        feature = f"FSDP on hosts with different numbers of workers ({', '.join(map(str, counts))})"
+        return Obstacle(feature, "Start the same number of workers on each host.")
     if any(list(peers) != sorted(peers) for peers in zip(*hosts, strict=True)):
         # The lowest rank of all peers must be on the same host, since its shard is saved.
-        return Obstacle("FSDP on hosts with mixed ranks", "give each host consecutive ranks")
+        return Obstacle(
+            "FSDP with ranks that are interleaved across hosts",
+            "Assign consecutive ranks to the workers of each host.",
+        )
     root = root_of(layout.mesh)
     dimensions = zip(root.mesh_dim_names or (), root.shape, strict=False)
     if any(size > 1 and _CONTEXT_DIMENSION.fullmatch(name) for name, size in dimensions):
         return _CONTEXT
     if layout.workers != sum(counts):
-        feature = f"FSDP over {layout.workers} of {sum(counts)} workers"
-        return Obstacle(f"{feature}, as with tensor, pipeline or expert parallelism", ONLY_FSDP)
+        feature = f"FSDP on only {layout.workers} of the {sum(counts)} workers"
+        return Obstacle(f"{feature} (as in tensor, pipeline or expert parallelism)", ONLY_FSDP)
     parameters = [parameter for module in modules for parameter in module.parameters()]
     if layout.annotations_in(modules) and any(map(layout.is_replicated, parameters)):
-        feature = "both DTensors and annotations of spmd_types within one call of fully_shard"
-        return Obstacle(feature, "give all of its parameters the same kind")
+        feature = "both DTensors and spmd_types annotations in the same fully_shard call"
+        return Obstacle(feature, "Use only one of the two for all parameters in that call.")
     others = (parameter for parameter in parameters if not layout.is_replicated(parameter))
     if (layout.mesh.ndim > 2 and layout.named is None) or any(map(sharding.is_foreign, others)):
         return sharding.obstacle or OTHER_SHARDING

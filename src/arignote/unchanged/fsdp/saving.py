@@ -119,8 +119,8 @@ def _joined_shapes(shard: Shard) -> set[Shape]:
 
 def _refuse(call: str, shard: Shard, shape: Shape) -> None:
     stop(
-        f"{collectives.place_of(call)} would store {shard.name} with the shape {shape} instead of "
-        f"{tuple(shard.parameter().shape)}, because the script has joined the shards of several "
-        "hosts, each of which has all: use full_tensor(), or use parameter.device_mesh in "
-        "from_local and its get_group() in a gather"
+        f"{collectives.place_of(call)} would save {shard.name} with shape {shape} instead of "
+        f"{tuple(shard.parameter().shape)}. The script concatenated shards from several hosts, but "
+        "each host already holds a full set of shards. Use full_tensor(), or pass "
+        "parameter.device_mesh to from_local() and gather over that mesh's get_group()."
     )

@@ -98,15 +98,19 @@ def _average_is_sum(world: Any) -> bool:
     is_sum = round(mean.item()) > 1
     if is_sum:
         hosts.say(
-            f"over the gloo of torch {torch.__version__}, plain FSDP sums the gradients by "
-            "mistake; here they are averaged, so upgrade torch before you compare the two"
+            f"in torch {torch.__version__}, plain FSDP on the gloo backend incorrectly sums "
+            "gradients instead of averaging them. Arignote averages them, so upgrade torch before "
+            "comparing this run with plain FSDP."
         )
     return is_sum
 
 
 @functools.cache
 def _leave_to_torch() -> None:
-    hosts.say(f"on one host, this is plain FSDP: {rule_option()} only acts between hosts")
+    hosts.say(
+        f"using plain FSDP because all workers are on one host, and {rule_option()} only affects "
+        "communication between hosts"
+    )
 
 
 @functools.cache
@@ -125,7 +129,8 @@ def _note_cost(shards: int, asked: int) -> None:
     if asked != shards:
         memory = f"{asked / shards:.3g} times as much memory as"
     failure.memory_cause = (
-        f"FSDP shards within each host, so the model must fit on one host: a worker holds "
-        f"{part} of the weights, gradients and optimizer state, which takes {memory} without "
-        f"{rule_option()}, and the rule adds at least one copy of the trained part"
+        f"with {rule_option()}, FSDP shards the model within each host, so the model must fit on "
+        f"one host. Each worker holds {part} of the weights, gradients and optimizer state, which "
+        f"takes {memory} without a rule. The rule also keeps at least one extra copy of the "
+        "trainable parameters."
     )

@@ -60,8 +60,11 @@ class Shard:
         """Stop the run unless its values are a plain tensor."""
         values = local_tensor(self.parameter())
         if is_wrapper(values):
-            feature = f"FSDP with trained weights of the class {type(values).__name__}"
-            refuse(feature, "keep them as plain tensors, as without float8 all-gathers")
+            feature = f"FSDP with trainable weights of the tensor subclass {type(values).__name__}"
+            refuse(
+                feature,
+                "Keep the weights as plain tensors, for example by disabling float8 all-gather.",
+            )
 
     def is_on_substitute(self) -> bool:
         """Return whether its mesh is not the script's."""

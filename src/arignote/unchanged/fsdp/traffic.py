@@ -45,10 +45,11 @@ class Traffic:
             self._has_reported = self._bytes >= _LEAST_PART * size
             if self._has_reported:
                 hosts.say(
-                    f"the first host has broadcast about {size_text(self._bytes)} of weights over "
-                    f"the link, which took {self._seconds:,.1f} s here: to avoid that, let every "
-                    "host load them from its own disk (a sharded checkpoint, or a full one without "
-                    "broadcast_from_rank0 and cpu_ram_efficient_loading), or seed all hosts alike"
+                    f"the first host broadcast about {size_text(self._bytes)} of weights over the "
+                    f"network, which took {self._seconds:,.1f} s. To avoid this, have every host "
+                    "load the weights from its own disk (use a sharded checkpoint, or turn off "
+                    "broadcast_from_rank0 and cpu_ram_efficient_loading), or initialize the model "
+                    "with the same seed on all hosts."
                 )
 
     def forget(self) -> None:

@@ -144,7 +144,10 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
     own_use.note_step()
     if internals.is_in_backward():
         if hosts_differ() and any(map(hosts.is_ours, optimizer.param_groups[0]["params"])):
-            refuse("FSDP with optimizer steps within backward", f"use {equal_weights_rule()}")
+            refuse(
+                "FSDP with optimizer steps inside the backward pass",
+                f"Use {equal_weights_rule()} instead.",
+            )
         unused.note_training()
         return
     # The script may have announced a further pass, and has not made it.
@@ -169,10 +172,10 @@ def _look_for_late_adapters(optimizer: Optimizer) -> None:
         # The general line would send the user to a DDP wrapper, which this script does not have.
         of_process.has_warned = True
         hosts.say(
-            f"{rule_option()} has no effect, because fully_shard manages none of the trained "
-            "parameters, so the Trainer averages each by itself over the link, and other scripts "
-            "may not average them at all: add adapters before the model is sharded; with "
-            "transformers, leave out distributed_config, and give the Trainer fsdp=True"
+            f"{rule_option()} has no effect because none of the trainable parameters are managed "
+            "by fully_shard. The Trainer averages their gradients one by one over the network, and "
+            "other scripts may not average them at all. Add adapters before sharding the model. "
+            "With transformers, remove distributed_config and pass fsdp=True to the Trainer."
         )
 
 
@@ -225,19 +228,19 @@ def _description(some: Sequence[Model], steps: ShardedSteps) -> str:
     parameters = sum(shard.parameter().numel() for shard in steps.shards)
     workers = "workers" if grid.host.size > 1 else "worker"
     text = (
-        f"the exchange of {_name_of(some)} between {grid.peers.size} "
-        f"hosts of {grid.host.size} {workers}: {parameters:,} parameters, "
-        f"{session.rule.description}"
+        f"{_name_of(some)} with {parameters:,} parameters on {grid.peers.size} hosts with "
+        f"{grid.host.size} {workers} each ({session.rule.description})"
     )
     if narrow := next(filter(None, (shard.wire_dtype for shard in steps.shards)), None):
-        text += f", but gradients travel as {str(narrow).removeprefix('torch.')}, as in FSDP"
-    own = "a host validates its own weights, and checkpoints have those of the first host"
+        text += f", sending gradients as {str(narrow).removeprefix('torch.')} like FSDP does"
+    own = "Each host evaluates its own weights, and checkpoints contain the first host's weights."
     return wording.takes_over([own] if session.rule.weights_are_local else [], session.name, text)
 
 
 @functools.cache
 def _mention_unsharded() -> None:
     hosts.say(
-        "the optimizer also has parameters that fully_shard does not manage, so neither FSDP nor "
-        "the rule exchanges them: shard them too, unless the script averages their gradients"
+        "the optimizer has parameters that are not managed by fully_shard, so neither FSDP nor "
+        "Arignote synchronizes them. Shard these parameters too, unless the script averages their "
+        "gradients itself."
     )

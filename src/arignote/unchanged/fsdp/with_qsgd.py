@@ -117,6 +117,7 @@ class Qsgd:
     def _begin(self, name: str, shards: Sequence[Shard]) -> None:
         self._has_begun = True
         self.link.report.name = name
+        self._meter.batch_counter.start()
         unused.note_training()
         trained = [shard for shard in shards if shard.parameter().requires_grad]
         for shard in trained:
@@ -131,9 +132,9 @@ class Qsgd:
         if {id(parameter) for parameter in parameters if parameter.requires_grad} != self._first:
             return "the script trains several models, or freezes, unfreezes or replaces layers"
         if self._comparison.has_mended:
-            return "the hosts' shards drift apart"
+            return "the FSDP shards keep diverging between hosts"
         if any(map(has_gradient_hooks, parameters)) or self.has_script_hook:
-            return "the script has hooks that expect the mean of all workers' gradients"
+            return "the script has hooks that expect gradients averaged over all workers"
         return ""
 
     def has_spare_buckets(self) -> bool:

@@ -146,7 +146,8 @@ def _lengths(total: int, parts: int) -> list[int]:
 
 def _refuse() -> None:
     stop(
-        f"{collectives.place_of('from_local')} gets a piece of a parameter's shape, and it is not "
-        "clear for which mesh that was cut, since here the shards lie within each host: give it "
-        "parameter.device_mesh for a parameter's shard, or else use distribute_tensor"
+        f"{collectives.place_of('from_local')} received a tensor that looks like a parameter "
+        "shard, but Arignote shards parameters within each host and cannot tell which device mesh "
+        "the tensor was split for. If it is a parameter shard, pass parameter.device_mesh as the "
+        "mesh. Otherwise, use distribute_tensor()."
     )

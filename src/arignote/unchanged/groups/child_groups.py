@@ -20,8 +20,8 @@ from arignote.session.children import Identity
 from arignote.unchanged.groups.forwarded_groups import opens_ports
 
 _ADVICE = (
-    "all members of a child process's group must be children of this run's workers, and a group "
-    "within one host should have the address tcp://localhost:PORT"
+    "A process group created by a child process may only contain children of this run's workers. "
+    "For a group within one host, use the address tcp://localhost:PORT instead."
 )
 
 
@@ -56,8 +56,9 @@ def prepare(given: Mapping[str, Any], worker: Identity) -> dict[str, Any]:
         if any(members.gather("backend", opens_ports(given.get("backend")))):
             members.leave()
             raise UserError(
-                "the child processes of workers can only connect through the master port with "
-                f'gloo, but the backend is {given.get("backend") or "the default"}: pass "gloo"'
+                "child processes of workers can only connect through the master port with the gloo "
+                f"backend, but the script uses {given.get('backend') or 'the default backend'}. "
+                'Pass backend="gloo" to init_process_group.'
             )
         forwarding.forward_gloo(members, way, reports=False)
     numbers = {"rank": rendezvous.rank, "world_size": rendezvous.size}
@@ -73,8 +74,8 @@ def _means_first_host(
     if rendezvous.rank != worker.rank:
         # If each host had such a group, its members would meet those of the other hosts.
         raise UserError(
-            f"a child of worker {worker.rank} has rank {rendezvous.rank} at the run's master "
-            f"address {host}: give it its worker's rank, or for a group within this host, pass "
-            'init_method="tcp://localhost:PORT"'
+            f"a child process of worker {worker.rank} tried to join the run's master address "
+            f"{host} with rank {rendezvous.rank}. Use the rank of its parent worker, or pass "
+            'init_method="tcp://localhost:PORT" to create a group within this host.'
         )
     return True

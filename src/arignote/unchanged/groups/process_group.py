@@ -87,7 +87,10 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
     _check_number(given, "world_size", workers.size)
     _check_number(given, "rank", workers.rank)
     if of_process.needs_wrapper and not internals.can_replace_reducer():
-        refuse(f"the DDP of torch {torch.__version__}", "upgrade Arignote, or use an older torch")
+        refuse(
+            f"DDP from torch {torch.__version__}",
+            "Upgrade Arignote or install an older version of torch.",
+        )
     of_process.rank = workers.rank
     timeout, _default_timeout = (
         timedelta(seconds=outlasting(one.total_seconds(), workers.host_count))
@@ -128,14 +131,16 @@ def _prepare_nccl(workers: Any, uses_nccl: bool, *, starts: bool) -> AbstractCon
     for line in problems if workers.local_rank == 0 else ():
         waiting.say(f"init_process_group may fail or hang, because {line}")
     advice = nccl_setup.advice_for_wait(workers)
-    return waiting.notice(f"worker {workers.rank} waits for NCCL in init_process_group: {advice}")
+    return waiting.notice(
+        f"worker {workers.rank} is waiting for NCCL in init_process_group: {advice}"
+    )
 
 
 def _refuse(feature: str, advice: str) -> NoReturn:
     """Stop the run. Without a rule, we only create the group in order to connect the workers."""
     if of_process.needs_wrapper:
         refuse(feature, advice)
-    stop(f"Arignote cannot connect the workers of a script that uses {feature}: {advice}")
+    stop(f"Arignote cannot connect the workers because the script uses {feature}. {advice}")
 
 
 def _refuse_unknown_size(given: Mapping[str, Any]) -> None:
@@ -143,7 +148,7 @@ def _refuse_unknown_size(given: Mapping[str, Any]) -> None:
     has_size = given.get("world_size") not in (-1, None) or "WORLD_SIZE" in os.environ
     if not has_size and url not in (None, "env://", "mpi://"):
         # A rendezvous handler of the script's own may know of other workers.
-        _refuse(f"{url} without a world_size", "pass rank and world_size to init_process_group")
+        _refuse(f"{url} without a world_size", "Pass rank and world_size to init_process_group.")
 
 
 def _check_number(given: Mapping[str, Any], name: str, ours: int) -> None:
@@ -152,8 +157,11 @@ def _check_number(given: Mapping[str, Any], name: str, ours: int) -> None:
     if theirs in (-1, None):
         theirs = int(os.environ.get(name.upper(), ours))
     if theirs != ours:
-        advice = "pass the RANK and WORLD_SIZE that `arignote run -n N` or torchrun sets"
-        _refuse(f"{name} {theirs} where the run has {ours}", advice)
+        advice = (
+            "Use the RANK and WORLD_SIZE environment variables that `arignote run -n N` or "
+            "torchrun sets."
+        )
+        _refuse(f"{name}={theirs} when the launcher assigned {name}={ours}", advice)
 
 
 def _refuse_spawned_worker() -> None:
@@ -163,8 +171,9 @@ def _refuse_spawned_worker() -> None:
     from arignote.base import failure
 
     error = UserError(
-        "--rule cannot take over workers that the script spawns under a launcher of MPI: "
-        f"run `{RULE_VARIABLE}=RULE python SCRIPT`, or let `arignote run -n N` start them"
+        "--rule does not support scripts that spawn their own workers under an MPI launcher. Run "
+        f"`{RULE_VARIABLE}=RULE python SCRIPT` directly, or let `arignote run -n N` start the "
+        "workers."
     )
     if os.environ.get("ARIGNOTE_STARTED") != str(parent.pid):
         raise error
@@ -202,5 +211,6 @@ def _refuse_different_variables(workers: Any) -> None:
     for peer, theirs in zip(workers.peers, settings, strict=True):
         if theirs != settings[0]:
             raise UserError(
-                f"{peer} has {theirs}, but worker 0 has {settings[0]}: set the same on all hosts"
+                f"{peer} has {theirs}, but worker 0 has {settings[0]}. Use the same settings on "
+                "all hosts."
             )

@@ -22,7 +22,9 @@ from arignote.unchanged.groups.forwarded_groups import library_of
 _AFTER_FAILURE_SECONDS = 120.0
 """How long a worker whose collective has failed waits for the others to leave theirs. It is twice
 the time of NCCL's 34 retries of a connection, whose pauses grow by 0.1 s each."""
-_WARNING = "the script's own collectives, as for a log or a checkpoint, may fail or hang"
+_WARNING = (
+    "collective calls in the script (for example, for logging or checkpointing) may fail or hang"
+)
 
 _tried: WeakKeyDictionary[Any, set[tuple[str, ...]]] = WeakKeyDictionary()
 """For each group, the workers' backends in its trials. CPUs and GPUs may have different ones."""
@@ -75,14 +77,14 @@ def _misplaced(comm: Communicator, backends: Sequence[str], gpus: Sequence[str])
         first = places.index((host, gpu))
         if backends[rank] != backends[0]:
             cause = (
-                f"worker {rank} on {host} has {backends[rank] or 'no backend'} for its module's "
-                f"device, but worker 0 has {backends[0] or 'none'}"
+                f"worker {rank} on {host} uses {backends[rank] or 'no backend'} for the model's "
+                f"device, but worker 0 uses {backends[0] or 'no backend'}"
             )
         elif gpu and first != rank:
-            cause = f"workers {first} and {rank} share a GPU of {host}, which NCCL refuses"
+            cause = f"workers {first} and {rank} share a GPU on {host}, which NCCL does not allow"
         else:
             continue
-        yield f'{cause}: give each worker a GPU of its own, or use the backend "gloo"'
+        yield f'{cause}. Give each worker its own GPU, or use the "gloo" backend.'
         return
 
 
@@ -90,7 +92,10 @@ def _first_collective(group: Any, device: torch.device, comm: Communicator, what
     advice = "check the network between the hosts"
     if _backend(group, device) == "nccl":
         advice = nccl_setup.advice_for_wait(comm)
-    line = f"worker {comm.rank} waits for the first collective of the script's group: {advice}"
+    line = (
+        f"worker {comm.rank} is waiting for a test collective on the script's process group: "
+        f"{advice}"
+    )
     timeout_seconds = comm.timeout_seconds
     try:
         with waiting.notice(line):
@@ -103,7 +108,8 @@ def _first_collective(group: Any, device: torch.device, comm: Communicator, what
         # NCCL's own reason is at the end of torch's message.
         cause = " ".join(str(error).partition("Exception raised from")[0].split())
         waiting.say(
-            f"{_WARNING}, because a first one has failed on worker {comm.rank} ({cause}): {advice}"
+            f"{_WARNING}, because a test collective failed on worker {comm.rank} ({cause}). To fix "
+            f"this, {advice}"
         )
         comm.timeout_seconds = min(timeout_seconds, _AFTER_FAILURE_SECONDS)
     comm.synchronize(what)

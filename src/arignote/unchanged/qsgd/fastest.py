@@ -36,15 +36,15 @@ def has_kernels(device: torch.device) -> bool:
 
         if all(_agree(TritonCode(bits), Rounded(bits), device) for bits in (4, 8)):
             return True
-        fault = "their results are wrong"
+        fault = "they returned incorrect results"
     except Exception as error:
         # Triton may be missing, lack a C compiler, or not know this GPU.
         last_line = str(error).strip().rpartition("\n")[2]
         fault = f"{type(error).__name__}: {last_line}"
     say = logger.info if NO_COMPILER_VARIABLE in os.environ else logger.warning
     say(
-        f"qsgd cannot use its Triton kernels on {device} ({fault}), so it uses torch's "
-        "operations, which are slower"
+        f"qsgd cannot use its Triton kernels on {device} ({fault}). Falling back to slower PyTorch "
+        "operations."
     )
     return False
 

@@ -31,13 +31,13 @@ def checked_options(rule: str, exchange: str | None) -> QsgdOptions:
     spec = parse_spec(rule)
     if spec.name == AUTO_RULE and (spec.arguments or spec.options):
         raise UserError(
-            f"the rule auto has no options, but got {rule}: leave them out, or give them to the "
-            "rule qsgd or trickle"
+            f"the auto rule does not take options, but got {rule!r}. Remove the options, or use "
+            "them with the qsgd or trickle rule."
         )
     options = parse_options(QsgdOptions, spec, "rule qsgd")
     if exchange and exchange != AUTO:
         raise UserError(
-            f"{spec.name} has its own messages, but the exchange is {exchange}: leave that out, or "
-            "use the rule bsp"
+            f"the {spec.name} rule handles communication itself, so it cannot be combined with the "
+            f"exchange strategy {exchange}. Remove the exchange setting, or use the bsp rule."
         )
     return options

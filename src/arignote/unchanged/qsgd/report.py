@@ -22,8 +22,11 @@ class Report:
 
     total_bytes = 0.0
     """What this host has sent for all models, without sparse gradients."""
+    _models = 0
+    """The messages only name a model if there are several."""
 
     def __init__(self, name: str, choice: Choice, hosts: int, *, prints: bool) -> None:
+        Report._models += 1
         self.name = name
         self.obstacle: str | None = None
         self.sent_bytes = 0.0
@@ -32,6 +35,10 @@ class Report:
         self._copies = 2 * (hosts - 1) / hosts
         self._prints = prints
         self._was_rounded: bool | None = None
+
+    @property
+    def _shown_name(self) -> str:
+        return self.name if Report._models > 1 else ""
 
     def note(self, bucket: Tensor) -> None:
         """Count a bucket of the running pass."""
@@ -45,10 +52,10 @@ class Report:
         choice, self.sent_bytes = self._choice, 0.0
         if self._prints and choice.settled and (choice.bits < 32) != self._was_rounded:
             self._was_rounded = choice.bits < 32
-            facts = self.name, choice.bits, choice.settled.sent_bytes, self.obstacle
+            facts = self._shown_name, choice.bits, choice.settled.sent_bytes, self.obstacle
             say(wording.gradients_travel(*facts, is_fixed=choice.is_fixed))
 
     def at_end(self) -> None:
         """Print the choice of auto if the training has ended before that of the bits."""
         if self._prints and self._was_rounded is None:
-            say(wording.ended_before_choice(self.name, self.obstacle))
+            say(wording.ended_before_choice(self._shown_name, self.obstacle))

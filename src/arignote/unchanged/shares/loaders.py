@@ -27,9 +27,11 @@ from arignote.unchanged.frameworks import trainer
 from arignote.unchanged.shares.samplers import global_batches
 
 _OWN_BATCHES = (
-    "draws its own batches",
-    "train on a map-style DataLoader with a batch_size and a DistributedSampler, or on one that "
-    "Accelerate or Lightning has prepared, and begin the loop after the model is wrapped",
+    "builds its batches without a supported DataLoader",
+    (
+        "use a map-style DataLoader that has a batch_size and a DistributedSampler (or that "
+        "Accelerate or Lightning prepared) and start iterating over it after wrapping the model"
+    ),
 )
 Counts = tuple[int, ...]
 
@@ -151,8 +153,11 @@ class Iteration:
         if len(possible) > 1 and shapes:
             possible = [counts for counts in possible if counts[rank] == shapes[0][0]]
         if len(possible) != 1:
-            what = "reads batches ahead, among which we cannot tell the short last one"
-            raise refusal(what, "build the loader with drop_last=True")
+            what = (
+                "prefetches batches, because Arignote cannot tell which one is the incomplete last "
+                "batch"
+            )
+            raise refusal(what, "create the DataLoader with drop_last=True")
         info = batch_info(possible[0], rank)
         must_differ = self._rows and info.share is not None
         return Batch(self.epoch, info, shapes if must_differ else ())
@@ -321,23 +326,34 @@ class Loaders:
             # No divided loader is running, so all inputs weigh as they do without shares.
             return batches[0]
         if not all(weigh_alike(batch.info.counts, batches[0].info.counts) for batch in batches):
-            advice = "give them the same batch size and drop_last=True"
-            raise refusal("trains on two loaders whose batches divide differently", advice)
+            advice = "give both loaders the same batch size and drop_last=True"
+            raise refusal(
+                "trains on two data loaders whose batches are split differently between the "
+                "workers",
+                advice,
+            )
         if _has_undivided_input(shapes, fresh, found):
-            advice = "give each training loader a DistributedSampler, and use all from the start"
-            raise refusal("also trains on a loader that is not divided", advice)
+            advice = (
+                "give every training loader a DistributedSampler and use all of them from the "
+                "first step"
+            )
+            raise refusal(
+                "also trains on a data loader that is not split between the workers", advice
+            )
         together = sum(batch.info.samples for batch in batches)
         for iteration, batch in found.items():
             if any(iteration.may_have_given(shapes, n) for n in (batch.info.samples, together)):
                 if iteration.seems_split(shapes, batch.info):
                     # The batch has tensors of other lengths too, so we cannot be sure.
                     self.division.changed.warn(
-                        f"{self.division.shares.option} weights whole batches, but the script "
-                        f"seems to split them: {WHOLE_BATCHES}, or leave out the shares"
+                        f"{self.division.shares.option} weights each worker's gradients by the "
+                        "size of its whole batch, but the script appears to split its batches. To "
+                        f"get correct gradients, {WHOLE_BATCHES}, or run without shares."
                     )
                 return batch
         what = (
-            f"trains on inputs of shape {tuple(shapes[0])} where its batch has {together} samples"
+            f"passes inputs of shape {tuple(shapes[0])} to the model when the batch has {together} "
+            "samples"
         )
         raise refusal(what, WHOLE_BATCHES)
 

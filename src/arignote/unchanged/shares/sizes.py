@@ -116,14 +116,14 @@ def _check(call: Call) -> None:
             place = collectives.place_of(call.name)
             if _may_be_spare_room(call, first, other):
                 changed.warn(
-                    f"the message of {place} is shorter than the tensor that receives it: if its "
-                    "size follows the batch, pad it, or leave out the shares"
+                    f"the tensor sent in {place} is smaller than the tensor that receives it. If "
+                    "its size depends on the batch size, pad it or run without shares."
                 )
                 continue
             line = (
-                f"{place} got shapes {tuple(first.shape)} and {tuple(other.shape)}, because shares "
-                "give the workers batches of different sizes: pass it sums or padded tensors, or "
-                "leave out the shares"
+                f"{place} was called with shapes {tuple(first.shape)} and {tuple(other.shape)} on "
+                "different workers, because shares give the workers different batch sizes. Pass "
+                "sums or padded tensors to this call, or run without shares."
             )
             if comm is None:
                 store.set(_REFUSAL, line)

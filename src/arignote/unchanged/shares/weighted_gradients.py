@@ -102,12 +102,18 @@ def _begin(ddp: Any, *, is_new: bool) -> WeightedGradients | None:
     if division is None:
         return None
     if ddp.process_group.size() != workers.size:
-        _refuse("wraps a module for a part of the workers", "wrap it for all")
+        _refuse(
+            "uses DDP on a subset of the workers", "use a process group that includes all workers"
+        )
     if reducer.uses_python_reducer(ddp):
-        _refuse("lets torch.compile use the Python reducer", "leave optimize_ddp as it is")
+        _refuse(
+            "uses torch.compile with the Python reducer", "keep optimize_ddp at its default value"
+        )
     # These accumulate some gradients where no hook of ours lasts.
     if reducer.delays_all_reduce(ddp) or ddp.mixed_precision is not None:
-        _refuse("gives DDP mixed_precision or delay_all_reduce_named_params", "leave that out")
+        _refuse(
+            "passes mixed_precision or delay_all_reduce_named_params to DDP", "remove that argument"
+        )
     steps = WeightedSteps(ddp.module, Weighting(division, workers))
     _of_wrapper[ddp] = WeightedGradients(ddp, steps)
     _watch_forward_passes()

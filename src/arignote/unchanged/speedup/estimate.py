@@ -11,22 +11,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from fractions import Fraction
 from functools import partial
-from statistics import fmean
 from typing import NamedTuple
 
 from arignote.base import wording
 from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.config.shares import divide, fastest_counts, ratio_text, shares_option
-from arignote.unchanged.frameworks.global_batch import Recipe
 from arignote.unchanged.qsgd.decision import trickle_pays
 from arignote.unchanged.qsgd.step import Timing
 
 _COSTLY = 0.1
 """A cause is named if it takes this share of a step."""
-_LONGEST_NAME = 12
-"""The line has no room for a longer name of a host."""
 _ASSUMED_BATCH = 16
 """If the batch is unknown, the advised shares divide this many samples for each worker."""
 _NEARLY = 1.03
@@ -88,42 +83,20 @@ def verdict(
     hosts: Sequence[str],
     remedies: Remedies,
     callers: Sequence[str] = (),
-    recipe: Recipe | None = None,
-) -> list[str]:
-    """Return the lines for the user, from the report and the host of each worker.
+) -> str:
+    """Return the message for the user, from the report and the host of each worker.
 
     Args:
         callers: the modules that call the optimizer's step, which show the framework.
-        recipe: that framework's settings, if we know them.
     """
     advice = wording.longer_steps(callers, is_sharded=not remedies.takes_shares)
     cause = _cause(reports, hosts, remedies, advice)
-    gain = partial(wording.gain, len(set(hosts)), gain_of(reports, hosts))
-    counts = [report.samples for report in reports]
-    # A script may give each worker a batch size of its own, and we only know worker 0's settings.
-    if all(counts) and len(set(counts)) > 1:
-        return gain(wording.global_batch(round(fmean(counts))), cause)
-    if recipe is not None:
-        return [*gain("", cause), *_about_batch(recipe, hosts)]
-    factors = f"{len(hosts)} workers", f"{counts[0] // len(hosts):,}"
-    return gain(wording.global_batch(counts[0], *factors) if all(counts) else "", cause)
-
-
-def _about_batch(recipe: Recipe, hosts: Sequence[str]) -> list[str]:
-    workers, own = len(hosts), hosts.count(hosts[0])
-    batch = wording.global_batch(
-        workers * recipe.batch * recipe.accumulation,
-        f"{workers} workers",
-        f"batch size {recipe.batch:,}" if recipe.batch else "the batch size",
-        f"accumulation {recipe.accumulation:,}",
-    )
-    settings = recipe.settings_for(workers, own)
-    return wording.beside_one_machine(batch, settings, recipe.names[1], Fraction(own, workers))
+    return wording.gain(len(set(hosts)), gain_of(reports, hosts), cause)
 
 
 def _cause(
     reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, longer_steps: str
-) -> list[str]:
+) -> str:
     step = max(report.step for report in reports)
     balanced = sum(report.weight for report in reports) / sum(report.speed for report in reports)
     slow = max(report.busy for report in reports) - balanced
@@ -132,40 +105,40 @@ def _cause(
     script = min(report.exchange + report.script for report in reports) - exchange
     most = max(slow, exchange, script)
     if most < _COSTLY * step:
-        return []
+        return ""
     if most == slow:
         return _slow_worker(reports, hosts, remedies)
     if most == script:
-        return [wording.script_waits(script / step)]
+        return wording.script_waits(script / step)
     link = min(report.link for report in reports)
     is_link = link >= exchange / 2
     advice = longer_steps
     if is_link and remedies.auto and trickle_pays(Timing(link, step), len(set(hosts))):
-        advice = f"use {remedies.auto}"
-    return [wording.exchange_costs((link if is_link else exchange) / step, advice, is_link=is_link)]
+        advice = f"Use {remedies.auto} to overlap communication with computation."
+    return wording.exchange_costs((link if is_link else exchange) / step, advice, is_link=is_link)
 
 
-def _slow_worker(reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies) -> list[str]:
+def _slow_worker(reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies) -> str:
     speeds = [report.speed for report in reports]
-    names = [host for host in hosts if hosts.count(host) == 1 and len(host) <= _LONGEST_NAME]
+    names = [host for host in hosts if hosts.count(host) == 1]
     slow, fast = (
         hosts[rank] if hosts[rank] in names else f"worker {rank}"
         for rank in (speeds.index(min(speeds)), speeds.index(max(speeds)))
     )
     finding = partial(wording.is_slower, slow, fast, min(speeds) / max(speeds))
     if not remedies.takes_shares:
-        return [finding(wording.NO_SHARES)]
+        return finding(wording.NO_SHARES)
     batch = reports[0].batch or _ASSUMED_BATCH * len(reports)
     ratio = _simplest_ratio(batch, speeds)
     step, busy = max(report.step for report in reports), max(report.busy for report in reports)
     weights = sum(report.weight for report in reports)
     saved = busy - _seconds(divide(batch, ratio), speeds) * weights / batch
     if _NEARLY * (step - saved) >= step:
-        return [finding(wording.TOO_FEW_FOR_SHARES)]
+        return finding(wording.TOO_FEW_FOR_SHARES)
     better = gain_of(reports, hosts) * step / (step - saved)
-    details = wording.about_shares(better, knows_loader=bool(reports[0].batch))
     instead = " instead" if os.environ.get(SHARES_VARIABLE) else ""
-    return [finding(f"use {shares_option(ratio_text(ratio))}{instead}"), *details]
+    option = shares_option(ratio_text(ratio)) + instead
+    return finding(wording.use_shares(option, better, knows_loader=bool(reports[0].batch)))
 
 
 def _seconds(counts: Sequence[int], speeds: Sequence[float]) -> float:

@@ -164,7 +164,7 @@ def progress() -> Progress | None:
     try:
         return Progress(Path(folder))
     except (OSError, UserError) as error:
-        logger.warning(f"worker 0 cannot record the run in {folder}: {error}")
+        logger.warning(f"worker 0 cannot write the run's event log to {folder}: {error}")
         return None
 
 

@@ -37,10 +37,10 @@ from arignote.recorder.events import OUT_VARIABLE
 from arignote.recorder.phases import Clock, HostClock
 from arignote.session import changed_batches
 from arignote.session.process import process
-from arignote.unchanged.frameworks import global_batch
 from arignote.unchanged.qsgd.step import Timing
 from arignote.unchanged.shares.samplers import global_batches
 from arignote.unchanged.speedup import estimate
+from arignote.unchanged.speedup.batch_size import BatchCounter
 from arignote.unchanged.speedup.estimate import Remedies, Report
 from arignote.unchanged.speedup.progress import progress
 from arignote.unchanged.tracking import collectives
@@ -91,12 +91,14 @@ class Meter:
     Attributes:
         is_timing: whether the running step lies in a window. Other steps cost next to nothing.
         on_window: on worker 0, it gets each worker's report of a window, and each one's host.
+        batch_counter: finds the global batch size, without waiting for the rule's choice.
     """
 
     def __init__(self, workers: Communicator) -> None:
         self._workers = workers
         self.on_window: Callable[[list[Report], list[str]], None] | None = None
         self._notes = Notes(workers, Topic.GAIN)
+        self.batch_counter = BatchCounter(self._notes, workers.rank, workers.size)
         self._source: Source | None = None
         self._stage = 0
         """The number of calls of `begin`, which tells a note from a late one of an earlier call."""
@@ -111,7 +113,6 @@ class Meter:
         self._times_waits = False
         self._has_spoken = False
         self._callers: list[str] = []
-        self._recipe: global_batch.Recipe | None = None
         self._repeats_schedule = False
         self._reset()
 
@@ -130,6 +131,7 @@ class Meter:
     def begin(self, source: Source) -> None:
         """Start anew, because a rule has made its choice; all workers must call this."""
         self._reset()
+        self.batch_counter.start()
         self._stage += 1
         self._source = source
         self._count -= source.unsettled_steps
@@ -184,10 +186,14 @@ class Meter:
         """Count a batch of a DataLoader, if it trains and we know those of the other workers."""
         source, steps = self._source, self._steps
         # A thread of the script may read the loader while `after_step` ends a window.
-        if not (self.is_timing and steps and torch.is_grad_enabled()):
+        is_timed = self.is_timing and steps
+        if not ((is_timed or self.batch_counter.is_pending) and torch.is_grad_enabled()):
             return
         batches = global_batches(batch_sampler, self._workers.size)
-        if batches is not None and source is not None and source.is_training():
+        if batches is None or (source is not None and not source.is_training()):
+            return
+        self.batch_counter.note_batch(batches.size)
+        if is_timed:
             self._batch = batches.size
             steps[-1].samples += batches.size
 
@@ -200,13 +206,17 @@ class Meter:
 
     def after_step(self, owner: object, *_: object) -> None:
         """Note the step of an optimizer. If there are several, only the first one counts."""
-        if torch.compiler.is_compiling() or self._source is None:
+        if torch.compiler.is_compiling():
+            return
+        if self.batch_counter.is_pending:
+            self.batch_counter.after_step(owner)
+            self._say_batch_size(is_last_chance=False)
+        if self._source is None:
             return
         if (first := self._owner()) is None:
             self._owner = weakref.ref(owner)
             frames = walk_stack(inspect.currentframe())
             self._callers = [str(frame.f_globals.get("__name__")) for frame, _ in frames]
-            self._recipe = global_batch.of_caller()
         elif first is not owner:
             return
         self._count += 1
@@ -231,8 +241,19 @@ class Meter:
         totals = self._totals
         if totals and not self._has_spoken and self._covered * totals[0].step >= _LEAST_SECONDS:
             self._has_spoken = True
-            facts = self._source.remedies, self._callers, self._recipe
-            for line in estimate.verdict(totals, self._hosts(), *facts):
+            say(estimate.verdict(totals, self._hosts(), self._source.remedies, self._callers))
+
+    def at_end(self) -> None:
+        """Print the messages that are still due when the script ends."""
+        self._say_batch_size(is_last_chance=True)
+        self.speak()
+
+    def _say_batch_size(self, *, is_last_chance: bool) -> None:
+        if self._workers.rank == 0 and self.batch_counter.is_pending:
+            self._receive()
+            if line := self.batch_counter.take_message(
+                self._hosts(), is_last_chance=is_last_chance
+            ):
                 say(line)
 
     def _hosts(self) -> list[str]:
@@ -300,7 +321,10 @@ class Meter:
         return Report(whole, exchange, link, script, *sizes, *memory)
 
     def _receive(self) -> None:
-        for rank, note in self._notes.arrived("the times of a worker"):
+        for rank, note in self._notes.arrived("a worker's step times"):
+            if isinstance(note.value, int):
+                self.batch_counter.note_count(rank, note.value)
+                continue
             (stage, end), report = note.value
             self._arrived[stage, end][rank] = Report(*report)
         for key in sorted(self._arrived):
@@ -344,5 +368,5 @@ def meter() -> Meter:
         patch.hold()
     on_repeated_scheduler_steps(created.note_repeated_schedule)
     collectives.timed = created.timed_collective
-    process().last_words.append(created.speak)
+    process().last_words.append(created.at_end)
     return created

@@ -148,14 +148,14 @@ class Waits:
             for module, text in _ADVICE.items()
             if any(place.module.startswith(module) for place in places)
         ]
+        bound = "at least " if self._has_untimed else ""
+        calls, waiting_ms = self._calls.total() / steps, 1e3 * sum(self._seconds.values()) / steps
+        remedy = ", and ".join(advice) or "call them less often or make each step longer"
         return (
-            "the script's or its framework's own collectives make the workers wait for each other "
-            f"in every step, which the rule cannot hide: {names}; "
-            f"a step of {1e3 * seconds / steps:,.1f} ms has "
-            f"{self._calls.total() / steps:.3g} of them, which take "
-            f"{'at least ' if self._has_untimed else ''}"
-            f"{1e3 * sum(self._seconds.values()) / steps:,.1f} ms; on a slow link, "
-            + (", and ".join(advice) or "call them less often, or make the steps longer")
+            "collective calls in the script or its framework make the workers wait for each other "
+            f"in every step: {names}. These calls ({calls:.3g} per step) take {bound}"
+            f"{waiting_ms:,.1f} ms of each {1e3 * seconds / steps:,.1f} ms step, and the rule "
+            f"cannot hide that time. On a slow network, {remedy}."
         )
 
     def _report_weights(self, place: CallSite, seconds: float) -> None:
@@ -166,11 +166,11 @@ class Waits:
         self._has_reported_weights = True
         # A sender returns once the kernel has its bytes, which may be long before they arrive.
         line = (
-            f"{place} has sent all of worker 0's weights to the others, which took {seconds:.2g} s "
-            "here and may take them longer"
+            f"{place} sent all of the model's weights from worker 0 to the other workers. Sending "
+            f"took {seconds:.2g} s, and receiving may take longer"
         )
         if is_lightning:
-            line += f": {lightning.WEIGHTS_ADVICE}"
+            line += f". {lightning.WEIGHTS_ADVICE}"
         logger.warning(line)
 
 

@@ -60,7 +60,10 @@ class Optimizers:
         # `checks/sharded_optimizers.py` finds others like the first, but only in their second step.
         is_known = name == "ZeroRedundancyOptimizer" or isinstance(optimizer, torch.optim.LBFGS)
         if session.rule.exchanges_weights and is_known:
-            refuse(f"{name}, which needs equal weights", f"use {equal_weights_rule()}")
+            refuse(
+                f"{name}, which requires identical weights on all workers",
+                f"Use {equal_weights_rule()} instead.",
+            )
         session.add_optimizer(optimizer)
 
     def note_step_of(self, optimizer: Optimizer) -> None:

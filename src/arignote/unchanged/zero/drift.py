@@ -68,7 +68,8 @@ class Drift:
         if names := differing(largest, -negated, layout, self._first[1]):
             more = f" and {len(names) - 1} more" if len(names) > 1 else ""
             stop(
-                f"the hosts' weights differ before step {self._steps}, in {names[0]}{more}: let "
-                "all workers load the same checkpoint, use the same learning rate and change "
-                f"weights alike, or run the script without {rule_option()}"
+                f"the weights differ between hosts before step {self._steps} (in "
+                f"{names[0]}{more}). Make sure that all workers load the same checkpoint, use the "
+                "same learning rate and modify the weights in the same way, or run the script "
+                f"without {rule_option()} instead."
             )

@@ -81,14 +81,14 @@ def train(original: Callable[..., Any], engine: Any, /, *arguments: Any, **optio
     if not (of_process.is_taken_over or hosts.are_several()):
         unused.note_training()
         if not of_process.rank:
-            say("the rule changes nothing, because all workers of DeepSpeed are on one host")
+            say("the rule has no effect because all DeepSpeed workers are on the same host")
     return original(engine, *arguments, **options)
 
 
 def _obstacle_of(given: dict[str, Any]) -> Obstacle | None:
     if not _has_qsgd():
         advice = (
-            f"use {rule_option(rule_names.AUTO_RULE)}, or run the script without {rule_option()}"
+            f"Use {rule_option(rule_names.AUTO_RULE)} instead, or run the script without a rule."
         )
         return Obstacle("DeepSpeed", advice)
     if not hosts.are_several():
@@ -96,7 +96,7 @@ def _obstacle_of(given: dict[str, Any]) -> Obstacle | None:
     feature = known.of_run() or known.of_engine(given)
     groups = {*map(deepspeed.group_of, given["model"].parameters())} - {None}
     if not (feature or all(map(hosts.is_of_host, groups))):
-        feature = "zero.Init with a group, ZeRO++ or NVMe of its own"
+        feature = "zero.Init with a custom process group, ZeRO++ or NVMe offload"
     return Obstacle(feature, "") if feature else None
 
 
@@ -114,15 +114,16 @@ def _prepare(*, has_zero: bool) -> None:
     _install()
     if has_zero:
         failure.memory_cause = (
-            f"under {rule_option()}, ZeRO spreads the model over the workers of one host: without "
-            "a rule, it is spread over all hosts"
+            f"with {rule_option()}, ZeRO partitions the model only across the workers of each "
+            "host, so the model must fit on one host. Without a rule, it is partitioned across all "
+            "hosts."
         )
 
 
 def _serve(engine: Any) -> None:
     feature = known.of_optimizer(type(engine.basic_optimizer).__name__)
     if name := deepspeed.unknown_optimizer(engine, hosts.grid().host):
-        feature = feature or f"DeepSpeed {deepspeed.version()} with its {name}"
+        feature = feature or f"DeepSpeed {deepspeed.version()} with {name}"
     if feature:
         _obstacles[engine] = Obstacle(feature, "")
         return
@@ -201,7 +202,8 @@ def _check_size(engine: Any, saved: int | None) -> None:
     is_within = hosts.is_of_host(engine.seq_data_parallel_group)
     if is_within and saved not in (None, own) and not engine.load_universal_checkpoint():
         stop(
-            f"the checkpoint has {saved} partitions, but under {rule_option()} ZeRO has {own}, one "
-            f"for each worker of a host: load it on {saved} workers without {rule_option()}, or "
-            "convert it with DeepSpeed's ds_to_universal.py, and set checkpoint.load_universal"
+            f"the checkpoint has {saved} ZeRO partitions, but this run has {own}, because "
+            f"{rule_option()} partitions the model across the workers of one host. Load the "
+            f"checkpoint on {saved} workers without a rule, or convert it with DeepSpeed's "
+            "ds_to_universal.py and set checkpoint.load_universal in the DeepSpeed config."
         )

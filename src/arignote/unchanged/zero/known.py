@@ -52,7 +52,7 @@ _FEATURES = {
     "^compile": "DeepCompile",
     "tensor_parallel": "tensor parallelism",
     "sequence_|data_parallel_size": "sequence parallelism",
-    "expert_parallel": "experts",
+    "expert_parallel": "expert parallelism",
 }
 """The usual name of what a setting turns on."""
 
@@ -61,19 +61,21 @@ def of_run() -> str:
     """Look at DeepSpeed's version, and at the options of the run."""
     version = deepspeed.version()
     if tuple(map(int, re.findall(r"\d+", version)[:2])) < _LOWEST:
-        return f"DeepSpeed {version}, which is older than {'.'.join(map(str, _LOWEST))}"
+        return (
+            f"DeepSpeed {version} (the oldest supported version is {'.'.join(map(str, _LOWEST))})"
+        )
     if name := deepspeed.missing_name():
-        return f"DeepSpeed {version}, which lacks {name}"
-    return "DeepSpeed with shares" if os.environ.get(SHARES_VARIABLE) else ""
+        return f"DeepSpeed {version}, which does not have {name}"
+    return "DeepSpeed together with --shares" if os.environ.get(SHARES_VARIABLE) else ""
 
 
 def of_init(given: dict[str, Any]) -> str:
     """Look at the arguments of `zero.Init`."""
     group = given.get("data_parallel_group")
     if group is not None and group.size() != sum(hosts.sizes()):
-        return "zero.Init over a part of the workers"
+        return "zero.Init on a subset of the workers"
     if given.get("remote_device") == "nvme":
-        return "DeepSpeed's offload to NVMe"
+        return "DeepSpeed's NVMe offload"
     config = deepspeed.config_of_init(given)
     unknown = _unknown({name: value for name, value in given.items() if value}, _OF_INIT)
     return unknown or _of_hosts() or (_of_zero(config.zero_config) if config else "")
@@ -85,11 +87,11 @@ def of_engine(given: dict[str, Any]) -> str:
     settings = deepspeed.settings_of(config)
     modules = {kind.__module__ for one in {*map(type, layers)} for kind in one.__mro__}
     if "deepspeed.runtime.pipe.module" in modules:
-        return "DeepSpeed's pipelines"
+        return "DeepSpeed's pipeline parallelism"
     if any(
         name.startswith(("deepspeed.moe", "deepspeed.module_inject.auto_ep")) for name in modules
     ):
-        return "DeepSpeed's experts"
+        return "DeepSpeed's mixture-of-experts layers"
     others = {name: value for name, value in settings.items() if name not in _SETTINGS.split()}
     read = {name: value for name, value in others.items() if deepspeed.knows(name)}
     if unknown := _unknown(read) or _of_zero(config.zero_config):
@@ -113,14 +115,14 @@ def of_optimizer(name: str) -> str:
 def _of_hosts() -> str:
     sizes = hosts.sizes()
     counts = ", ".join(map(str, sizes))
-    return f"ZeRO on hosts with unequal numbers of workers ({counts})" * (len(set(sizes)) > 1)
+    return f"ZeRO on hosts with different numbers of workers ({counts})" * (len(set(sizes)) > 1)
 
 
 def _of_zero(section: Any) -> str:
     changes = deepspeed.changes_of(section)
     for offload in filter(None, map(changes.get, ("offload_optimizer", "offload_param"))):
         if offload.device == "nvme":
-            return "DeepSpeed's offload to NVMe"
+            return "DeepSpeed's NVMe offload"
         if unknown := _unknown(deepspeed.changes_of(offload), _OF_OFFLOAD):
             return unknown
     # Each of these differs from its default, so even False turns something on.

@@ -121,6 +121,7 @@ class Mean:
     def _begin(self) -> None:
         self._has_begun = True
         unused.note_training()
+        meter().batch_counter.start()
         grid, device, workers = hosts.grid(), self._device, process().groups.workers
         if self._is_partitioned:
             route = Route(grid.peers, list(map(str, range(len(grid.ranks)))))
@@ -149,8 +150,7 @@ class Mean:
             self._is_measured = True
             remedies = Remedies(takes_shares=False)
             meter().begin(Source(self._device, remedies, self._link_seconds))
-        if self._is_measured:
-            meter().after_step(self)
+        meter().after_step(self)
         if (recorder := _recorder()) is not None:
             recorder.after_step(self._engine.basic_optimizer)
 
