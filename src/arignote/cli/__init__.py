@@ -47,17 +47,21 @@ _NO_ARGUMENTS: Any = getattr(click.exceptions, "NoArgsIsHelpError", ())
 @click.version_option(__version__, prog_name="arignote")
 @click.pass_context
 def arignote(context: click.Context) -> None:
-    """Train a PyTorch script on several machines, which need only ssh between them:
+    """Multi-node data-parallel training for PyTorch.
+
+    Arignote runs your training script on several machines, which only need ssh access. For example,
+    this command trains on the local machine and on a remote host named b:
 
     \b
         arignote run --hosts localhost,b --rule auto train.py
 
-    The script may use DDP, FSDP2, DeepSpeed, the Hugging Face Trainer, Accelerate or Lightning,
-    and stays as it is. The rule auto compresses what crosses a slow link. `doctor` checks the
-    machines.
+    Your script runs unmodified, whether it uses DDP, FSDP2, DeepSpeed, the Hugging Face Trainer,
+    Accelerate or Lightning. With --rule auto, Arignote compresses the gradients when the network is
+    the bottleneck. Run `arignote doctor` to check your machines first.
 
-    Over MPI, `run` also starts a loop that calls arignote.attach, and `train` supplies the loop for
-    a model. Most other commands serve those runs.
+    Arignote also has its own MPI-based training engine. You can call arignote.attach in your
+    training loop and launch it with `arignote run`, or let `arignote train` provide the loop for
+    your model. Most of the other commands work with these runs.
     """
     if context.invoked_subcommand not in _ON_ANY_SYSTEM:
         require_linux()
@@ -70,7 +74,7 @@ for command in (straggler, centre):
 def _refuse_empty(context: click.Context, parameter: click.Parameter, value: Any) -> Any:
     """An empty option is mostly an unset shell variable, as in `--out "$RUN"`."""
     if "" in (value if isinstance(value, tuple) else (value,)) and parameter.default != "":
-        raise click.BadParameter("got an empty text: give a value, or leave the option out")
+        raise click.BadParameter("the value is empty. Provide a value or remove the option.")
     return value
 
 
@@ -105,7 +109,9 @@ def main(arguments: list[str] | None = None) -> None:
     except (click.Abort, KeyboardInterrupt):
         code = 130
     except MemoryError:
-        code = _complain("this command ran out of memory: allow it more, or give it less data", 1)
+        code = _complain(
+            "this command ran out of memory. Make more memory available, or use less data.", 1
+        )
     except BrokenPipeError:
         # As in `arignote list | head`.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
@@ -113,7 +119,7 @@ def main(arguments: list[str] | None = None) -> None:
     except OSError as error:
         if error.filename is None:
             raise
-        code = _complain(f"{error.filename!r} cannot be used: {error.strerror}", 2)
+        code = _complain(f"cannot access {error.filename!r}: {error.strerror}", 2)
     sys.exit(code if isinstance(code, int) else 0)
 
 
@@ -121,7 +127,9 @@ def _require_folder() -> None:
     try:
         Path.cwd()
     except FileNotFoundError:
-        raise UserError("the current folder was deleted: change to another one") from None
+        raise UserError(
+            "the current working directory has been deleted. Change to an existing directory."
+        ) from None
 
 
 def _complain(message: str, code: int) -> int:

@@ -48,24 +48,26 @@ class NameList(_ParamType):
         parts = [] if value == "none" else re.split(r",(?!\w+=)", value.replace(" ", ""))
         for part in parts:
             if self._numbers and not (part.isdecimal() and int(part)):
-                self.fail(f"got {part!r}, expected whole numbers above 0, such as 1000,25000000")
+                self.fail(f"got {part!r}, but expected positive integers, such as 1000,25000000")
             if self._choices and part not in self._choices:
-                self.fail(f"got {part!r}, expected some of {', '.join(self._choices)}, or none")
+                self.fail(
+                    f"got {part!r}, but expected one or more of {', '.join(self._choices)}, or none"
+                )
         return [int(part) for part in parts] if self._numbers else parts
 
 
 def report_options(seconds: float) -> Callable[[F], F]:
     """Add --json, and --seconds with this default."""
-    help_text = "How long to measure each group of rows."
+    help_text = "Measurement time in seconds for each group of results."
     return combined(
         click.option("--seconds", type=POSITIVE, default=seconds, help=help_text),
-        click.option("--json", "as_json", is_flag=True, help="Print JSON."),
+        click.option("--json", "as_json", is_flag=True, help="Print the results as JSON."),
     )
 
 
-@click.group(short_help="Time exchanges, steps and loaders against others.")
+@click.group(short_help="Benchmark communication, training steps and data loading.")
 def bench() -> None:
-    """Time our exchanges, training steps and data loaders against those of others."""
+    """Benchmark Arignote's communication, training steps and data loading against baselines."""
 
 
 @bench.command(context_settings={"show_default": True})
@@ -75,27 +77,39 @@ def bench() -> None:
     type=NameList(numbers=True),
     default="1000,100000,10000000",
     metavar="N,...",
-    help="Sizes of the vector (float32).",
+    help="Tensor sizes to benchmark, in float32 elements.",
 )
 @click.option(
     "--exchanges",
     type=NameList(),
     metavar="A,B,...",
-    help="As in --exchange.  [default: all lossless ones]",
+    help="Exchanges to benchmark, in the format of --exchange.  [default: all lossless exchanges]",
 )
 @click.option(
-    "--vs", type=NameList(["mpi", "gloo"]), default="mpi,gloo", metavar="PEER,...", help="Peers."
+    "--vs",
+    type=NameList(["mpi", "gloo"]),
+    default="mpi,gloo",
+    metavar="PEER,...",
+    help="Baselines to compare against.",
 )
-@click.option("--plot", metavar="FILE", help="Draw time against size: a .png, .svg or .pdf.")
+@click.option(
+    "--plot",
+    metavar="FILE",
+    help="Save a plot of time against tensor size to this .png, .svg or .pdf file.",
+)
 @report_options(10.0)
 def exchange(**given: Any) -> int:
-    """Average vectors of several sizes by our exchanges, by MPI and by gloo."""
+    """Benchmark all-reduce against MPI and Gloo.
+
+    This command averages tensors of several sizes across the workers with each of Arignote's
+    exchanges and with each baseline.
+    """
     from arignote.config.exchange_spec import ExchangeSpec
     from arignote.launch_common.placement import place
 
     settings = bench_settings(given, {}, {})
     if settings.launch.workers < 2:
-        raise UserError("one worker has nothing to exchange: use -n 2 or more")
+        raise UserError("this benchmark needs at least two workers. Pass -n 2 or more.")
     hosts = max(1, len(place(settings.launch).hosts))
     if given["exchanges"] is None:
         given["exchanges"] = ["allreduce", "asa", "shm" if hosts == 1 else "hier"]
@@ -110,16 +124,34 @@ def exchange(**given: Any) -> int:
 
 @bench.command(context_settings={"show_default": True})
 @placement_options
-@click.option("--model", default="mlp-56m", help="As in `arignote train`.")
-@click.option("--data", metavar="SPEC", help="As in `arignote train`.")
-@click.option("--rule", metavar="RULE[:K=V,...]", help="When our workers exchange.")
-@click.option("--exchange", metavar="auto|ROUTE[:CODEC]", help="How.")
-@click.option("--batch-size", type=int, metavar="PER_WORKER", help="Samples a worker a step.")
-@click.option("--vs", type=NameList(["ddp"]), default="ddp", metavar="PEER", help="Peers.")
-@click.option("--steps", type=click.IntRange(1), help="Steps of each kind, instead of --seconds.")
+@click.option("--model", default="mlp-56m", help="The model to train, as in `arignote train`.")
+@click.option("--data", metavar="SPEC", help="The dataset, as in `arignote train`.")
+@click.option(
+    "--rule", metavar="RULE[:K=V,...]", help="The synchronization strategy for Arignote's workers."
+)
+@click.option(
+    "--exchange", metavar="auto|ROUTE[:CODEC]", help="The communication algorithm and codec."
+)
+@click.option("--batch-size", type=int, metavar="PER_WORKER", help="Batch size per worker.")
+@click.option(
+    "--vs",
+    type=NameList(["ddp"]),
+    default="ddp",
+    metavar="PEER",
+    help="Baselines to compare against.",
+)
+@click.option(
+    "--steps",
+    type=click.IntRange(1),
+    help="Time this many steps of each variant instead of using --seconds.",
+)
 @report_options(20.0)
 def step(**given: Any) -> int:
-    """Time training steps: ours, DistributedDataParallel's, and those of one worker alone."""
+    """Benchmark a training step against DDP.
+
+    This command times a training step with Arignote, with DistributedDataParallel and with a single
+    worker.
+    """
     from arignote.launch.train import check
 
     named = {f"run.{key}": given[key] for key in ("model", "data", "rule", "exchange")}
@@ -128,7 +160,7 @@ def step(**given: Any) -> int:
     check(settings)
     if settings.train.precision not in ("auto", "fp32"):
         raise UserError(
-            f"train.precision: got {settings.train.precision}, but bench step compares fp32 only"
+            f"bench step only supports fp32, but train.precision is {settings.train.precision}"
         )
     return _run("step", settings, given)
 
@@ -138,38 +170,50 @@ def step(**given: Any) -> int:
     "--data",
     type=click.Path(exists=True),
     metavar="SRC",
-    help="Anything that `arignote prepare` reads.  [default: made-up images]",
+    help="Source images, in any format that `arignote prepare` reads.  [default: synthetic images]",
 )
 @class_from_name_option
 @click.option(
     "--images",
     type=click.IntRange(1),
-    help=f"How many to use.  [default: all in SRC/train, else {_IMAGES}]",
+    help=f"Number of images to use.  [default: all in SRC/train, or {_IMAGES} without --data]",
 )
-@click.option("--size", type=click.IntRange(1, _STORED_SIZE), default=224, help="In pixels.")
+@click.option(
+    "--size", type=click.IntRange(1, _STORED_SIZE), default=224, help="Image size in pixels."
+)
 @click.option(
     "--loaders",
     type=NameList(numbers=True),
     default="2",
     metavar="K,...",
-    help="Processes that load.",
+    help="Numbers of loader processes to benchmark.",
 )
-@click.option("--vs", type=NameList(["torch"]), default="torch", metavar="PEER", help="Peers.")
-@click.option("--batch-size", type=click.IntRange(1), default=128, help="Samples of a batch.")
+@click.option(
+    "--vs",
+    type=NameList(["torch"]),
+    default="torch",
+    metavar="PEER",
+    help="Baselines to compare against.",
+)
+@click.option("--batch-size", type=click.IntRange(1), default=128, help="Batch size.")
 @report_options(30.0)
 @click.pass_context
 def loader(context: click.Context, /, **given: Any) -> int:
-    """Load images from prepared arrays and from JPEG files, beside torch's DataLoader.
+    """Benchmark image loading against PyTorch's DataLoader.
 
-    Prepared arrays and copies of the images are kept in a temporary folder (see TMPDIR).
+    This command loads images both from prepared arrays and from JPEG files. It stores the prepared
+    arrays and copies of the images in a temporary directory, which you can choose by setting
+    TMPDIR.
     """
     from arignote.config.load import resolve
 
     data, by_name, count = given["data"], given["class_from_name"], given["images"]
     if by_name and data is None:
-        raise UserError("--class-from-name says how --data is read: add it, or leave this out")
+        raise UserError(
+            "--class-from-name requires --data. Add --data, or remove --class-from-name."
+        )
     if not given["loaders"]:
-        raise UserError("--loaders: got none, expected whole numbers above 0, such as 1,2")
+        raise UserError("--loaders: got none, but expected positive integers, such as 1,2")
     with TemporaryDirectory(prefix="arignote-") as folder:
         images, prepared = f"{folder}/images", f"{folder}/prepared"
         if data is None:
@@ -233,7 +277,7 @@ def json_report(
     if code:
         raise click.exceptions.Exit(code)
     if report is None:
-        raise failed("the workers ended without a report")
+        raise failed("the workers exited without reporting any results")
     report["machine"].setdefault("servers", settings.launch.servers or 0)
     return bench_keys(report, name, {**given, "load": load})
 

@@ -9,30 +9,40 @@ from arignote.engine.faults import KINDS, RESIZES
 
 @click.command(
     context_settings={"ignore_unknown_options": True, "show_default": True},
-    short_help="Train under faults, and compare with an undisturbed run.",
+    short_help="Test fault tolerance by injecting failures into a run.",
 )
 @click.argument("arguments", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--kills", type=click.IntRange(1), default=3, help="Number of faults, of any kind.")
-@click.option("--seed", type=int, default=0, help="Seed of the faults.")
-@click.option("--runs", type=click.IntRange(1), default=1, help="Runs with faults of other seeds.")
+@click.option(
+    "--kills", type=click.IntRange(1), default=3, help="Total number of faults to inject."
+)
+@click.option("--seed", type=int, default=0, help="Random seed for the faults.")
+@click.option(
+    "--runs",
+    type=click.IntRange(1),
+    default=1,
+    help="Number of runs with faults, each with a different seed.",
+)
 @click.option(
     "--kind",
     "kinds",
     type=click.Choice([*KINDS, *RESIZES]),
     multiple=True,
-    help="Only such faults; repeatable.",
+    help="Inject only this kind of fault. Can be repeated.",
 )
 def chaos(
     arguments: tuple[str, ...], kills: int, seed: int, runs: int, kinds: tuple[str, ...]
 ) -> int:
-    """Train with the ARGUMENTS of `arignote train` or `run` twice: undisturbed, and under faults.
+    """Test fault tolerance by training twice: once normally, and once with injected faults.
 
-    Workers are killed (as the kernel does when memory runs out), stopped and made to fail at random
-    places. The exit code is 0 if the run finished by itself with the weights of the undisturbed
-    one, else 1. Asynchronous rules never give the same weights, so only steps and samples count.
+    ARGUMENTS are the arguments of `arignote train` or `arignote run`. At random points, Arignote
+    kills workers (as the kernel does when it runs out of memory), suspends them or makes them fail.
+    The exit code is 0 if the run recovers and finishes with the same weights as the fault-free run,
+    and 1 otherwise. Asynchronous rules never reproduce the same weights, so for those rules only
+    the step and sample counts are checked.
 
-    A script must use arignote.attach and arignote.load; its checkpoints go to a temporary folder.
-    The kinds leave and join change the number of workers, and are for --logical-workers.
+    To test your own script, it must use arignote.attach and arignote.load. Its checkpoints are
+    written to a temporary directory. The fault kinds leave and join change the number of workers,
+    so they require --logical-workers.
     """
     from arignote.tools.chaos import chaos as run
 

@@ -20,34 +20,75 @@ _OF_ONE_RUN = ("rule", "exchange", "seed", "resume", "auto_resume", "dry_run")
 
 @click.command(
     context_settings={"ignore_unknown_options": True, "show_default": True},
-    short_help="Train with several rules, exchanges and numbers of workers.",
+    short_help="Compare rules, exchanges and worker counts on a model.",
 )
 @click.argument("arguments", metavar="MODEL [OPTIONS OF TRAIN]", nargs=-1, type=click.UNPROCESSED)
-@click.option("--rules", type=NameList(), default="bsp,ddp", metavar="A,B,...", help="As --rule.")
 @click.option(
-    "--exchanges", type=NameList(), default="auto", metavar="A,B,...", help="As --exchange."
+    "--rules",
+    type=NameList(),
+    default="bsp,ddp",
+    metavar="A,B,...",
+    help="Rules to compare, in the format of --rule.",
 )
-@click.option("-n", "--workers", type=NameList(numbers=True), default="2", metavar="N,...")
-@click.option("--lr", "rates", type=NameList(), metavar="X,...", help="Show the best of these.")
 @click.option(
-    "--trials", type=click.IntRange(0), default=0, help="Runs per row to tune --lr and period."
+    "--exchanges",
+    type=NameList(),
+    default="auto",
+    metavar="A,B,...",
+    help="Exchanges to compare, in the format of --exchange.",
 )
-@click.option("--seeds", type=click.IntRange(1), default=1, help="Runs of each kind.")
-@click.option("--target", type=float, metavar="ACCURACY", help="Show when it was reached.")
-@click.option("--out", type=Path, default=f"{RUNS_FOLDER}/compare", help="Where all runs go.")
+@click.option(
+    "-n",
+    "--workers",
+    type=NameList(numbers=True),
+    default="2",
+    metavar="N,...",
+    help="Worker counts to compare.",
+)
+@click.option(
+    "--lr",
+    "rates",
+    type=NameList(),
+    metavar="X,...",
+    help="Learning rates to try. Each row shows the best result.",
+)
+@click.option(
+    "--trials",
+    type=click.IntRange(0),
+    default=0,
+    help="Number of trials per row for tuning the learning rate and the rule's period.",
+)
+@click.option(
+    "--seeds",
+    type=click.IntRange(1),
+    default=1,
+    help="Number of random seeds to run for each combination.",
+)
+@click.option(
+    "--target",
+    type=float,
+    metavar="ACCURACY",
+    help="Report when each combination first reached this accuracy.",
+)
+@click.option(
+    "--out", type=Path, default=f"{RUNS_FOLDER}/compare", help="Output directory for all runs."
+)
 def compare(arguments: tuple[str, ...], rates: list[str] | None, **given: Any) -> None:
-    """Train MODEL with every combination, each from the same weights on as many samples.
+    """Train MODEL with every combination of the given rules, exchanges and worker counts.
 
-    The other OPTIONS are those of `arignote train`. The rule `ddp` is torch's
-    DistributedDataParallel over gloo. If a run uses several hosts, the first host also trains
-    alone, as the baseline. If you start a comparison again, finished runs are kept, and an
-    interrupted one is resumed.
+    Every run starts from the same weights and trains on the same number of samples. Any other
+    options are passed to `arignote train`. The rule `ddp` is PyTorch's DistributedDataParallel with
+    the Gloo backend. If a run uses multiple hosts, the first host also trains alone to provide a
+    baseline. If you repeat the command, it keeps finished runs and resumes an interrupted run.
     """
     from arignote.tools.compare import compare as run
 
     for name, value in _options(arguments).items():
         if name in _OF_ONE_RUN and value is not None and value is not False:
-            raise UserError(f"--{name.replace('_', '-')} is for a single run: leave it out")
+            raise UserError(
+                f"--{name.replace('_', '-')} only applies to a single run, so it cannot be used "
+                "with compare"
+            )
     run(arguments, rates=rates or [""], check=_check, **given)
 
 
@@ -64,5 +105,8 @@ def _check(arguments: Sequence[str]) -> Settings:
     settings: Settings = settings_of(_options(arguments), None)
     check(settings)
     if settings.train.steps:
-        raise UserError("with train.steps, more workers see more samples: use --epochs")
+        raise UserError(
+            "compare does not support train.steps, because runs with more workers would see more "
+            "samples. Use --epochs instead."
+        )
     return settings

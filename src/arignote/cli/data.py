@@ -14,15 +14,19 @@ from arignote.cli.prepare import naming_options, source_of
 _folder = click.argument("folder", metavar="DIR", type=click.Path(exists=True, path_type=Path))
 
 
-@click.group(short_help="Look at prepared data.")
+@click.group(short_help="Inspect a prepared dataset.")
 def data() -> None:
-    """Look at what `arignote prepare` wrote."""
+    """Inspect a dataset that was created by `arignote prepare`."""
 
 
 @data.command()
 @_folder
 def info(folder: Path) -> None:
-    """Show what DIR holds, and the mean and deviation that training uses."""
+    """Summarize a prepared dataset.
+
+    The summary shows what DIR contains, and the mean and standard deviation that are used to
+    normalize the images during training.
+    """
     from arignote.data.prepared_folder import read_mark
 
     dataset = _open(folder)
@@ -49,7 +53,7 @@ def info(folder: Path) -> None:
 @data.command()
 @_folder
 def verify(folder: Path) -> None:
-    """Read all of DIR, and compare it with its checksums."""
+    """Check all files in DIR against their checksums."""
     from arignote.data.prepared_folder import damages, read_checksums
 
     checksums = read_checksums(folder)
@@ -58,20 +62,21 @@ def verify(folder: Path) -> None:
         click.echo(line)
     if found:
         raise DataError(
-            f"{len(found):,} of {len(checksums):,} files in {folder} are damaged: copy them "
-            "again, or use prepare --force"
+            f"{len(found):,} of {len(checksums):,} files in {folder} are corrupted. Copy them "
+            "again, or recreate the dataset with `arignote prepare --force`."
         )
-    click.echo(f"{folder}: all {len(checksums):,} files are as they were written")
+    click.echo(f"{folder}: all {len(checksums):,} files match their checksums")
 
 
 @data.command()
 @_folder
 @naming_options
 def mean(folder: Path, class_from_name: bool, val_share: float | None) -> None:
-    """Compute mean and deviation of each channel over all training pixels (0..255).
+    """Compute the per-channel mean and standard deviation.
 
-    DIR is what `arignote prepare` wrote, or anything that it reads; then the images are taken at
-    their own sizes.
+    The statistics cover all pixels of the training images, on a scale from 0 to 255. DIR is either
+    a prepared dataset or any source that `arignote prepare` can read. Source images are measured at
+    their original size.
     """
     from arignote.data.decode import decode
     from arignote.data.prepared_folder import exact_statistics, is_prepared, read_mark
@@ -82,7 +87,10 @@ def mean(folder: Path, class_from_name: bool, val_share: float | None) -> None:
         _echo_statistics(*exact_statistics(images))
         return
     if class_from_name or val_share:
-        raise UserError(f"{folder} is prepared: leave out --class-from-name and --val-share")
+        raise UserError(
+            f"{folder} is already a prepared dataset, so --class-from-name and --val-share do not "
+            "apply. Remove these options."
+        )
     _open(folder)  # Says what is wrong with it.
     if index := read_mark(folder, "index.json"):
         _echo_statistics(index["mean"], index["deviation"])
@@ -96,7 +104,10 @@ def _open(folder: Path) -> Any:
     from arignote.data.prepared_folder import is_prepared
 
     if not is_prepared(folder):
-        raise DataError(f"{folder} is not prepared: name a folder that `arignote prepare` wrote")
+        raise DataError(
+            f"{folder} is not a prepared dataset. Pass a directory that was created by `arignote "
+            "prepare`."
+        )
     return Prepared.open(Spec("prepared", (str(folder),)), augment="none")
 
 

@@ -24,21 +24,26 @@ if TYPE_CHECKING:
 _checkpoint = click.option(
     "--checkpoint", default="last", metavar="last|best|NAME", help="Which checkpoint to use."
 )
-_json = click.option("--json", "as_json", is_flag=True, help="One JSON object on stdout.")
+_json = click.option("--json", "as_json", is_flag=True, help="Print the result as a JSON object.")
 _MIN_TEMPERATURE, _MAX_TEMPERATURE = 0.01, 1000.0
 
 
 @click.command(
     context_settings={"show_default": True},
-    short_help="Loss and accuracy of a run on its validation set.",
+    short_help="Compute a model's validation loss and accuracy.",
 )
 @click.argument("run")
-@click.option("--data", metavar="SPEC", help="Another data set.  [default: the run's]")
+@click.option(
+    "--data", metavar="SPEC", help="Evaluate on this dataset.  [default: the dataset of the run]"
+)
 @_checkpoint
 @trust_option
 @_json
 def evaluate(run: str, data: str | None, checkpoint: str, trust: bool, as_json: bool) -> None:
-    """Loss and accuracy of RUN on the whole validation set, in one process."""
+    """Compute the loss and accuracy of the model in RUN on the full validation set.
+
+    RUN is a run directory. The evaluation runs in a single process.
+    """
     from arignote.config.data_spec import parse_data_spec
     from arignote.launch.run_folder import refuse_foreign_code
     from arignote.recorder.summary import metrics_text
@@ -57,28 +62,38 @@ def evaluate(run: str, data: str | None, checkpoint: str, trust: bool, as_json: 
         return
     samples = result["samples"]
     click.echo(
-        f"{_origin(result)} · {result['data'] or 'its own data'} · "
-        f"{samples:,} sample{'' if samples == 1 else 's'}"
+        f"{_origin(result)} · {result['data'] or 'its own data'} · {samples:,} "
+        f"sample{'' if samples == 1 else 's'}"
     )
     unit = " nats per token" if result["loss_per_token"] else ""
-    empty = "nothing was measured: the validation set is empty"
+    empty = "no metrics were computed because the validation set is empty"
     click.echo(metrics_text(result["metrics"], unit=unit) if samples else empty)
 
 
 @click.command(
     context_settings={"show_default": True},
-    short_help="Classify files with a run's model, or generate text.",
+    short_help="Classify files or generate text with a trained model.",
 )
 @click.argument("run")
 @click.argument("files", nargs=-1)
-@click.option("--top", type=click.IntRange(min=1), default=5, help="Classes shown for each file.")
-@click.option("--prompt", metavar="TEXT", help="Text that a language model continues.")
-@click.option("--length", type=click.IntRange(1, 10**6), default=200, help="Tokens to generate.")
+@click.option(
+    "--top",
+    type=click.IntRange(min=1),
+    default=5,
+    help="Number of top classes to show for each file.",
+)
+@click.option("--prompt", metavar="TEXT", help="Prompt for a language model to continue.")
+@click.option(
+    "--length", type=click.IntRange(1, 10**6), default=200, help="Number of tokens to generate."
+)
 @click.option(
     "--temperature",
     type=float,
     default=0.8,
-    help="Higher values give more varied text; 0 always takes the most probable token.",
+    help=(
+        "Sampling temperature. Higher values give more varied text, and 0 always picks the most "
+        "likely token."
+    ),
 )
 @click.option(
     "--seed", type=click.IntRange(0, 2**63 - 1), default=0, help="Random seed for sampling tokens."
@@ -98,23 +113,27 @@ def infer(
     trust: bool,
     as_json: bool,
 ) -> None:
-    """Classify each FILE with the model of RUN, or continue --prompt with a language model.
+    """Classify FILES with the model in RUN, or generate text from --prompt with a language model.
 
-    A FILE is a picture, a .npy array with one sample, or a text if RUN classifies texts.
+    Each file is an image, a .npy array that contains one sample, or a text file if the model is a
+    text classifier.
     """
     if bool(files) == (prompt is not None):
         got = "both files and" if files else "neither files nor"
-        raise UserError(f"got {got} --prompt: give picture or text files, or --prompt TEXT")
+        raise UserError(
+            f"got {got} --prompt. Pass either image or text files to classify, or --prompt TEXT "
+            "to generate text."
+        )
     # Scores divided by less would overflow; click's ranges let nan through.
     if temperature and not _MIN_TEMPERATURE <= temperature <= _MAX_TEMPERATURE:
         raise UserError(
-            f"--temperature {temperature:g}: expected 0, or {_MIN_TEMPERATURE:g} ... "
-            f"{_MAX_TEMPERATURE:g}"
+            f"--temperature must be 0 or between {_MIN_TEMPERATURE:g} and {_MAX_TEMPERATURE:g}, "
+            f"but got {temperature:g}"
         )
     _checked_settings(run, trust=trust)
     for file in files:
         if not Path(file).is_file():
-            raise UserError(f"no file {file!r}: check the path")
+            raise UserError(f"cannot find the file {file!r}. Check the path.")
     from arignote.tools.inference import infer as inference
 
     if prompt is not None:
@@ -134,15 +153,19 @@ def infer(
 
 @click.command(
     context_settings={"show_default": True},
-    short_help="Write a run's model: .safetensors, .pt2 or .onnx.",
+    short_help="Export a trained model to .safetensors, .pt2 or .onnx.",
 )
 @click.argument("run")
 @click.argument("out")
 @_checkpoint
 @trust_option
-@click.option("--force", is_flag=True, help="Overwrite OUT.")
+@click.option("--force", is_flag=True, help="Overwrite OUT if it exists.")
 def export(run: str, out: str, checkpoint: str, trust: bool, force: bool) -> None:
-    """Write the model of RUN to OUT: .safetensors (weights), .pt2 (torch.export) or .onnx."""
+    """Export the model in RUN to the file OUT.
+
+    The file extension selects the format: .safetensors (weights only), .pt2 (torch.export) or
+    .onnx.
+    """
     _checked_settings(run, trust=trust)
     from arignote.tools.inference.export import export
 

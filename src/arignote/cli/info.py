@@ -19,10 +19,11 @@ _FAMILIES: dict[str, tuple[Registry, ...]] = {
 }
 
 
-@click.command("list", short_help="List rules, exchanges, models, data sets and more.")
+@click.command("list", short_help="List the available rules, exchanges, models and datasets.")
 @click.argument("family", required=False, type=click.Choice(list(_FAMILIES)))
 def list_families(family: str | None) -> None:
-    """List rules, exchanges (routes and codecs), models, data sets and augmentations."""
+    """List the available rules, exchanges (routes and codecs), models, datasets and
+    augmentations."""
     for name in [family] if family else _FAMILIES:
         if name == "augmentations":
             _list_augmentations()
@@ -59,21 +60,27 @@ def _list_models() -> None:
         click.echo("  ".join(cells).rstrip())
 
 
-@click.command(short_help="Draw loss, accuracy and phases of runs.")
+@click.command(short_help="Plot the loss, accuracy and time breakdown of runs.")
 @click.argument("runs", nargs=-1)
 @click.option(
     "-o",
     "--output",
     metavar="FILE",
-    help="A .png, .svg or .pdf.  [default: RUN/plot.png; of several runs ./plot.png]",
+    help=(
+        "Output file (.png, .svg or .pdf).  [default: RUN/plot.png, or ./plot.png for multiple "
+        "runs]"
+    ),
 )
 @click.option(
     "--against",
     type=click.Choice(["epochs", "steps", "seconds", "bytes"]),
-    help="The horizontal axis.  [default: epochs; steps for your own loop]",
+    help="The quantity on the x-axis.  [default: epochs, or steps for a custom training loop]",
 )
 def plot(runs: tuple[str, ...], output: str | None, against: str | None) -> None:
-    """Draw loss, accuracy and phases of runs (default: the newest in runs/) into one figure."""
+    """Plot the loss, accuracy and time per training phase of one or more runs in a single figure.
+
+    RUNS are run directories. The default is the most recent run in runs/.
+    """
     from arignote.tools.views.plots import plot_runs
 
     folders, target = _folders_and_target(runs, output, "plot.png")
@@ -81,18 +88,20 @@ def plot(runs: tuple[str, ...], output: str | None, against: str | None) -> None
     click.echo(f"plot {target}")
 
 
-@click.command(short_help="Write a page with all about runs.")
+@click.command(short_help="Write an HTML report for one or more runs.")
 @click.argument("runs", nargs=-1)
 @click.option(
     "-o",
     "--output",
     metavar="FILE",
-    help="The page.  [default: RUN/report.html; of several runs ./report.html]",
+    help="Output file.  [default: RUN/report.html, or ./report.html for multiple runs]",
 )
 def report(runs: tuple[str, ...], output: str | None) -> None:
-    """Write one HTML page about runs (default: the newest in runs/), side by side.
+    """Write an HTML report that shows one or more runs side by side.
 
-    It has curves, phases, restarts, warnings and settings, and opens without a network.
+    RUNS are run directories. The default is the most recent run in runs/. The report includes
+    training curves, the time per training phase, restarts, warnings and settings. It is a single
+    file that you can open offline.
     """
     from arignote.tools.views.report import write_report
 
@@ -101,13 +110,14 @@ def report(runs: tuple[str, ...], output: str | None) -> None:
     click.echo(f"report {target}")
 
 
-@click.command(short_help="Follow a run in the terminal.")
+@click.command(short_help="Monitor a run in the terminal.")
 @click.argument("run", required=False)
 def watch(run: str | None) -> None:
-    """Show how far RUN is (default: the newest in runs/), its curves, and what its workers do.
+    """Show the progress, training curves and worker activity of a run in the terminal.
 
-    Works wherever the run's folder can be seen. Ctrl-C ends the watching, not the run. If the
-    output is not a terminal, the state of the run is printed once.
+    RUN is a run directory, and defaults to the most recent run in runs/. You can watch from any
+    machine that can read that directory. Pressing Ctrl-C stops watching but does not stop the run.
+    If the output is not a terminal, the current status is printed once.
     """
     from arignote.launch_common.folder_lock import has_launcher
     from arignote.tools.views.watch import watch as follow
@@ -120,7 +130,11 @@ def watch(run: str | None) -> None:
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 @click.pass_context
 def completion(context: click.Context, shell: str) -> None:
-    """Print a script that makes SHELL complete our commands: eval "$(arignote completion bash)"."""
+    """Print a shell script that enables tab completion for arignote. To enable it in bash, run:
+
+    \b
+        eval "$(arignote completion bash)"
+    """
     from click.shell_completion import get_completion_class
 
     found = get_completion_class(shell)

@@ -33,22 +33,32 @@ _ONLY_IN_JSON = {
 
 @click.command(hidden=True, context_settings={"show_default": True})
 @placement_options
-@click.option("--rules", type=NameList(), default=_RULES, metavar="A,B,...", help="As in --rule.")
-@click.option("--exchange", default="auto", help="How vectors are exchanged.")
-@click.option("--slow", type=click.FloatRange(1, 1e6), default=2.0, help="Factor of the slow one.")
-@click.option("--step-seconds", type=POSITIVE, default=0.02, help="A step of the others.")
-@click.option("--elements", type=click.IntRange(1), default=100_000, help="Size of the model.")
+@click.option(
+    "--rules",
+    type=NameList(),
+    default=_RULES,
+    metavar="A,B,...",
+    help="Rules to benchmark, in the format of --rule.",
+)
+@click.option("--exchange", default="auto", help="The communication algorithm and codec.")
+@click.option(
+    "--slow", type=click.FloatRange(1, 1e6), default=2.0, help="Slowdown factor of the slow worker."
+)
+@click.option("--step-seconds", type=POSITIVE, default=0.02, help="Step time of the other workers.")
+@click.option(
+    "--elements", type=click.IntRange(1), default=100_000, help="Number of model parameters."
+)
 @report_options(8.0)
 def straggler(**given: Any) -> int:
-    """Slow one worker down (of four, by default), and see what speed each rule keeps."""
+    """Slow down one worker (out of four by default), and measure the throughput of each rule."""
     from arignote.config.exchange_spec import ExchangeSpec
     from arignote.config.rule_spec import RuleSpec
     from arignote.launch_common.placement import place
 
-    note("bench straggler is now `arignote run -n 4 benchmarks/straggler.py RULE`")
+    note("bench straggler has been replaced by `arignote run -n 4 benchmarks/straggler.py RULE`")
     settings = bench_settings(given, {"launch.workers": 4}, {})
     if settings.launch.servers:
-        raise UserError("this benchmark uses no server: leave out --servers")
+        raise UserError("this benchmark does not use a parameter server. Remove --servers.")
     exchange = ExchangeSpec(given["exchange"])
     exchange.check(hosts=max(1, len(place(settings.launch).hosts)))
     for rule in given["rules"]:
@@ -58,20 +68,32 @@ def straggler(**given: Any) -> int:
 
 @click.command(hidden=True, context_settings={"show_default": True})
 @placement_options
-@click.option("--rule", default="easgd", help="easgd or asgd, with options.")
-@click.option("--elements", type=click.IntRange(1), default=60_965_224, help="Size of the model.")
-@click.option("--period", type=click.IntRange(1), default=10, help="Steps between rounds.")
-@click.option("--step-seconds", type=POSITIVE, default=0.1, help="The time of a step.")
+@click.option(
+    "--rule", default="easgd", help="The rule to benchmark: easgd or asgd, with any options."
+)
+@click.option(
+    "--elements", type=click.IntRange(1), default=60_965_224, help="Number of model parameters."
+)
+@click.option(
+    "--period",
+    type=click.IntRange(1),
+    default=10,
+    help="Number of steps between synchronization rounds.",
+)
+@click.option("--step-seconds", type=POSITIVE, default=0.1, help="Duration of one step.")
 @report_options(8.0)
 def centre(**given: Any) -> int:
-    """Measure a parameter server, in shared memory or on --servers."""
+    """Benchmark a parameter server, either in shared memory or on dedicated --servers."""
     from arignote.config.rule_spec import RuleSpec
     from arignote.config.spec import parse_spec
 
-    note("bench centre is now `arignote run -n 2 benchmarks/parameter_server.py`")
+    note("bench centre has been replaced by `arignote run -n 2 benchmarks/parameter_server.py`")
     spec = parse_spec(given["rule"])
     if not RuleSpec(given["rule"]).options.has_servers or "period" in spec.options:
-        raise UserError(f"--rule: got {spec}, expected easgd or asgd; give the period as --period")
+        raise UserError(
+            f"--rule: got {spec}, but expected easgd or asgd without a period option. Use "
+            "--period to set the period."
+        )
     every_step = str(replace(spec, options={**spec.options, "period": "1"}))
     return _run("centre", bench_settings(given, {}, {}), {**given, "every_step": every_step})
 
@@ -83,7 +105,7 @@ def _run(name: str, settings: Settings, given: dict[str, Any]) -> int:
     from arignote.launch.command import prepare
 
     if settings.launch.workers < 2:
-        raise UserError("one worker has nothing to exchange: use -n 2 or more")
+        raise UserError("this benchmark needs at least two workers. Pass -n 2 or more.")
     options = json.dumps({**given, "bench": name})
     command = [sys.executable, "-m", "arignote.tools.bench.old_rules", options]
     launched = prepare(settings.launch, command)

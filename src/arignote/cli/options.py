@@ -30,28 +30,40 @@ def combined(*options: Callable[[Any], Any]) -> Callable[[F], F]:
 devices_option = click.option(
     "--devices",
     metavar="D,D",
-    help=f"{ACCELERATOR} for the GPUs of each host in turn, or one per worker: {EXAMPLE}.",
+    help=(
+        f"The devices to use. Pass {ACCELERATOR} to assign each host's GPUs to its workers in "
+        f"order, or list one device per worker, as in {EXAMPLE}."
+    ),
 )
 
 shares_option = click.option(
     "--shares",
     metavar="A,B,...",
     envvar=SHARES_VARIABLE,
-    help="Divide each step's samples among the workers in this ratio.",
+    help="Split each global batch across the workers in this ratio, such as 2,1.",
 )
 
 trust_option = click.option(
-    "--trust", is_flag=True, help="Trust the code and programs that the run's folder names."
+    "--trust",
+    is_flag=True,
+    help="Allow running the code and programs that the run directory refers to.",
 )
 
 _workers_option = click.option("-n", "-np", "--workers", type=int, help="Number of workers.")
 
 _hosts_options = combined(
     click.option(
-        "--servers", type=int, metavar="K", help="Number of parameter servers (easgd, asgd)."
+        "--servers",
+        type=int,
+        metavar="K",
+        help="Number of parameter servers for the easgd and asgd rules.",
     ),
-    click.option("--hosts", metavar="A,B", help="The hosts; B:4 starts four workers on B."),
-    click.option("--hostfile", metavar="FILE", help="A file with a host in each line."),
+    click.option(
+        "--hosts",
+        metavar="A,B",
+        help="Comma-separated list of hosts. Write B:4 to start four workers on host B.",
+    ),
+    click.option("--hostfile", metavar="FILE", help="Read the hosts from this file, one per line."),
 )
 
 where_options = combined(
@@ -66,23 +78,29 @@ set_options = combined(
         "assignments",
         metavar="SECTION.KEY=VALUE",
         multiple=True,
-        help="Any setting; repeatable.",
+        help="Override a setting. Can be repeated.",
     ),
-    click.option("-c", "--config", metavar="FILE", help="Settings from a TOML file."),
+    click.option("-c", "--config", metavar="FILE", help="Load settings from a TOML file."),
 )
 
 _start_options = combined(
     set_options,
     click.option(
-        "--restarts", type=int, metavar="N", help="How often to go on after a worker has died."
+        "--restarts", type=int, metavar="N", help="Maximum number of restarts after a worker dies."
     ),
     click.option(
-        "--spares", type=click.IntRange(0), metavar="K", help="Slots to keep free for a lost host."
+        "--spares",
+        type=click.IntRange(0),
+        metavar="K",
+        help="Number of worker slots to keep free in case a host fails.",
     ),
     click.option(
-        "--min-workers", type=int, metavar="M", help="Go on with so many if a host is lost."
+        "--min-workers",
+        type=int,
+        metavar="M",
+        help="Continue after a host fails if at least this many workers remain.",
     ),
-    click.option("--dry-run", is_flag=True, help="Print the command that would start the workers."),
+    click.option("--dry-run", is_flag=True, help="Print the launch command without running it."),
 )
 
 placement_options = combined(where_options, _start_options)
@@ -98,14 +116,16 @@ torchrun_placement_options = combined(
     ),
     _hosts_options,
     _start_options,
-    click.option("--standalone", is_flag=True, help="Use one host."),
-    click.option("--nnodes", metavar="1", help="Use one host; for more, give --hosts."),
+    click.option("--standalone", is_flag=True, help="Run on a single host."),
+    click.option(
+        "--nnodes", metavar="1", help="Only 1 is supported. To use multiple hosts, pass --hosts."
+    ),
     click.option(
         "--master-port",
         "--master_port",
         type=click.IntRange(1, 65535),
         metavar="PORT",
-        help="MASTER_PORT of the workers.  [default: a free one]",
+        help="The MASTER_PORT that the workers use.  [default: a free port]",
     ),
 )
 
@@ -133,7 +153,10 @@ def given_layers(
     lower.append(("--set", parse_set(given["assignments"])))
     sections = [section_of(layer, "launch") for _, layer in lower]
     if given.get("spares") and any({"workers", "servers"} & each.keys() for each in sections):
-        raise UserError("with --spares, give launch.workers and launch.servers as -n and --servers")
+        raise UserError(
+            "--spares cannot be combined with the settings launch.workers and launch.servers. "
+            "Pass -n and --servers instead."
+        )
     below = launch_section([saved or {}, *(layer for _, layer in lower)])
     options["launch"] = launch_layer(given, below)
     return [(origin, respelled_layer(layer)) for origin, layer in [*lower, ("", options)]]

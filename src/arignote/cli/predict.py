@@ -26,58 +26,88 @@ _NOISY = 0.2
 
 @click.command(
     context_settings={"show_default": True},
-    short_help="Predict the speed of rules and exchanges on a cluster.",
+    short_help="Predict training speed on a cluster.",
 )
 @click.argument("model")
 @click.option(
-    "-n", "--workers", "counts", default="1..64", metavar="N,...|A..B", help="2..16 is 2,4,8,16."
+    "-n",
+    "--workers",
+    "counts",
+    default="1..64",
+    metavar="N,...|A..B",
+    help="Worker counts to predict for. A range such as 2..16 means 2,4,8,16.",
 )
 @click.option(
-    "--link", default="10gbit,50us", metavar="RATE,LATENCY", help="The network link of each host."
+    "--link",
+    default="10gbit,50us",
+    metavar="RATE,LATENCY",
+    help="Network bandwidth and latency of each host.",
 )
 @click.option(
-    "--nproc-per-node", "per_host", type=click.IntRange(1), default=1, help="Workers on each host."
+    "--nproc-per-node",
+    "per_host",
+    type=click.IntRange(1),
+    default=1,
+    help="Number of workers on each host.",
 )
 @click.option(
     "--servers",
     type=click.IntRange(0, _MOST_WORKERS),
     default=0,
-    help="Further hosts that are parameter servers.",
+    help="Number of additional hosts that act as parameter servers.",
 )
 @click.option(
     "--straggler",
     type=click.FloatRange(1, 1000),
     default=1.0,
-    help="One worker takes this many times as long.",
+    help="Assume that one worker takes this many times as long as the others.",
 )
 @click.option(
-    "--speeds", metavar="A,B,...", help="The speed of each host; the fastest is like this one."
+    "--speeds",
+    metavar="A,B,...",
+    help="Relative speed of each host. The fastest host is assumed to match this machine.",
 )
-@click.option("--rules", type=NameList(), metavar="A,B,...", help="As --rule.  [default: all]")
 @click.option(
-    "--exchanges", type=NameList(), metavar="A,B,...", help="As --exchange.  [default: all codecs]"
+    "--rules",
+    type=NameList(),
+    metavar="A,B,...",
+    help="Rules to include, in the format of --rule.  [default: all]",
 )
-@click.option("--calibrate", metavar="RUN", help="Take the time of the computation from a run.")
 @click.option(
-    "--data", metavar="SPEC", help="As in `arignote train`; a model of the zoo needs none."
+    "--exchanges",
+    type=NameList(),
+    metavar="A,B,...",
+    help="Exchanges to include, in the format of --exchange.  [default: all codecs]",
 )
-@click.option("--batch-size", type=int, metavar="PER_WORKER", help="Samples per worker and step.")
+@click.option(
+    "--calibrate", metavar="RUN", help="Use the compute time that was measured in this run."
+)
+@click.option(
+    "--data",
+    metavar="SPEC",
+    help="The dataset, as in `arignote train`. Built-in models do not need one.",
+)
+@click.option("--batch-size", type=int, metavar="PER_WORKER", help="Batch size per worker.")
 @set_options
-@click.option("--seconds", type=click.IntRange(1, 3600), default=10, help="How long to measure.")
+@click.option(
+    "--seconds", type=click.IntRange(1, 3600), default=10, help="Measurement time in seconds."
+)
 @click.option("--json", "as_json", is_flag=True, help="Print all predictions as JSON.")
 def predict(
     counts: str, link: str, per_host: int, servers: int, straggler: float, **given: Any
 ) -> None:
-    """Time the parts of a step of MODEL here, and predict its speed with more workers and hosts.
+    """Predict the training speed of MODEL with more workers and hosts.
 
-    It predicts speed, not accuracy: `arignote compare` measures both.
+    This command times each part of a training step on this machine and extrapolates from those
+    measurements. It predicts speed only. To measure both speed and accuracy, use `arignote
+    compare`.
     """
     from arignote.tools.predict import advice
     from arignote.tools.predict.calibration import measure_costs, parse_link, read_calibration
     from arignote.tools.predict.formulas import Cluster, codec_of
 
     if math.isnan(straggler):
-        raise UserError("--straggler: got nan, expected a factor such as 1.5")
+        raise UserError("--straggler: got nan, but expected a factor such as 1.5")
     network, sizes = parse_link(link), _counts(counts)
     paces = _paces(given["speeds"], per_host, sizes, straggler)
     if paces:
@@ -103,9 +133,9 @@ def predict(
     if costs.spread > _NOISY:
         what = "the run" if calibration and calibration.spread is not None else "this command"
         click.echo(
-            f"arignote: steps vary by {costs.spread:.0%} between workers, which favors rules that "
-            "do not wait: if other programs were running, repeat "
-            f"{what} without them",
+            f"arignote: step times vary by {costs.spread:.0%} between workers, which biases the "
+            "prediction toward asynchronous rules. If other programs were running, stop them and "
+            f"repeat {what}.",
             err=True,
         )
     for reason in (*impossible, *refused.values()):
@@ -127,10 +157,9 @@ def predict(
     source = f"in {run}" if calibration and calibration.busy_seconds else here
     click.echo(
         f"{settings.run.model} ({costs.parameters:,} parameters) · batches of "
-        f"{settings.train.batch_size} · workers per host: {per_host} · "
-        f"link {link.partition(',')[0]}, "
-        f"latency {clusters[0].link.latency_seconds * 1e3:g} ms\n"
-        f"forward and backward take {advice.milliseconds(costs.compute_seconds)} {source}, "
+        f"{settings.train.batch_size} · workers per host: {per_host} · link "
+        f"{link.partition(',')[0]}, latency {clusters[0].link.latency_seconds * 1e3:g} ms\nthe "
+        f"forward and backward passes take {advice.milliseconds(costs.compute_seconds)} {source}, "
         f"and vary by {costs.spread:.0%} between workers\n"
     )
     click.echo("\n\n".join(paragraphs))
@@ -148,8 +177,8 @@ def _paces(
     has_other_size = source is not click.core.ParameterSource.DEFAULT and sizes != [workers]
     if has_other_size or straggler != 1 or workers > _MOST_WORKERS:
         raise UserError(
-            f"--speeds {text} describes all {workers} workers, of at most {_MOST_WORKERS}: leave "
-            "out -n and --straggler"
+            f"--speeds {text} already describes all {workers} workers (the maximum is "
+            f"{_MOST_WORKERS}), so it cannot be combined with -n or --straggler"
         )
     return tuple(max(speeds) / speed for speed in speeds for _ in range(per_host))
 
@@ -162,7 +191,8 @@ def _counts(text: str) -> list[int]:
         low, high = (int(match[1]), int(match[2] or match[1])) if match else (0, 0)
         if not 1 <= low <= high <= _MOST_WORKERS:
             raise UserError(
-                f"-n: got {part!r}, expected numbers from 1 to {_MOST_WORKERS}, as in 2,8 or 1..64"
+                f"-n: got {part!r}, but expected worker counts from 1 to {_MOST_WORKERS}, such as "
+                "2,8 or 1..64"
             )
         found |= {min(low << doubled, high) for doubled in range(high.bit_length() + 1)}
     return sorted(found)
@@ -178,17 +208,20 @@ def _settings(given: dict[str, Any]) -> Settings:
     defaults = {"launch.threads": 1, **model_defaults(given["model"])}
     settings = bench_settings(given, defaults, named)
     if not settings.run.data and (data := stand_in_data(settings.run.model)):
-        click.echo("arignote: without --data, the model gets random samples", err=True)
+        click.echo("arignote: using random samples because --data was not given", err=True)
         settings = bench_settings(
             given, {**defaults, "train.augment": "none"}, named | {"run.data": data}
         )
     if settings.train.balance or settings.train.batch_norm == "synchronized":
         raise UserError(
-            "there is no formula for train.balance or train.batch_norm=synchronized: leave them "
-            "out, or use `arignote compare`"
+            "predict cannot model train.balance or train.batch_norm=synchronized. Remove these "
+            "settings, or measure the speed with `arignote compare`."
         )
     if settings.train.shares:
-        raise UserError("predict chooses the shares itself: replace train.shares by --speeds")
+        raise UserError(
+            "predict computes the batch shares from the speeds of the hosts. Pass --speeds "
+            "instead of train.shares."
+        )
     # A file of settings may be that of a run on a cluster.
     here = {"workers": 2, "servers": 0, "min_workers": 0, "restarts": 0}
     launch = settings.launch.model_copy(update={**here, "hosts": [], "hostfile": "", "devices": []})

@@ -19,7 +19,9 @@ _SHOWN = 20
 _VAL_SHARE = 0.1
 
 class_from_name_option = click.option(
-    "--class-from-name", is_flag=True, help="There are no class folders: names are CLASS_*.jpg."
+    "--class-from-name",
+    is_flag=True,
+    help="Take each image's class from its file name (CLASS_*.jpg) instead of its directory.",
 )
 
 naming_options = combined(
@@ -27,8 +29,10 @@ naming_options = combined(
     click.option(
         "--val-share",
         type=click.FloatRange(0, 1, min_open=True, max_open=True),
-        help="Set this fraction aside for validation, chosen by a hash of the names.  "
-        f"[default with --class-from-name: {_VAL_SHARE}]",
+        help=(
+            "Fraction of the images to hold out for validation, chosen by a hash of the file "
+            f"names.  [default with --class-from-name: {_VAL_SHARE}]"
+        ),
     ),
 )
 """These options are for images without class folders."""
@@ -52,14 +56,21 @@ def source_of(
 @click.argument("src")
 @click.argument("out")
 @click.option(
-    "--size", type=click.IntRange(1, 8192), default=256, help="Pixels a side of what is stored."
+    "--size",
+    type=click.IntRange(1, 8192),
+    default=256,
+    help="Width and height of the stored images, in pixels.",
 )
 @click.option(
-    "--workers", type=click.IntRange(min=1), help="Threads that decode.  [default: cores]"
+    "--workers",
+    type=click.IntRange(min=1),
+    help="Number of decoding threads.  [default: number of CPU cores]",
 )
 @naming_options
-@click.option("--skip-bad", is_flag=True, help="Leave out files that hold no whole image.")
-@click.option("--force", is_flag=True, help="Start again if OUT holds prepared data.")
+@click.option("--skip-bad", is_flag=True, help="Skip files that are not valid, complete images.")
+@click.option(
+    "--force", is_flag=True, help="Start over if OUT already contains a prepared dataset."
+)
 def prepare(
     src: str,
     out: str,
@@ -70,10 +81,14 @@ def prepare(
     skip_bad: bool,
     force: bool,
 ) -> None:
-    """Decode the images of SRC once, for --data prepared:OUT.
+    """Decode an image dataset once for faster loading.
 
-    SRC is a folder with train/CLASS/*.jpg and val/CLASS/*.jpg, a tar of such a folder, or a folder
-    with ImageNet's archives. After an interruption the same command continues.
+    This command reads the images in SRC and writes them to OUT. You can then train on them with
+    --data prepared:OUT.
+
+    SRC is a directory that contains train/CLASS/*.jpg and val/CLASS/*.jpg, a tar archive of such a
+    directory, or a directory that contains the ImageNet archives. If the command is interrupted,
+    run it again to continue where it stopped.
     """
     from arignote.data.prepared import is_done_in_format_1, stored_reader
     from arignote.data.prepared import prepare as run
@@ -86,8 +101,9 @@ def prepare(
         remove_prepared(Path(out))
     if is_done_in_format_1(source, Path(out), size):
         click.echo(
-            f"{out} stays as an earlier Arignote prepared it, because it has the same size, "
-            "classes and number of images: if SRC holds other images, add --force"
+            f"{out} was prepared by an earlier version of Arignote and was left unchanged, "
+            "because its image size, classes and number of images match. If SRC contains "
+            "different images, add --force."
         )
         return
     click.echo(source.describe())
@@ -108,4 +124,4 @@ def prepare(
         f"{out}: {images - len(skipped):,} images of {size}x{size}, {len(source.classes):,} classes"
         + (f", {len(skipped):,} files skipped" if skipped else "")
     )
-    click.echo(f"train on them with --data {for_shell(f'prepared:{out}')}")
+    click.echo(f"to train on this dataset, pass --data {for_shell(f'prepared:{out}')}")

@@ -41,53 +41,75 @@ if TYPE_CHECKING:
             "assignments",
             "config",
         ],
-        "As for torchrun": ["per_node", "standalone", "nnodes", "master_port", "module"],
-        "Only over MPI": ["servers", "spares", "min_workers"],
+        "torchrun-compatible options": [
+            "per_node",
+            "standalone",
+            "nnodes",
+            "master_port",
+            "module",
+        ],
+        "MPI-only options": ["servers", "spares", "min_workers"],
     },
     context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False},
-    short_help="Train a script on several hosts, over ssh or MPI.",
+    short_help="Run a training script on multiple hosts over ssh or MPI.",
 )
 @torchrun_placement_options
 @devices_option
 @click.option(
     "--rule",
     metavar="RULE[:K=V,...]",
-    help="What crosses the link: auto chooses between qsgd, which rounds the gradients, and "
-    "trickle, which does not wait for it. bsp averages exactly. Without a rule, the script "
-    "exchanges as it always does.",
+    help=(
+        "How the workers synchronize. qsgd quantizes the gradients, trickle takes local steps "
+        "and sends sparse updates asynchronously, and auto chooses between the two. bsp averages "
+        "the gradients exactly. Without this option, the script communicates as it normally does."
+    ),
 )
 @click.option(
     "--exchange",
     metavar="auto|ROUTE[:CODEC]",
-    help="How bsp, or a periodic rule, exchanges vectors.",
+    help=(
+        "The communication algorithm and codec for bsp and for rules that synchronize periodically."
+    ),
 )
 @click.option(
     "--copy",
     "copies",
     metavar="PATH",
     multiple=True,
-    help="Also copy this file or folder to the other hosts, over ssh. May be repeated.",
+    help="An extra file or directory to copy to the remote hosts over ssh. Can be repeated.",
 )
 @shares_option
-@click.option("--out", metavar="DIR", help="Record the run there, for watch, report and plot.")
-@click.option("--log", metavar="tensorboard|wandb|mlflow", help="Show curves there during the run.")
-@click.option("-m", "--module", is_flag=True, help="SCRIPT is a module, as for python -m.")
+@click.option(
+    "--out",
+    metavar="DIR",
+    help="Record the run in this directory, for use with the watch, report and plot commands.",
+)
+@click.option(
+    "--log",
+    metavar="tensorboard|wandb|mlflow",
+    help="Log metrics to this experiment tracker during the run.",
+)
+@click.option("-m", "--module", is_flag=True, help="Run SCRIPT as a Python module, like python -m.")
 @click.argument("script")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **given: Any) -> int:
-    """Train SCRIPT on this machine and on b, if `ssh b` works:
+    """Run a training script on one or more hosts.
+
+    For example, if `ssh b` works, this command trains on the local machine and on host b:
 
     \b
         arignote run --hosts localhost,b --rule auto train.py
 
-    b gets a copy of the current folder, of the data that the command names and, if it lacks
-    Arignote, of this Python. The results come back. With auto or qsgd, each GPU gets a worker.
+    Arignote copies the current directory and any data paths on the command line to the remote host,
+    and copies the results back. If Arignote is not installed there, it also copies your Python
+    environment. With --rule auto or qsgd, it starts one worker per GPU.
 
-    SCRIPT is a Python file that was written for torchrun, or any command that trains, such as
-    `trl sft`, `accelerate launch train.py` or a shell script. Everything after it goes to it.
+    SCRIPT is a Python script written for torchrun, or any other training command, such as `trl
+    sft`, `accelerate launch train.py` or a shell script. Put Arignote's options before SCRIPT.
+    Everything after it is passed to your script.
 
-    Other rules start over MPI if all hosts have that and the script, and so does a script that
-    calls arignote.attach or hvd.init.
+    With other rules, and for scripts that call arignote.attach or hvd.init, the workers are
+    launched with MPI if every host has both MPI and the script.
     """
     from arignote.base.env_vars import RUN_VARIABLE, SHARES_VARIABLE
     from arignote.base.rule_names import RULE_VARIABLE
@@ -118,7 +140,9 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         word.partition("=")[0] == "--hosts" for word in arguments
     ):
         click.echo(
-            f"arignote: --hosts goes to the script; our options go before {script}", err=True
+            "arignote: --hosts was passed to your script because it comes after the script name. "
+            f"Put Arignote's options before {script}",
+            err=True,
         )
     is_over_ssh = uses_ssh(settings, variables.get(RULE_VARIABLE), is_command=is_command)
     if not is_over_ssh and _may_take_ssh(settings, given):
@@ -143,13 +167,13 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     check_shares(given["shares"], settings)
     if given["copies"] and (settings.hosts or settings.hostfile or find_allocation()):
         raise UserError(
-            "--copy needs a run over ssh, but this one would go over MPI: leave it out, or add "
-            "--set launch.launcher=ssh"
+            "--copy only works when the workers are launched over ssh, but this run would use "
+            "MPI. Remove --copy, or add --set launch.launcher=ssh"
         )
     if is_command:
         raise UserError(
-            f"{shlex.join(words[:2])} is no Python script, and only a run over ssh takes other "
-            "commands: give the script itself, or add --set launch.launcher=ssh"
+            f"{shlex.join(words[:2])} is not a Python script, and other commands can only be "
+            "launched over ssh. Pass the Python script directly, or add --set launch.launcher=ssh"
         )
     if settings.restarts:
         variables[RUN_VARIABLE] = uuid.uuid4().hex
@@ -198,7 +222,9 @@ def _lacks_mpi(settings: Launch, words: list[str], variables: dict[str, str]) ->
     try:
         check_hosts(settings, launched.forwarded, needed)
     except LackError as error:
-        click.echo(f"arignote: the run goes over ssh, and not over MPI ({error.what})", err=True)
+        click.echo(
+            f"arignote: launching the workers over ssh instead of MPI ({error.what})", err=True
+        )
         return True
     return False
 
@@ -261,31 +287,41 @@ def _checked_words(script: str, arguments: tuple[str, ...], *, module: bool) -> 
         return words
     first = words[0]
     if words == ["python"]:
-        raise UserError(f"{script} has no script to run: write {script} SCRIPT [ARGUMENTS]")
+        raise UserError(
+            f"no script was passed to {script}. The expected form is {script} SCRIPT [ARGUMENTS]"
+        )
     if first == "python" and not words[1].startswith("-") and not Path(words[1]).exists():
-        raise UserError(f"no script {words[1]!r}: check the path")
+        raise UserError(f"cannot find the script {words[1]!r}. Check the path.")
     if command.find(words, command.search_path(os.environ.get("PATH", ""))) is not None:
         return words
     if Path(first).is_file():
         raise UserError(
-            f"{first!r} cannot be started: check the program in its first line, or run "
-            f"`chmod +x {shlex.quote(first)}`"
+            f"cannot execute {first!r}. Check the interpreter in its shebang line, or make it "
+            f"executable with `chmod +x {shlex.quote(first)}`"
         )
     if "=" in first:
-        raise UserError(f"no command {first!r}: to set a variable, put `env` before it")
+        raise UserError(
+            f"cannot find the command {first!r}. To set an environment variable, put `env` before "
+            "the assignment."
+        )
     if "/" in first or Path(first).suffix:
-        raise UserError(f"no script {first!r}: check the path")
+        raise UserError(f"cannot find the script {first!r}. Check the path.")
     raise UserError(
-        f"no script or command {first!r}: check the name, or install it in the environment that "
-        "has Arignote"
+        f"cannot find a script or command named {first!r}. Check the spelling, or install it in "
+        "the same environment as Arignote."
     )
 
 
 def _check_module(script: str) -> None:
     """Raise a UserError if Python will not find the module."""
     if script.endswith(".py") and Path(script).is_file():
-        raise UserError(f"-m takes a module, but {script!r} is a file: leave out -m")
+        raise UserError(
+            f"-m expects a module name, but {script!r} is a file. Remove -m to run it as a script."
+        )
     # To find a submodule, we would have to run its package.
     top = script.partition(".")[0]
     if not (top and (PathFinder.find_spec(top, [str(Path.cwd())]) or find_spec(top))):
-        raise UserError(f"no module {script!r} in this folder or installed: check the name")
+        raise UserError(
+            f"cannot find the module {script!r} in the current directory or among the installed "
+            "packages. Check the spelling."
+        )

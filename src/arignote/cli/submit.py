@@ -25,30 +25,37 @@ _LONGEST_GRACE_SECONDS = 3600
 
 
 @click.command(
-    context_settings={"show_default": True}, short_help="Print a job for Slurm: pipe it to sbatch."
+    context_settings={"show_default": True},
+    short_help="Print a Slurm batch script to pipe to sbatch.",
 )
-@click.option("--nodes", type=click.IntRange(min=1), metavar="N", help="Over how many nodes.")
+@click.option(
+    "--nodes", type=click.IntRange(min=1), metavar="N", help="Number of nodes to request."
+)
 @click.option(
     "--time",
     "limit",
     default="",
     show_default=False,
     metavar="TIME",
-    help="Time limit, as for sbatch.",
+    help="Time limit of the job, in the format that sbatch accepts.",
 )
 @click.option(
     "--save-before",
     type=click.IntRange(min=15, max=65535),
     metavar="SECONDS",
     default=120,
-    help="How long before its limit the run saves and the job is queued again.",
+    help="Save a checkpoint and requeue the job this many seconds before its time limit.",
 )
 def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any) -> None:
-    """Print the sbatch script that trains MODEL: `arignote submit MODEL -n 8 | sbatch`.
+    """Print a Slurm batch script that trains MODEL. Pipe it to sbatch to submit the job:
 
-    Takes the options of train; -n is the number of tasks. The run in --out continues if it has
-    saved anything, whenever the job starts. The script asks for no GPUs, because sites differ in
-    how: give sbatch an option such as --gres=gpu:4.
+    \b
+        arignote submit MODEL -n 8 | sbatch
+
+    This command takes the options of `arignote train`, and -n sets the number of Slurm tasks.
+    Whenever the job starts, it resumes the run in --out if a checkpoint exists. The script does not
+    request GPUs, because the syntax differs between clusters. To request them, pass an option such
+    as --gres=gpu:4 to sbatch.
     """
     from arignote.config.settings import Launch
     from arignote.launch.batch import script
@@ -67,8 +74,8 @@ def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any)
     launch = settings.launch
     if launch.hosts or launch.hostfile:
         raise UserError(
-            "launch.hosts or launch.hostfile is set, but Slurm chooses the hosts: leave it out, "
-            "or use sbatch --nodelist=NAMES"
+            "launch.hosts and launch.hostfile cannot be used with submit, because Slurm chooses "
+            "the hosts. Remove the setting, or select hosts with sbatch --nodelist=NAMES"
         )
     tasks, hosts = launch.workers + (launch.servers or 0), nodes or 1
     per_host = math.ceil(tasks / hosts)

@@ -33,7 +33,8 @@ def _completes(registry: Registry) -> Any:
 
 
 @click.command(
-    context_settings={"show_default": True}, short_help="Train a model of the zoo or of your own."
+    context_settings={"show_default": True},
+    short_help="Train a built-in or custom model with Arignote's loop.",
 )
 @click.argument("model", required=False, shell_complete=_completes(MODELS))
 @placement_options
@@ -42,41 +43,68 @@ def _completes(registry: Registry) -> Any:
     "--rule",
     metavar="RULE[:K=V,...]",
     shell_complete=_completes(RULES),
-    help="The distributed algorithm.",
+    help="The synchronization strategy (see `arignote list rules`).",
 )
-@click.option("--exchange", metavar="auto|ROUTE[:CODEC]", help="How vectors are exchanged.")
-@click.option("--data", metavar="SPEC", shell_complete=_completes(DATA), help="The data set.")
-@click.option("--loaders", type=int, metavar="K", help="Loader processes per worker.")
-@click.option("--batch-size", type=int, metavar="PER_WORKER", help="Samples per worker and step.")
+@click.option(
+    "--exchange",
+    metavar="auto|ROUTE[:CODEC]",
+    help="The communication algorithm and codec (see `arignote list exchanges`).",
+)
+@click.option(
+    "--data",
+    metavar="SPEC",
+    shell_complete=_completes(DATA),
+    help="The dataset to train on (see `arignote list data`).",
+)
+@click.option(
+    "--loaders", type=int, metavar="K", help="Number of data loader processes per worker."
+)
+@click.option("--batch-size", type=int, metavar="PER_WORKER", help="Batch size per worker.")
 @click.option(
     "--logical-workers",
     type=int,
     metavar="K",
-    help="Train as K workers; the result is bitwise identical for any -n.",
+    help="Simulate K workers, so that the result is bitwise identical for any value of -n.",
 )
 @shares_option
-@click.option("--epochs", type=int, help="Passes over the data set.")
-@click.option("--steps", type=int, help="Stop after so many steps.")
-@click.option("--precision", metavar="fp32|bf16|fp16", help="Number format of the computation.")
-@click.option("--lr", type=float, metavar="X", help="Base learning rate.")
-@click.option("--log", metavar="tensorboard|wandb|mlflow", help="Show curves there during the run.")
-@click.option("--seed", type=int, help="Seed of all random numbers.")
+@click.option("--epochs", type=int, help="Number of epochs to train for.")
+@click.option("--steps", type=int, help="Stop after this many steps.")
 @click.option(
-    "--out", metavar="DIR", help=f"The run's folder.  [default: {RUNS_FOLDER}/MODEL-TIME]"
+    "--precision", metavar="fp32|bf16|fp16", help="Floating-point precision for training."
+)
+@click.option("--lr", type=float, metavar="X", help="Base learning rate.")
+@click.option(
+    "--log",
+    metavar="tensorboard|wandb|mlflow",
+    help="Log metrics to this experiment tracker during the run.",
+)
+@click.option("--seed", type=int, help="Random seed.")
+@click.option(
+    "--out",
+    metavar="DIR",
+    help=f"The run directory, for checkpoints and logs.  [default: {RUNS_FOLDER}/MODEL-TIME]",
 )
 @click.option(
     "--resume",
     metavar="[DIR]",
     is_flag=False,
     flag_value=_LATEST,
-    help="Resume a run: DIR, --out, or the newest one.",
+    help=(
+        "Resume the run in DIR. Without DIR, resume the run in --out, or else the most recent run."
+    ),
 )
 @click.option(
-    "--auto-resume", is_flag=True, help="Resume --out if it has a checkpoint, else start."
+    "--auto-resume",
+    is_flag=True,
+    help="Resume the run in --out if it has a checkpoint, and start a new run otherwise.",
 )
 @trust_option
 def train(**given: Any) -> int:
-    """Train MODEL: a zoo name (see `arignote list models`), FILE.py:Class or MODULE:Class."""
+    """Train MODEL with Arignote's built-in training loop.
+
+    MODEL is the name of a built-in model (see `arignote list models`), or your own model class,
+    written as FILE.py:Class or MODULE:Class.
+    """
     from arignote.launch.run_folder import refuse_begun
     from arignote.launch.train import check, prepare_run
     from arignote.launch.train import train as start
@@ -113,14 +141,17 @@ def _run_folder(given: dict[str, Any]) -> tuple[Path | None, bool]:
     asked, out = given["resume"], given["out"]
     if given["auto_resume"]:
         if asked is not None or not out:
-            raise UserError("--auto-resume continues the run in --out: add --out DIR, no --resume")
+            raise UserError("--auto-resume requires --out DIR and cannot be combined with --resume")
         return Path(out), newest_step(Path(out)) is not None
     if asked is None:
         return (Path(out) if out else None), False
     latest = Path(out) if out else None
     folder = Path(asked) if asked != _LATEST else latest or newest_run()
     if out and Path(out) != folder:
-        raise UserError(f"--resume {folder} continues in its own folder: leave out --out {out}")
+        raise UserError(
+            f"a resumed run keeps writing to its original directory ({folder}), so it cannot use "
+            f"--out {out}. Remove the --out option."
+        )
     return folder, True
 
 
@@ -136,7 +167,9 @@ def newest_run(*, scripts: bool = False) -> Path:
     names = (EVENTS_FILE, CONFIG_FILE) if scripts else (CONFIG_FILE,)
     runs = {path.parent: path for name in names for path in Path(RUNS_FOLDER).glob(f"*/{name}")}
     if not runs:
-        raise UserError(f"no run in {RUNS_FOLDER}/: name the folder of one")
+        raise UserError(
+            f"no runs were found in {RUNS_FOLDER}/, so pass the path of a run directory"
+        )
     return max(runs, key=lambda run: runs[run].stat().st_mtime_ns)
 
 
@@ -194,8 +227,8 @@ def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = Tru
     its = text_setting("run.model", saved)
     if model != its:
         raise UserError(
-            f"{resumed} is a run of {its or 'no model'}, not of {model}: leave out the model, or "
-            "train it in a folder of its own"
+            f"the run in {resumed} trained {its or 'no model'}, not {model}. Omit the model to "
+            "resume that run, or train the new model in a different directory."
         )
     if not given["trust"]:
         # What the command line names is the user's own choice.
@@ -219,14 +252,15 @@ def _without_programs(
     lost = [f"launch.{key}={value!r}" for key, value in left_out.items() if key not in again]
     if lost:
         click.echo(
-            f"arignote: {', '.join(lost)} of {resumed} is ignored, since a run's folder must not "
-            "choose programs: give it again with --set, or add --trust",
+            f"arignote: ignoring {', '.join(lost)} from {resumed}, because a run directory is not "
+            "trusted to choose which programs to execute. Pass the setting again with --set, or "
+            "add --trust.",
             err=True,
         )
     return saved
 
 
-@click.command(short_help="Change the workers of a running run.")
+@click.command(short_help="Change the workers of a run while it is training.")
 @click.argument("run", required=False)
 @where_options
 @devices_option
@@ -237,13 +271,13 @@ def _without_programs(
     metavar="SECONDS",
     default=120.0,
     show_default=True,
-    help="How long to wait until the run continues.",
+    help="How long to wait for training to continue.",
 )
 def resize(run: str | None, timeout_seconds: float, **given: Any) -> None:
-    """Change the number or the hosts of the workers of RUN while it goes on.
+    """Change the number of workers or the hosts of a run while it is training.
 
-    RUN is a run's folder (default: the newest in runs/). Its workers finish a step and save, and
-    the run continues from there with the new ones.
+    RUN is a run directory, and defaults to the most recent run in runs/. The workers finish their
+    current step and save their state, and training then continues with the new workers.
     """
     from arignote.config.load import read_config, section_of
     from arignote.launch.resize import ask
@@ -252,5 +286,8 @@ def resize(run: str | None, timeout_seconds: float, **given: Any) -> None:
     folder = Path(run) if run else newest_run()
     launch = launch_layer(given, section_of(read_config(folder), "launch"))
     if not launch:
-        raise UserError("nothing to change: give a number of workers (-n 4) or hosts (--hosts A:4)")
+        raise UserError(
+            "nothing to change. Pass a new number of workers (-n 4) or a new list of hosts "
+            "(--hosts A:4)."
+        )
     click.echo(ask(folder, launch, timeout_seconds=timeout_seconds))

@@ -51,14 +51,15 @@ class MixupOptions(Options):
     """Options of mixup."""
 
     alpha: Positive = 0.2
-    """An image's share of a mixed sample is drawn from Beta(alpha, alpha)."""
+    """The mixing ratio of the two images is drawn from the distribution Beta(alpha, alpha)."""
 
 
 class CutmixOptions(Options):
     """Options of cutmix."""
 
     alpha: Positive = 1.0
-    """An image's share of a mixed sample is drawn from Beta(alpha, alpha)."""
+    """The fraction of the area that each image covers is drawn from the distribution Beta(alpha,
+    alpha)."""
 
 
 STEPS: dict[str, type[Options]] = {
@@ -109,23 +110,30 @@ def parse_augment(text: str) -> Augment:
     names = [part if part in functions else part.partition(":")[0].strip() for part in parts]
     for name in names:
         if name == NONE:
-            raise UserError(f"augmentation {text}: none stands alone: remove it, or all the rest")
+            raise UserError(
+                f"augmentation {text}: none cannot be combined with other steps. Remove either "
+                "none or the other steps."
+            )
         if name not in functions and name not in STEPS:
             raise UserError(
-                unknown("augmentation", name, (NONE, *STEPS)) + "; or a function, FILE.py:NAME"
+                unknown("augmentation", name, (NONE, *STEPS))
+                + "; you can also pass your own function as FILE.py:NAME"
             )
         if names.count(name) > 1:
-            raise UserError(f"augmentation {text}: {name} comes twice: keep one")
+            raise UserError(f"augmentation {text}: {name} appears twice. Remove the duplicate.")
     if functions and names[-len(functions) :] != list(functions):
-        raise UserError(f"augmentation {text}: write functions after all other steps")
+        raise UserError(f"augmentation {text}: custom functions must come after all built-in steps")
     if "crop" in names and "resized-crop" in names:
-        raise UserError(f"augmentation {text}: crop and resized-crop exclude each other: keep one")
+        raise UserError(
+            f"augmentation {text}: crop and resized-crop cannot be combined. Remove one of them."
+        )
     augment = Augment(functions=functions)
     for name, part in zip(names, parts[: len(parts) - len(functions)], strict=False):
         options = parse_options(STEPS[name], parse_spec(part), f"augmentation {name}")
         if name.endswith("crop") and augment.transforms:
             raise UserError(
-                f"augmentation {text}: {name} chooses a part of the image: put it first"
+                f"augmentation {text}: {name} must be the first step, because it selects the "
+                "region of the image to use"
             )
         if isinstance(options, ResizedCropOptions):
             augment = augment._replace(crop="resized-crop", scale=options.scale)

@@ -45,19 +45,24 @@ class ExchangeSpec(TextSpec):
         route, colon, rest = ALIASES.get(self.text, self.text).partition(":")
         if route == AUTO and colon:
             raise UserError(
-                f"{AUTO} takes no codec, got {self.text!r}: it chooses among lossless routes; "
-                f"name a route, such as asa:{rest}"
+                f"got {self.text!r}, but the exchange {AUTO} does not accept a codec, because it "
+                "only chooses among lossless routes. To use a codec, specify a route, such as "
+                f"asa:{rest}"
             )
         if route not in ROUTES and route != AUTO:
             if route.endswith(".py") or route.partition(",")[0] in CODECS:
                 raise UserError(
-                    f"exchange {self.text!r} names a codec but no route: write asa:{self.text}"
+                    f"the exchange {self.text!r} specifies a codec but no route. Add a route, as "
+                    f"in asa:{self.text}"
                 )
             known = [AUTO, *ALIASES, *(entry.name for entry in ROUTES)]
             raise UserError(unknown("exchange", self.text, known))
         name, comma, options = rest.partition(",")
         if rest and not name.strip():
-            raise UserError(f"{self.text!r} names no codec: complete it, or remove the ':'")
+            raise UserError(
+                f"the exchange {self.text!r} is missing a codec name. Add a codec, or remove the "
+                "':'."
+            )
         return route, parse_spec(f"{name}:{options}" if comma else name or "fp32")
 
     @property
@@ -103,8 +108,9 @@ class ExchangeSpec(TextSpec):
         carried = self.route_type.codecs
         if "*" not in carried and self.codec not in carried:
             raise UserError(
-                f"{self.route} cannot carry {self.codec}: {self.route_type.why_not}; use "
-                f"asa:{self.codec}, or {self.route} with {' or '.join(carried)}"
+                f"the route {self.route} does not support the codec {self.codec}, because "
+                f"{self.route_type.why_not}. Use asa:{self.codec}, or use {self.route} with "
+                f"{' or '.join(carried)}."
             )
         return parse_options(options_type, self._parts[1], f"codec {self.codec}")
 
@@ -126,9 +132,9 @@ class ExchangeSpec(TextSpec):
         """
         if self.route != AUTO and carries == "weights" and not self.codec_type.carries_weights:
             raise UserError(
-                f"{rule} exchanges weights, and {self.codec} only suits gradients, where error "
-                f"feedback corrects its rounding: use {self.route}:fp16, or a rule that exchanges "
-                "gradients or changes of weights (bsp, diloco)"
+                f"{rule} exchanges weights, but the codec {self.codec} only works for gradients, "
+                f"where error feedback corrects the compression error. Use {self.route}:fp16, or "
+                "a rule that exchanges gradients or weight updates, such as bsp or diloco."
             )
 
 

@@ -75,7 +75,10 @@ def _check_names(layer: Layer, origin: str) -> None:
         if section not in _KEYS:
             raise UserError(prefix + unknown("section", section, _KEYS))
         if not isinstance(keys, dict):
-            raise UserError(f"{prefix}[{section}] is a section: write {section}.KEY = VALUE")
+            raise UserError(
+                f"{prefix}[{section}] is a section, not a setting. Set one of its keys with "
+                f"{section}.KEY = VALUE"
+            )
         for key in keys:
             if key not in _KEYS[section]:
                 meant = _elsewhere(key)
@@ -109,7 +112,10 @@ def nest(dotted: Mapping[str, Any], origin: str) -> Layer:
     for name, value in dotted.items():
         section, dot, key = name.partition(".")
         if not dot or not key:
-            raise UserError(f"{origin}: got {name!r}, expected section.key, such as train.epochs")
+            raise UserError(
+                f"{origin}: got {name!r}, but expected a name of the form section.key, such as "
+                "train.epochs"
+            )
         layer.setdefault(section, {})[key] = value
     return layer
 
@@ -124,7 +130,7 @@ def parse_set(assignments: Iterable[str]) -> Layer:
     for assignment in assignments:
         name, equals, text = assignment.partition("=")
         if not equals:
-            raise UserError(f"--set: got {assignment!r}, expected section.key=value")
+            raise UserError(f"--set: got {assignment!r}, but expected section.key=value")
         try:
             read = parse_toml(f"value = {text}")
         except ValueError:
@@ -172,18 +178,19 @@ def read_toml(path: Path) -> Layer:
     try:
         text = read_text(Path(user_path(str(path))))
     except FileNotFoundError:
-        raise UserError(f"no config file {str(path)!r}") from None
+        raise UserError(f"cannot find the config file {str(path)!r}") from None
     except OSError as error:
-        raise UserError(f"config file {str(path)!r} cannot be read: {error}") from None
+        raise UserError(f"cannot read the config file {str(path)!r}: {error}") from None
     except UnicodeDecodeError as error:
         line = error.object[: error.start].count(b"\n") + 1
         raise UserError(
-            f"config file {str(path)!r} cannot be read: line {line} is not UTF-8: save it as UTF-8"
+            f"cannot read the config file {str(path)!r}, because line {line} is not valid UTF-8. "
+            "Save the file with UTF-8 encoding."
         ) from None
     try:
         return parse_toml(text.replace("\r\n", "\n").replace("\r", "\n"))
     except ValueError as error:
-        raise UserError(f"config file {str(path)!r} is not TOML: {error}") from None
+        raise UserError(f"the config file {str(path)!r} is not valid TOML: {error}") from None
 
 
 def read_config(run_folder: Path) -> Layer:
@@ -195,8 +202,9 @@ def read_config(run_folder: Path) -> Layer:
     path = run_folder / CONFIG_FILE
     if not path.is_file():
         raise UserError(
-            f"{run_folder} is not a run: it has no {CONFIG_FILE}; pass the folder of a run "
-            "(a script goes on if you start it again and it calls arignote.load)"
+            f"{run_folder} is not a run directory, because it has no {CONFIG_FILE}. Pass a "
+            "directory that was created by `arignote train`. To resume your own script, call "
+            "arignote.load in it and run it again."
         )
     layer = read_toml(path)
     if layer.get(stored_settings.SECTION):
@@ -205,8 +213,8 @@ def read_config(run_folder: Path) -> Layer:
     section, key = _LAST_KEY
     if key not in section_of(layer, section):
         raise UserError(
-            f"{path} is cut short: its last setting, {section}.{key}, is missing: restore the "
-            "file, or write the missing settings into it"
+            f"{path} is truncated: its last setting, {section}.{key}, is missing. Restore the "
+            "file, or add the missing settings to it."
         )
     return _upgraded(layer, path)
 

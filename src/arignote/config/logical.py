@@ -22,28 +22,35 @@ def check_logical(settings: Settings) -> None:
         return
     if workers > count:
         raise UserError(
-            f"{workers} workers but only {count} logical workers: use at most -n {count}, or "
-            "begin a run with more --logical-workers"
+            f"the number of workers ({workers}) exceeds the number of logical workers ({count}). "
+            f"Pass -n {count} or fewer, or start a new run with a larger value of "
+            "--logical-workers."
         )
     if run.model in MODELS and MODELS.entry(run.model).target.startswith("models.gan:"):
         raise UserError(
-            f"--logical-workers is for an arignote.Model, but {run.model} loads its own data and "
-            "updates itself: leave it out"
+            f"--logical-workers requires an arignote.Model, but {run.model} loads its own data "
+            "and updates its own weights. Remove the option."
         )
-    prefix = "--logical-workers promises bitwise identical results for any -n, which"
+    prefix = "--logical-workers guarantees bitwise identical results for any number of processes"
     if run.rule.name != "bsp":
-        raise UserError(f"{prefix} the rule {run.rule} cannot give: use bsp")
+        raise UserError(
+            f"{prefix}, which is not possible with the rule {run.rule}. Use bsp instead."
+        )
     for name, value in _OPTIONS.items():
         if getattr(run.rule.options, name) == value:
-            raise UserError(f"{prefix} bsp:{name}={value} cannot give: leave that option out")
+            raise UserError(
+                f"{prefix}, which is not possible with bsp:{name}={value}. Remove the {name} "
+                "option."
+            )
     if run.exchange.name not in _EXCHANGES:
         raise UserError(
-            f"{prefix} {run.exchange.name} cannot give: use --exchange auto, shm or asa"
+            f"{prefix}, which is not possible with the exchange {run.exchange.name}. Set "
+            "--exchange to auto, shm or asa."
         )
     if settings.train.batch_norm == "synchronized":
         raise UserError(
-            "logical workers run one after another, so train.batch_norm=synchronized cannot join "
-            "their batches: use local"
+            "train.batch_norm=synchronized does not work with logical workers, because they "
+            "process their batches one after another. Set train.batch_norm=local instead."
         )
 
 
@@ -52,8 +59,9 @@ def refuse_other_count(stored: Mapping[str, Any], settings: Settings) -> None:
     before, now = stored.get("train", {}).get("logical_workers", 0), settings.train.logical_workers
     if before != now:
         raise UserError(
-            f"this run has {before or 'no'} logical workers, so it cannot have {now or 'none'}: "
-            "leave out --logical-workers, or begin a new run with train.weights"
+            f"this run was started with {before or 'no'} logical workers and cannot be resumed "
+            f"with {now or 'none'}. Remove --logical-workers, or start a new run from its weights "
+            "by setting train.weights."
         )
 
 

@@ -31,8 +31,8 @@ def find_model(name: str) -> ModelSource:
     """
     if not name:
         raise UserError(
-            "no model given: arignote train MODEL; known: "
-            + ", ".join(entry.name for entry in MODELS)
+            "no model was specified. Run `arignote train MODEL` with your own model class or one "
+            "of these built-in models: " + ", ".join(entry.name for entry in MODELS)
         )
     found = MODELS.find(name)
     classes = found.classes(found.parse("model"))
@@ -69,7 +69,7 @@ def _literal(value: ast.expr, class_name: str, path: Path) -> dict[str, Any]:
         read = None
     if not isinstance(read, dict) or not all(isinstance(key, str) for key in read):
         raise UserError(
-            f"{path}: {class_name}.defaults must be a plain dictionary such as "
-            '{"train.epochs": 5}: it is read without running the file'
+            f"{path}: {class_name}.defaults must be a dictionary literal, such as "
+            f'{{"train.epochs": 5}}, because Arignote reads it without executing the file'
         )
     return read

@@ -105,9 +105,12 @@ class Registry:
         """
         if ":" not in name:
             if name.endswith(".py"):
-                script = f", or `arignote run {name}` if it has its own loop"
+                script = f", or use `arignote run {name}` if the file has its own training loop"
                 hint = script if self.kind == "model" else ""
-                raise UserError(f"{self.kind} {name!r} names no class: write {name}:Class{hint}")
+                raise UserError(
+                    f"the {self.kind} {name!r} does not specify a class. Write it as "
+                    f"{name}:Class{hint}"
+                )
             name = f"arignote.{self.entry(name).target}"
         source = find_code(name, self.kind)
         tree = source.parse(self.kind)
@@ -132,11 +135,11 @@ class Registry:
             loaded = source.load()
         except Exception as error:
             reason = f"{type(error).__name__}: {error}".splitlines()[0]
-            raise UserError(f"{self.kind} {name} cannot be imported: {reason}") from error
+            raise UserError(f"cannot import the {self.kind} {name}: {reason}") from error
         base = _import_class(self._base) if self._base else object
         if not (isinstance(loaded, type) and issubclass(loaded, base)):
             raise UserError(
-                f"{name} is not a {self.kind}: its class must inherit from "
+                f"{name} is not a valid {self.kind}, because the class does not inherit from "
                 f"{base.__module__}.{base.__name__}"
             )
         return loaded
@@ -184,7 +187,7 @@ class ClassSource:
                 del sys.modules[name]
                 if isinstance(error, ModuleNotFoundError):
                     raise UserError(
-                        f"{self.path}: {error}: install its package, or correct the import"
+                        f"{self.path}: {error}. Install the missing package, or fix the import."
                     ) from error
                 raise
         return getattr(module, self.class_name)
@@ -194,7 +197,7 @@ class ClassSource:
         try:
             return parse_python(read_text(self.path), str(self.path))
         except OSError as error:
-            raise UserError(f"{kind} file {self.path} cannot be read: {error.strerror}") from None
+            raise UserError(f"cannot read the {kind} file {self.path}: {error.strerror}") from None
         except (SyntaxError, ValueError, RecursionError, MemoryError) as error:
             raise UserError(f"{self.path} is not valid Python: {error}") from None
 
@@ -214,7 +217,7 @@ def find_code(name: str, kind: str) -> ClassSource:
     if not place.endswith(".py"):
         return ClassSource(_module_path(place, kind), member, place)
     if not Path(place).is_file():
-        raise UserError(f"no file {place!r} for the {kind}: check the path before ':'")
+        raise UserError(f"cannot find the {kind} file {place!r}. Check the path before the ':'.")
     return ClassSource(Path(place).resolve(), member, module="")
 
 
@@ -229,12 +232,12 @@ def _module_path(module: str, kind: str) -> Path:
         found = PathFinder.find_spec(part, search)
         if found is None:
             raise UserError(
-                f"no module {module!r} for the {kind}: {'.'.join(parts[: depth + 1])!r} is neither "
-                f"in this folder nor installed; write a name of `arignote list`, FILE.py:Class or "
-                "MODULE:Class"
+                f"cannot find the {kind} module {module!r}, because "
+                f"{'.'.join(parts[: depth + 1])!r} is neither in the current directory nor "
+                "installed. Pass a name from `arignote list`, FILE.py:Class or MODULE:Class."
             )
         origin = found.origin
         search = list(found.submodule_search_locations or [])
     if origin is None or not origin.endswith(".py"):
-        raise UserError(f"module {module!r} for the {kind} is not a Python file")
+        raise UserError(f"the {kind} module {module!r} is not a Python source file")
     return Path(origin)

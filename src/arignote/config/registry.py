@@ -13,27 +13,28 @@ RULES = Registry(
     "rule",
     """
     name              target                        summary
-    bsp               rules.bsp:BSP                 every step, all workers: average gradients or weights
-    easgd             rules.easgd:EASGD             asynchronous, every period: worker and server move toward each other
-    easgd-sync        rules.easgd:EASGDSync         the same, but all workers together, and no server
-    asgd              rules.asgd:ASGD               asynchronous, every period: push changes to a server, pull its weights
-    gosgd             rules.gosgd:GOSGD             asynchronous gossip: push weights to a random worker now and then
-    sgp               rules.sgp:SGP                 every step: push half of the weights to the next of several peers
-    adpsgd            rules.adpsgd:ADPSGD           asynchronous: average with a random worker
-    local-sgd         rules.local_sgd:LocalSGD      every period, all workers: average weights
-    post-local        rules.local_sgd:PostLocal     every step until the learning rate drops, then as local-sgd
+    bsp               rules.bsp:BSP                 averages gradients or weights across all workers in every step
+    easgd             rules.easgd:EASGD             asynchronous elastic averaging between each worker and a parameter server
+    easgd-sync        rules.easgd:EASGDSync         synchronous elastic averaging, without a parameter server
+    asgd              rules.asgd:ASGD               asynchronous SGD: workers push updates to a parameter server and pull its weights
+    gosgd             rules.gosgd:GOSGD             asynchronous gossip: each worker occasionally sends its weights to a random peer
+    sgp               rules.sgp:SGP                 stochastic gradient push: each worker mixes its weights into a different peer's in each step
+    adpsgd            rules.adpsgd:ADPSGD           each worker asynchronously averages its weights with a random peer
+    local-sgd         rules.local_sgd:LocalSGD      takes local steps and periodically averages the weights of all workers
+    post-local        rules.local_sgd:PostLocal     synchronizes in every step until the learning rate drops, then switches to local-sgd
     slowmo            rules.slowmo:SlowMo           local-sgd with momentum across rounds
-    diloco            rules.diloco:DiLoCo           long periods; the mean change feeds an outer Nesterov optimizer
-    streaming-diloco  rules.diloco:StreamingDiLoCo  diloco by fragments, sent while the workers compute
-    sparseloco        rules.sparseloco:SparseLoCo   long periods; top-k of the changes, quantized to two bits, with error feedback
-    trickle           rules.trickle:Trickle         every step, in the background: top-k of each worker's update, as much as the link carries
-    swap              rules.swap:Swap               every period, random pairs swap weights (for GANs)
-    two-level         rules.two_level:TwoLevel      INNER/OUTER, such as bsp/diloco: one rule within a host, another across hosts
+    diloco            rules.diloco:DiLoCo           takes many local steps, then applies the mean update with an outer Nesterov optimizer
+    streaming-diloco  rules.diloco:StreamingDiLoCo  diloco that sends one fragment of the model at a time, overlapped with computation
+    sparseloco        rules.sparseloco:SparseLoCo   takes many local steps, then sends 2-bit top-k updates with error feedback
+    trickle           rules.trickle:Trickle         takes local steps and sends sparse updates in the background, sized to fit the bandwidth
+    swap              rules.swap:Swap               random pairs of workers periodically swap their weights (for GANs)
+    two-level         rules.two_level:TwoLevel      uses one rule within hosts and another across them, written INNER/OUTER as in bsp/diloco
     """,
     base="arignote.rules.base:Rule",
     elsewhere={
-        name: f"{name} only serves a script with DistributedDataParallel or FSDP: "
-        "for arignote train and attach, use the rule bsp with the exchange asa:int8, or trickle"
+        name: f"the rule {name} only supports scripts that use DistributedDataParallel or FSDP. "
+        "With `arignote train` or arignote.attach, use the rule bsp with the exchange asa:int8, "
+        "or the rule trickle."
         for name in ("auto", "qsgd")
     },
 )
@@ -42,8 +43,8 @@ HOOKS = Registry(
     "DDP hook",
     """
     name  target                    summary
-    auto  unchanged.qsgd.options:AutoOptions  a rule only for DDP and FSDP scripts: qsgd, and trickle if the steps still wait long for the link
-    qsgd  unchanged.qsgd.options:QsgdOptions  a rule only for DDP and FSDP scripts, which keeps their meaning: the gradients cross the link in 8 or 4 bits
+    auto  unchanged.qsgd.options:AutoOptions  starts with qsgd and switches to trickle if the network is still the bottleneck (DDP and FSDP scripts only)
+    qsgd  unchanged.qsgd.options:QsgdOptions  quantizes gradients to 8 or 4 bits and keeps training synchronous (DDP and FSDP scripts only)
     """,
 )
 """Rules that begin with the reducer of torch. Their class is that of their options."""
@@ -52,13 +53,13 @@ ROUTES = Registry(
     "route",
     """
     name       target                               summary
-    allreduce  exchange.routes.allreduce:Allreduce  the MPI library's own all-reduce over the whole flat vector
-    asa        exchange.routes.asa:ASA              all-to-all, sum in fp32, all-gather, in pipelined chunks; takes every codec
-    ring       exchange.routes.ring:Ring            ring all-reduce: each worker sends only to the next, which fills a slow link
-    shm        exchange.routes.shm:SharedMemory     one host: each worker sums its slice of everybody's vector in place
-    hier       exchange.routes.hier:Hierarchical    several hosts: shm inside each, ring or asa between them, each byte crossing once
-    nccl       exchange.routes.nccl:NCCL            GPUs: NVIDIA's library, inside a host and between hosts
-    ipc        exchange.routes.ipc:IPC              GPUs of one host: shm in their memory, also where workers share a GPU
+    allreduce  exchange.routes.allreduce:Allreduce  the MPI library's all-reduce, applied to the whole flattened vector
+    asa        exchange.routes.asa:ASA              pipelined all-to-all, fp32 sum and all-gather; supports every codec
+    ring       exchange.routes.ring:Ring            ring all-reduce: each worker sends only to its neighbor, which suits slow networks
+    shm        exchange.routes.shm:SharedMemory     in-place all-reduce in shared memory, for workers on a single host
+    hier       exchange.routes.hier:Hierarchical    hierarchical: shm within each host, and ring or asa between hosts, so data is sent only once
+    nccl       exchange.routes.nccl:NCCL            NVIDIA's NCCL library, for GPUs on one or more hosts
+    ipc        exchange.routes.ipc:IPC              in-place all-reduce in GPU memory on a single host; workers may share a GPU
     """,
 )
 
@@ -66,9 +67,9 @@ CODECS = Registry(
     "codec",
     """
     name      target                             summary
-    fp32      exchange.codecs.fp32:FP32          full precision, nothing lost
+    fp32      exchange.codecs.fp32:FP32          full precision (lossless)
     fp16      exchange.codecs.fp16:FP16          half precision, scaled block by block
-    bf16      exchange.codecs.bf16:BF16          the upper half of each float32
+    bf16      exchange.codecs.bf16:BF16          bfloat16, the upper 16 bits of each float32
     int8      exchange.codecs.int8:INT8          one byte per element, with stochastic rounding
     onebit    exchange.codecs.onebit:OneBit      signs and one scale per block, with error feedback
     topk      exchange.codecs.topk:TopK          topk[,k=0.01,momentum=0]: top-k sparsification, with error feedback
@@ -78,17 +79,17 @@ CODECS = Registry(
 )
 
 DATA = Registry(
-    "data set",
+    "dataset",
     """
     name         target                        summary
     digits       data.digits:Digits            scikit-learn's 1,797 digits of 8x8 pixels
     imagefolder  data.imagefolder:ImageFolder  imagefolder:DIR[,size=N,keep=false,skip_bad=true]: train/CLASS/*.jpg and val/CLASS/*.jpg
-    prepared     data.prepared:Prepared        prepared:DIR[,size=224]: images that `arignote prepare` decoded once, for large data sets
+    prepared     data.prepared:Prepared        prepared:DIR[,size=224]: images decoded in advance by `arignote prepare`, for large datasets
     hf           data.hf:HuggingFace           hf:PATH[,image=,text=,label=COLUMN]: Parquet, WebDataset, CSV, JSON, Arrow, text (Hugging Face's datasets)
     wds          data.wds:WebDataset           wds:DIR/train-{000..012}.tar[,validation=PATTERN,size=N]: WebDataset's tars of images, read in place
     parquet      data.parquet:Parquet          parquet:DIR_OR_PATTERN[,image=,text=,label=COLUMN]: Parquet or Arrow files of images or texts
     cifar10      data.cifar10:Cifar10          cifar10:DIR: the original binary files, or the same images in .npy arrays
-    idx          data.idx:Idx                  idx:DIR[,num_classes=N]: MNIST's files and all that follow its format
+    idx          data.idx:Idx                  idx:DIR[,num_classes=N]: MNIST and other datasets in the IDX format
     npy          data.npy:Npy                  npy:DIR: x_train.npy, y_train.npy, x_test.npy, y_test.npy: uint8 images, or any floats
     text         data.text:Text                text:FILE[,level=char|byte,length=64,validation=0.1]: any UTF-8 text, for language models
     textfolder   data.textfolder:TextFolder    textfolder:DIR[,vocabulary=10000,length=200]: train/CLASS/*.txt and val/CLASS/*.txt
@@ -105,24 +106,24 @@ MODELS = Registry(
     digits-cnn        models.digits:DigitsCNN        21,546       1x8x8, 10              images     -                 two convolutions, two dense layers
     cifar10-cnn       models.cifar10:Cifar10CNN      358,346      3x32x32, 10            images     -                 three convolutions, no batch norm
     cifar10-toy       models.cifar10:Cifar10Toy      351,946      3x32x32, 10            images     arXiv 1605.08325  Theano-MPI's small CNN
-    cifar10-alexnet   models.alexnet:Cifar10AlexNet  9,923,530    3x32x32, 10            images     -                 AlexNet's proportions: much to exchange
-    alexnet           models.alexnet:AlexNet         60,965,224   3x224x224, 1000        images     Krizhevsky 2012   as in the paper: grouped, normalized
+    cifar10-alexnet   models.alexnet:Cifar10AlexNet  9,923,530    3x32x32, 10            images     -                 AlexNet-like and communication-heavy
+    alexnet           models.alexnet:AlexNet         60,965,224   3x224x224, 1000        images     Krizhevsky 2012   the original, with grouped convolutions and normalization
     alexnet-owt       models.alexnet:AlexNetOWT      61,100,840   3x224x224, 1000        images     arXiv 1404.5997   ungrouped; torchvision's layout
     googlenet         models.googlenet:GoogLeNet     13,378,280   3x224x224, 1000        images     arXiv 1409.4842   inception, two auxiliary heads in training
     vgg11             models.vgg:VGG11               132,863,336  3x224x224, 1000        images     arXiv 1409.1556   torchvision's layout
     vgg16             models.vgg:VGG16               138,357,544  3x224x224, 1000        images     arXiv 1409.1556   torchvision's layout
     resnet18          models.resnet:ResNet18         11,689,512   3x224x224, 1000        images     arXiv 1512.03385  torchvision's layout; 3x3 stem below 64 pixels
-    resnet50          models.resnet:ResNet50         25,557,032   3x224x224, 1000        images     arXiv 1512.03385  the same, with bottlenecks
+    resnet50          models.resnet:ResNet50         25,557,032   3x224x224, 1000        images     arXiv 1512.03385  ResNet with bottleneck blocks
     resnet152         models.resnet:ResNet152        60,192,808   3x224x224, 1000        images     arXiv 1512.03385  the same, deeper
     wide-resnet-16-4  models.resnet:WideResNet16x4   2,748,890    3x32x32, 10            images     arXiv 1605.07146  normalized before each convolution
     wide-resnet-28-4  models.resnet:WideResNet28x4   5,849,050    3x32x32, 10            images     arXiv 1605.07146  the same, deeper
     vit-tiny          models.vit:ViTTiny             5,717,416    3x224x224, 1000        images     arXiv 2012.12877  DeiT-Ti, a transformer; patches of 16 or 4
-    mlp-56m           models.cifar10:MLP56M          56,648,714   3x32x32, 10            images     -                 dense layers alone, for benches
+    mlp-56m           models.cifar10:MLP56M          56,648,714   3x32x32, 10            images     -                 dense layers only, for benchmarks
     gpt-nano          models.language:GPTNano        1,032,704    256 of 65 tokens       sequences  Radford 2019      small transformer, predicts characters
     gpt-small         models.language:GPTSmall       124,439,808  1024 of 50257 tokens   sequences  Radford 2019      GPT-2's smallest transformer
     char-lstm         models.language:CharLSTM       946,625      256 of 65 tokens       sequences  arXiv 1506.02078  two LSTM layers that predict characters
     lstm              models.language:LSTM           1,412,354    200 of 10000 words, 2  texts      Hochreiter 1997   classifies texts (textfolder:DIR, hf:PATH)
-    lsgan-digits      models.gan:LSGANDigits        24,961       1x8x8                  images     arXiv 1611.04076  draws digits; critics travel (--rule swap)
+    lsgan-digits      models.gan:LSGANDigits        24,961       1x8x8                  images     arXiv 1611.04076  generates digits; workers swap critics (--rule swap)
     lsgan             models.gan:LSGAN              6,632,321    1x28x28                images     arXiv 1611.04076  least-squares GAN of images of any size
     wgan              models.gan:WGAN               13,393,089   1x28x28                images     arXiv 1701.07875  Wasserstein GAN of images of any size
     """,

@@ -54,7 +54,9 @@ class RuleSpec(TextSpec):
             return Spec(TWO_LEVEL, (), {"inner": inner, "outer": outer})
         spec = parse_spec(self.text)
         if spec.name == TWO_LEVEL:
-            raise UserError("two-level is written INNER/OUTER, such as bsp/diloco:period=50")
+            raise UserError(
+                "write a two-level rule as INNER/OUTER, for example bsp/diloco:period=50"
+            )
         return spec
 
     @property

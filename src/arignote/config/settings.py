@@ -31,7 +31,7 @@ class Section(BaseModel):
     def _has_no_nul(cls, value: Any) -> Any:
         texts = value if isinstance(value, list) else [value]
         if any("\0" in str(text) for text in texts if isinstance(text, (str, TextSpec))):
-            raise ValueError("text cannot hold the character NUL")
+            raise ValueError("the value must not contain a NUL character")
         return value
 
 
@@ -39,84 +39,104 @@ class Run(Section):
     """What is trained."""
 
     model: str = ""
-    """A name of `arignote list models`, `path/to/file.py:Class` or `package.module:Class`."""
+    """The model to train. This is a name from `arignote list models`, or your own class, written as
+    `path/to/file.py:Class` or `package.module:Class`."""
     data: str = ""
-    """A data set such as `imagefolder:DIR`; empty: the model's own."""
+    """The dataset to train on, such as `imagefolder:DIR`. If it is empty, the model provides its
+    own data."""
     rule: RuleSpec = RuleSpec("bsp")
-    """When workers exchange: `name[:key=value,...]`, `INNER/OUTER`, or a rule of your own,
+    """The synchronization strategy, which determines when the workers communicate. Write a built-in
+    rule as `name[:key=value,...]`, a two-level rule as `INNER/OUTER`, and a custom rule as
     `path/to/file.py:Class[:key=value,...]`."""
     exchange: ExchangeSpec = ExchangeSpec("auto")
-    """How a vector is averaged: `auto`, `route[:codec[,key=value,...]]`, or with a codec of your
-    own, `route:path/to/file.py:Class[,key=value,...]`."""
+    """The communication algorithm (route) and compression (codec) that are used to average tensors
+    across workers. Use `auto`, or write `route[:codec[,key=value,...]]`. For a custom codec, write
+    `route:path/to/file.py:Class[,key=value,...]`."""
     seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
-    """Seed of all random numbers of the run."""
+    """The seed for all random number generators in the run."""
 
 
 class Launch(Section):
     """Which processes are started, and where."""
 
     workers: Annotated[int, Field(ge=1, le=65536)] = 1
-    """Number of workers."""
+    """The total number of worker processes."""
     servers: Annotated[int, Field(ge=0, le=65536)] | None = None
-    """Further ranks that serve the parameters of easgd or asgd; 0: shared memory or worker 0 does;
-    unset: one if there are several hosts with a free slot."""
+    """The number of additional processes that act as parameter servers for easgd or asgd. With 0,
+    the parameters are kept in shared memory or on worker 0. By default, Arignote starts one server
+    if the run spans multiple hosts and a slot is free."""
     devices: list[str] = []
-    """A device for each worker (`cuda:0`, `cpu`), or just `cuda`: the workers of a host take its
-    GPUs in turn; empty: `cuda` if every host has GPUs, else `cpu`."""
+    """The device of each worker, such as `cuda:0` or `cpu`. A single `cuda` assigns each host's
+    GPUs to its workers in order. If the list is empty, Arignote uses `cuda` when every host has a
+    GPU, and `cpu` otherwise."""
     hosts: list[str] = []
-    """`name:slots`, one worker per slot; empty: this machine, or the allocation of Slurm, LSF or
-    PBS."""
+    """The hosts to run on, each written as `name:slots`, where a slot runs one worker. If the list
+    is empty, Arignote uses the current Slurm, LSF or PBS allocation, or else the local machine."""
     hostfile: str = ""
-    """A file with one host per line: `name slots=N`, `name:N` or `name`."""
+    """The path of a file that lists one host per line, as `name slots=N`, `name:N` or `name`."""
     spread: bool = False
-    """Give all hosts the same number of workers, instead of filling one host after the other;
-    `--nproc-per-node` sets it."""
+    """Whether to give every host the same number of workers instead of filling the hosts in order.
+    Passing `--nproc-per-node` turns this on."""
     launcher: Literal["auto", "mpirun", "srun", "ssh"] = "auto"
-    """What starts the processes; auto: srun in a Slurm allocation whose PMI the MPI supports, ssh
-    for [some scripts](ssh.md#ssh-or-mpi), else mpirun."""
+    """The program that starts the workers. `auto` uses srun inside a Slurm allocation if the MPI
+    library supports Slurm's PMI, ssh for [some scripts](ssh.md#ssh-or-mpi), and mpirun
+    otherwise."""
     python: str = ""
-    """With ssh, the Python of the other hosts, or several with colons between them; `copy`: a copy
-    of this one with its packages; empty: a host's own if that has this Arignote, else a copy."""
+    """The Python interpreter to use on remote hosts when launching over ssh. You can list several
+    paths separated by colons, or set `copy` to upload the local interpreter and its packages. If it
+    is empty, Arignote uses the remote host's Python when that has the same version of Arignote, and
+    uploads a copy otherwise."""
     copy_gb: Annotated[float, Field(ge=0, le=10**6)] = 2.0
-    """With ssh, the largest working folder, outside path or cached model that is copied to other
-    hosts; 0: they use the same paths without a copy."""
+    """The size limit in GB for copying the working directory, a path outside it or a cached model
+    to remote hosts over ssh. With 0, nothing is copied, and the remote hosts use the same paths as
+    the local host."""
     mpirun: str = ""
-    """The mpirun or mpiexec to use; empty: the one next to this Python, else on PATH."""
+    """The path of the mpirun or mpiexec executable. If it is empty, Arignote looks next to the
+    Python interpreter first, and then on `PATH`."""
     mpirun_arguments: list[str] = []
-    """Further arguments for mpirun."""
+    """Extra command-line arguments to pass to mpirun."""
     threads: Annotated[int, Field(ge=0, le=4096)] = 0
-    """Threads per worker; 0: the cores of the host, or of the job's allocation, divided by the
-    number of workers there."""
+    """The number of CPU threads per worker. With 0, the cores of each host (or the cores allocated
+    to the job) are divided evenly among the workers on that host."""
     bind: bool = True
-    """Bind workers to cores if there are enough, and workers on GPUs to nearby cores."""
+    """Whether to pin workers to CPU cores when there are enough cores. GPU workers are pinned to
+    cores close to their GPU."""
     ethernet_tuning: bool = True
-    """Tune Open MPI's TCP transport if a job spans several hosts."""
+    """Whether to tune Open MPI's TCP transport when a job spans multiple hosts."""
     link_mbit: Annotated[int, Field(ge=0, le=10**8)] = 0
-    """The rate between hosts in Mbit/s, from which the buckets and the use of sufficient factors
-    follow; 0: that of the checkpoint, or else measured and rounded to a power of ten."""
+    """The network bandwidth between hosts in Mbit/s. Arignote uses it to choose the gradient bucket
+    size and to decide whether to send sufficient factors (see the `factors` option of bsp). With 0,
+    it uses the value stored in the checkpoint, or measures the bandwidth and rounds it to a power
+    of ten."""
     environment: list[str] = []
-    """Names of further environment variables to forward to other hosts."""
+    """The names of additional environment variables to forward to remote hosts."""
     fork_workers: bool = True
-    """Fork the workers of a host from one process that has imported torch (Linux only), so that a
-    run that has lost a worker goes on within a second."""
+    """Whether to fork the workers on each host from a process that has already imported PyTorch
+    (Linux only). This lets a run continue within a second after a worker dies."""
     check_hosts: bool = True
-    """Before a run starts, check that every host responds and has the same Python, packages, code
-    and MPI."""
+    """Whether to check before the run that every host responds and has the same Python version,
+    packages, code and MPI library."""
     start_timeout_seconds: Positive = 300.0
-    """How long the workers may take to start and find each other."""
+    """How long to wait, in seconds, for all workers to start and connect to each other."""
     restarts: Count | None = None
-    """How often to replace the workers after one has died; unset: as long as the run gets further,
-    but never with `arignote run`."""
+    """The maximum number of times to restart the workers after one of them dies. By default,
+    `arignote train` keeps restarting as long as training makes progress, and `arignote run` does
+    not restart."""
     min_workers: Annotated[int, Field(ge=0, le=65536)] = 0
-    """If a host of `hosts` or `hostfile` is lost, go on with at least so many workers on the
-    others; 0: only with all, in free slots."""
+    """The minimum number of workers needed to continue on the remaining hosts after a host from
+    `hosts` or `hostfile` fails. With 0, the run only continues if the remaining hosts have enough
+    free slots for all workers."""
     grace_seconds: Annotated[float, Field(gt=0, le=3600)] = 6.0
-    """How long workers may take to save and exit after a stop request."""
+    """How long the workers have, in seconds, to save a checkpoint and exit after they are asked to
+    stop."""
 
     @model_validator(mode="after")
     def _fits(self) -> Launch:
         if self.hosts and self.hostfile:
-            raise ValueError("hosts and hostfile both name hosts: set hosts=[] or hostfile=''")
+            raise ValueError(
+                "hosts and hostfile cannot both be set. Clear one of them with hosts=[] or "
+                "hostfile=''"
+            )
         return self
 
 
@@ -124,52 +144,59 @@ class Train(Section):
     """The training loop."""
 
     batch_size: Annotated[int, Field(ge=1, le=10**9)] = 32
-    """Samples per worker and step."""
+    """The batch size per worker."""
     logical_workers: Annotated[int, Field(ge=0, le=2**16)] = 0
-    """Train as this many workers, with bitwise identical results on any number of processes up to
-    it; see [Runs](runs.md#logical-workers). 0: each process is one worker."""
+    """The number of [logical workers](runs.md#logical-workers) to simulate. The results are bitwise
+    identical for any number of processes up to this value. With 0, each process is one worker."""
     shares: str = ""
-    """[Divide each step's samples](shares.md) among the workers in this ratio,
-    such as `2,1`."""
+    """The ratio in which to [split each global batch](shares.md) across the workers, such as
+    `2,1`."""
     balance: bool = False
-    """Give faster workers larger parts of a batch (synchronous rules only); results then depend on
-    measured times."""
+    """Whether to automatically give faster workers a larger part of each batch. This only works
+    with synchronous rules, and makes the results depend on measured step times."""
     epochs: Annotated[int, Field(ge=1, le=10**9)] = 10
-    """Passes over the data set by all workers together."""
+    """The number of epochs. In one epoch, the workers together make one pass over the dataset."""
     steps: Count = 0
-    """Stop after this many steps; 0: `epochs` decides."""
+    """The number of steps after which training stops. With 0, `epochs` determines the length of the
+    run."""
     precision: Literal["auto", "fp32", "bf16", "fp16", "fp64"] = "auto"
-    """bf16 and fp16: autocast (fp16 with loss scaling); fp64: the whole model in float64; auto:
-    bf16 on GPUs that support it, unless the model has recurrent layers; else fp32."""
+    """The floating-point precision for training. `bf16` and `fp16` use autocast, and `fp16` adds
+    loss scaling. `fp64` converts the whole model to float64. `auto` uses bf16 on GPUs that support
+    it, unless the model has recurrent layers, and fp32 otherwise."""
     augment: str = "none"
-    """The [random changes](data-reference.md#augmentation) of training images, joined by `+`."""
+    """The [data augmentation](data-reference.md#augmentation) steps to apply to training images,
+    joined by `+`."""
     mix: str = "none"
-    """[Mix](data-reference.md#mixing) each training image with another: `mixup` or `cutmix`."""
+    """Set this to `mixup` or `cutmix` to [mix](data-reference.md#mixing) each training image with
+    another image."""
     channels_last: bool | None = None
-    """Store images with channels innermost in memory, which speeds up most convolutions; unset: if
-    the model has convolutions."""
+    """Whether to use the channels-last memory format, which speeds up most convolutions. By
+    default, it is enabled if the model has convolutional layers."""
     compile: bool = False
-    """Compile the model with torch.compile."""
+    """Whether to compile the model with `torch.compile`."""
     batch_norm: Literal["local", "synchronized"] = "local"
-    """Statistics of each worker's own batch, or of the batches of all workers."""
+    """How batch normalization computes its statistics. `local` uses each worker's own batch, and
+    `synchronized` uses the batches of all workers."""
     weights: str = ""
-    """Start from a .safetensors, .pth or .pt file: all tensors whose name and shape fit the model.
-    Ignored on resume."""
+    """A .safetensors, .pth or .pt file with initial weights. Arignote loads every tensor whose name
+    and shape match the model. This setting is ignored when you resume a run."""
     clip_norm: NonNegative = 0.0
-    """Clip the averaged gradient to this 2-norm; 0: off."""
+    """The maximum L2 norm of the averaged gradient. Set it to 0 to disable gradient clipping."""
     validate_every_epochs: Count = 1
-    """Epochs between validations; there is always one at the end; 0: never."""
+    """The number of epochs between validations. The model is also validated at the end of training.
+    Set it to 0 to disable validation."""
     validation_batch_size: Count = 0
-    """Samples per worker in a batch of the validation; 0: 256, but on a GPU at most
-    `batch_size`."""
+    """The batch size per worker for validation. With 0, it is 256, but no larger than `batch_size`
+    on a GPU."""
     deterministic: bool = False
-    """Use only algorithms that give bitwise identical results in every run; without it, runs on
-    GPUs may differ in their last digits."""
+    """Whether to use only deterministic algorithms, which give bitwise identical results in every
+    run. Otherwise, results on GPUs may differ slightly between runs."""
     timeout_seconds: Positive = 300.0
-    """How long a worker waits for others before an error names who did not respond; on several
-    hosts, a value of 300 or more is raised to at least `launch.start_timeout_seconds` + 300."""
+    """How long a worker waits for the others, in seconds, before it raises an error that names the
+    unresponsive workers. In a multi-host run, a value of 300 or more is increased to at least
+    `launch.start_timeout_seconds` + 300."""
     on_nan: Literal["stop", "continue"] = "stop"
-    """What to do if a loss is NaN or infinite."""
+    """Whether to stop or continue training when the loss is NaN or infinite."""
 
     @field_validator("augment", "mix")
     @classmethod
@@ -184,7 +211,7 @@ class Train(Section):
     @classmethod
     def _ends(cls, path: str) -> str:
         if path and not path.endswith((".safetensors", ".pth", ".pt")):
-            raise ValueError("expected a file that ends in .safetensors, .pth or .pt")
+            raise ValueError("expected a file name that ends in .safetensors, .pth or .pt")
         return path
 
 
@@ -192,54 +219,66 @@ class Loading(Section):
     """Processes that load the next batches while a worker trains."""
 
     loaders: Annotated[int, Field(ge=0, le=1024)] | None = None
-    """Loader processes per worker; 0: the worker loads its batches itself; unset: one for each of
-    its cores, at most 4, if samples are read from storage; 0 for data in memory."""
+    """The number of data loader processes per worker. With 0, each worker loads its own batches.
+    The default is one process per CPU core of the worker (up to 4) for datasets that are read from
+    disk, and 0 for in-memory datasets."""
     ahead_mib: Annotated[int, Field(ge=1, le=2**20)] = 256
-    """Memory per worker for batches that are loaded ahead, in MiB; two batches always fit."""
+    """The amount of memory per worker, in MiB, for prefetched batches. There is always room for at
+    least two batches."""
     normalize: Literal["loader", "device"] = "loader"
-    """Where images are normalized. On the device they are copied as bytes, a quarter of the
-    size."""
+    """Whether images are normalized in the loader or on the training device. With `device`, images
+    are transferred as bytes, which is a quarter of the size of float32."""
     timeout_seconds: Annotated[float, Field(gt=0, le=10**6)] = 120.0
-    """How long a worker waits for a batch before an error names the loader."""
+    """How long a worker waits for a batch, in seconds, before it raises an error that names the
+    unresponsive loader."""
 
 
 class Optimizer(Section):
     """How weights are updated."""
 
     name: Literal["sgd", "adam", "adamw", "rmsprop", "muon"] = "sgd"
-    """An optimizer of torch.optim; muon: Muon for hidden matrices, and AdamW for the rest."""
+    """The optimizer from `torch.optim` to use. `muon` applies Muon to the weight matrices of hidden
+    layers and AdamW to all other parameters."""
     learning_rate: Positive = 0.01
-    """Base learning rate, before it is scaled with the global batch size."""
+    """The base learning rate, before any scaling for the global batch size."""
     momentum: Fraction = 0.0
-    """Momentum of SGD, RMSprop and Muon; for Muon, 0 means 0.95."""
+    """The momentum for SGD, RMSprop and Muon. For Muon, 0 selects a momentum of 0.95."""
     nesterov: bool = False
-    """Use Nesterov momentum in SGD."""
+    """Whether SGD uses Nesterov momentum."""
     betas: Annotated[list[Fraction], Field(min_length=2, max_length=2)] = [0.9, 0.999]
-    """Decay of the two moments in Adam and AdamW."""
+    """The decay rates of the first and second moment estimates in Adam and AdamW."""
     weight_decay: NonNegative = 0.0
-    """L2 penalty (decoupled in adamw and muon)."""
+    """The weight decay coefficient. It is decoupled weight decay for `adamw` and `muon`, and an L2
+    penalty for the other optimizers."""
     decay_all: bool = True
-    """False: no weight decay for biases and normalization parameters."""
+    """Whether weight decay applies to all parameters. Set it to false to exclude biases and
+    normalization parameters."""
     fused: bool | None = None
-    """Use torch's fused update (not for rmsprop and muon); unset: true, except with fp16, and with
-    bsp on several workers that use CPUs or `sharded=on`."""
+    """Whether to use PyTorch's fused optimizer implementation, which is not available for `rmsprop`
+    and `muon`. It is enabled by default, except with fp16, and except when bsp runs multiple
+    workers on CPUs or with `sharded=on`."""
     bias_rate_factor: Positive = 1.0
-    """Factor of the learning rate for biases (2 in Caffe and Theano-MPI)."""
+    """The learning rate multiplier for biases. Caffe and Theano-MPI use 2."""
 
     @model_validator(mode="after")
     def _fits(self) -> Optimizer:
         if self.nesterov and not (self.name == "sgd" and self.momentum > 0):
             raise ValueError(
-                "nesterov=true needs optimizer.name='sgd' and optimizer.momentum above 0"
+                "nesterov=true requires optimizer.name='sgd' and a positive optimizer.momentum"
             )
         if self.momentum and self.name in ("adam", "adamw"):
-            raise ValueError(f"momentum is not a setting of {self.name}: use sgd or rmsprop")
+            raise ValueError(
+                f"{self.name} does not have a momentum setting. Remove it, or use sgd or rmsprop."
+            )
         if self.fused and self.name in ("rmsprop", "muon"):
-            raise ValueError(f"torch has no fused {self.name}: leave fused out, or use another")
+            raise ValueError(
+                f"PyTorch has no fused implementation of {self.name}. Remove the fused setting, "
+                "or use a different optimizer."
+            )
         if self.betas != [0.9, 0.999] and self.name not in ("adam", "adamw", "muon"):
             raise ValueError(
-                f"betas are not a setting of {self.name}: use adam or adamw, or leave them at "
-                "[0.9, 0.999]"
+                f"{self.name} does not have a betas setting. Use adam or adamw, or leave betas at "
+                "the default of [0.9, 0.999]."
             )
         return self
 
@@ -248,43 +287,49 @@ class Schedule(Section):
     """The learning rate over the run."""
 
     name: Literal["constant", "step", "poly", "cosine"] = "constant"
-    """Shape of the curve."""
+    """The type of learning rate schedule."""
     milestones: list[NonNegative] = []
-    """step: epochs at which the rate is multiplied by gamma."""
+    """The epochs at which the `step` schedule multiplies the learning rate by `gamma`."""
     gamma: Positive = 0.1
-    """step: the factor at each milestone."""
+    """The factor by which the `step` schedule multiplies the learning rate at each milestone."""
     power: Positive = 1.0
-    """poly: the exponent of (1 - progress)."""
+    """The exponent of the `poly` schedule, which multiplies the learning rate by `(1 - progress) **
+    power`."""
     horizon_epochs: NonNegative = 0.0
-    """poly and cosine: the epoch at which the curve ends, at least train.epochs; 0:
-    train.epochs."""
+    """The epoch at which the `poly` or `cosine` schedule ends. It must be at least `train.epochs`.
+    With 0, the schedule ends at `train.epochs`."""
     scaling: Literal["none", "linear", "sqrt"] = "none"
-    """How the rate grows with (global batch size / reference_batch_size)."""
+    """How the learning rate scales with the ratio of the global batch size to
+    `reference_batch_size`."""
     reference_batch_size: Annotated[int, Field(ge=1, le=10**12)] = 32
-    """The global batch size for which optimizer.learning_rate was chosen."""
+    """The global batch size that `optimizer.learning_rate` was tuned for."""
     max_scaling: NonNegative = 0.0
-    """The scaling multiplies the rate by at most this; 0: no limit."""
+    """The largest factor by which `scaling` may multiply the learning rate. With 0, there is no
+    limit."""
     warmup: Literal["none", "linear", "geometric", "from-zero"] = "none"
-    """How the rate grows to the scaled one at the start: from the base rate, or linearly from 0."""
+    """How the learning rate ramps up to its scaled value at the start of training. `linear` and
+    `geometric` start from the base learning rate, and `from-zero` increases it linearly from 0."""
     warmup_epochs: NonNegative = 5.0
-    """Duration of the warmup."""
+    """The length of the warmup in epochs."""
 
     @model_validator(mode="after")
     def _fits(self) -> Schedule:
         if self.name == "step" and not self.milestones:
-            raise ValueError("schedule.name='step' needs schedule.milestones, such as [20, 40]")
+            raise ValueError("schedule.name='step' requires schedule.milestones, such as [20, 40]")
         if self.milestones and self.name != "step":
             raise ValueError(
-                f"schedule.milestones is for schedule.name='step', got {self.name!r}: "
-                "set schedule.milestones=[]"
+                "schedule.milestones only applies to schedule.name='step', but the schedule is "
+                f"{self.name!r}. Set schedule.milestones=[] to clear it."
             )
         if self.horizon_epochs and self.name not in ("poly", "cosine"):
             raise ValueError(
-                "schedule.horizon_epochs is for schedule.name='poly' or 'cosine', "
-                f"got {self.name!r}: set schedule.horizon_epochs=0"
+                "schedule.horizon_epochs only applies to the 'poly' and 'cosine' schedules, but "
+                f"the schedule is {self.name!r}. Set schedule.horizon_epochs=0 to clear it."
             )
         if sorted(self.milestones) != self.milestones:
-            raise ValueError(f"schedule.milestones must ascend, got {self.milestones}")
+            raise ValueError(
+                f"schedule.milestones must be in ascending order, but got {self.milestones}"
+            )
         return self
 
 
@@ -292,24 +337,28 @@ class Checkpoint(Section):
     """When a run is saved, and what is kept."""
 
     every_steps: Count = 0
-    """Steps between checkpoints; 0: not by steps."""
+    """The number of steps between checkpoints. Set it to 0 to disable step-based checkpoints."""
     every_epochs: Count = 1
-    """Epochs between checkpoints; there is always one at the end; 0: not by epochs."""
+    """The number of epochs between checkpoints. Set it to 0 to disable epoch-based checkpoints. A
+    checkpoint is always saved at the end of training."""
     keep_last: Annotated[int, Field(ge=1, le=10**12)] = 2
-    """How many of the latest checkpoints to keep."""
+    """The number of most recent checkpoints to keep."""
     keep_best: bool = True
-    """Also keep the one with the best validation, by the model's `best_by`."""
+    """Whether to also keep the checkpoint with the best validation result. The model's `best_by`
+    attribute selects the metric."""
 
 
 class Recorder(Section):
     """What is recorded during a run."""
 
     every_seconds: Positive = 1.0
-    """Time between step records in events.jsonl. The first step is always recorded."""
+    """The interval in seconds at which training steps are logged to `events.jsonl`. The first step
+    is always logged."""
     log: Literal["none", "tensorboard", "wandb", "mlflow"] = "none"
-    """Where loss, learning rate, metrics and phases go during the run, besides events.jsonl."""
+    """The experiment tracker that receives the loss, learning rate, metrics and phase timings
+    during the run. These values are always written to `events.jsonl` as well."""
     verbose: bool = False
-    """Show messages of all workers, not only of worker 0."""
+    """Whether to show messages from all workers instead of only worker 0."""
 
 
 class Settings(Section):
@@ -330,7 +379,8 @@ class Settings(Section):
         horizon, epochs = self.schedule.horizon_epochs, self.train.epochs
         if 0 < horizon < epochs:
             raise ValueError(
-                f"schedule.horizon_epochs={horizon:g} comes before the end, train.epochs={epochs}: "
-                "the learning rate would be 0 from there on; raise it, or set it to 0"
+                f"schedule.horizon_epochs={horizon:g} is less than train.epochs={epochs}, so the "
+                "learning rate would be 0 for the remaining epochs. Increase "
+                "schedule.horizon_epochs, or set it to 0."
             )
         return self

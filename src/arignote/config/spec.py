@@ -89,24 +89,24 @@ def parse_spec(text: str) -> Spec:
     """
     name, colon, rest = text.partition(":")
     if not name.strip():
-        raise UserError(f"got {text!r}, expected name[:argument][,key=value...]")
+        raise UserError(f"got {text!r}, but expected name[:argument][,key=value...]")
     if colon and "." in name:
         class_name, colon, rest = rest.partition(":")
         if not class_name.strip().isidentifier():
-            raise UserError(f"got {text!r}, expected {ascii(name)[1:-1]}:Class[:key=value,...]")
+            raise UserError(f"got {text!r}, but expected {ascii(name)[1:-1]}:Class[:key=value,...]")
         name = f"{name}:{class_name}"
     arguments: list[str] = []
     options: dict[str, str] = {}
     for part in filter(None, rest.split(",")):
         if not part.strip():
             raise UserError(
-                f"{text!r} has an empty part: complete it, or remove the extra ':' or ','"
+                f"{text!r} contains an empty option. Fill it in, or remove the extra ':' or ','."
             )
         key, equals, value = part.partition("=")
         if not equals:
             arguments.append(part)
         elif key.strip() in options:
-            raise UserError(f"{text!r} gives {key.strip()!r} twice: keep one")
+            raise UserError(f"{text!r} sets {key.strip()!r} twice. Remove the duplicate.")
         else:
             options[key.strip()] = value.strip()
     return Spec(name.strip(), tuple(arguments), options)
@@ -120,7 +120,9 @@ def parse_options(model: type[AnyOptions], spec: Spec, what: str) -> AnyOptions:
     """
     if spec.arguments:
         keys = ", ".join(model.model_fields) or "none"
-        raise UserError(f"{what}: got {spec.arguments[0]!r}, expected key=value; keys: {keys}")
+        raise UserError(
+            f"{what}: got {spec.arguments[0]!r}, but expected key=value. The valid keys are: {keys}"
+        )
     try:
         return model.model_validate_strings(spec.options)
     except ValidationError as error:

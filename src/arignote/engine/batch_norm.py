@@ -221,8 +221,9 @@ def synchronized_class(kind: type[nn.SyncBatchNorm]) -> type[SynchronizedBatchNo
     reaches_ours = forward is nn.SyncBatchNorm.forward or "super" in forward.__code__.co_names
     if not reaches_ours and not torch.distributed.is_initialized():
         raise UserError(
-            f"{kind.__name__} is a SyncBatchNorm with a forward pass of its own, which needs "
-            'torch.distributed: call super().forward in it, or dist.init_process_group("arignote")'
+            f"{kind.__name__} is a SyncBatchNorm subclass with a custom forward method, which "
+            "requires torch.distributed. Call super().forward in that method, or call "
+            'dist.init_process_group("arignote") first.'
         )
     # Its `forward` may apply an activation around `super().forward`, as that of timm does.
     return type(kind.__name__, (kind, SynchronizedBatchNorm), {"plain_class": kind})

@@ -241,8 +241,8 @@ class CheckpointStore:
             return ""
         one, other = (self.comm.peers[rank].host for rank in first_ranks[:2])
         return (
-            f"{self.folder} holds one training on host {one} and another on host {other}: "
-            "delete or move it on the host that has the wrong one"
+            f"{self.folder} contains checkpoints from different training runs on hosts {one} and "
+            f"{other}. Delete or move the directory on the host that has the wrong run."
         )
 
     def _prune(self, newest: int) -> None:
@@ -381,8 +381,9 @@ class CheckpointStore:
             if owners[rank]:
                 shutil.rmtree(hidden, ignore_errors=True)
             raise CheckpointError(
-                f"{lack}, and cannot be copied from host {peers[source].host} ({problem}): that "
-                "folder must be writable on all hosts, and needs room"
+                f"{lack}, and copying it from host {peers[source].host} failed ({problem}). Make "
+                "sure that the checkpoint directory is writable and has enough free space on all "
+                "hosts."
             )
         return f"{lack}, so it was copied from host {peers[source].host}"
 
@@ -394,7 +395,9 @@ class CheckpointStore:
         """
         path = self.folder / name / part
         if not path.is_file():
-            raise CheckpointError(f"{path} was deleted while it was loaded: start again")
+            raise CheckpointError(
+                f"{path} was deleted while it was being loaded. Run the command again."
+            )
         return load_state(path)
 
     def load_own(self, name: str, workers: int) -> list[Any]:
@@ -451,7 +454,7 @@ def damage(checkpoint: Path, needed: Collection[str] | None = None) -> str | Non
         UserError: it has a newer format. That is no damage: a run that went on from an older
             checkpoint would delete this one.
     """
-    problem = f"checkpoint {checkpoint.name} is damaged:"
+    problem = f"checkpoint {checkpoint.name} is corrupted:"
     try:
         manifest = _read_manifest(checkpoint)
         if "format" in manifest:
@@ -464,7 +467,7 @@ def damage(checkpoint: Path, needed: Collection[str] | None = None) -> str | Non
     worker_files = len(files) - 2
     expected = {WEIGHTS, COMMON, *(worker_file(rank) for rank in range(worker_files))}
     if set(files) != expected or workers != worker_files:
-        return f"{problem} its {MANIFEST} does not name its files"
+        return f"{problem} its {MANIFEST} does not list the expected files"
     for name, digest in files.items():
         if needed is not None and name not in needed:
             continue
@@ -472,7 +475,7 @@ def damage(checkpoint: Path, needed: Collection[str] | None = None) -> str | Non
         if not path.is_file():
             return f"{problem} {name} is missing"
         if file_sha256(path) != digest:
-            return f"{problem} {name} has another SHA-256"
+            return f"{problem} {name} does not match its SHA-256 checksum"
     return None
 
 
@@ -497,7 +500,8 @@ def fitting_weights(
     for key in sorted(here.keys() | there.keys()):
         if here.get(key) != there.get(key):
             raise CheckpointError(
-                f"checkpoint {name} is of another model ({model}): {key} is "
-                f"{there.get(key, 'missing')} there and {here.get(key, 'missing')} here"
+                f"checkpoint {name} belongs to a different model ({model}): {key} is "
+                f"{there.get(key, 'missing')} in the checkpoint but {here.get(key, 'missing')} in "
+                "the current model"
             )
     return theirs

@@ -232,9 +232,10 @@ class EventLog:
             temporary.write_text(json.dumps(summary.model_dump(), indent=1) + "\n")
             temporary.replace(path)
         except OSError as error:
-            saved = f"its last step was not saved ({not_saved})" if not_saved else "is saved"
+            saved = f"its last step was not saved ({not_saved})" if not_saved else "was saved"
             raise RunFolderError(
-                f"the run has ended and {saved}, but {path} cannot be written: {error.strerror}"
+                f"the run has ended and {saved}, but Arignote could not write {path}: "
+                f"{error.strerror}"
             ) from None
 
     def close(self) -> None:

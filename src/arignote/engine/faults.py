@@ -185,7 +185,7 @@ def _happen(fault: Fault) -> None:
     elif fault.kind == "exit":
         os._exit(0)
     elif fault.kind == "error":
-        raise MemoryError(f"fault {fault.id} of arignote chaos")
+        raise MemoryError(f"fault {fault.id} injected by arignote chaos")
     elif fault.kind == "hang":
         os.kill(pid, signal.SIGSTOP)
     elif fault.kind == "pause":

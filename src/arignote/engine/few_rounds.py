@@ -76,8 +76,9 @@ def too_few_rounds(options: RuleOptions, steps: int) -> str:
     options = _across_hosts(options)
     rounds = quantity(steps // int(options.steps_apart), "round")
     return (
-        f"a run of {steps:,} steps has {rounds}, too few for {_chosen(options)}, and may learn no "
-        f"more than one worker alone: give the rule {values}"
+        f"with {_chosen(options)}, this run of {steps:,} steps synchronizes in only {rounds}, so "
+        f"the model may not learn any more than it would on a single worker. Set {values} in the "
+        "rule's options."
     )
 
 
@@ -91,8 +92,9 @@ def defaults_need_long_run(options: RuleOptions) -> str:
     if decisive in options.model_fields_set or not values:
         return ""
     return (
-        f"with {_chosen(options)}, a run of fewer than {_least_steps(options):,} steps may learn "
-        f"no more than one worker alone: for {_SHORT_RUN_STEPS:,} steps, give the rule {values}"
+        f"with {_chosen(options)}, a run shorter than {_least_steps(options):,} steps "
+        "synchronizes so rarely that the model may not learn any more than it would on a single "
+        f"worker. For a run of {_SHORT_RUN_STEPS:,} steps, set {values} in the rule's options."
     )
 
 

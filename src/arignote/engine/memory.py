@@ -211,8 +211,8 @@ class MemoryStore:
         for peer, left in zip(self._comm.peers, free, strict=True):
             if needed[peer.host] > left:
                 return (
-                    f"a copy takes {needed[peer.host] / 1e6:,.0f} MB on host {peer.host}, "
-                    f"{left / 1e6:,.0f} MB are free"
+                    f"an in-memory copy needs {needed[peer.host] / 1e6:,.0f} MB on host "
+                    f"{peer.host}, but only {left / 1e6:,.0f} MB are free"
                 )
         return ""
 
@@ -302,8 +302,9 @@ class MemoryStore:
         problem = store.save_files(number, files, workers=workers)
         if problem and self._comm.rank == 0:
             session_logger.warning(
-                f"the state in memory is lost, because the hosts that are left cannot save it in "
-                f"{store.folder} ({problem}): it must be writable on all hosts, and needs room"
+                "the in-memory training state was lost, because the remaining hosts could not "
+                f"save it to {store.folder} ({problem}). Make sure that this directory is "
+                "writable and has enough free space on all hosts."
             )
         return not problem
 

@@ -152,14 +152,18 @@ def _advice(finding: Finding, rule: Rule, per_host: int, option_form: str) -> st
         option += " with the exchange auto"
     if rule.exchange.tree is not None:
         option += " without logical workers"
-    price = "the result is then no longer exact" if _is_exact(rule) else "it changes the result"
-    remedy = "sends only what the link carries while a step computes"
+    price = (
+        "the result will no longer be exact"
+        if _is_exact(rule)
+        else "it changes the training result"
+    )
+    remedy = "sends only as much data as the network can transfer during each step"
     if is_auto:
-        remedy = f"rounds the gradients, or if that is not enough, {remedy}"
+        remedy = f"quantizes the gradients and, if that is not enough, {remedy}"
     # The format `.2g` would write large numbers with an exponent.
     speed = f"{finding.speed:.2g}" if finding.speed < 10 else f"{finding.speed:.0f}"
     return (
-        f"the workers wait for the link {finding.share:.0%} of the time, so "
-        f"{rule.comm.host_count} hosts have about {speed} times the speed of one machine: {option} "
-        f"{remedy}, but {price}"
+        f"the workers spend {finding.share:.0%} of their time waiting for the network, so "
+        f"{rule.comm.host_count} hosts are about {speed} times as fast as one machine. Consider "
+        f"using {option}, which {remedy}. Note that {price}."
     )

@@ -58,10 +58,10 @@ def newest_state(
     name, problems = store.newest_sound(after, warn)
     if name is None and copy is None and problems:
         raise CheckpointError(
-            f"{store.folder} has no undamaged checkpoint to resume from: {'; '.join(problems)}"
+            f"cannot resume, because {store.folder} has no valid checkpoint: {'; '.join(problems)}"
         )
     for problem in problems:
-        warn(f"{problem}; using an older checkpoint")
+        warn(f"{problem}. Falling back to an older checkpoint.")
     if name is None:
         if copy is None:
             return None

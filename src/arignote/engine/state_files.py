@@ -67,8 +67,8 @@ def _pack(value: Any, tensors: dict[str, torch.Tensor]) -> Any:
     if isinstance(value, torch.Tensor):
         if is_wrapper(value):
             raise TypeError(
-                f"a checkpoint cannot hold the tensor subclass {type(value).__name__}: save only "
-                "the layers that are trained"
+                f"cannot save the tensor subclass {type(value).__name__} in a checkpoint. Save "
+                "only the trainable layers."
             )
         key = str(len(tensors))
         tensors[key] = value.detach().cpu().contiguous()
@@ -81,7 +81,9 @@ def _pack(value: Any, tensors: dict[str, torch.Tensor]) -> Any:
         return {kind: [_pack(item, tensors) for item in value]}
     if value is None or isinstance(value, (bool, int, float, str)):
         return value
-    raise TypeError(f"a checkpoint cannot hold a {type(value).__name__}: {value!r}")
+    raise TypeError(
+        f"cannot save a value of type {type(value).__name__} in a checkpoint: {value!r}"
+    )
 
 
 def _unpack(value: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
@@ -152,7 +154,9 @@ def load_state(path: Path) -> Any:
             metadata = file.metadata()
         structure = metadata[_STRUCTURE]
         if _CHECKSUM in metadata and metadata[_CHECKSUM] != state_checksum(tensors, structure):
-            raise CheckpointError(f"{path} is damaged: its checksum does not match")
+            raise CheckpointError(f"{path} is corrupted: its checksum does not match")
         return _unpack(json.loads(structure), tensors)
     except (safetensors.SafetensorError, ValueError, KeyError, TypeError, RecursionError) as error:
-        raise CheckpointError(f"{path} holds nothing that Arignote saved ({error!r})") from None
+        raise CheckpointError(
+            f"{path} is not a valid Arignote checkpoint file ({error!r})"
+        ) from None

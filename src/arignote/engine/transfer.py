@@ -139,7 +139,7 @@ class _Transfer:
                 with self._noting_failure(), copy.path.open("rb") as file:
                     file.seek(outgoing * _PIECE_BYTES)
                     if file.readinto(buffer.numpy().data) != len(buffer):
-                        raise OSError(f"{copy.path} has become shorter")
+                        raise OSError(f"{copy.path} was truncated while it was being copied")
                 requests.append(comm.send(buffer, copy.chain[place + 1], _TAG))
         if requests:
             comm.wait(requests, _WHAT)

@@ -52,11 +52,12 @@ def advice(reports: Sequence[Report], option: Callable[[str], str]) -> str:
     is_clear = max(one.slow * by for one, by in factors) < slowest.quick
     if gain < _LEAST_GAIN or not is_clear:
         return ""
+    slow_rank, fast_rank = speeds.index(min(speeds)), speeds.index(max(speeds))
     return (
-        f"worker {speeds.index(min(speeds))} has {min(speeds) / max(speeds):.0%} of the speed of "
-        f"worker {speeds.index(max(speeds))}: {option(ratio_text(counts))} would divide the "
-        f"batches to match, and make the steps up to {gain:.2f} times as fast, but a larger batch "
-        "needs more memory"
+        f"worker {slow_rank} runs at {min(speeds) / max(speeds):.0%} of the speed of worker "
+        f"{fast_rank}. Use {option(ratio_text(counts))} to give faster workers larger batches, "
+        f"which could make training up to {gain:.2f} times as fast. Larger batches need more "
+        "memory."
     )
 
 

@@ -194,8 +194,8 @@ class Route(ABC):
         """Raise a UserError if the route does not work on this number of hosts."""
         if hosts > 1 and cls.between_hosts:
             raise UserError(
-                f"{cls.name} works within one host, but these workers are on {hosts}: use "
-                f"{cls.between_hosts}"
+                f"the route {cls.name} only works within a single host, but the workers are on "
+                f"{hosts} hosts. Use {cls.between_hosts} instead."
             )
 
     @classmethod
@@ -208,8 +208,8 @@ class Route(ABC):
         on_gpus = bool(devices) and all(is_accelerator(device) for device in devices)
         if cls.devices == (ACCELERATOR,) and not on_gpus:
             raise UserError(
-                f"{cls.name} needs every worker on a GPU (--devices {EXAMPLE}): on CPUs use "
-                f"{'asa' if hosts > 1 else 'shm'}:fp32"
+                f"the route {cls.name} requires a GPU for every worker (--devices {EXAMPLE}). On "
+                f"CPUs, use {'asa' if hosts > 1 else 'shm'}:fp32 instead."
             )
 
     def reads(self, vector: torch.Tensor, codec: Codec) -> bool:
@@ -286,8 +286,9 @@ class Route(ABC):
         for peer, text in zip(self.comm.peers, problems, strict=True):
             if text:
                 raise UserError(
-                    f"{self.name} needs every worker on a GPU, and {peer} has none: {text}; on "
-                    f"CPUs use {'asa' if self.comm.host_count > 1 else 'shm'}:fp32"
+                    f"the route {self.name} requires a GPU for every worker, but {peer} does not "
+                    f"have one ({text}). On CPUs, use "
+                    f"{'asa' if self.comm.host_count > 1 else 'shm'}:fp32 instead."
                 )
 
     def for_thread(self, comm: Communicator) -> Route:

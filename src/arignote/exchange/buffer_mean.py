@@ -88,9 +88,9 @@ class BufferMean:
                 self._on_device.pop(name, None)
         if unfit - self._local and self._comm.peers[self._comm.rank].rank == 0:
             logger.warning(
-                f"the buffer {min(unfit - self._local)} does not have the same shape on all "
-                "workers, or not the same dtype, so each keeps its own: register a cache or a "
-                "constant with persistent=False"
+                f"the buffer {min(unfit - self._local)} has a different shape or dtype on "
+                "different workers, so it is not synchronized. If it is a cache or a constant, "
+                "register it with persistent=False."
             )
         self._local |= unfit
         return unfit

@@ -76,8 +76,8 @@ def _open_mixed(spec: ExchangeSpec, comm: Communicator) -> Exchange:
     spec = ExchangeSpec("asa") if spec.is_auto else spec
     if spec.route_type.name not in ("asa", "ring", "allreduce"):
         raise UserError(
-            f"some workers compute on GPUs and others on CPUs, which {spec.route_type.name} does "
-            "not support: use --exchange asa, ring or allreduce"
+            f"the route {spec.route_type.name} does not support a mix of GPU and CPU workers. Set "
+            "--exchange to asa, ring or allreduce."
         )
     exchange = _open_named(spec, comm)
     exchange.is_mixed = True
@@ -182,9 +182,9 @@ class Exchange:
         facts: dict[str, Any] = {"link_mbit": self.link.mbit}
         if self.traffic is not None:
             layers, sent = facts["factor_layers"], facts["step_bytes"] = self.traffic
-            parts += ["1 layer travels" if layers == 1 else f"{layers} layers travel"]
-            parts[-1] += " as factors"
-            parts += [f"worker 0 sends {size_text(sent)} in a step"]
+            parts += ["1 layer is sent" if layers == 1 else f"{layers} layers are sent"]
+            parts[-1] += " as sufficient factors"
+            parts += [f"worker 0 sends {size_text(sent)} per step"]
         return {"message": " · ".join(parts), **facts} if parts else {}
 
     def prepare(self, vectors: Sequence[torch.Tensor], shapes: Shapes) -> None:
@@ -209,10 +209,12 @@ class Exchange:
             how = "directly" if direct else "through pinned host memory"
             why = self.route.device_reason
             if not direct and self.route.reads(on_device[0], FP32()):
-                why = f"{self.codec.name} is computed on the host"
-            self.report["memory"] = f"{self.name} exchanges device memory {how}: {why}"
+                why = f"the codec {self.codec.name} runs on the CPU"
+            self.report["memory"] = f"{self.name} transfers GPU tensors {how} because {why}"
         elif vectors and self._for_cpu is not self.route:
-            self.report["memory"] = "the model is in host memory, so its vectors take the route asa"
+            self.report["memory"] = (
+                "the model is in CPU memory, so its tensors are exchanged with the asa route"
+            )
 
     def mean_(
         self,
@@ -295,12 +297,12 @@ class Exchange:
         if self.is_mixed:
             return "only some workers have a GPU"
         if not self.route.shards:
-            return f"{self.route.name} has no reduce-scatter"
+            return f"the route {self.route.name} does not support reduce-scatter"
         if not self.codec.lossless:
-            return f"{self.codec.name} is lossy, and sharding also sends weights"
+            return f"the codec {self.codec.name} is lossy and would also be applied to the weights"
         for vector in vectors:
             if vector.dtype not in (torch.float32, torch.float64):
-                return f"the model is in {vector.dtype}"
+                return f"the model's dtype is {vector.dtype}"
             if vector.device.type not in self.route.devices:
                 return f"{self.route.name} cannot read {vector.device.type} memory"
         return ""

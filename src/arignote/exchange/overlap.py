@@ -149,7 +149,9 @@ class BackgroundExchange:
                 # The job has deadlines of its own; this one only catches a dead thread.
                 return future.result(timeout=2 * self._main.longest_wait_seconds + 60)
         except TimeoutError:
-            raise LostWorkerError("an exchange in the background did not end") from None
+            raise LostWorkerError(
+                "timed out waiting for a background gradient exchange to finish"
+            ) from None
 
     @contextmanager
     def hurried(self) -> Iterator[None]:
@@ -209,7 +211,8 @@ class Overlap:
         """
         if self._begun is not None:
             raise UserError(
-                "begin(samples) was called twice in a step: call it once, before the last backward"
+                "begin(samples) was called twice in one step. Call it once, before the last "
+                "backward pass."
             )
         self._begun = samples
         self._starts_early = not self._background.is_queued or nccl_order.may_overlap()
@@ -226,8 +229,8 @@ class Overlap:
         bucket = self._by_member[vector, start]
         if start in bucket.arrived:
             raise UserError(
-                "backward ran twice after begin(samples): only call begin before the last "
-                "backward of a step"
+                "backward() ran twice after begin(samples). Call begin only before the last "
+                "backward pass of a step."
             )
         bucket.arrived.add(start)
         if not self._starts_early:
@@ -262,8 +265,8 @@ class Overlap:
             self.begin(samples)
         elif self._begun != samples:
             raise UserError(
-                f"step got samples={samples:g} after begin(samples={self._begun:g}): pass the "
-                "same number to both"
+                f"step() was called with samples={samples:g}, but begin() was called with "
+                f"samples={self._begun:g}. Pass the same number to both."
             )
         for bucket in self._buckets[len(self._rounds) - 1 :]:
             self._start(bucket)

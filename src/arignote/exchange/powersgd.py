@@ -358,8 +358,9 @@ class PowerSGDExchange(Exchange):
         self.load_state_dict(before)
         if not self._matrices:
             raise UserError(
-                f"{self.name} makes none of the {sum(map(len, shapes))} tensors smaller: use a "
-                "lower rank, or a codec for small layers, such as asa:fp16"
+                f"{self.name} cannot compress any of the model's {sum(map(len, shapes))} tensors "
+                "at this rank. Use a lower rank, or a codec that suits small layers, such as "
+                "asa:fp16."
             )
 
     def mean_(

@@ -25,12 +25,12 @@ def require_known(version: Any, what: object) -> int:
     """
     if type(version) is not int or version < 1:
         raise UserError(
-            f"{what} states the format {version!r}, expected a number from 1 to {FORMAT}: restore "
-            "the file"
+            f"{what} has the invalid format version {version!r} (expected a number from 1 to "
+            f"{FORMAT}). Restore the file from a backup."
         )
     if version > FORMAT:
         raise UserError(
-            f"{what} has format {version}, but this Arignote reads formats up to {FORMAT}: "
-            "upgrade Arignote"
+            f"{what} uses format version {version}, but this version of Arignote only reads "
+            f"formats up to {FORMAT}. Upgrade Arignote to read it."
         )
     return version

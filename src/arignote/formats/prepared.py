@@ -24,7 +24,7 @@ INDEX, PROGRESS = "index.json", "progress.json"
 _CHANNELS = 3
 _OTHER_FILES = 512
 """How many files a process may need to keep open besides the shards."""
-_MEND = "copy it again, or prepare the data in a new folder"
+_MEND = "Copy the dataset again, or prepare it again in a new directory."
 
 _Finite = Annotated[float, Field(allow_inf_nan=False)]
 _Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
@@ -75,17 +75,17 @@ def read_index(folder: Path) -> Index:
     path = folder / INDEX
     if not path.exists():
         raise DataError(
-            f"{folder} is not complete, because an earlier Arignote was interrupted while it "
-            "prepared it: prepare the data in a new folder"
+            f"{folder} is incomplete, because an earlier version of Arignote was interrupted "
+            "while preparing it. Prepare the dataset again in a new directory."
         )
     try:
         return Index.model_validate_json(read_bytes(path, most_bytes=2**28))
     except OSError as error:
-        raise DataError(f"{path} cannot be read ({error.strerror}): {_MEND}") from None
+        raise DataError(f"cannot read {path} ({error.strerror}). {_MEND}") from None
     except ValidationError as error:
         finding = error.errors()[0]
         where = "".join(f"{part}: " for part in finding["loc"])
-        raise DataError(f"{path} is damaged ({where}{finding['msg']}): {_MEND}") from None
+        raise DataError(f"{path} is corrupted ({where}{finding['msg']}). {_MEND}") from None
 
 
 class Shards:
@@ -101,7 +101,7 @@ class Shards:
         """
         shards, image = [s for s in split.shards if s.images], (size, size, _CHANNELS)
         if not shards:
-            raise DataError(f"{folder / INDEX} names a split without images: {_MEND}")
+            raise DataError(f"{folder / INDEX} lists a split that has no images. {_MEND}")
         self._arrays = [_map(folder / shard.file, (shard.images, *image)) for shard in shards]
         self._starts = np.cumsum([0, *map(len, self._arrays)])
         self.shape = (int(self._starts[-1]), *image)
@@ -122,10 +122,12 @@ def _map(path: Path, shape: tuple[int, int, int, int]) -> npt.NDArray[np.uint8]:
     expected = shape[0] * shape[1] * shape[2] * shape[3]
     try:
         if (size := path.stat().st_size) != expected:
-            raise DataError(f"{path} holds {size:,} bytes, expected {expected:,}: {_MEND}")
+            raise DataError(
+                f"{path} has {size:,} bytes instead of the expected {expected:,}. {_MEND}"
+            )
         return np.asarray(np.memmap(path, np.uint8, "r", shape=shape))
     except OSError as error:
-        raise DataError(f"{path} cannot be read ({error.strerror}): {_MEND}") from None
+        raise DataError(f"cannot read {path} ({error.strerror}). {_MEND}") from None
 
 
 def allow_open_files(folder: Path, index: Index) -> None:
@@ -140,8 +142,8 @@ def allow_open_files(folder: Path, index: Index) -> None:
         return
     if hard != resource.RLIM_INFINITY and hard < needed:
         raise DataError(
-            f"{folder} has {shards} shards, but a process may keep only {hard} files open: allow "
-            f"{needed} (ulimit -Hn, as root)"
+            f"{folder} has {shards} shards, but each process is limited to {hard} open files. "
+            f"Raise the limit to {needed} by running `ulimit -Hn` as root."
         )
     resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
 
@@ -154,15 +156,16 @@ def read_labels(folder: Path, split: SplitIndex, classes: int) -> npt.NDArray[np
     """
     path, count = folder / split.labels.file, sum(shard.images for shard in split.shards)
     if not path.is_file():
-        raise DataError(f"{path} is missing: {_MEND}")
+        raise DataError(f"{path} is missing. {_MEND}")
     try:
         labels = np.array(np.lib.format.open_memmap(path, mode="r"))
     except (OSError, ValueError, EOFError) as error:
         reason = str(error).partition("\n")[0]
-        raise DataError(f"{path} is damaged ({reason}): {_MEND}") from None
+        raise DataError(f"{path} is corrupted ({reason}). {_MEND}") from None
     fits = labels.dtype == np.int32 and labels.shape == (count,)
     if not (fits and ((labels >= 0) & (labels < classes)).all()):
         raise DataError(
-            f"{path} does not hold {count:,} labels of type int32 from 0 to {classes - 1}: {_MEND}"
+            f"{path} does not contain the expected {count:,} int32 labels in the range 0 to "
+            f"{classes - 1}. {_MEND}"
         )
     return labels

@@ -78,8 +78,9 @@ def upgrade(sections: Mapping[str, Any], what: object, classes: Callable[[], int
     defaults, reader = _read_stamp(sections[SECTION], what) if version >= 3 else (OPTIONS, 1)
     if reader > data_reader(flat.get("run.data")):
         raise UserError(
-            f"{what} was trained with version {reader} of its data reader, but this Arignote has "
-            f"version {data_reader(flat.get('run.data'))}: upgrade Arignote"
+            f"{what} was trained with version {reader} of its dataset reader, but this release of "
+            f"Arignote only has version {data_reader(flat.get('run.data'))}. Upgrade Arignote to "
+            "use this run."
         )
     name = str(flat.get("run.data")).partition(":")[0]
     if name in DATA_READERS:
@@ -117,7 +118,9 @@ def _read_stamp(stamp: Any, what: object) -> tuple[Defaults, int]:
         }
         return defaults, int(stamp["data_reader"])
     except (AttributeError, KeyError, TypeError, ValueError, OverflowError):
-        raise UserError(f"{what}: the section [{SECTION}] is damaged: restore the file") from None
+        raise UserError(
+            f"the [{SECTION}] section of {what} is corrupted. Restore the file from a backup."
+        ) from None
 
 
 def _flat(sections: Mapping[str, Any]) -> dict[str, Any]:

@@ -62,12 +62,14 @@ def respell(settings: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
     notes: list[str] = []
     for key, value in settings.items():
         if key in _RENAMED_KEYS:
-            notes.append(f"{key} is now {_RENAMED_KEYS[key]}")
+            notes.append(f"{key} has been renamed to {_RENAMED_KEYS[key]}")
             new.setdefault(_RENAMED_KEYS[key], value)
         elif value in _SPEED_ONLY.get(key, ()):
-            notes.append(f"{key} only tuned the speed and is ignored: leave it out")
+            notes.append(
+                f"{key} only affected performance and is now ignored, so you can remove it"
+            )
         elif key == "launch.fork_workers" and value is None:
-            notes.append(f"{key} is now true or false; it is true if you leave it out")
+            notes.append(f"{key} must now be true or false, and defaults to true")
         else:
             new[key] = _value(key, value) if isinstance(value, str) else value
             if isinstance(value, str) and new[key] != value:
@@ -79,8 +81,8 @@ def respell(settings: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
         if swap:
             new["run.rule"], new["run.exchange"] = swap, PAIR_EXCHANGES[exchange]
             notes.append(
-                f"the rule {rule} with the exchange {exchange} is now the rule {swap} with the "
-                f"exchange {PAIR_EXCHANGES[exchange]}"
+                f"the rule {rule} with the exchange {exchange} has been replaced by the rule "
+                f"{swap} with the exchange {PAIR_EXCHANGES[exchange]}"
             )
     return new, notes
 

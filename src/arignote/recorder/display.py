@@ -86,7 +86,7 @@ class Display:
         self.refresh()
         self._recovers = recovers and (self._recovers or self.begun is not None)
         self.joined, self.ended, self.begun, self.stepped = False, False, None, False
-        self._progress.update(self._task, description="starting again")
+        self._progress.update(self._task, description="restarting")
 
     def line(self, text: str, *, error: bool) -> None:
         """Show a line that a worker printed, above the progress bar."""
@@ -122,14 +122,17 @@ class Display:
                 f"worker{'s' if len(workers) > 1 else ''} {ranks}"
             )
         if len(by_gpu) > _GPUS_SHOWN:
-            self._say(f"... and {len(by_gpu) - _GPUS_SHOWN} more GPUs (events.jsonl lists all)")
+            self._say(
+                f"... and {len(by_gpu) - _GPUS_SHOWN} more GPUs (see events.jsonl for the full "
+                "list)"
+            )
 
     def _on_data(self, event: dict[str, Any]) -> None:
         self._data = event["message"]
 
     def _on_exchange(self, event: dict[str, Any]) -> None:
         for name, reason in event.get("refused", {}).items():
-            self._say(f"exchange auto skipped {name}: {reason}")
+            self._say(f"the automatic exchange selection skipped {name}: {reason}")
         self._ways = [event[key] for key in ("memory", "update") if key in event]
 
     def _on_traffic(self, event: dict[str, Any]) -> None:
@@ -143,13 +146,13 @@ class Display:
         self.begun = event
         if self._restart is not None:
             why, pause = self._restart["reason"], time.time() - self._restart["ended_at"]
-            text = f"{why}; the run went on from step {event['steps']:,} after {pause:.1f} s"
+            text = f"{why}; training resumed from step {event['steps']:,} after {pause:.1f} s"
             self.line(text, error=True)
             self._restart = None
         self._sample_name = event.get("sample_name", self._sample_name)
         workers = quantity(event["workers"], "worker")
         if event.get("logical_workers"):
-            workers += f" as {event['logical_workers']} logical ones"
+            workers += f" as {event['logical_workers']} logical workers"
         data = event["data"] or "its own data"
         if not self._recovers:
             self._say(
@@ -158,27 +161,27 @@ class Display:
             )
             for way in filter(None, (self._data, *self._ways)):
                 self._say(f"  {way}")
-            self._say(f"run folder {self._run_folder}")
+            self._say(f"run directory {self._run_folder}")
         if event["epoch"] >= event["epochs"]:
-            self._say("nothing left to train: raise --epochs to continue")
+            self._say("all epochs are already complete. Increase --epochs to train further.")
         self._progress.update(
             self._task, description="training", total=event["epochs"], completed=event["epoch"]
         )
 
     def _on_weights(self, event: dict[str, Any]) -> None:
         left_out = {
-            "with another shape": event["other_shape"],
-            "missing in the file": event["missing"],
-            "unknown to the model": event["unknown"],
+            "with a different shape": event["other_shape"],
+            "missing from the file": event["missing"],
+            "not in the model": event["unknown"],
         }
         loaded = len(event["loaded"])
         of_model = loaded + len(event["other_shape"]) + len(event["missing"])
         counts = ", ".join(f"{len(names)} {why}" for why, names in left_out.items())
-        self._say(f"weights {event['file']}: {loaded} of {of_model} tensors loaded; {counts}")
+        self._say(f"loaded {loaded} of {of_model} tensors from {event['file']} ({counts})")
         for why, names in left_out.items():
             if names:
                 more = len(names) - _NAMES_SHOWN
-                rest = f"; {more} more (events.jsonl has all)" if more > 0 else ""
+                rest = f"; and {more} more (see events.jsonl for the full list)" if more > 0 else ""
                 self._say(f"  {why}: {'; '.join(names[:_NAMES_SHOWN])}{rest}")
 
     def _on_resume(self, event: dict[str, Any]) -> None:
@@ -235,7 +238,7 @@ class Display:
         if summary.workers > 1 and rule != "bsp" and (summary.exchanges or "." not in rule):
             count = f"{summary.exchanges:,} exchanges"
             if not summary.exchanges:
-                count = "no exchange: the run ended before the first one"
+                count = "the run ended before the workers synchronized for the first time"
             shares = ", ".join(f"{steps:,}" for steps in summary.worker_steps)
             self._say(f"{count}; steps by worker: {shares}")
         for name, note in summary.notes.items():

@@ -109,7 +109,10 @@ def stream_events(run_folder: Path) -> Iterator[dict[str, Any]]:
 def warn_if_replacing(run_folder: Path, events: list[dict[str, Any]]) -> None:
     """Warn if a script that starts at step 0 finds the `events` of another run in its folder."""
     if events and events[-1]["event"] != "restart":
-        line = f"this run starts at step 0, so it replaces the curves in {run_folder}"
+        line = (
+            "this run starts at step 0, so it overwrites the metrics that were previously "
+            f"recorded in {run_folder}"
+        )
         session_logger.warning(line)
 
 

@@ -129,7 +129,9 @@ LOGGERS: dict[str, type[ScalarLogger]] = {
 def require_package(name: str) -> None:
     """Raise a UserError if the package of a logger is not installed; `none` needs none."""
     if name in LOGGERS and find_spec(name) is None:
-        raise UserError(f"--log {name} needs another package: pip install {name}")
+        raise UserError(
+            f"--log {name} requires the {name} package. Install it with `pip install {name}`."
+        )
 
 
 @contextmanager
@@ -148,7 +150,7 @@ def logged(name: str, run_folder: Path, tail: EventTail) -> Iterator[None]:
         ended.set()
         thread.join(_CLOSE_SECONDS)
         if thread.is_alive():
-            sys.stderr.write(f"arignote: {name} did not take all values in time\n")
+            sys.stderr.write(f"arignote: timed out while sending the remaining metrics to {name}\n")
 
 
 def _pass_on(name: str, run_folder: Path, tail: EventTail, ended: threading.Event) -> None:
@@ -170,15 +172,21 @@ def _pass_on(name: str, run_folder: Path, tail: EventTail, ended: threading.Even
                 except Exception as error:
                     # The server may be back for the next values.
                     if not lost:
-                        _say(f"--log {name} has lost values, and goes on: {error}")
+                        _say(
+                            f"failed to send some metrics to {name}, but logging will continue: "
+                            f"{error}"
+                        )
                     lost += len(values)
         if lost:
-            _say(f"--log {name} has lost {lost:,} values, which {EVENTS_FILE} still has")
+            _say(
+                f"{lost:,} metric values could not be sent to {name}, but they are still "
+                f"available in {EVENTS_FILE}"
+            )
         if target is not None:
             target.close(status)
     except Exception as error:
         # A run is worth more than its log.
-        _say(f"--log {name} ended, the run goes on: {error}")
+        _say(f"logging to {name} stopped because of an error, but training continues: {error}")
 
 
 def _say(text: str) -> None:

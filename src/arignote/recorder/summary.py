@@ -46,12 +46,15 @@ def loading_summary(costs: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None
         # With this many loaders, loading a batch takes as long as training on one.
         enough = max(1, math.ceil(busy / (spent - wait)))
         advice = (
-            f"waiting for data took {wait / spent:.0%} of the time; {seconds[stage] / busy:.0%} of "
-            f"the loading is {stage}; "
+            f"the workers spent {wait / spent:.0%} of their time waiting for data, and the "
+            f"{stage} stage accounts for {seconds[stage] / busy:.0%} of the loading time. "
         ) + (
-            f"use --loaders {enough}"
+            f"Pass --loaders {enough} to load data faster."
             if enough > loaders
-            else "more loaders would not help, because the workers use most of the cores"
+            else (
+                "Adding loaders would not help, because the workers already use most of the CPU "
+                "cores."
+            )
         )
     workers = len(costs)
     return {

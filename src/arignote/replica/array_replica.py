@@ -36,11 +36,12 @@ class ArrayReplica(Replica):
         self._model = model
         if not isinstance(model.params, (list, tuple)):
             raise UserError(
-                f"the model's params are a {type(model.params).__name__}: expected a list of arrays"
+                "the model's params attribute must be a list of arrays, but it is a "
+                f"{type(model.params).__name__}"
             )
         tensors = [_as_tensor(array, index) for index, array in enumerate(model.params)]
         if not tensors:
-            raise UserError("the model's params are empty: nothing to exchange")
+            raise UserError("the model's params list is empty, so there is nothing to synchronize")
         self.shapes = shapes_of(tensors)
         self._vectors, places = lay_out(tensors, allocate)
         views = {id(place.tensor): place.view for place in places}
@@ -57,14 +58,14 @@ class ArrayReplica(Replica):
         tensors = [_as_tensor(array, index) for index, array in enumerate(self._model.params)]
         if len(tensors) != len(self._views):
             raise UserError(
-                f"the model had {len(self._views)} params and now has {len(tensors)}: "
-                "train_iter must keep their number"
+                f"the length of the model's params list changed from {len(self._views)} to "
+                f"{len(tensors)}. The train_iter method must not add or remove parameters."
             )
         for index, (tensor, view) in enumerate(zip(tensors, self._views, strict=True)):
             if (tensor.dtype, tensor.shape) != (view.dtype, view.shape):
                 raise UserError(
-                    f"params[{index}] was {_describe(view)} and is now {_describe(tensor)}: "
-                    "train_iter must keep shapes and dtypes"
+                    f"params[{index}] changed from {_describe(view)} to {_describe(tensor)}. The "
+                    "train_iter method must not change the shape or dtype of a parameter."
                 )
         return tensors
 
@@ -151,13 +152,13 @@ def _as_tensor(array: Any, index: int) -> torch.Tensor:
         tensor = from_dlpack(value)
     else:
         raise UserError(
-            f"params[{index}] is a {type(value).__name__}: expected a writable NumPy array, a "
-            "torch tensor, a JAX array or a shared variable of PyTensor"
+            f"params[{index}] must be a writable NumPy array, a PyTorch tensor, a JAX array or a "
+            f"PyTensor shared variable, but it is a {type(value).__name__}"
         )
     if not tensor.is_floating_point():
         raise UserError(
-            f"params[{index}] is {_describe(tensor)}: workers average floats; keep other arrays "
-            "outside params"
+            f"params[{index}] is {_describe(tensor)}, but only floating-point arrays can be "
+            "averaged across workers. Move other arrays out of params."
         )
     return tensor
 

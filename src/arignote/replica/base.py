@@ -181,7 +181,7 @@ class Replica(ABC):
 
     def reason_not_to_shard(self) -> str:
         """Return why `update` cannot be sharded over the workers, or an empty string if it can."""
-        return "the model updates itself"
+        return "the model updates its own weights"
 
     @property
     def has_synchronized_layers(self) -> bool:

@@ -17,7 +17,7 @@ from arignote.replica.base import by_dtype, overwrite
 
 def _registered(module: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
     """Yield the full name, the owner and the owner's key of each buffer, even one that is None."""
-    require("the buffers of modules", "keeping them equal on all workers")
+    require("the buffers of modules", "synchronizing buffers across workers")
     for prefix, owner in module.named_modules():
         for key, _ in own_buffers(owner).items():
             name = f"{prefix}.{key}" if prefix else key

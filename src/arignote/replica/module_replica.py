@@ -206,7 +206,7 @@ class ModuleReplica(BaseModuleReplica):
         self.gradients = ()
 
     def reason_not_to_shard(self) -> str:
-        return "in your own loop, every worker's optimizer keeps its whole state"
+        return "each worker keeps the full optimizer state in a custom training loop"
 
     def update(self) -> None:
         self.run_update()

@@ -46,19 +46,22 @@ def trained_parameters(
     tensors = [*module.parameters(), *module.buffers()]
     if any(nn.parameter.is_lazy(tensor) for tensor in tensors):
         raise UserError(
-            "a layer is lazy and has no weights yet: run one batch through the module first"
+            "the module has a lazy layer whose weights are not initialized yet. Run one batch "
+            "through the module first."
         )
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     if not trained:
-        raise UserError("the module has no parameter with requires_grad: nothing to train")
+        raise UserError(
+            "the module has no parameters with requires_grad=True, so there is nothing to train"
+        )
     own = {id(parameter) for parameter in module.parameters()}
     for optimizer in optimizers:
         for parameter in _optimized(optimizer):
             if id(parameter) not in own:
                 raise UserError(
-                    f"the optimizer updates a tensor of shape {tuple(parameter.shape)} that is not "
-                    "a parameter of the module: register the tensor in the module, or build "
-                    "the optimizer from module.parameters()"
+                    f"the optimizer updates a tensor of shape {tuple(parameter.shape)} that is "
+                    "not a parameter of the module. Register the tensor as a parameter, or "
+                    "create the optimizer from module.parameters()."
                 )
     return trained
 
@@ -68,8 +71,8 @@ def refuse_shared_memory(parameters: Iterable[torch.Tensor]) -> None:
     memory = [parameter.data_ptr() for parameter in parameters if parameter.numel()]
     if len(set(memory)) < len(memory):
         raise UserError(
-            "two parameters share their memory, and training would separate them: tie layers "
-            "by assigning the parameter itself, as in decoder.weight = encoder.weight"
+            "two distinct parameters share the same memory, and training would untie them. To "
+            "tie weights, assign the parameter itself, as in decoder.weight = encoder.weight"
         )
 
 
@@ -219,11 +222,15 @@ class TorchReplica(BaseModuleReplica):
         for parameter in self.trained:
             if not parameter.is_floating_point():
                 raise UserError(
-                    f"a parameter is {parameter.dtype}: expected a real floating-point dtype; "
-                    "arignote.attach also trains complex ones"
+                    f"a parameter has dtype {parameter.dtype}, but only real floating-point "
+                    "dtypes are supported here. To train complex parameters, use arignote.attach "
+                    "in your own training loop."
                 )
         if isinstance(optimizer, torch.optim.LBFGS):
-            raise UserError("LBFGS evaluates the loss many times a step: use another optimizer")
+            raise UserError(
+                "LBFGS is not supported, because it evaluates the loss several times per step. "
+                "Use a different optimizer."
+            )
         refuse_shared_memory(self.trained)
         self.optimizer = optimizer
         self.scaler = scaler
@@ -287,8 +294,8 @@ class TorchReplica(BaseModuleReplica):
         has_frozen = not all(parameter.requires_grad for parameter in self.trained)
         if has_unfrozen or has_frozen:
             raise UserError(
-                "a layer was frozen or unfrozen within an epoch: do so in build() or "
-                "on_epoch_end(), or use arignote.attach in a loop of your own"
+                "a layer was frozen or unfrozen in the middle of an epoch. Do this in build() or "
+                "on_epoch_end(), or use arignote.attach in your own training loop."
             )
         self.flat_gradients.zero()
 
@@ -338,17 +345,18 @@ class TorchReplica(BaseModuleReplica):
 
     def reason_not_to_shard(self) -> str:
         if self.scaler is not None:
-            return "fp16 must check the whole gradient for infinities"
+            return "fp16 loss scaling must check the full gradient for overflow"
         if self.flat_weights is not None:
-            return "cuDNN keeps the weights of recurrent layers in memory of its own"
+            return "cuDNN keeps the weights of recurrent layers in its own buffer"
         if self.was_rebuilt:
-            return "layers were frozen or unfrozen, so they have made different numbers of steps"
+            return "layers were frozen or unfrozen, so their optimizer step counts differ"
         if internals.has_step_hooks(self.optimizer):
             return "the optimizer has step hooks, which expect to see all parameters"
         if not is_elementwise(self.optimizer):
             return (
-                f"{type(self.optimizer).__name__} is not known to be elementwise (torch's own are, "
-                "except fused ones, which round the last elements of a tensor differently)"
+                f"{type(self.optimizer).__name__} is not known to update each element "
+                "independently (PyTorch's built-in optimizers do, except for the fused versions, "
+                "which round the last elements of a tensor differently)"
             )
         return ""
 
@@ -409,8 +417,9 @@ class TorchReplica(BaseModuleReplica):
         sizes = [len(group["params"]) for group in now["param_groups"]]
         if state["kind"] != kind or saved_sizes != sizes:
             raise CheckpointError(
-                f"the checkpoint's optimizer is {state['kind']} over {saved_sizes} parameters, but "
-                f"this one is {kind} over {sizes}: resume with the optimizer settings of the run"
+                f"the checkpoint was saved with the optimizer {state['kind']} and parameter "
+                f"groups of sizes {saved_sizes}, but the current optimizer is {kind} with sizes "
+                f"{sizes}. Resume with the original optimizer settings."
             )
         # Only these optimizers are known to keep state in the shape of the parameter.
         if kind in ELEMENTWISE:
@@ -443,7 +452,8 @@ def _check_shapes(state: dict[int, dict[str, Any]], optimizer: torch.optim.Optim
             if torch.is_tensor(value) and value.ndim and value.shape != parameter.shape:
                 raise CheckpointError(
                     f"parameter {index} of the optimizer has shape {tuple(parameter.shape)}, but "
-                    f"{tuple(value.shape)} in the checkpoint: pass the parameters in the same order"
+                    f"its state in the checkpoint has shape {tuple(value.shape)}. Pass the "
+                    "parameters to the optimizer in the same order as in the original run."
                 )
 
 

@@ -64,11 +64,15 @@ def chaos(
             *("--set", f"train.timeout_seconds={_HANG_SECONDS}"),
         ]
     if is_script and (unfit := sorted(set(kinds) - set(SCRIPT_KINDS))):
-        raise UserError(f"--kind {unfit[0]} is not for scripts: use {', '.join(SCRIPT_KINDS)}")
+        raise UserError(
+            f"--kind {unfit[0]} is not supported for scripts. Choose from "
+            f"{', '.join(SCRIPT_KINDS)}."
+        )
     if RESIZES.keys() & set(kinds) and not any("logical" in word for word in arguments):
         raise UserError(
-            "--kind leave and join change the number of workers, and with it the weights: add "
-            "--logical-workers K"
+            "the fault kinds leave and join change the number of workers, which would change the "
+            "final weights. Add --logical-workers K to make the result independent of the number "
+            "of workers."
         )
     kinds = kinds or (SCRIPT_KINDS if is_script else KINDS)
     points = SCRIPT_POINTS if is_script else POINTS
@@ -118,7 +122,10 @@ def chaos(
             sys.stdout.flush()
     sys.stdout.write(f"{total.finished} of {runs} runs finished, {total}\n")
     if not total.faults:
-        raise failed("no fault happened: the run is too short, so try another --seed")
+        raise failed(
+            "the run finished before any fault was injected. Use a longer run, or try a "
+            "different --seed."
+        )
     return total.equal == runs
 
 
@@ -142,7 +149,7 @@ class _Total:
     """Validation accuracy in percent, minus that of the undisturbed run."""
 
     def __str__(self) -> str:
-        text = f"{self.equal} like the undisturbed one; faults: {self.faults}, "
+        text = f"{self.equal} matched the fault-free run; faults: {self.faults}, "
         text += f"restarts: {len(self.pauses)}"
         if self.pauses:
             text += f" (median {median(self.pauses):.1f} s, worst {max(self.pauses):.1f} s)"
@@ -208,9 +215,12 @@ def miscount(events: Sequence[dict[str, Any]], steps: int, samples: Sequence[int
     own_steps, own_samples = counted(events)
     if own_steps != list(range(1, steps + 1)):
         different, found = len(set(own_steps)), len(own_steps)
-        return f"of {steps} steps of worker 0, its events show {different}, {found} in all"
+        return (
+            f"worker 0 took {steps} steps, but its event log has {found} step records for "
+            f"{different} distinct steps"
+        )
     if own_samples != samples:
-        return f"samples by epoch: {own_samples}, undisturbed {samples}"
+        return f"the samples per epoch were {own_samples}, but the fault-free run had {samples}"
     return ""
 
 
@@ -241,19 +251,19 @@ def _show(
         sys.stdout.write(f"{time - begun:7.2f} s  {text}\n")
     for fault in plan:
         if fault.id not in times:
-            sys.stdout.write(f"did not happen: {fault}\n")
+            sys.stdout.write(f"fault not triggered: {fault}\n")
     return pauses
 
 
 def _compare(reference: Summary, disturbed: Summary, asynchronous: bool) -> bool:
     """Print how two runs differ; returns whether they are equal as far as their rule allows."""
-    sys.stdout.write(f"samples {disturbed.samples:,}, undisturbed {reference.samples:,}\n")
+    sys.stdout.write(f"samples {disturbed.samples:,}, fault-free {reference.samples:,}\n")
     for name, value in reference.metrics.items():
         sys.stdout.write(
-            f"{name} {disturbed.metrics.get(name, math.nan):.4f}, undisturbed {value:.4f}\n"
+            f"{name} {disturbed.metrics.get(name, math.nan):.4f}, fault-free {value:.4f}\n"
         )
     if asynchronous:
-        sys.stdout.write(f"weights: never the same in two runs with {reference.rule}\n")
+        sys.stdout.write(f"weights: not compared, because {reference.rule} is not deterministic\n")
         return reference.samples == disturbed.samples
     equal = reference.weights_sha256 == disturbed.weights_sha256
     sys.stdout.write(f"weights equal: {'yes' if equal else 'no'}\n")

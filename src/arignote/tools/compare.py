@@ -118,7 +118,7 @@ def compare(
             if result := runs.result(cell, rate, seed):
                 results.setdefault((cell, rate), []).append(result)
     if not results:
-        raise failed("no run finished")
+        raise failed("none of the runs finished")
     _print_table(results, seeds, target, baseline, with_rate=len(rates) > 1 or trials > 0)
     if trials:
         sys.stdout.write(f"each row shows the best of {trials} trials with seed 0\n")
@@ -206,7 +206,7 @@ def _check(
         if other is cell:
             settings |= found
         else:
-            reasons[cell] = f"the same as with {other.exchange}"
+            reasons[cell] = f"equivalent to the run with {other.exchange}"
     if not settings:
         raise UserError(next(iter(reasons.values())))
     return settings, reasons
@@ -229,7 +229,8 @@ def _refuse_others(folder: Path, settings: Settings) -> None:
             # The folder's name has the seed and the number of workers; hosts may change.
             if section != "launch" and key != "seed" and saved.get(section, {}).get(key) != value:
                 raise UserError(
-                    f"{folder} is a run with another {section}.{key}: choose another --out"
+                    f"{folder} already contains a run with a different value of {section}.{key}. "
+                    "Pass a different directory to --out."
                 )
 
 
@@ -283,7 +284,7 @@ def _print_table(
     one_machine = 0.0 if baseline is None else speeds.get(baseline, 0.0)
     rows = [["rule", "exchange", "n", name, "samples/s"]]
     if one_machine:
-        rows[0].append("over one machine")
+        rows[0].append("speedup vs. one machine")
     if target is not None:
         rows[0] += [f"seconds to {target:g}", f"MB to {target:g}"]
     if with_rate:

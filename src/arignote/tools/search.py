@@ -19,7 +19,7 @@ _RANDOM_TRIALS = 3
 def require_optuna() -> None:
     """Raise a UserError if Optuna is not installed."""
     if find_spec("optuna") is None:
-        raise UserError("--trials needs another package: pip install optuna")
+        raise UserError("--trials requires Optuna. Install it with `pip install optuna`.")
 
 
 def search(

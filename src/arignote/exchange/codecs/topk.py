@@ -150,7 +150,10 @@ def write_pairs(places: Any, taken: Any, wire: torch.Tensor, elements: int) -> N
         return
     slots = wire.numel() // 8
     if places.size > slots:
-        raise ValueError(f"{places.size} nonzero elements, but the message has room for {slots}")
+        raise ValueError(
+            f"the tensor has {places.size} nonzero elements, but the message only has room for "
+            f"{slots}"
+        )
     indices, values = wire.numpy().view(np.int32).reshape(2, slots)
     indices[: places.size], indices[places.size :] = places, 0
     values = values.view(np.float32)
@@ -178,8 +181,8 @@ class TopK(Codec):
         """
         if self.options.k > elements > 0:
             raise UserError(
-                f"topk:k={self.options.k:g} is more than the {elements} elements of a vector: use "
-                f"at most {elements}, or a fraction below 1"
+                f"topk:k={self.options.k:g} exceeds the number of elements in the tensor "
+                f"({elements}). Set k to at most {elements}, or to a fraction below 1."
             )
         self._elements = max(self._elements, elements)
 

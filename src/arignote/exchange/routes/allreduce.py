@@ -21,7 +21,7 @@ class Allreduce(Route):
 
     name = "allreduce"
     codecs = ("fp32", "powersgd")
-    why_not = "MPI sums the encoded numbers, and does not support this format"
+    why_not = "MPI sums the encoded values directly and cannot do so in this format"
     device_reason = "MPI is not CUDA-aware"
 
     def __init__(self, comm: Communicator) -> None:
@@ -33,7 +33,7 @@ class Allreduce(Route):
         """Check whether MPI can read the memory of the workers' GPUs."""
         what = "the start of allreduce"
         if self.comm.uses_gloo:
-            self.device_reason = "gloo sends from the host's memory"
+            self.device_reason = "Gloo sends data from CPU memory"
         elif accelerator.is_gpu(device) and all(self.comm.allgather_object(cuda_aware(), what)):
             self.devices, self.device_reason = (CPU, ACCELERATOR), "MPI is CUDA-aware"
 

@@ -45,7 +45,7 @@ class ASA(Route):
         if device.type != CPU:
             self.device_reason = "MPI is not CUDA-aware"
             if self.comm.uses_gloo:
-                self.device_reason = "gloo sends from the host's memory"
+                self.device_reason = "Gloo sends data from CPU memory"
             elif all(self.comm.allgather_object(cuda_aware(), "the start of asa")):
                 self.devices, self.device_reason = (CPU, ACCELERATOR), "MPI is CUDA-aware"
 

@@ -48,10 +48,10 @@ class IPC(Route):
     """In-place averaging in the GPU memory of one host."""
 
     name = "ipc"
-    why_not = "within a host nothing is sent, so a codec would save nothing"
+    why_not = "workers on the same host share memory and gain nothing from compression"
     shards = True
     devices = (ACCELERATOR,)
-    device_reason = "its workers share the memory of their devices"
+    device_reason = "the workers can access each other's GPU memory"
     needs_sync = False
     between_hosts = "nccl:fp32 or asa:fp32"
 
@@ -64,7 +64,7 @@ class IPC(Route):
 
     def connect(self, device: torch.device) -> None:
         """Check that the workers can open each other's memory."""
-        self.require_gpus("" if device.type in self.devices else f"its vector is on {device}")
+        self.require_gpus("" if device.type in self.devices else f"its tensors are on {device}")
         self.allocate(1, torch.float32, device)
 
     def allocate(self, elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
@@ -165,12 +165,12 @@ def share(comm: Communicator, vector: torch.Tensor) -> list[torch.Tensor]:
         try:
             vectors[rank] = accelerator.borrow(loans[rank][str(comm.rank)], vector)
         except (LookupError, RuntimeError) as error:
-            problem = f"worker {comm.rank} cannot open the memory of worker {rank}'s GPU ({error})"
+            problem = f"worker {comm.rank} cannot access the GPU memory of worker {rank} ({error})"
             break
     for text in comm.allgather_object(problem, what):
         if text:
             raise UserError(
-                f"{text}: let every worker see all GPUs of the host ({VISIBLE}), or use "
-                "allreduce:fp32"
+                f"{text}. Make all of the host's GPUs visible to every worker with {VISIBLE}, or "
+                "use the exchange allreduce:fp32."
             )
     return vectors

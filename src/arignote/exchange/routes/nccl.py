@@ -40,7 +40,7 @@ from arignote.exchange.routes.rendezvous import open_store
 
 dist: Any = LazyModule("torch.distributed")
 _WIRE_DTYPES = {"fp16": "float16", "bf16": "bfloat16"}
-_START = "the start of nccl"
+_START = "NCCL initialization"
 
 
 class NCCL(Route):
@@ -48,9 +48,9 @@ class NCCL(Route):
 
     name = "nccl"
     codecs = ("fp32", "fp16", "bf16", "powersgd")
-    why_not = "NCCL sums the encoded numbers, and does not support this format"
+    why_not = "NCCL sums the encoded values directly and cannot do so in this format"
     devices = (ACCELERATOR,)
-    device_reason = "every worker has a GPU of its own"
+    device_reason = "every worker has its own GPU"
     shards = True
     needs_sync = False
     is_queued = True
@@ -62,7 +62,8 @@ class NCCL(Route):
         numbered = [device for device in devices if device != ACCELERATOR]
         if hosts < 2 and len(numbered) > len(set(numbered)):
             raise UserError(
-                "nccl does not support two workers on one GPU: use ipc:fp32 or allreduce:fp32"
+                "NCCL does not support two workers on the same GPU. Use the exchange ipc:fp32 or "
+                "allreduce:fp32 instead."
             )
 
     def __init__(self, comm: Communicator) -> None:
@@ -78,15 +79,15 @@ class NCCL(Route):
         """Raise a UserError on all workers unless each has a GPU and NCCL."""
         if self.comm.is_forwarded and self.comm.host_count > 1:
             raise UserError(
-                "nccl opens ports of its own, but the hosts are connected through the master "
-                "port: use the exchange auto or ring"
+                "NCCL needs to open its own ports, but these hosts are connected only through "
+                "the master port. Use the exchange auto or ring instead."
             )
         self.require_gpus(accelerator.why_none())
         missing = self.comm.allgather_object(not dist.is_nccl_available(), _START)
         if any(missing):
             raise UserError(
-                f"the torch of {self.comm.peers[missing.index(True)]} is built without NCCL: use "
-                "allreduce:fp32"
+                f"PyTorch on {self.comm.peers[missing.index(True)]} was built without NCCL. Use "
+                "the exchange allreduce:fp32 instead."
             )
 
     def connect(self, device: torch.device) -> None:
@@ -94,7 +95,7 @@ class NCCL(Route):
         if self._groups is not None or self.comm.size == 1:
             return
         self._check(device)
-        line = f"{self.comm.peers[self.comm.rank]} waits for {_START}: {self._check_network()}"
+        line = f"{self.comm.peers[self.comm.rank]} is waiting for {_START}: {self._check_network()}"
         cause = ""
         try:
             self._store, self._address = open_store(self.comm, self.name)
@@ -106,7 +107,9 @@ class NCCL(Route):
         except ArignoteError:
             raise
         except RuntimeError as error:
-            cause = f"nccl cannot start on {self.comm.peers[self.comm.rank]}: {_cause(error)}"
+            cause = (
+                f"NCCL failed to initialize on {self.comm.peers[self.comm.rank]}: {_cause(error)}"
+            )
         try:
             cause = next(filter(None, self.comm.allgather_object(cause, _START)), "")
         except LostWorkerError as error:
@@ -116,8 +119,9 @@ class NCCL(Route):
                 self._groups.close(abort=True)
             self._groups = self._store = None
             raise UserError(
-                f"{cause}; NCCL_DEBUG=WARN shows more, and NCCL_SOCKET_IFNAME chooses the "
-                "interface; or use --exchange ring"
+                f"{cause.removesuffix('.')}. Set NCCL_DEBUG=WARN for details, or set "
+                "NCCL_SOCKET_IFNAME to select the network interface. To avoid NCCL, pass "
+                "--exchange ring"
             )
 
     def for_thread(self, comm: Communicator) -> Route:
@@ -183,18 +187,19 @@ class NCCL(Route):
                 set_timeout(group, timedelta(seconds=self.comm.longest_wait_seconds))
             call(group).wait()
         except RuntimeError as error:
-            raise LostWorkerError(f"{self.name}: {what} has failed: {_cause(error)}") from error
+            raise LostWorkerError(f"{self.name}: {what} failed: {_cause(error)}") from error
 
     def _check(self, device: torch.device) -> None:
         """Check that every worker has its own GPU; collective."""
-        self.require_gpus("" if device.type in self.devices else f"its vector is on {device}")
+        self.require_gpus("" if device.type in self.devices else f"its tensors are on {device}")
         here = self.comm.peers[self.comm.rank].host
         names = self.comm.allgather_object(f"{accelerator.identity(device)} of host {here}", _START)
         for rank, name in enumerate(names):
             if name in names[:rank]:
                 raise UserError(
-                    f"nccl does not support two workers on one GPU, but workers "
-                    f"{names.index(name)} and {rank} share {name}: use ipc:fp32 or allreduce:fp32"
+                    "NCCL does not support two workers on the same GPU, but workers "
+                    f"{names.index(name)} and {rank} both use {name}. Use the exchange ipc:fp32 "
+                    "or allreduce:fp32 instead."
                 )
 
     def _check_network(self) -> str:
@@ -207,7 +212,10 @@ class NCCL(Route):
             nccl_setup.choose_interface(self.comm, _START, uses_nccl=True)
             setup = nccl_setup.examine(self.comm, _START)
             for line in setup.certain:
-                raise UserError(f"nccl cannot start, because {line}; or use --exchange ring")
+                raise UserError(
+                    f"NCCL cannot start, because {line.removesuffix('.')}. To avoid NCCL, pass "
+                    "--exchange ring"
+                )
             for line in setup.likely:
                 return line
         return nccl_setup.advice_for_wait(self.comm)
@@ -222,7 +230,9 @@ class NCCL(Route):
         one = torch.ones(1, device=device)
         group.allreduce([one]).wait()
         if one.item() != self.comm.size:
-            raise RuntimeError(f"its sum of {self.comm.size} ones is {one.item():g}")
+            raise RuntimeError(
+                f"a test all-reduce returned {one.item():g} instead of {self.comm.size}"
+            )
         return group
 
     def close(self) -> None:

@@ -49,8 +49,9 @@ def open_store(comm: Communicator, name: str) -> tuple[Any, str]:
                 listener.close()
             places = ", ".join(f"{address} port {port}" for address, port in candidates)
             raise UserError(
-                f"{name} cannot start: {peer} cannot reach worker 0 at any of its addresses "
-                f"({places}): open the firewall between the hosts, or use --exchange asa:fp32"
+                f"{name} cannot start, because {peer} cannot reach worker 0 at any of its "
+                f"addresses ({places}). Allow these connections in the firewall, or pass "
+                "--exchange asa:fp32"
             )
     # The latest address in use, because workers that use it could not reach earlier ones.
     address, port = max(answers[1:], key=candidates.index, default=candidates[0])

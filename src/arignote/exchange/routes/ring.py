@@ -29,7 +29,7 @@ class Ring(ASA):
 
     name = "ring"
     codecs = ("fp32", "fp16", "bf16", "int8", "powersgd")  # type: ignore[assignment]
-    why_not = "a ring encodes partial sums, which only suits codecs that keep no state"
+    why_not = "a ring all-reduce re-encodes partial sums, which only works with stateless codecs"
     splittable = False
     shards = False
     follows_link = True

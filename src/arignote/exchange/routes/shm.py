@@ -56,11 +56,11 @@ class SharedMemory(Route):
     """In-place averaging in shared memory."""
 
     name = "shm"
-    why_not = "within a host nothing is sent, so a codec would save nothing"
+    why_not = "workers on the same host share memory and gain nothing from compression"
     splittable = True
     shards = True
     shares_memory = True
-    between_hosts = "hier:fp32 (shm inside each host), or asa:fp32"
+    between_hosts = "hier:fp32 (which uses shm within each host) or asa:fp32"
 
     def __init__(self, comm: Communicator, blocks: list[SharedRows] | None = None) -> None:
         super().__init__(comm)

@@ -234,8 +234,9 @@ def open_parameter_servers(
     if not groups.servers and groups.one_host:
         if not codec.lossless:
             raise UserError(
-                f"the workers share the weights in memory, so {codec.name} would save nothing: "
-                "leave it out, or use a parameter server (--servers 1)"
+                f"the codec {codec.name} has no benefit here, because the workers access the "
+                "weights through shared memory. Remove the codec, or start a parameter server "
+                "with --servers 1."
             )
         return [
             SharedParameterServer(groups.workers, vector.numel(), vector.dtype, rule)
@@ -276,8 +277,8 @@ def _connect(groups: ProcessGroups, sizes: _Sizes) -> Communicator:
     least = min(elements for elements, _ in sizes)
     if groups.servers > least:
         raise UserError(
-            f"{groups.servers} servers for a vector of {least} elements: use --servers {least} or "
-            "fewer"
+            f"cannot split a tensor of {least} elements across {groups.servers} parameter "
+            f"servers. Pass --servers {least} or fewer."
         )
     comm = groups.whole.split(0)
     comm.yield_when_idle = comm.oversubscribed

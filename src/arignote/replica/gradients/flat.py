@@ -318,8 +318,8 @@ def _publish_incomplete(slots: Sequence[_Slot], comm: Communicator) -> None:
 def _refuse_sparse(gradient: torch.Tensor | None) -> None:
     if gradient is not None and gradient.is_sparse:
         raise UserError(
-            f"a gradient of shape {tuple(gradient.shape)} is sparse: build its layer with "
-            "sparse=False"
+            f"sparse gradients are not supported, but a gradient of shape {tuple(gradient.shape)} "
+            "is sparse. Create its layer with sparse=False."
         )
 
 

@@ -329,8 +329,9 @@ class WatchedPasses(ABC):
         """Raise a UserError if a pass has begun an exchange, and has not ended it."""
         if self.is_exchanging:
             raise UserError(
-                "a backward pass failed on this worker while the others were waiting for its "
-                "gradients: let the error end the run, then resume it"
+                "a backward pass failed on this worker while the other workers were waiting for "
+                "its gradients, so training cannot continue. Let the exception end the run "
+                "instead of catching it, and then resume the run."
             )
 
     def close(self) -> None:
@@ -382,6 +383,6 @@ def _after(
         owner.accumulated(parameter)
     elif averages:
         raise UserError(
-            "a parameter is trained although the module that was attached with it is gone: keep "
-            "the module, or what arignote.attach returns, in a variable"
+            "a parameter received a gradient after its attached module was garbage collected. "
+            "Keep a reference to the module or to the object that arignote.attach returns."
         )

@@ -90,8 +90,8 @@ def weigh(loss: Any, count: Any) -> tuple[torch.Tensor, Term]:
         if hasattr(loss, "shape"):
             got = f"shape {tuple(loss.shape)}"
         raise UserError(
-            f"weighted: got a loss of {got}, expected a tensor of one element: pass the mean loss "
-            "of the batch"
+            f"weighted() expects the loss to be a tensor with one element, but got {got}. Pass "
+            "the mean loss of the batch."
         )
     try:
         number = float(count.detach() if isinstance(count, torch.Tensor) else count)
@@ -102,8 +102,8 @@ def weigh(loss: Any, count: Any) -> tuple[torch.Tensor, Term]:
         shape = tuple(getattr(count, "shape", ()))
         got = f"shape {shape}" if shape else f"{count}"
         raise UserError(
-            f"weighted: got a count of {got}, expected one number of at least 0, such as "
-            "(targets != -100).sum()"
+            "weighted() expects the count to be a single non-negative number, such as (targets "
+            f"!= -100).sum(), but got {got}"
         )
     # A mean over no items is NaN, which must not reach the script's sums.
     value = loss.detach() if number else torch.zeros_like(loss)
@@ -132,8 +132,9 @@ def set_factors(terms: Iterable[Term], counts: float, rows: float, own_rows: flo
 def padding_warning(remedy: str, skipped: int = IGNORE_INDEX) -> str:
     """Return the warning for padded targets in a loss that is not weighted."""
     return (
-        f"the targets hold {skipped}, so the loss is a mean over a different number of them on "
-        f"each worker: for the gradient of one process, {remedy}"
+        f"the targets contain the ignore index {skipped}, so each worker averages its loss over a "
+        "different number of targets. To get the same gradient as single-process training, "
+        f"{remedy}"
     )
 
 
@@ -280,8 +281,9 @@ class WeightedSum:
             }
         elif self._reaches_others():
             raise UserError(
-                "weighted losses are accumulated over two modules that were attached separately: "
-                "attach them as one, with arignote.attach(nn.ModuleList([first, second]), ...)"
+                "weighted losses cannot be accumulated across two modules that were attached "
+                "separately. Attach them together with arignote.attach(nn.ModuleList([first, "
+                "second]), ...)"
             )
         self._passes = self._passes + 1
         self._is_agreed = False
@@ -294,15 +296,16 @@ class WeightedSum:
         """Apply the last formula of this module, with `ratio` as r."""
         if self._others is None and self._cannot_run_twice:
             raise UserError(
-                "accumulating a weighted loss together with other terms needs a second backward "
-                "pass, which compiled models and reentrant checkpoints do not allow: give the "
-                "other terms a backward() of their own, or use checkpoint(use_reentrant=False)"
+                "accumulating a weighted loss together with other loss terms requires a second "
+                "backward pass, which compiled models and reentrant activation checkpointing do "
+                "not support. Call backward() separately for the other terms, or use "
+                "checkpoint(use_reentrant=False)."
             )
         if self._others is None:
             raise UserError(
-                "another backward pass follows one that added other terms to a weighted loss: run "
-                "all passes of a step but the last inside replica.no_sync(), or give the other "
-                "terms a backward() of their own"
+                "backward() was called again after a backward pass that combined a weighted loss "
+                "with other loss terms. Run every backward pass of a step except the last inside "
+                "replica.no_sync(), or call backward() separately for the other terms."
             )
         for parameter in self._parameters:
             if parameter.grad is not None:

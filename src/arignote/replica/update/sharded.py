@@ -163,8 +163,8 @@ class ShardedOptimizer:
         internals.mark_as_stepped(self.optimizer)
         if len(self.optimizer.param_groups) != len(self._groups):
             raise UserError(
-                "a parameter group was added to the optimizer after the start: add all groups in "
-                "the model's optimizer()"
+                "a parameter group was added to the optimizer after training started. Add all "
+                "parameter groups in the model's optimizer() method."
             )
         for own, group in zip(self._own.param_groups, self.optimizer.param_groups, strict=True):
             own.update(_hyperparameters(group))

@@ -133,8 +133,8 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
     comm = groups.workers
     if comm.host_count > 1:
         raise UserError(
-            "predict measures with two workers on one host, but this job puts them on two: use "
-            "a job with -N 1 -n 2"
+            "predict needs two workers on the same host for its measurements, but this job "
+            "places them on different hosts. Request an allocation with -N 1 -n 2 instead."
         )
     exchange, private = open_exchange("auto", comm), open_exchange("asa", comm).route
     whole, local = (_task(settings, name, comm, private) for name in ("bsp", "local-sgd"))
@@ -209,16 +209,16 @@ def _task(settings: Settings, rule: str, comm: Communicator, route: Route) -> To
     model_class = find_model(settings.run.model).load()
     if not (isinstance(model_class, type) and issubclass(model_class, Model)):
         raise UserError(
-            f"model {settings.run.model} is not an arignote.Model, so the parts of its step cannot "
-            "be timed: use `arignote compare`"
+            f"the model {settings.run.model} is not an arignote.Model, so predict cannot time the "
+            "parts of its training step. Use `arignote compare` instead."
         )
     changes = {"run": {"rule": rule}, "optimizer": {"learning_rate": _LEARNING_RATE}}
     settings = resolve([("", settings.model_dump()), ("", changes)])
     task = TorchTask(model_class(), settings, comm, route, torch.device("cpu"))
     if settings.train.batch_size * comm.size > task.train_size:
         raise UserError(
-            f"the data set has only {task.train_size} samples: use --batch-size "
-            f"{task.train_size // comm.size} or less"
+            f"the dataset has only {task.train_size} samples. Pass --batch-size "
+            f"{task.train_size // comm.size} or less."
         )
     _compute_gradients(task, _LEAST_SAMPLES)
     return task

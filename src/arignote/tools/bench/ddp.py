@@ -29,11 +29,14 @@ class DDPOptions(RuleOptions):
     def check(self, settings: Settings) -> None:
         train = settings.train
         if train.shares:
-            raise UserError("ddp cannot weight its workers: leave out train.shares")
+            raise UserError(
+                "the ddp baseline does not support uneven batch sizes. Remove the train.shares "
+                "setting."
+            )
         if train.compile or train.balance or train.batch_norm == "synchronized":
             raise UserError(
-                "ddp is not measured with train.compile, train.balance or "
-                "train.batch_norm=synchronized: leave them out"
+                "the ddp baseline does not support train.compile, train.balance or "
+                "train.batch_norm=synchronized. Remove these settings."
             )
 
 
@@ -55,8 +58,9 @@ class DDP(Rule):
         module: Any = getattr(replica, "module", None)
         if module is None or replica.parameters[0].device.type != "cpu":
             raise UserError(
-                "ddp is only for an arignote.Model on CPUs, because it wraps one module and "
-                "exchanges over gloo: leave it out, or use --devices cpu"
+                "the ddp baseline only supports an arignote.Model on CPUs, because it wraps a "
+                "single module and communicates over Gloo. Remove ddp from the comparison, or "
+                "pass --devices cpu"
             )
         from torch import nn
         from torch.nn.parallel import DistributedDataParallel
@@ -92,8 +96,9 @@ class DDP(Rule):
             self._ddp().backward()
         elif not self._has_run:
             raise UserError(
-                "ddp needs a model whose loss calls self.module(...), since it averages only what "
-                "runs through that: leave it out"
+                "the ddp baseline requires a model whose loss method calls self.module(...), "
+                "because DDP only averages gradients that are computed through that call. Remove "
+                "ddp from the comparison."
             )
         self._has_run = False
         self.recorder.end("calc")

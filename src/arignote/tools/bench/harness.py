@@ -125,7 +125,10 @@ def measure(
     if least_rounds and (warm_up + 1) * _MIN_ROUNDS * sum(first) > seconds:
         warm_up, rounds = 0, max(least_rounds, int(seconds / sum(first)) - 1)
         if comm.rank == 0 and rounds * sum(first) > seconds:
-            sys.stderr.write(f"arignote: a round is slow, so {rounds * sum(first):.0f} s more\n")
+            sys.stderr.write(
+                "arignote: each benchmark round is slow, so this will take another "
+                f"{rounds * sum(first):.0f} s\n"
+            )
     number, begun = 0, time.perf_counter()
     while not rounds or number < rounds:
         # Rotate the order, so that the cases take turns at running first.
@@ -246,7 +249,10 @@ def report(rows: Iterable[Row], comm: Communicator, *, as_json: bool = False) ->
         if sizes := [f"{k[:-6]} {v / 1e6:,.1f} MB" for k, v in details if k.endswith("_bytes")]:
             text += f"{row.group}, {row.name}: {', '.join(sizes)}\n"
     facts = ", ".join(f"{key} {value}" for key, value in machine.items())
-    return f"{text}\n/ PEER: time over the peer's time; below 1 is faster\n{facts}"
+    return (
+        f"{text}\nA column named / PEER shows the time relative to that baseline. Values below 1 "
+        f"are faster.\n{facts}"
+    )
 
 
 def _duration(seconds: float) -> str:

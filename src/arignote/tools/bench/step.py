@@ -62,15 +62,15 @@ def _measure(options: dict[str, Any], settings: Settings, groups: ProcessGroups)
     model_class = find_model(settings.run.model).load()
     if not (isinstance(model_class, type) and issubclass(model_class, Model)):
         raise UserError(
-            f"model {settings.run.model} is not an arignote.Model, so DistributedDataParallel "
-            "cannot train it: use another model"
+            f"the model {settings.run.model} is not an arignote.Model, so it cannot be trained "
+            "with DistributedDataParallel. Use a different model."
         )
     exchange = open_exchange(settings.run.exchange, comm, _CPU)
     task = TorchTask(model_class(), settings, comm, exchange.route, _CPU)
     if batch_size * comm.size > task.train_size:
         raise UserError(
-            f"a step takes {comm.size} x {batch_size} samples, but the data set has "
-            f"{task.train_size}: use --batch-size {task.train_size // comm.size} or less"
+            f"each step needs {comm.size} x {batch_size} samples, but the dataset has only "
+            f"{task.train_size}. Pass --batch-size {task.train_size // comm.size} or less."
         )
     recorder, spec = Recorder(), settings.run.rule
     rule: Rule = spec.type(

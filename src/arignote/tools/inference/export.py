@@ -50,7 +50,7 @@ def export(run: str, checkpoint: str, out: str, *, force: bool = False) -> dict[
             for file in (*beside, target):
                 Path(folder, file.name).replace(file)
     except OSError as error:
-        raise UserError(f"{target} cannot be written: {error.strerror or error}") from None
+        raise UserError(f"cannot write {target}: {error.strerror or error}") from None
     return {
         **trained.checkpoint.origin(),
         "out": str(target),
@@ -65,20 +65,31 @@ def export(run: str, checkpoint: str, out: str, *, force: bool = False) -> dict[
 def _checked_target(out: str, *, force: bool) -> Path:
     target = Path(out)
     if out.endswith("/") or target.is_dir():
-        raise UserError(f"{out} is a folder: name a file")
+        raise UserError(f"{out} is a directory. Pass a file name instead.")
     if target.suffix not in _WRITERS:
-        raise UserError(f"{out}: expected a file name that ends in {', '.join(_WRITERS)}")
+        raise UserError(
+            f"cannot export to {out}, because the file name must end in one of "
+            f"{', '.join(_WRITERS)}"
+        )
     _refuse_existing(target, force=force)
     if not target.parent.is_dir():
-        raise UserError(f"no folder {str(target.parent)!r} for {target.name}: create it first")
+        raise UserError(
+            f"cannot write {target.name}, because the directory {str(target.parent)!r} does not "
+            "exist. Create it first."
+        )
     if target.suffix == ".onnx" and not (find_spec("onnx") and find_spec("onnxscript")):
-        raise UserError(".onnx needs two more packages: pip install onnx onnxscript")
+        raise UserError(
+            "exporting to ONNX requires two additional packages. Install them with `pip install "
+            "onnx onnxscript`."
+        )
     return target
 
 
 def _refuse_existing(file: Path, *, force: bool) -> None:
     if file.exists() and not force:
-        raise UserError(f"{file} exists: choose another name, or add --force")
+        raise UserError(
+            f"{file} already exists. Choose a different name, or add --force to overwrite it."
+        )
 
 
 def _metadata(trained: TrainedModel) -> dict[str, str]:
@@ -137,8 +148,9 @@ def _traced(trained: TrainedModel, trace: Callable[..., Any], **options: Any) ->
         # torch raises many kinds of exceptions for code that it cannot trace.
         reason = " ".join(str(error).split("\n", 1)[0].split())
         raise UserError(
-            f"{trained.checkpoint.settings.run.model} cannot be traced by torch "
-            f"({type(error).__name__}: {reason}): export to .safetensors, the weights alone"
+            f"PyTorch could not trace the model {trained.checkpoint.settings.run.model} "
+            f"({type(error).__name__}: {reason}). You can still export its weights to a "
+            ".safetensors file."
         ) from error
     finally:
         logging.disable(before)

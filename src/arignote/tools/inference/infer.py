@@ -58,8 +58,9 @@ def evaluate(run: str, checkpoint: str, data: str | None = None) -> dict[str, An
     _refuse_other_data(settings.run.data or "the data", card, saved.card)
     if card.pixel_levels and saved.card.pixel_levels not in ((), card.pixel_levels):
         raise UserError(
-            f"{settings.run.data} has pixel values up to {card.pixel_levels[1]:g}, but the run "
-            f"had {saved.card.pixel_levels[1]:g} as white: add white={saved.card.pixel_levels[1]:g}"
+            f"{settings.run.data} has pixel values up to {card.pixel_levels[1]:g}, but the model "
+            f"was trained with a maximum of {saved.card.pixel_levels[1]:g}. Add "
+            f"white={saved.card.pixel_levels[1]:g} to the dataset's options."
         )
     if (card.mean, card.deviation) != (saved.card.mean, saved.card.deviation):
         task.dataset.mean, task.dataset.deviation = saved.card.mean, saved.card.deviation
@@ -86,8 +87,8 @@ def evaluate(run: str, checkpoint: str, data: str | None = None) -> dict[str, An
 def _refuse_other_data(data: str, card: DataCard, trained: DataCard) -> None:
     if card.sample_shape != trained.sample_shape:
         raise UserError(
-            f"{data} has samples of shape {card.sample_shape}, but the run was trained on "
-            f"{trained.sample_shape}: use data of that shape"
+            f"{data} has samples of shape {card.sample_shape}, but the model was trained on "
+            f"samples of shape {trained.sample_shape}. Use a dataset with the same shape."
         )
     for name, got, expected in (
         ("classes", _clean_names(card.classes), _clean_names(trained.classes)),
@@ -95,9 +96,9 @@ def _refuse_other_data(data: str, card: DataCard, trained: DataCard) -> None:
     ):
         if got != expected:
             raise UserError(
-                f"{data} has {len(got)} {name} {reprlib.repr(got)}, but the run was trained on "
-                f"{len(expected)} {reprlib.repr(expected)}: use data with the same {name} in the "
-                "same order"
+                f"{data} has {len(got)} {name} {reprlib.repr(got)}, but the model was trained on "
+                f"{len(expected)} {name} {reprlib.repr(expected)}. Use a dataset with the same "
+                f"{name} in the same order."
             )
 
 
@@ -141,11 +142,12 @@ def generate(
     vocabulary = trained.card.vocabulary
     if not vocabulary or not hasattr(trained.model, "generate"):
         raise UserError(
-            f"{run} is a run of {trained.checkpoint.settings.run.model}, which does not generate "
-            "text: give files instead of --prompt, or a run of a language model"
+            f"the model in {run} is {trained.checkpoint.settings.run.model}, which cannot "
+            "generate text. Pass files to classify instead of --prompt, or choose a run that "
+            "trained a language model."
         )
     if not prompt:
-        raise UserError("--prompt is empty: give at least one character")
+        raise UserError("--prompt must contain at least one character")
     try:
         tokens = torch.tensor([encode(prompt, vocabulary)], device=trained.device)
     except UserError as error:
@@ -181,17 +183,18 @@ def _read_array(path: str, card: DataCard) -> Any:
     try:
         array = np.load(path, allow_pickle=False)
     except (ValueError, EOFError) as error:
-        raise DataError(f"{path} is not a .npy file of numbers: {error}") from None
+        raise DataError(f"{path} is not a numeric .npy file: {error}") from None
     if array.shape != card.sample_shape or array.dtype.kind not in "biuf":
         raise DataError(
-            f"{path} holds {array.dtype} of shape {array.shape}, expected numbers of shape "
-            f"{card.sample_shape}: save one sample, shaped as in the training data"
+            f"{path} contains a {array.dtype} array of shape {array.shape}, but the model expects "
+            f"a numeric array of shape {card.sample_shape}. Save a single sample with the same "
+            "shape as the training samples."
         )
     if card.mean:
         if array.dtype.kind == "f" and 0 < array.max(initial=0) <= 1:
             raise DataError(
-                f"{path} holds values up to {array.max():g}, expected pixel values 0..255: "
-                "multiply by 255"
+                f"the largest value in {path} is {array.max():g}, but the model expects pixel "
+                "values from 0 to 255. Multiply the array by 255."
             )
         mean, deviation = (np.reshape(x, (-1, 1, 1)) for x in (card.mean, card.deviation))
         return (array - mean) / deviation
@@ -200,11 +203,13 @@ def _read_array(path: str, card: DataCard) -> Any:
 
 def _read_text(path: str, card: DataCard, reader: int) -> Any:
     if card.is_language:
-        raise UserError(f"{path}: a language model takes --prompt TEXT instead of files")
+        raise UserError(
+            f"cannot classify {path} with a language model. Pass --prompt TEXT instead of files."
+        )
     if card.vocabulary[: len(NAMES)] != NAMES or len(card.sample_shape) != 1:
         raise UserError(
-            f"{path}: the model was not trained on texts of hf:DIR, so it is unknown how to split "
-            "a text into its tokens: use arignote evaluate"
+            f"cannot tokenize {path}, because the model was not trained on a text dataset loaded "
+            "with hf:DIR. Use `arignote evaluate` instead."
         )
     text = read_document(Path(path))
     return encode_words(text, word_numbers(card.vocabulary), card.sample_shape[0], reader)
@@ -213,13 +218,15 @@ def _read_text(path: str, card: DataCard, reader: int) -> Any:
 def _read_picture(path: str, card: DataCard, pixels: Pixels) -> Any:
     if len(card.sample_shape) != 3 or card.sample_shape[0] not in (1, 3):
         raise UserError(
-            f"{path}: the model takes samples of shape {card.sample_shape}, but a picture has the "
-            "shape (1, H, W) or (3, H, W): save one sample as a .npy file"
+            f"cannot use the image {path}, because the model expects samples of shape "
+            f"{card.sample_shape} and images have shape (1, H, W) or (3, H, W). Save the sample "
+            "as a .npy file instead."
         )
     if not card.mean:
         raise UserError(
-            f"{path}: the training data did not say how pixels are normalized: derive your data "
-            "set from ImageDataset, or give it the attributes mean and deviation, and train again"
+            f"cannot normalize the image {path}, because the training dataset did not define its "
+            "pixel statistics. Make your dataset a subclass of ImageDataset, or give it mean and "
+            "deviation attributes, and then train again."
         )
     channels, height, width = card.sample_shape
     sample = np.empty((1, channels, height, width), np.float32)
@@ -236,7 +243,7 @@ def _scores(trained: TrainedModel, inputs: torch.Tensor) -> torch.Tensor:
     if not isinstance(outputs, torch.Tensor) or tuple(outputs.shape) != expected:
         got = tuple(outputs.shape) if isinstance(outputs, torch.Tensor) else type(outputs).__name__
         raise UserError(
-            f"{trained.checkpoint.settings.run.model} returns {got} for one file, expected a score "
-            f"for each class, {expected}"
+            f"{trained.checkpoint.settings.run.model} returned {got} for one file, but infer "
+            f"expects a tensor of shape {expected} with one score per class"
         )
     return outputs[0].double().cpu()

@@ -100,13 +100,15 @@ def read_checkpoint(run: str, which: str, *, with_state: bool = False) -> Checkp
                     weights=weights,
                     card=DataCard.load(common["data"]),
                     model_state=own.get("model", {}),
-                    warnings=[f"{problem}; using an older one" for problem in problems],
+                    warnings=[
+                        f"{problem}. Falling back to an older checkpoint." for problem in problems
+                    ],
                 )
             if path.is_dir():
                 problems.append(problem)
         if problems:
             raise CheckpointError(f"{run}: {'; '.join(problems)}")
-    raise CheckpointError(f"{run}: its checkpoints are deleted as fast as they are read")
+    raise CheckpointError(f"the checkpoints in {run} keep being deleted before they can be read")
 
 
 def _model_type(name: str) -> type[Model]:
@@ -116,8 +118,8 @@ def _model_type(name: str) -> type[Model]:
     found = source.load()
     if not (isinstance(found, type) and issubclass(found, Model)):
         raise UserError(
-            f"{name} follows Theano-MPI's model contract, so only its own code can use it: "
-            "evaluate, infer and export need a subclass of arignote.Model"
+            f"{name} uses the Theano-MPI model interface, which evaluate, infer and export do not "
+            "support. These commands require a subclass of arignote.Model."
         )
     return found
 
@@ -126,15 +128,18 @@ def _candidates(store: CheckpointStore, which: str) -> list[str]:
     """Return the names of the checkpoints to try, in order."""
     names, run = store.names(), store.folder.parent
     if not names:
-        raise CheckpointError(f"{run} has no checkpoint: none was saved yet, or they were deleted")
+        raise CheckpointError(
+            f"{run} has no checkpoints. Either none has been saved yet, or they were deleted."
+        )
     if which == "last":
         return names[::-1]
     if which == "best":
         which = store.best()[0]
         if which not in names:
             raise CheckpointError(
-                f"{run} has no best checkpoint (see checkpoint.keep_best and "
-                "train.validate_every_epochs): use --checkpoint last"
+                f"{run} has no best checkpoint. Pass --checkpoint last instead. To save a best "
+                "checkpoint in future runs, check the settings checkpoint.keep_best and "
+                "train.validate_every_epochs."
             )
     if which not in names:
         raise UserError(unknown("checkpoint", which, ["last", "best", *names]))
@@ -203,8 +208,8 @@ def load_trained(run: str, which: str, device: torch.device | None = None) -> Tr
         if error.obj is not model.dataset:
             raise
         raise UserError(
-            f"{type(model).__name__}.build() reads dataset.{error.name}, but a checkpoint stores "
-            "only classes, vocabulary, sample_shape, mean and deviation"
+            f"{type(model).__name__}.build() reads dataset.{error.name}, but checkpoints only "
+            "store the dataset attributes classes, vocabulary, sample_shape, mean and deviation"
         ) from None
     model.settings = settings = with_device_defaults(saved.settings, device, 1, module)
     model.module = module.double() if settings.train.precision == "fp64" else module

@@ -109,7 +109,7 @@ def choices_of(
             run = settings.run.model_copy(update={"exchange": exchange})
             rule.options.check(settings.model_copy(update={"run": run}))
             if getattr(rule.options, "sharded", "") == "on" and not can_shard(exchange, largest):
-                raise UserError("sharded=on needs shm:fp32 or asa:fp32")
+                raise UserError("sharded=on requires the exchange shm:fp32 or asa:fp32")
             exchange.check_rule(str(rule), carries)
             found.append(choice)
         except UserError as error:
@@ -194,21 +194,25 @@ def as_text(rows: Sequence[Prediction], batch_size: int) -> Iterator[str]:
                 table[-1] += [str(row.choice), _brief(row)]
         yield markdown_table(table)
         yield (
-            "Cells show a step, its efficiency and, with several hosts, the speed over one "
-            "machine's. A single -n shows all choices, by phase."
+            "Each cell shows the step time, the scaling efficiency and, for multiple hosts, the "
+            "speedup over one machine. Pass a single value to -n to see every option with a "
+            "breakdown by phase."
         )
     yield _verdict(groups[-1])
     if rows[-1].one_machine is not None:
         yield _against_one_machine(groups[-1])
     if rows[-1].workers > _MOST_MEASURED:
-        yield f"The ± was measured with up to {_MOST_MEASURED} workers; beyond, it may be larger."
+        yield (
+            f"The error margin (±) was measured with up to {_MOST_MEASURED} workers, and may be "
+            "larger with more workers."
+        )
 
 
 def _by_phase(rows: Sequence[Prediction], batch_size: int) -> str:
     """Return the table of all choices for one cluster and of one machine, the fastest first."""
     alone = rows[0].one_machine
     heads = ["rule, exchange", "period", "step", "calc", "comm", "sync", "samples/s", "efficiency"]
-    table = [[*heads, ""] if alone is None else [*heads, "over one machine", ""]]
+    table = [[*heads, ""] if alone is None else [*heads, "speedup vs. one machine", ""]]
     shown = rows if alone is None else [*rows, alone]
     for row in sorted(shown, key=lambda row: row.step.seconds / row.workers):
         step = row.step
@@ -230,8 +234,8 @@ def _against_one_machine(rows: Sequence[Prediction]) -> str:
     shown = [plain, *sorted(trickling, key=lambda row: row.step.seconds)[:1], chosen]
     speeds = {_name(row.choice): row.over_one_machine or 0.0 for row in shown}
     parts = [f"{_times(speed)} with {name}" for name, speed in speeds.items()]
-    text = f"The speed over one machine's is {', '.join(parts)}."
-    return text if max(speeds.values()) > 1 else f"{text} One machine alone is faster."
+    text = f"The predicted speedup over one machine is {', '.join(parts)}."
+    return text if max(speeds.values()) > 1 else f"{text} A single machine is faster."
 
 
 def _name(choice: Choice) -> str:
@@ -244,14 +248,24 @@ def _verdict(rows: Sequence[Prediction]) -> str:
     plain, chosen = rows[0], best(rows)
     gain = plain.step.seconds / chosen.step.seconds
     if gain <= 1 + ERROR:
-        rest = "" if chosen is plain else f" {chosen.choice} is faster, but within that error."
-        return f"n = {plain.workers}: plain averaging is best here, {_with_error(plain)}.{rest}"
+        rest = (
+            ""
+            if chosen is plain
+            else (
+                f" {chosen.choice} is slightly faster, but the difference is within the margin of "
+                "error."
+            )
+        )
+        return (
+            f"n = {plain.workers}: plain averaging is the best option, at "
+            f"{_with_error(plain)}.{rest}"
+        )
     rule, exchange = chosen.choice.rule, chosen.choice.exchange
     return (
-        f"n = {plain.workers}: try --rule {rule} --exchange {exchange}, {_with_error(chosen)}, "
-        f"{gain:.1f} times as fast as plain averaging.\n"
-        "This is speed only. Other rules, lossy codecs and more workers may need more samples for "
-        "the same accuracy: `arignote compare` measures that."
+        f"n = {plain.workers}: try --rule {rule} --exchange {exchange}. It should take "
+        f"{_with_error(chosen)}, which is {gain:.1f} times as fast as plain averaging.\nThis "
+        "prediction only covers speed. Other rules, lossy codecs and more workers may need more "
+        "samples to reach the same accuracy, which you can measure with `arignote compare`."
     )
 
 
@@ -270,7 +284,7 @@ def _times(factor: float) -> str:
 
 
 def _with_error(row: Prediction) -> str:
-    return f"{milliseconds(row.step.seconds)} ± {milliseconds(ERROR * row.step.seconds)} a step"
+    return f"{milliseconds(row.step.seconds)} ± {milliseconds(ERROR * row.step.seconds)} per step"
 
 
 def milliseconds(seconds: float) -> str:

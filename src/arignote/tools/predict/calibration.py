@@ -39,7 +39,9 @@ def parse_link(text: str) -> SwitchPort:
     """
     match = re.fullmatch(rf"{_NUMBER}([kmg]bit)(?:,{_NUMBER}([um]?s))?", text.lower(), re.ASCII)
     if match is None or not float(match[1]):
-        raise UserError(f"--link: got {text!r}, expected a rate and a latency, such as 1gbit,50us")
+        raise UserError(
+            f"--link: got {text!r}, but expected a bandwidth and a latency, such as 1gbit,50us"
+        )
     latency = float(match[3]) * _UNITS[match[4]] if match[3] else _LATENCY_SECONDS
     return SwitchPort(float(match[1]) * _UNITS[match[2]] / 8 * _PAYLOAD, latency)
 
@@ -56,8 +58,8 @@ def measure_costs(
         ArignoteError: the model cannot be trained.
     """
     sys.stderr.write(
-        "arignote: starting the workers, building the model and compiling the codecs; that may "
-        f"take a minute before the measurement of {seconds:g} s\n"
+        "arignote: starting the workers, building the model and compiling the codecs. This may "
+        f"take a minute, after which the measurement runs for {seconds:g} s.\n"
     )
     with TemporaryDirectory(prefix="arignote-") as folder:
         out = Path(folder, "costs.json")
@@ -66,7 +68,9 @@ def measure_costs(
         if code > 128:
             raise KeyboardInterrupt
         if not out.exists():
-            raise failed(f"the workers ended with code {code} before they had measured anything")
+            raise failed(
+                f"the workers exited with code {code} before they finished any measurements"
+            )
         found = json.loads(out.read_text())
     refused = found.pop("refused")
     found["codecs"] = {name: CodecCosts(*values) for name, values in found["codecs"].items()}
@@ -113,15 +117,15 @@ def read_calibration(run_folder: Path, settings: Settings) -> Calibration:
         begin = history.begin
         if begin.get("logical_workers"):
             raise UserError(
-                f"--calibrate: a step of {run_folder} has the batches of several logical workers: "
-                "use a run without --logical-workers"
+                f"--calibrate cannot use {run_folder}, because each of its steps includes the "
+                "batches of several logical workers. Use a run without --logical-workers."
             )
         # Use the steps since the last restart. The first one warms up and only marks the start.
         steps = [step for step in history.steps if step["time"] > begin["time"]]
         if len(steps) < 2:
             raise UserError(
-                f"--calibrate: {run_folder} has trained too briefly since its last start: let it "
-                "train for some seconds"
+                f"--calibrate cannot use {run_folder}, because it has recorded too few steps "
+                "since it last started. Let it train for a few more seconds."
             )
         first, last = steps[0], steps[-1]
         spent = {phase: value - first["seconds"][phase] for phase, value in last["seconds"].items()}
@@ -142,14 +146,16 @@ def read_calibration(run_folder: Path, settings: Settings) -> Calibration:
         update = "shared_update" if shares else "update" if is_bsp else "local_update"
         warnings, there = [], workers[0]["name"] or workers[0]["processor"]
         if not there.startswith(processor_name()):
-            warnings.append(f"ran on {there}, but codecs are timed here, on {processor_name()}")
+            warnings.append(
+                f"ran on {there}, but the codecs are timed on this machine's {processor_name()}"
+            )
         ours = (settings.run.model, settings.train.batch_size, settings.run.data)
         theirs = (begin["model"], config["train"]["batch_size"], begin["data"])
         if theirs[:2] != ours[:2]:
             seconds = spread = None
             warnings.append(
-                f"trained {theirs[0]} with batches of {theirs[1]}, not {ours[0]} with {ours[1]}: "
-                "its times are not used"
+                f"trained {theirs[0]} with batch size {theirs[1]} instead of {ours[0]} with batch "
+                f"size {ours[1]}, so its timings are ignored"
             )
         elif theirs != ours:
             warnings.append(f"trained on {theirs[2]}, not on {ours[2]}")

@@ -209,11 +209,15 @@ def trickle_bytes(parameters: int, one_in: int, part: float = 1.0) -> int:
 def require_formula(rule: RuleSpec) -> None:
     """Raise a UserError if it is not known what the rule sends in a step."""
     if "post-local" in str(rule):
-        raise UserError("post-local changes its speed: predict local-sgd with period 1 and its own")
+        raise UserError(
+            "predict does not support post-local, because its speed changes during training. "
+            "Predict local-sgd twice instead: with period=1 for the first phase, and with your "
+            "period for the second."
+        )
     if rule.name not in RULES:
         raise UserError(
-            f"there is no formula for the rule {rule}: use one of `arignote list rules`, or "
-            "measure it with `arignote compare`"
+            f"predict has no performance model for the rule {rule}. Use a rule from `arignote "
+            "list rules`, or measure the speed with `arignote compare`."
         )
 
 

@@ -15,9 +15,15 @@ from arignote.tools.views.plots import SUFFIXES
 def check_target(target: Path) -> None:
     """Raise a UserError if no figure can be written to `target`. Call this before measuring."""
     if target.suffix not in SUFFIXES:
-        raise UserError(f"got {target.name!r}, expected a file that ends in {', '.join(SUFFIXES)}")
+        raise UserError(
+            f"cannot save the plot as {target.name!r}, because the file name must end in one of "
+            f"{', '.join(SUFFIXES)}"
+        )
     if not target.parent.is_dir():
-        raise UserError(f"no folder {str(target.parent)!r} for {target.name}: create it")
+        raise UserError(
+            f"cannot write {target.name}, because the directory {str(target.parent)!r} does not "
+            "exist. Create it first."
+        )
 
 
 def plot_exchanges(rows: Sequence[dict[str, Any]], target: Path) -> None:
@@ -34,7 +40,7 @@ def plot_exchanges(rows: Sequence[dict[str, Any]], target: Path) -> None:
         (line,) = axes.plot(sizes, medians, "o--" if is_peer else "o-", label=name, markersize=4)
         axes.fill_between(sizes, low, high, color=line.get_color(), alpha=0.15, linewidth=0)
     axes.set(xscale="log", yscale="log", xlabel="elements (float32)", ylabel="seconds")
-    axes.set_title("Averaging one vector over all workers: median and middle half")
+    axes.set_title("Time to average one tensor across all workers (median and interquartile range)")
     axes.grid(alpha=0.3)
     axes.legend(fontsize="small")
     figure.savefig(target)

@@ -49,7 +49,7 @@ class HostShare(NamedTuple):
         )
 
 
-HOST_HEADINGS = HostShare("host", "workers", "share of waiting", "GPU memory at its peak")
+HOST_HEADINGS = HostShare("host", "workers", "share of waiting", "peak GPU memory")
 
 
 class History:
@@ -225,8 +225,8 @@ class History:
         if self._change is not None:
             seconds = event["elapsed"] - self._change.elapsed
             # We cannot know from which step of its own checkpoint a script goes on.
-            how = "counts its steps anew" if self.is_own_loop and not done else ""
-            self._change.text += f"; the run {how or f'went on from step {done:,}'}"
+            how = "restarted its step count" if self.is_own_loop and not done else ""
+            self._change.text += f"; the run {how or f'resumed from step {done:,}'}"
             self._change.text += f" after {seconds:.1f} s"
             self._change = None
 
@@ -239,8 +239,8 @@ def require_run(run_folder: Path) -> None:
     """Raise a UserError if this is not the folder of a run."""
     if not (run_folder / EVENTS_FILE).is_file():
         raise UserError(
-            f"{run_folder} is not a run: it has no {EVENTS_FILE}; pass the folder of a run "
-            "(`arignote run` writes one only with --out)"
+            f"{run_folder} is not a run directory, because it has no {EVENTS_FILE}. Note that "
+            "`arignote run` only creates a run directory if you pass --out."
         )
 
 
@@ -273,7 +273,10 @@ def refuse_damage(run_folders: Sequence[Path]) -> Iterator[None]:
             yield
     except wrong as error:
         places = ", ".join(str(folder / EVENTS_FILE) for folder in run_folders)
-        raise UserError(f"{places} has damaged events ({error!r}): remove them") from None
+        raise UserError(
+            f"{places} contains corrupted events ({error!r}). Remove the corrupted lines and try "
+            "again."
+        ) from None
 
 
 def size(count: float) -> str:

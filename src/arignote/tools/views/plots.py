@@ -65,12 +65,18 @@ def plot_runs(run_folders: Sequence[Path], target: Path, against: str | None = N
         UserError: a folder has no events, or `target` has another suffix or is not writable.
     """
     if target.suffix.lower() not in SUFFIXES:
-        raise UserError(f"got {target.name!r}, expected a file that ends in {', '.join(SUFFIXES)}")
+        raise UserError(
+            f"cannot save the plot as {target.name!r}, because the file name must end in one of "
+            f"{', '.join(SUFFIXES)}"
+        )
     with refuse_damage(run_folders), mpl.rc_context(_STYLE):
         histories = read_histories(run_folders)
         for history, folder in zip(histories, run_folders, strict=True):
             if not (_training(history) or history.validations):
-                raise UserError(f"{folder} has nothing to plot yet: no epoch in its {EVENTS_FILE}")
+                raise UserError(
+                    f"{folder} has nothing to plot yet, because its {EVENTS_FILE} does not "
+                    "contain a completed epoch"
+                )
         own_loops = any(history.is_own_loop for history in histories)
         figure = _figure(histories, against or ("steps" if own_loops else "epochs"))
         try:
@@ -79,7 +85,7 @@ def plot_runs(run_folders: Sequence[Path], target: Path, against: str | None = N
                 warnings.filterwarnings("ignore", "Glyph|Matplotlib currently does not support")
                 figure.savefig(target)
         except OSError as error:
-            raise UserError(f"plot {target} cannot be written: {error.strerror}") from None
+            raise UserError(f"cannot write the plot to {target}: {error.strerror}") from None
 
 
 def _figure(histories: Sequence[History], against: str) -> Figure:

@@ -40,13 +40,14 @@ def write_report(run_folders: Sequence[Path], target: Path) -> None:
         for history, folder in zip(histories, run_folders, strict=True):
             if not history.begin:
                 raise UserError(
-                    f"{folder} has nothing to show yet: no training has begun in its {EVENTS_FILE}"
+                    f"{folder} has nothing to report yet, because its {EVENTS_FILE} shows that "
+                    "training has not started"
                 )
         page = _page(histories, [_settings(folder) for folder in run_folders])
     try:
         target.write_text(page, encoding="utf-8", errors="replace")
     except OSError as error:
-        raise UserError(f"report {target} cannot be written: {error.strerror}") from None
+        raise UserError(f"cannot write the report to {target}: {error.strerror}") from None
 
 
 def _page(histories: Sequence[History], settings: Sequence[Mapping[str, str]]) -> str:
@@ -185,7 +186,7 @@ def _facts(history: History) -> dict[str, str]:
         "Data": history.facts.get("data", {}).get("message", "").removeprefix("data: "),
         "Rule": begin["rule"],
         "Exchange": begin["exchange"],
-        "Exchange refused": "; ".join(f"{k}: {v}" for k, v in exchange.get("refused", {}).items()),
+        "Exchanges skipped": "; ".join(f"{k}: {v}" for k, v in exchange.get("refused", {}).items()),
         "Device memory": exchange.get("memory", ""),
         "Update": exchange.get("update", ""),
         "First step": history.facts.get("traffic", {}).get("message", ""),
