@@ -2,9 +2,9 @@
 
     python benchmarks/links_report.py [PAGE...] [--results FILE]
 
-It prints all tables, and draws the charts beside the results. In each PAGE, it rewrites what stands
-between `<!-- links: NAME -->` and `<!-- end -->`. The names are sizes, curve, ceiling, loss, whole,
-small_batch, trial, goals, machine and jobs. What is not measured yet is left out.
+This script prints all tables and saves the charts next to the results file. In each PAGE, it
+replaces the text between `<!-- links: NAME -->` and `<!-- end -->`, where NAME is sizes, curve,
+ceiling, loss, whole, small_batch, trial, goals, machine or jobs. Runs without a result are omitted.
 """
 
 from __future__ import annotations

@@ -73,7 +73,7 @@ def run(words: Sequence[str]) -> str:
         words, cwd=ROOT, env=os.environ | {"PATH": path}, stdout=subprocess.PIPE, text=True
     )
     if done.returncode:
-        sys.exit(f"{done.stdout}the command ended with {done.returncode}; its page is unchanged")
+        sys.exit(f"{done.stdout}the command exited with {done.returncode}; its page is unchanged")
     return done.stdout.strip()
 
 
@@ -108,10 +108,10 @@ def comparison(groups: dict[str, list[dict[str, Any]]], peer: str, unit: str | N
     for label, rows in groups.items():
         cells = {row["name"]: cell(row, peer, unit) for row in rows}
         lines.append([label, *(cells.get(name, "") for name in names)])
-    what = f"rate in {unit}" if unit else "time"
+    what = f"throughput in {unit}" if unit else "time"
     legend = (
-        f"A cell shows the median {what}, in brackets the middle half of the rounds, and in bold "
-        f"its ratio to `{peer}`."
+        f"Each cell shows the median {what}, with the interquartile range in parentheses. The bold "
+        f"number is the ratio to the `{peer}` column."
     )
     return f"{markdown_table(lines)}\n\n{legend}"
 

@@ -10,7 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from links import plan
-from links.figures import GPU_RATIOS, TASK_TITLES, TITLES, Link, Results, links_of
+from links.figures import GPU_RATIOS, TASK_TITLES, Link, Results, links_of
 
 _STYLES = {
     plan.DDP: ("#444444", "s"),
@@ -22,6 +22,19 @@ _STYLES = {
     plan.AUTO: ("#1f6fd0", "o"),
 }
 _IN_OVERVIEW = plan.DDP, plan.FP16, plan.POWERSGD, plan.AUTO
+_LABELS = {
+    plan.DDP: "plain DDP",
+    plan.FP16: "DDP + fp16 hook",
+    plan.POWERSGD: "DDP + PowerSGD (rank 4)",
+    plan.WARMED_UP: "PowerSGD with warm-up (calculated)",
+    **{rule: f"Arignote (--rule {rule})" for rule in plan.RULES},
+}
+_X_LABEL = "communication-to-computation ratio R (time to send fp32 gradients / time per step)"
+_Y_LABEL = "speedup of two hosts over one"
+_NOTE = (
+    "Emulated hosts on CPUs; startup is excluded. Lines show medians, and bars show ranges.\n"
+    "The one-host baseline runs while the other host is busy, so it is slower than an idle machine."
+)
 
 
 def _draw_task(axes: Axes, links: list[Link], methods: Iterable[str] = _STYLES) -> None:
@@ -29,7 +42,7 @@ def _draw_task(axes: Axes, links: list[Link], methods: Iterable[str] = _STYLES) 
     for method in methods:
         color, marker = _STYLES[method]
         rounds = [link.over(method) for link in links]
-        label, width = TITLES[method].strip("`"), 2.6 if method == plan.AUTO else 1.2
+        label, width = _LABELS[method], 2.6 if method == plan.AUTO else 1.2
         medians = [median(one) for one in rounds]
         axes.plot(ratios, medians, color=color, marker=marker, ms=4, lw=width, label=label)
         axes.vlines(ratios, [*map(min, rounds)], [*map(max, rounds)], color, alpha=0.4)
@@ -43,7 +56,7 @@ def _mark_gpu_jobs(axes: Axes) -> None:
     for name, ratio in GPU_RATIOS.items():
         axes.plot(ratio, 0.88, marker="^", color="#555555", ms=5)
         axes.text(ratio, 0.78, name, rotation=25, ha="right", va="top", size=8)
-    caption = "Not measured: the calculated R of published GPU jobs at 1 Gbit/s"
+    caption = "R of published GPU training jobs at 1 Gbit/s (calculated, not measured)"
     axes.text(0.5, 1.0, caption, transform=axes.transAxes, ha="center", size=8, style="italic")
     axes.set(ylim=(0, 1))
     axes.set_axis_off()
@@ -54,21 +67,18 @@ def draw(results: Results, path: Path) -> None:
     curves = [links for task in (plan.GPT, plan.CNN) if (links := links_of(results, task))]
     if not curves:
         return
-    figure = Figure(figsize=(9, 5), layout="constrained")
+    figure = Figure(figsize=(9, 6), layout="constrained")
     panels, marks = figure.subplots(
         2, len(curves), sharex="col", sharey="row", squeeze=False, height_ratios=(4, 1)
     )
     for axes, below, links in zip(panels, marks, curves, strict=True):
         _draw_task(axes, links)
         axes.tick_params(labelbottom=True)
-        axes.set_xlabel("R: the link's time for the gradients, over a step's")
+        axes.set_xlabel(_X_LABEL)
         _mark_gpu_jobs(below)
-    panels[0].set(ylabel="samples a second, over one machine's", ylim=(0, None))
-    figure.legend(
-        *panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=7, columnspacing=1
-    )
-    note = "Steps of two emulated hosts with CPUs. The one machine runs beside a copy of itself."
-    figure.supxlabel(note, fontsize=9)
+    panels[0].set(ylabel=_Y_LABEL, ylim=(0, None))
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=3)
+    figure.supxlabel(_NOTE, fontsize=9)
     figure.savefig(path, dpi=110)
 
 
@@ -76,12 +86,15 @@ def draw_overview(results: Results, path: Path) -> None:
     """Write the README's chart, which has `auto` and torch's own methods for the GPT."""
     if not (links := links_of(results, plan.GPT)):
         return
-    figure = Figure(figsize=(8, 3.6), layout="constrained")
+    figure = Figure(figsize=(8, 4.4), layout="constrained")
     axes = figure.subplots()
     _draw_task(axes, links, _IN_OVERVIEW)
-    label = "R: the link's time for the gradients, over a step's (slower links are to the right)"
-    axes.set(title="", xlabel=label, ylabel="speedup of two hosts", ylim=(0, None))
-    note = "one machine, beside a copy of itself"
-    axes.text(0.01, 0.96, note, transform=axes.get_yaxis_transform(), va="top", size=9)
-    figure.legend(loc="outside upper center", ncols=len(_IN_OVERVIEW), frameon=False)
+    directions = "\N{LEFTWARDS ARROW} faster network", "slower network \N{RIGHTWARDS ARROW}"
+    axes.set_title(directions[0], loc="left", size=9)
+    axes.set_title(directions[1], loc="right", size=9)
+    axes.set_title("Training throughput of a small GPT", size=11)
+    axes.set(xlabel=_X_LABEL, ylabel=_Y_LABEL, ylim=(0, None))
+    axes.text(0.01, 0.96, "one host", transform=axes.get_yaxis_transform(), va="top", size=9)
+    figure.legend(loc="outside upper center", ncols=len(_IN_OVERVIEW), frameon=False, fontsize=9)
+    figure.supxlabel(_NOTE, fontsize=8, color="#555555")
     figure.savefig(path, dpi=110)

@@ -14,20 +14,24 @@ from links.plan import Result, Run, Task
 Results = dict[Run, Result]
 TASK_TITLES = {"gpt": "GPT", "cnn": "CNN", "distilgpt2": "distilgpt2"}
 TITLES = {plan.DDP: "DDP", plan.FP16: "fp16 hook", plan.POWERSGD: "PowerSGD"}
-TITLES[plan.WARMED_UP] = "with warm-up (calculated)"
+TITLES[plan.WARMED_UP] = "PowerSGD with warm-up (calculated)"
 TITLES |= {rule: f"`{rule}`" for rule in plan.RULES}
 _GPU_JOBS = {
-    "Llama 8B, LoRA, 4090": (20e6, 1.33),  # torchtune's README
-    "ResNet-50, 4090": (25.6e6, 0.34),  # lambdal/deeplearning-benchmark
-    "BERT-base, 3090": (110e6, 0.56),  # lambdal/deeplearning-benchmark
-    "Qwen2.5 1.5B, 4090": (1.54e9, 3.5),  # LLaMA-Factory in IST-DASLab/llmq; 32,768 tokens
-    "GPT-2, 4090": (124e6, 0.074),  # tylerromero.com, scaled to 8,192 tokens
+    "Llama 8B, LoRA, RTX 4090": (20e6, 1.33),  # torchtune's README
+    "ResNet-50, RTX 4090": (25.6e6, 0.34),  # lambdal/deeplearning-benchmark
+    "BERT-base, RTX 3090": (110e6, 0.56),  # lambdal/deeplearning-benchmark
+    "Qwen2.5 1.5B, RTX 4090": (1.54e9, 3.5),  # LLaMA-Factory in IST-DASLab/llmq; 32,768 tokens
+    "GPT-2, RTX 4090": (124e6, 0.074),  # tylerromero.com, scaled to 8,192 tokens
 }
 """The trained weights of published jobs, and the seconds of their steps."""
 GPU_RATIOS = {name: 32 * weights / 1e9 / step for name, (weights, step) in _GPU_JOBS.items()}
 """Their R at 1 Gbit/s."""
-TOO_LARGE_FOR_TRICKLE = ("Qwen2.5 1.5B, 4090",)
-"""Even in bf16 it takes 15.4 GB, and `trickle` 7.7 more. With 4 bits, a step waits 6.5 s."""
+TOO_LARGE_FOR_TRICKLE = ("Qwen2.5 1.5B, RTX 4090",)
+"""Even in bf16 this job takes 15.4 GB, and `trickle` would need 7.7 GB more.
+
+Sending 4-bit gradients takes 6.5 s, so two hosts only break even when one machine needs about twice
+that long for a step, which takes about four times the job's batch.
+"""
 
 
 @dataclass(frozen=True)

@@ -33,7 +33,7 @@ _WITH_LOSS = TITLES | {
     rule: f"`{rule}`"
     for rule in (plan.FEWEST_BITS, *plan.CHOSEN.values(), plan.LATER_OF_8, *plan.SPARSE)
 }
-_WITH_LOSS[plan.COPY] = "no second worker"
+_WITH_LOSS[plan.COPY] = "one worker, half the samples"
 _OF_BEST = 0.95
 _ON_SLOW_LINKS = 1.8
 _LOSS_MARGIN = 0.5
@@ -65,10 +65,6 @@ def _choices(runs: Iterable[Result]) -> str:
     return "; ".join(dict.fromkeys(choice_in(one["lines"]) for one in runs))
 
 
-def _versions(runs: Iterable[Result]) -> str:
-    return ", ".join(dict.fromkeys(run["version"] for run in runs))
-
-
 def sizes(results: Results) -> str:
     """The tasks on one idle machine."""
     rows = []
@@ -77,16 +73,16 @@ def sizes(results: Results) -> str:
             continue
         task, step = run.task, result["step_seconds"]
         of_ddp = [link.result["methods"][DDP]["buckets"] for link in links_of(results, task)]
-        share = f"{100 * result['update_seconds'] / step:.1f} %"
-        settings = f"{result['weights'] / 1e6:.1f} M", f"{task.steps}", f"{task.learning_rate:g}"
+        share = f"{100 * result['update_seconds'] / step:.1f}%"
+        settings = f"{result['weights'] / 1e6:.1f}M", f"{task.steps}", f"{task.learning_rate:g}"
         buckets = str(max(of_ddp, default=""))
         rows.append([TASK_TITLES[task.name], *settings, f"{step:.2f}", share, buckets])
-    measured = "step, s", "the optimizer's part", "buckets"
-    return _table(["task", "weights", "steps", "learning rate", *measured], rows)
+    measured = "step time (s)", "optimizer's share of a step", "gradient buckets"
+    return _table(["task", "parameters", "steps", "learning rate", *measured], rows)
 
 
 def curve(results: Results) -> str:
-    """The samples a second over those of one machine beside a copy."""
+    """The throughput of each method, relative to one host of the no-communication baseline."""
     rows = [
         [
             *(TASK_TITLES[task.name], f"{link.run.mbit:g}", _ratio(link.ratio)),
@@ -96,18 +92,23 @@ def curve(results: Results) -> str:
         for task in (GPT, CNN)
         for link in links_of(results, task)
     ]
-    return _table(["task", "Mbit/s", "R", *TITLES.values(), "`auto` chose"], rows)
+    return _table(["task", "bandwidth (Mbit/s)", "R", *TITLES.values(), "`auto` chose"], rows)
 
 
 def ceiling(results: Results) -> str:
-    """The sentence about what the cores' unlike speeds leave of the limit of 2."""
+    """The sentence about the best speedup that two cores of different speeds allow."""
     speeds = [
         2 * mean(hosts) / max(hosts)
         for task in (GPT, CNN)
         for link in links_of(results, task)
         for hosts in link.result["methods"][plan.COPY]["step_seconds"]
     ]
-    return f"Two copies that waited for each other would have {spread(speeds)}." if speeds else ""
+    if not speeds:
+        return ""
+    return (
+        "The two cores differ in speed, so two hosts that waited for each other after every step "
+        f"would reach a speedup of {spread(speeds)} even without sending anything."
+    )
 
 
 def _kinds() -> list[Kind]:
@@ -129,11 +130,16 @@ def _title(method: str, ratio: float, workers: int = 2) -> str:
 
 
 def _task_title(task: Task) -> str:
-    return TASK_TITLES[task.name] + (", 4 times the rate" if task in plan.HASTY else "")
+    return TASK_TITLES[task.name] + (", 4x learning rate" if task in plan.HASTY else "")
+
+
+def _with_unit(number: str, task: Task) -> str:
+    unit = unit_of(task)
+    return f"{number}%" if unit == "%" else f"{number} {unit}"
 
 
 def loss(results: Results) -> str:
-    """The quality after equal samples."""
+    """The final loss or accuracy of each method, compared with DDP."""
     rows = []
     for kind in _kinds():
         if not (runs := by_seed(results, kind).values()):
@@ -141,13 +147,14 @@ def loss(results: Results) -> str:
         task, digits = kind.task, 2 if kind.task.name == CNN.name else 3
         scores = ", ".join(f"{score_of(one):.{digits}f}" for one in runs)
         apart = [] if kind.method == DDP else beside_ddp(results, kind)
-        beside = f"{mean(apart):+.2f} {unit_of(task)}" if apart else ""
+        beside = _with_unit(f"{mean(apart):+.2f}", task) if apart else ""
         further = further_steps(results, mean(apart)) if apart and task == GPT else None
-        steps = "" if further is None or further < 0.005 else f"{100 * further:.0f} %"
-        title = _title(*kind[1:]) + (f": {_choices(runs)}" if kind.method == AUTO else "")
-        rows.append([_task_title(task), title, scores, beside, steps, _versions(runs)])
-    scores = "loss, or accuracy in %, by seed"
-    return _table(["task", "method", scores, "beside DDP", "further steps", "version"], rows)
+        steps = "" if further is None or further < 0.005 else f"{100 * further:.0f}%"
+        title = _title(*kind[1:]) + (f" (chose {_choices(runs)})" if kind.method == AUTO else "")
+        rows.append([_task_title(task), title, scores, beside, steps])
+    scores = "final loss or accuracy (%), per seed"
+    comparisons = "mean difference from DDP", "extra steps to match DDP (calculated)"
+    return _table(["task", "method", scores, *comparisons], rows)
 
 
 def _to_loss(runs: Collection[Result]) -> str:
@@ -157,7 +164,7 @@ def _to_loss(runs: Collection[Result]) -> str:
 
 
 def whole(results: Results) -> str:
-    """The speed and the time to DDP's loss of whole commands, beside one idle machine."""
+    """The end-to-end throughput and time to DDP's loss, compared with one idle machine."""
     samples = 2 * plan.WHOLE_GPT.batch * plan.WHOLE_GPT.steps
     titles = {ONE: "one idle machine", DDP: "DDP", plan.FP16: "fp16 hook"}
     titles |= {
@@ -182,8 +189,9 @@ def whole(results: Results) -> str:
         speed = spread([samples / whole_seconds(one) for one in runs], ".1f")
         losses = ", ".join(f"{one['loss']:.3f}" for one in runs)
         rows.append(["`auto`, half the batch", speed, "", _to_loss(runs), "", losses])
-    speeds = "samples/s", "speedup in samples", "seconds to DDP's loss", "speedup to that loss"
-    return _table(["method", *speeds, "final loss by seed"], rows)
+    throughput = "throughput (samples/s)", "throughput speedup"
+    to_loss = "time to target loss (s)", "speedup to target loss"
+    return _table(["method", *throughput, *to_loss, "final loss, per seed"], rows)
 
 
 def _small_batch_pairs(results: Results) -> list[tuple[Result, Result]]:
@@ -200,10 +208,15 @@ def small_batch(results: Results) -> str:
         for seconds in (whole_seconds, seconds_to_loss)
     )
     has_reached = all(one["reached"] is not None for pair in pairs for one in pair)
-    loss = f"{spread(to_loss)} to DDP's loss" if has_reached else "a run has missed DDP's loss"
+    loss = (
+        f"reached the target loss {spread(to_loss)} times as fast"
+        if has_reached
+        else "at least one run did not reach the target loss"
+    )
     return (
-        "The last row has a control of its own: further runs of the row above it, with which it "
-        f"took turns. Over those, its speedup is {spread(in_samples)} in samples, and {loss}."
+        "The last row of the table has no speedups because it has a separate baseline: additional "
+        "single-machine runs with half\nthe batch, interleaved with the two-host runs. Compared "
+        f"with that baseline, `auto` had {spread(in_samples)} times the\nthroughput, and {loss}."
     )
 
 
@@ -218,7 +231,8 @@ def trial(results: Results) -> str:
         if run.part == plan.TRIAL
     ]
     return _table(
-        ["rank", "warm-up, % of the steps", "seconds", "to DDP's loss", "final loss"], rows
+        ["rank", "warm-up (% of steps)", "total time (s)", "time to target loss (s)", "final loss"],
+        rows,
     )
 
 
@@ -230,16 +244,16 @@ def _verdict(is_met: bool, count: int = 1, planned: int = 1) -> str:
 def _curve_goals(results: Results, task: Task) -> Iterator[Row]:
     name, links = TASK_TITLES[task.name], links_of(results, task)
     for what, least, speeds in (
-        ("torch's best", _OF_BEST, [median(link.over_best_of_torch) for link in links]),
+        ("PyTorch's best method", _OF_BEST, [median(link.over_best_of_torch) for link in links]),
         ("one machine", 1, [median(link.over(AUTO)) for link in links]),
     ):
         if links:
             worst = links[speeds.index(min(speeds))]
             found = f"{min(speeds):.3f} at R = {_ratio(worst.ratio)}"
             verdict = _verdict(min(speeds) >= least, len(links), len(plan.CURVE_ROUNDS))
-            yield f"{name}: `auto` over {what}, at its worst R", f"{least} or more", found, verdict
+            yield f"{name}: lowest `auto` speedup over {what}", f"{least} or more", found, verdict
     if slow := [median(link.over(AUTO)) for link in links if link.run.ratio >= FAR]:
-        what = f"{name}: `auto` over one machine, as the median from R = {FAR} on"
+        what = f"{name}: median `auto` speedup over one machine for R >= {FAR}"
         planned = sum(ratio >= FAR for ratio in plan.CURVE_ROUNDS)
         verdict = _verdict(median(slow) >= _ON_SLOW_LINKS, len(slow), planned)
         yield what, f"{_ON_SLOW_LINKS} or more", f"{median(slow):.3f}", verdict
@@ -250,13 +264,12 @@ def _loss_goals(results: Results) -> Iterator[Row]:
         is_chosen = kind.method == AUTO or kind.method in plan.CHOSEN.values()
         if is_chosen and (apart := beside_ddp(results, kind)):
             harm = -mean(apart) if kind.task.name == CNN.name else mean(apart)
-            what = f"{_task_title(kind.task)}: {_title(*kind[1:])} beside DDP"
-            unit = unit_of(kind.task)
+            what = f"{_task_title(kind.task)}: {_title(*kind[1:])} compared with DDP"
             verdict = _verdict(harm <= _LOSS_MARGIN, len(apart), len(plan.SEEDS))
             yield (
                 what,
-                f"at most {_LOSS_MARGIN} {unit} worse",
-                f"{mean(apart):+.2f} {unit}",
+                f"at most {_with_unit(str(_LOSS_MARGIN), kind.task)} worse",
+                _with_unit(f"{mean(apart):+.2f}", kind.task),
                 verdict,
             )
 
@@ -265,14 +278,14 @@ def _whole_goals(results: Results) -> Iterator[Row]:
     if speeds := speedups(results, AUTO, ONE, whole_seconds):
         verdict = _verdict(median(speeds) >= _WHOLE_OVER_ONE, len(speeds), len(plan.SEEDS))
         goal = f"{_WHOLE_OVER_ONE} or more"
-        yield "whole commands over one machine", goal, f"{median(speeds):.3f}", verdict
+        yield "end-to-end speedup over one machine", goal, f"{median(speeds):.3f}", verdict
 
 
 def goals(results: Results) -> str:
     """What `auto` should reach, and whether it does."""
     rows = [*_curve_goals(results, GPT), *_curve_goals(results, CNN)]
     rows += [*_loss_goals(results), *_whole_goals(results)]
-    return _table(["what", "goal", "measured", "result"], rows)
+    return _table(["metric", "goal", "measured", "result"], rows)
 
 
 def flaws(results: Results) -> Iterator[str]:
@@ -300,17 +313,16 @@ def flaws(results: Results) -> Iterator[str]:
 
 
 def machine(results: Results) -> str:
-    """The sentence about the software and the hardware."""
-    sentences = (
-        f"Version {one['version']} ran on {one['cores']} cores ({one['processor']}), "
-        f"with PyTorch {one['torch']}."
-        for one in results.values()
-    )
-    return " ".join(dict.fromkeys(sentences))
+    """The sentence about the software versions; the raw results have those of each run."""
+    releases = sorted({tuple(map(int, one["version"].split(".")[:3])) for one in results.values()})
+    first, last = (".".join(map(str, release)) for release in (releases[0], releases[-1]))
+    arignote = first if first == last else f"{first} to {last}"
+    torch = " and ".join(sorted({one["torch"] for one in results.values()}))
+    return f"These results were measured on CPUs with Arignote {arignote} and PyTorch {torch}."
 
 
 def jobs(_: Results) -> str:
-    """The README's calculated table of published jobs on two GPUs."""
+    """The calculated table of published jobs on two GPUs; its links are relative to docs/."""
 
     def row(name: str, ratio: float, speed_of_other: float, advice: str) -> list[str]:
         # At best, the exchange overlaps with the backward pass, which is two thirds of a step.
@@ -319,15 +331,23 @@ def jobs(_: Results) -> str:
 
     def advice_for(name: str, ratio: float) -> str:
         if name in TOO_LARGE_FOR_TRICKLE:
-            room = "24 GB [leave no room](docs/gpus.md#memory) for `trickle`"
-            return f"probably slower than one machine: {room}"
-        return "use `auto`" if ratio > 1 else "DDP may be enough"
+            return (
+                "Probably slower than one machine at this job's 32,768 tokens per step, because a "
+                "24 GB GPU has [too little memory](gpus.md#memory) for `trickle`. Two hosts break "
+                "even at a global batch of about 130,000 tokens."
+            )
+        return "Use `--rule auto`." if ratio > 1 else "Plain DDP may be fast enough."
 
     rows = [row(name, ratio, 1, advice_for(name, ratio)) for name, ratio in GPU_RATIOS.items()]
-    advice = "little gain: at most 1.25, with [shares](docs/recipes/unlike-gpus.md)"
-    pair = "ResNet-50, 4090 and a GPU of a quarter its speed"
-    rows.append(row(pair, GPU_RATIOS["ResNet-50, 4090"], 0.25, advice))
-    return _table(["job and GPU", "R", "plain DDP's best speedup", "advice"], rows)
+    advice = (
+        "The speedup is at most 1.25, even if you "
+        "[give the faster GPU more samples](recipes/unlike-gpus.md)."
+    )
+    pair = "ResNet-50, RTX 4090 plus a GPU a quarter as fast"
+    rows.append(row(pair, GPU_RATIOS["ResNet-50, RTX 4090"], 0.25, advice))
+    return _table(
+        ["model and GPU", "R", "best possible speedup with plain DDP", "recommendation"], rows
+    )
 
 
 def tables_of(results: Results) -> dict[str, str]:
