@@ -143,7 +143,7 @@ def test_a_store_that_cannot_be_used(monkeypatch):
         raise dist.DistNetworkError("timed out\nand a traceback")
 
     monkeypatch.setattr("arignote.comm.rendezvous.dist.rendezvous", unreachable)
-    with pytest.raises(LostWorkerError, match=r"\(timed out\): check .* MASTER_PORT$"):
+    with pytest.raises(LostWorkerError, match=r"\(timed out\)\. Check .* MASTER_PORT\.$"):
         wait_for_workers(Rendezvous(1, 3, timeout=timedelta(seconds=1)), 1.0)
 
 

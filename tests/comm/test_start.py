@@ -76,7 +76,7 @@ def test_two_builds_with_one_number_are_told_apart(step, age):
     first = agreement.own_setup() | {"name": "a"}
     second = first | {"name": "b", "protocol": agreement.PROTOCOL + step}
     (line,) = agreement.incompatible_versions([first, second])
-    assert f"worker 0 on a has Arignote {first['Arignote']} in {age} build" in line
+    assert f"worker 0 on a has Arignote {first['Arignote']} ({age} build)" in line
 
 
 def test_a_late_worker_is_named_once_and_may_still_come(monkeypatch, said):
@@ -103,7 +103,7 @@ def test_an_error_of_gloo_takes_one_line(monkeypatch):
         raise RuntimeError("refused\nand a traceback")
 
     monkeypatch.setattr(gloo.dist, "ProcessGroupGloo", refused)
-    with pytest.raises(LostWorkerError, match=r"cannot connect .*127.0.0.1.*\(refused\): a fire"):
+    with pytest.raises(LostWorkerError, match=r"cannot connect .*127.0.0.1.*\(refused\)\. A fire"):
         gloo.join_gloo(Rendezvous(0, 1, store=dist.HashStore()), 60.0)
 
 

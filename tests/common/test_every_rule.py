@@ -319,7 +319,7 @@ def test_not_a_number_names_worker_and_step_and_changes_nothing(variant: str) ->
     for unchanged, message in run_threads(thread_comms(3), work):
         assert unchanged
         if message or variant.startswith("bsp"):
-            assert message.startswith("the loss of worker 2 is not a number at step 3:")
+            assert message.startswith("the loss on worker 2 is NaN or infinite at step 3,")
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
@@ -335,15 +335,15 @@ def test_not_a_number_may_go_on(variant: str) -> None:
 def test_a_worker_that_ends_its_loop_early_is_reported(variant: str) -> None:
     for message in leave_early(variant):
         assert message.startswith(
-            "1 of 3 workers ended their loop while others are at step 3: give every worker the "
-            "same number of batches"
+            "1 of 3 workers left the training loop while the others are still at step 3. Make sure "
+            "that every worker gets the same number of batches"
         )
 
 
 @pytest.mark.parametrize("variant", PERIODIC)
 def test_a_worker_that_ends_early_is_reported_at_the_next_synchronization(variant: str) -> None:
     for message in leave_early(variant, more=40):
-        assert "of 3 workers ended their loop while others are at step" in message
+        assert "of 3 workers left the training loop while the others are still at step" in message
 
 
 def leave_early(variant: str, more: int = 1) -> list[str]:

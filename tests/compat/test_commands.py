@@ -70,7 +70,7 @@ def test_a_cfg_file_is_theano_mpis_or_toml(call, started):
     assert call("train -c toml.cfg").err == ""
     found = [(settings.run.model, settings.launch.workers) for settings in started]
     assert found == [("cifar10-toy", 2), ("digits-mlp", 1)]
-    assert "no config file 'none.cfg'" in call("train -c none.cfg", 2).err
+    assert "cannot find the config file 'none.cfg'" in call("train -c none.cfg", 2).err
 
 
 def test_theano_mpis_names_in_python(monkeypatch):
@@ -83,7 +83,7 @@ def test_theano_mpis_names_in_python(monkeypatch):
     monkeypatch.setattr(session, "subprocess", SimpleNamespace(Popen=start))
     monkeypatch.setattr(session, "check", lambda settings: None)
     rule = arignote.BSP("avg", "swap")
-    with pytest.warns(DeprecationWarning, match="is now") as warned:
+    with pytest.warns(DeprecationWarning, match="has been replaced by|is now") as warned:
         rule.init(
             ["a:cpu0,cpu1", "b:cpu0"],
             "theanompi.models.cifar10",
@@ -104,7 +104,7 @@ def test_submit(call, tmp_path, monkeypatch):
         assert f"#SBATCH --{option}\n" in script
     assert "job-name=digits-mlp" not in script
     assert "| sbatch --job-name=mine --partition=gpu --account=me\n" in said
-    assert "use -n" in call("submit digits-mlp --sbatch=--ntasks=3", 2).err
+    assert "Use -n" in call("submit digits-mlp --sbatch=--ntasks=3", 2).err
     assert "expected an sbatch option" in call("submit digits-mlp --sbatch=account", 2).err
     assert "grace_seconds=3600 " in call("submit digits-mlp --save-before 7200").out
 
@@ -148,7 +148,7 @@ def test_prepare_and_data(call):
         call("train digits-mlp --data shards:out --dry-run").err
     )
 
-    assert "all 5 files are as they were written" in call("data verify out").out
+    assert "all 5 files match their checksums" in call("data verify out").out
     stored[0, 0, 0, 0] ^= 1
     np.save("out/x_train.npy", stored)
     call(f"prepare photos.tar out --size 8 {naming}")
@@ -171,7 +171,7 @@ def test_prepare_and_data(call):
     # Arrays of the user's own have the same names as ours.
     Path("out/prepare.json").unlink()
     assert "contains other files" in call(f"prepare photos.tar out {naming} --force", 2).err
-    assert "is not prepared" in call("data info out", 2).err
+    assert "is not a prepared dataset" in call("data info out", 2).err
     assert "add --class-from-name" in call("prepare photos.tar new --val-share 0.4", 2).err
 
 
@@ -179,13 +179,13 @@ def test_prepare_and_data(call):
     ("line", "message"),
     [
         ("straggler --rules bsp,nothing", "unknown rule 'nothing'"),
-        ("straggler --servers 1", "uses no server"),
-        ("straggler -n 1", "one worker has nothing to exchange"),
+        ("straggler --servers 1", "does not use a parameter server"),
+        ("straggler -n 1", "needs at least two workers"),
         ("centre --rule bsp", "expected easgd or asgd"),
-        ("exchange --plot a.txt", "expected a file that ends in .png"),
-        ("exchange --plot no/a.png", "no folder 'no'"),
-        ("loader --class-from-name", "says how --data is read"),
-        ("loader --loaders none", "expected whole numbers"),
+        ("exchange --plot a.txt", "must end in one of .png"),
+        ("exchange --plot no/a.png", "the directory 'no' does not exist"),
+        ("loader --class-from-name", "--class-from-name requires --data"),
+        ("loader --loaders none", "expected positive integers"),
     ],
 )
 def test_mistakes_in_a_benchmark(call, line, message):

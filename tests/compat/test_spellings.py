@@ -89,7 +89,7 @@ def test_every_old_model_exists():
 def test_moved_modules(module, name):
     path = f"arignote.{module}"
     sys.modules.pop(path, None)
-    with pytest.warns(DeprecationWarning, match=f"{path} has moved: import from arignote") as seen:
+    with pytest.warns(DeprecationWarning, match=f"{path} has moved. Import from arignote") as seen:
         old = __import__(path, fromlist=[name])
     assert getattr(old, name) is getattr(importlib.import_module(ALIASES[path]), name)
     assert seen[0].filename == __file__

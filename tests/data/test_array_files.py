@@ -63,7 +63,7 @@ def test_damaged_idx(idx):
         (encode(noise(6)), "starts with 00000801 instead of 00000803"),
         (encode(noise(6, 4, 5))[:-1], r"specifies 136 bytes, .* has 135\."),
         (encode(noise(0, 4, 5)), r"has no samples: .* has 16\. Download"),
-        (encode(noise(5, 4, 5)), "holds 5 images, .* 6 labels"),
+        (encode(noise(5, 4, 5)), "contains 5 images, .* 6 labels"),
         (
             encode(noise(6, 4, 4)),
             "images are 4x4 with 1 channels, but the validation images are 5x4",
@@ -195,7 +195,7 @@ def test_npy_files_that_are_missing_or_no_arrays(npy):
         path.write_bytes(content)
         refused(f"npy:{npy}", r"x_train.npy is not a complete .npy array .*\(.*\)\. Save")
     path.unlink()
-    refused(f"npy:{npy}", r"has no x_train.npy: expected x_train.npy, y_train.npy, x")
+    refused(f"npy:{npy}", r"not contain x_train.npy\. Expected x_train.npy, y_train.npy, x")
 
 
 # digits

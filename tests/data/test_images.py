@@ -161,7 +161,7 @@ def test_functions_that_do_not_fit(functions, name, message):
 
 
 def test_a_missing_file_is_reported_when_the_data_is_opened():
-    with pytest.raises(UserError, match=r"no file 'gone.py' for the augmentation: check the path"):
+    with pytest.raises(UserError, match=r"the augmentation file 'gone.py'\. Check the path"):
         open_data("digits", "gone.py:blur")
 
 
@@ -179,16 +179,19 @@ def test_steps():
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("crop+miror", r"unknown augmentation 'miror': did you mean 'mirror'\?.*or a function"),
+        ("crop+miror", r"unknown augmentation 'miror': did you mean 'mirror'\?.*own function"),
         ("", "unknown augmentation ''"),
-        ("mirror+crop+mirror", r"mirror comes twice: keep one"),
-        ("crop+resized-crop", r"crop and resized-crop exclude each other: keep one"),
-        ("a.py:f+mirror", r"write functions after all other steps"),
-        ("none+mirror", r"none stands alone"),
-        ("randaugment+crop", r"crop chooses a part of the image: put it first"),
+        ("mirror+crop+mirror", r"mirror appears twice\. Remove the duplicate"),
+        ("crop+resized-crop", r"crop and resized-crop cannot be combined\. Remove one"),
+        ("a.py:f+mirror", r"functions must come after all built-in steps"),
+        ("none+mirror", r"none cannot be combined with other steps"),
+        ("randaugment+crop", r"crop must be the first step"),
         ("randaugment:m=31", r"augmentation randaugment: m: got '31', input should be less"),
         ("color-jitter:hu=0.1", r"unknown key 'hu': did you mean 'hue'"),
-        ("color-jitter:0.4", r"got '0.4', expected key=value; keys: brightness, "),
+        (
+            "color-jitter:0.4",
+            r"got '0.4', but expected key=value\. The valid keys are: brightness, ",
+        ),
         ("crop:pad=4", r"augmentation crop: unknown key 'pad'"),
     ],
 )

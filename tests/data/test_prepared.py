@@ -66,9 +66,8 @@ def test_what_is_stored(source, tmp_path):
         command_line, ["prepare", str(source), str(tmp_path / "out"), "--size", str(SIZE)]
     )
     assert result.exit_code == 0, result.output
-    assert f"16 images of 8x8, 3 classes\ntrain on them with --data prepared:{tmp_path}" in (
-        result.output
-    )
+    advice = f"to train on this dataset, pass --data prepared:{tmp_path}"
+    assert f"16 images of 8x8, 3 classes\n{advice}" in result.output
     for split in ("train", "val"):
         stored = np.load(tmp_path / "out" / f"x_{split}.npy")
         np.testing.assert_array_equal(stored, decoded(source, split))

@@ -84,7 +84,7 @@ def test_wds():
             tar(SAMPLE[0], ("a.cls", b"cat")),
             "a.cls should contain .* class index, but contains b'cat'",
         ),
-        (tar(SAMPLE[0], ("a.json", b'{"label": true}')), 'from 0 under the key "label"'),
+        (tar(SAMPLE[0], ("a.json", b'{"label": true}')), 'index under the key "label"'),
         (tar(("a.png", "elsewhere"), SAMPLE[1]), "a.png is a link"),
         (tar(("a.png", b"text"), SAMPLE[1]), "train.tar: a.png is not an image"),
         (gzip.compress(tar(*SAMPLE)), "is not a complete, uncompressed tar"),
@@ -220,7 +220,7 @@ def test_imagenet():
     inner = [(f"n{n}.tar", tar((f"n{n}_1.JPEG", png(n)))) for n in (2, 1)]
     put({"ILSVRC2012_img_train.tar": tar(*inner)})
     put({"ILSVRC2012_img_val.tar": tar(("v.JPEG", png(3)))})
-    with pytest.raises(DataError, match=r"but no val_labels\.txt"):
+    with pytest.raises(DataError, match=r"but val_labels\.txt is missing"):
         listed(".")
     put({"val_labels.txt": b"\xef\xbb\xbfv.JPEG\tn2\r\n\r\n"})
     assert listed(".") == [[(1, "n1"), (2, "n2")], [(3, "n2")]]
@@ -240,7 +240,7 @@ def test_imagenet():
     [
         ("nothing", None, "nothing does not exist"),
         ("d", None, "d contains neither a train directory .* add --class-from-name"),
-        ("d.tar", None, "d.tar has no train images"),
+        ("d.tar", None, "d.tar contains no train images"),
         ("cut.tar", 0.5, "is corrupted or truncated at byte 1,024"),
         ("d.tar", 0.5, "start with the class and an underscore, but got .*a.png"),
         ("empty.tar", 0.5, "contains no images"),

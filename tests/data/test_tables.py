@@ -124,7 +124,7 @@ def with_label(value):
         (with_label(-1), r"row 2 .*: the label -1 is negative, .*as_names=true"),
         (with_label(0.5), r"row 2 .*: the label 0.5 is not an integer"),
         (table().replace("None,café", "None,N/A"), r"row 2 .* has the label N/A, .* missing"),
-        (table([(t, y, 1) for t, y in ROWS], ("text", "mood", "verified")), "Add label=COLUMN"),
+        (table([(t, y, 1) for t, y in ROWS], ("text", "mood", "verified")), "with label=COLUMN"),
         (table([(t, y, y) for t, y in ROWS], ("text", "label", "Label")), "Rename one"),
         (table([(n, y) for n, (_, y) in enumerate(ROWS)], ("id", "label")), "needs an image"),
         (table([(n, y) for n, (_, y) in enumerate(ROWS)]), "column text does not contain text"),

@@ -300,10 +300,10 @@ def validated(train, validation):
 @pytest.mark.parametrize(
     ("ours", "theirs", "stated", "labels", "expected", "words"),
     [
-        ("abcd", "abd", True, [0, 1, 2], [0, 1, 3], "renumbers .* d is 3 instead of 2"),
-        ("abcd", "dcba", True, [0, 1, -100], [3, 2, -100], "renumbers"),
-        ("abcd", "abd", False, [2, 1, 0], [3, 1, 0], "renumbers"),
-        ([0, 1, 2, 3], [0, 2, 3], False, [0, 1, 2], [0, 2, 3], "renumbers"),
+        ("abcd", "abd", True, [0, 1, 2], [0, 1, 3], "remapped .* d is now 3 instead of 2"),
+        ("abcd", "dcba", True, [0, 1, -100], [3, 2, -100], "remapped"),
+        ("abcd", "abd", False, [2, 1, 0], [3, 1, 0], "remapped"),
+        ([0, 1, 2, 3], [0, 2, 3], False, [0, 1, 2], [0, 2, 3], "remapped"),
         ("abcd", "dcba", False, [0, 1, 2], [0, 1, 2], "labels unchanged.*class_to_idx"),
         ("abcd", "db", False, [0, 1], [0, 1], "labels unchanged.*class_to_idx"),
         ("abcd", "abcde", False, [0, 3], [0, 3], "labels unchanged.*class_to_idx"),
@@ -413,7 +413,7 @@ def test_data_sets_without_items_by_index():
             (torch.zeros(2), 10),
             r"item 1 .* has target 10, .* range 0\.\.9\. List all classes",
         ),
-        ((torch.zeros(2), -1), r"has target -1, expected 0\.\.9"),
+        ((torch.zeros(2), -1), r"has target -1, which is outside the range 0\.\.9"),
     ],
 )
 def test_items_that_are_refused(item, message):

@@ -72,5 +72,5 @@ def test_scripts_equal_real_ddp(cli, size, record_property) -> None:
         tally = check_random(check, scripts(size), EXAMPLES)
     record_property("outcomes", dict(tally))
     assert tally["equal"] >= tally.total() / 3, f"DDP trained too few examples: {tally}"
-    assert "takes over the exchange" in ours.log.read_text()
-    assert "takes over the exchange" not in real.log.read_text()
+    assert "to synchronize DDP(" in ours.log.read_text()
+    assert "to synchronize DDP(" not in real.log.read_text()

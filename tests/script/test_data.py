@@ -183,7 +183,7 @@ def test_two_loaders_that_weigh_differently_are_refused() -> None:
         for _ in zip(*both, strict=True):
             loops.train(2, weighs=True)
 
-    with pytest.raises(UserError, match=r"two sharded loaders, .* \[2, 2\] and \[2, 1\] samples"):
+    with pytest.raises(UserError, match=r"two sharded data loaders .*\[2, 2\] and \[2, 1\]"):
         run(2, work)
 
 
@@ -287,7 +287,7 @@ def test_uneven_batches_must_be_finished_one_by_one(take: Any, is_refused: bool)
             loops.train(2, weighs=True)
 
     run(2, lambda comm: work(comm, 16))
-    message = "takes further batches before it calls backward"
+    message = "fetches more batches before it calls backward"
     with pytest.raises(UserError, match=message) if is_refused else nullcontext():
         run(2, lambda comm: work(comm, 15))
 

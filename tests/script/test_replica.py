@@ -57,10 +57,10 @@ def test_a_gradient_that_the_script_keeps_is_not_overwritten(keep: Any) -> None:
 @pytest.mark.parametrize(
     ("loss", "count", "message"),
     [
-        (torch.ones(3), 1, r"loss of shape \(3,\), expected a tensor of one element"),
-        (0.5, 1, "loss of float, expected a tensor"),
-        (torch.ones(()), torch.ones(2), r"count of shape \(2,\), expected one number"),
-        (torch.ones(()), -1, "count of -1, expected one number of at least 0"),
+        (torch.ones(3), 1, r"loss to be a tensor with one element, but got shape \(3,\)"),
+        (0.5, 1, "loss to be a tensor .* but got .*float"),
+        (torch.ones(()), torch.ones(2), r"count to be a single .* but got shape \(2,\)"),
+        (torch.ones(()), -1, "count to be a single non-negative number, .* but got -1"),
     ],
 )
 def test_what_cannot_be_weighted(loss: Any, count: Any, message: str) -> None:
@@ -95,7 +95,7 @@ def test_an_unexpected_pass_after_a_penalty_is_refused() -> None:
     for _ in range(5):
         module.zero_grad()
         backward()
-    with pytest.raises(UserError, match=r"all passes of a step but the last inside replica.no_s"):
+    with pytest.raises(UserError, match=r"of a step except the last inside replica.no_sync"):
         backward()
 
 

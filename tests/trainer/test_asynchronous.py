@@ -121,7 +121,7 @@ def test_one_worker_is_plain_sgd(train: Any, rule: str) -> None:
     resumed = train(1, SMALL | {"run.rule": rule}, folder="stopped", resume=True)
     assert resumed.sha == plain.sha
     (event,) = [e for e in alone.events if e["event"] == "warning"]
-    assert "with one worker is plain SGD" in event["message"]
+    assert "plain SGD when there is only one worker" in event["message"]
 
 
 @pytest.mark.parametrize(

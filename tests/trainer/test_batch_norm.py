@@ -155,5 +155,5 @@ def test_a_subclass_that_would_see_only_its_own_batch_is_refused():
         def forward(self, inputs):
             return nn.SyncBatchNorm.forward(self, inputs).relu()
 
-    with pytest.raises(UserError, match=r"ByName is a SyncBatchNorm .* call super\(\).forward"):
+    with pytest.raises(UserError, match=r"ByName is a SyncBatchNorm .* Call super\(\).forward"):
         synchronized_class(ByName)

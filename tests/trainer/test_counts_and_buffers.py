@@ -110,4 +110,4 @@ def test_equal_values_within_a_buffer_keep_their_bits(dtype: Any, caplog: Any) -
         assert buffers["uneven"].tolist() == [comm.rank] * (comm.rank + 1)
 
     run_threads(thread_comms(3), work)
-    assert caplog.text.count("uneven does not have the same shape on all workers") == 1
+    assert caplog.text.count("uneven has a different shape or dtype") == 1

@@ -78,8 +78,8 @@ def test_a_damaged_checkpoint_is_reported_and_an_older_one_used(
     resumed = train(2, SMALL, folder="run", resume=True)
     assert resumed.sha == straight.sha
     (warning,) = [e["message"] for e in resumed.events if e["event"] == "warning"]
-    assert "checkpoint step-00000005 is damaged" in warning
-    assert "using an older checkpoint" in warning
+    assert "checkpoint step-00000005 is corrupted" in warning
+    assert "Falling back to an older checkpoint" in warning
     assert warning in caplog.text
     (event,) = [e for e in resumed.events if e["event"] == "resume"]
     assert event["checkpoint"] == "step-00000004"
@@ -92,14 +92,16 @@ def test_resuming_without_an_undamaged_checkpoint_fails(train: Any, tmp_path: Pa
         train(1, SMALL, resume=True)
     train(1, SMALL, stop_at=1)
     (tmp_path / "run/checkpoints/step-00000001/weights.safetensors").unlink()
-    with pytest.raises(CheckpointError, match=r"step-00000001 is damaged: weights\.safetensors is"):
+    with pytest.raises(
+        CheckpointError, match=r"step-00000001 is corrupted: weights\.safetensors is"
+    ):
         train(1, SMALL, resume=True)
 
 
 def test_a_checkpoint_of_another_model_is_refused(train: Any) -> None:
     train(1, SMALL, stop_at=1)
     with pytest.raises(
-        CheckpointError, match=r"is of another model \(digits-mlp\): 0\.bias is missing there"
+        CheckpointError, match=r"a different model \(digits-mlp\): 0\.bias is missing in the check"
     ):
         train(1, SMALL | {"run.model": "digits-cnn"}, resume=True)
 
@@ -107,7 +109,9 @@ def test_a_checkpoint_of_another_model_is_refused(train: Any) -> None:
 def test_a_checkpoint_with_other_shapes_is_refused(train: Any) -> None:
     train(1, SMALL, stop_at=1)
     other = SMALL | {"run.data": "synthetic:1x9x9,10,train=64,validation=16"}
-    with pytest.raises(CheckpointError, match=r"1\.weight is \(128, 64\) there and \(128, 81\) he"):
+    with pytest.raises(
+        CheckpointError, match=r"1\.weight is \(128, 64\) in the checkpoint but \(128, 81\)"
+    ):
         train(1, other, resume=True)
 
 

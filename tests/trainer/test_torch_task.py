@@ -86,7 +86,9 @@ def test_more_workers_than_samples(train: Any) -> None:
 
 def test_nan_names_worker_and_step_and_keeps_the_checkpoint(train: Any, tmp_path: Any) -> None:
     settings = SMALL | {"checkpoint.every_steps": 1, "optimizer.learning_rate": 1e30}
-    with pytest.raises(NotANumberError, match=r"the loss of worker 0, worker 1 is not a number at"):
+    with pytest.raises(
+        NotANumberError, match=r"the loss on worker 0, worker 1 is NaN or infinite at"
+    ):
         train(2, settings, folder="run")
     saved = list((tmp_path / "run/checkpoints").glob("step-*/manifest.json"))
     assert saved

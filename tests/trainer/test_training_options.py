@@ -62,6 +62,8 @@ def test_server_decay_follows_the_epochs(train, rule):
 def test_server_decay_warns_that_it_needs_epochs():
     rule, replica = make("easgd:server_decay=0.5", SerialCommunicator())
     assert rule.options.server_rate(0.25, 3) == 0.25 / 8
-    with pytest.warns(UserWarning, match=r"server_decay=0.5 has no effect in a loop of your own"):
+    with pytest.warns(
+        UserWarning, match=r"server_decay=0.5 has no effect in a custom training loop"
+    ):
         train_rule(rule, replica, range(1))
         assert rule.options.server_rate(0.25, None) == 0.25

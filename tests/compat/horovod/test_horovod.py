@@ -66,7 +66,7 @@ def test_signatures_are_those_of_horovod(name: str) -> None:
     [("elastic", "Save checkpoints"), ("start_timeline", "torch.profiler"), ("nonsense", "docs/")],
 )
 def test_what_is_missing_says_what_to_use_instead(name: str, instead: str) -> None:
-    with pytest.raises(AttributeError, match=f"arignote.horovod has no '{name}': .*{instead}"):
+    with pytest.raises(AttributeError, match=rf"horovod has no attribute '{name}'\. .*{instead}"):
         getattr(hvd, name)
 
 

@@ -57,11 +57,11 @@ def test_wait_before_init():
 @pytest.mark.parametrize(
     ("devices", "modelfile", "modelclass", "more", "message"),
     [
-        (["cpu"], "none.py", "Net", {}, r"no file '.*none\.py' for the model"),
-        (["cpu"], "no_such_module", "Net", {}, r"no module 'no_such_module' for the model"),
+        (["cpu"], "none.py", "Net", {}, r"cannot find the model file '.*none\.py'"),
+        (["cpu"], "no_such_module", "Net", {}, r"find the model module 'no_such_module'"),
         (["cpu"], "", "Net", {}, r"both modelfile and modelclass are required"),
         (["cpu"], "{net}", "Nett", {}, r"net\.py: unknown class 'Nett': did you mean 'Net'"),
-        (["gpu0"], "{net}", "Net", {}, r"got device 'gpu0'"),
+        (["gpu0"], "{net}", "Net", {}, r"invalid device 'gpu0'"),
         (["cpu"], "{net}", "Net", {"train.epochs": 0}, r"settings: train\.epochs: got 0"),
     ],
 )
@@ -134,6 +134,6 @@ def test_mistakes_of_asynchronous_rules(net, started):
     for rule in (EASGD(), ASGD()):
         with pytest.raises(UserError, match="leaves no device for a worker"):
             rule.init(["cpu0"], net, "Net")
-        with pytest.raises(UserError, match=r"1 server for one worker: use --servers 0"):
+        with pytest.raises(UserError, match=r"1 server, but .* two workers\. .* --servers 0"):
             rule.init(["cpu0", "cpu1"], net, "Net")
     assert started == []

@@ -33,5 +33,5 @@ def test_a_framework_goes_on_from_its_own_checkpoint(cli: Any, framework: str) -
     if not find_spec(framework):
         pytest.skip(f"needs {framework}")
     ended = cli("run", "-n", "2", "--restarts", "1", PROGRAM, "out", "kill_once", framework)
-    assert "the script starts again" in ended.err
+    assert "Restarting the script" in ended.err
     assert (cli.folder / "killed.steps").read_text() == "01223"

@@ -30,7 +30,7 @@ from composed.habit import AXES, Refusal
 
 loader = AXES["loader"]
 
-DIVIDED = Refusal("already divide|differ")
+DIVIDED = Refusal("already shard|differ")
 TOO_FEW = Refusal(
     "did not receive any batches",
     when=lambda example: example.samples <= (example.workers - 1) * example.batch_size,

@@ -37,7 +37,7 @@ def _check_refusal(example, messages):
     assert allowed, f"this script must not be refused: {messages[0]}"
     # A refusal on some workers would end a real run. Here they catch it and detach, and the
     # others then notice that they make different calls.
-    causes = [one for one in messages if "the averaging of what is validated" not in one]
+    causes = [one for one in messages if "the weight averaging before validation" not in one]
     for message in causes or messages:
         assert any(re.search(words, message) for words in allowed), f"{allowed} not in: {message}"
         assert "\n" not in message, f"the message has several lines: {message}"
