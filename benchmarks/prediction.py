@@ -132,7 +132,7 @@ def theano_mpi() -> None:
             step = predict(costs, Cluster(workers, SwitchPort(1.0, 0.0)), *choice)
             seconds = step.seconds * IMAGES / (workers * batch_size)
             errors[workers].append(seconds / measured - 1)
-    table = [["GPUs", "predictions", "median size of the error", "worst error"]]
+    table = [["GPUs", "predictions", "median absolute error", "worst error"]]
     for workers, found in errors.items():
         usual, worst = median(map(abs, found)), max(found, key=abs)
         table.append([str(workers), str(len(found)), f"{usual:.1%}", f"{worst:+.0%}"])

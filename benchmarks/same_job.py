@@ -49,7 +49,7 @@ DDP_STEPS = 4
 """Plain DDP would take over half an hour, so its time is calculated from so many steps."""
 TITLES = {
     "alone": "one idle machine",
-    "limit": "the limit",
+    "limit": "no-communication baseline",
     "auto": "`auto`",
     "fp16": "fp16 hook",
     "ddp": "DDP (calculated)",
@@ -195,8 +195,8 @@ def table(results: Path) -> None:
     """Print the whole commands."""
     found = stored(results)
     echo_headings(
-        *("job", "runs", "whole command, s", "of the limit's speed", "until the first step, s"),
-        *("a steady step, s", "final loss"),
+        *("job", "runs", "total time (s)", "fraction of baseline speed", "time to first step (s)"),
+        *("steady-state step (s)", "final loss"),
     )
     for job, title in TITLES.items():
         runs = {run: result for run, result in found.items() if run.startswith(f"{job}/")}
@@ -221,7 +221,7 @@ def table(results: Path) -> None:
 @main.command()
 @_results
 def headline(results: Path) -> None:
-    """Print the README's sentences."""
+    """Print this job's row of the README's speedup table."""
     found = stored(results)
     if lacking := [run for run in PLAN if run not in found]:
         raise click.ClickException(f"the results lack {lacking[0]}: run measure")
@@ -231,14 +231,10 @@ def headline(results: Path) -> None:
         runs = [result for run, result in found.items() if run.startswith(f"{job}/")]
         return f"{median(whole_seconds(alone) / whole_seconds(run) for run in runs):.1f}"
 
-    losses = [result["loss"] for run, result in found.items() if run.startswith("auto/")]
-    gap = max(abs(loss / alone["loss"] - 1) for loss in losses)
     click.echo(
-        f"**Two hosts are about {speedup('auto')} times as fast as one idle machine** in "
-        "fine-tuning distilgpt2 with the same global batch.\n"
-        f"Their final loss is within {100 * gap:.1f} % of its own. DDP's fp16 hook has "
-        f"{speedup('fp16')} times that machine's speed, and plain DDP a calculated "
-        f"{speedup('ddp')}."
+        "| [fine-tuning distilgpt2](docs/benchmarks/same-job.md), 100 Mbit/s "
+        f"| {speedup('ddp')} (calculated) | {speedup('fp16')} | not measured "
+        f"| **{speedup('auto')}** |"
     )
 
 

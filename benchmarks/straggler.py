@@ -28,11 +28,11 @@ from arignote.config.rule_spec import RuleSpec
 @click.option("--elements", default=100_000, show_default=True, help="Parameters of the model.")
 @click.option("--seconds", default=8.0, show_default=True, help="For each rule.")
 def main(rules: tuple[str, ...], **options: Any) -> None:
-    arignote.print("| rule | steps/s of all workers | share of their combined speed |")
+    arignote.print("| rule | total steps/s | fraction of ideal throughput |")
     arignote.print("|---|---|---|")
     for rule in rules:
         total, alone = measure(rule, **options)
-        arignote.print(f"| `{rule}` | {total:.1f} | {100 * total / alone:.0f} % |")
+        arignote.print(f"| `{rule}` | {total:.1f} | {100 * total / alone:.0f}% |")
 
 
 def measure(

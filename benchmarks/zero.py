@@ -27,7 +27,13 @@ from unchanged_script import NETLAB, echo_headings, echo_row
 
 SCRIPT = Path(__file__).with_name("zero_loop.py")
 RESULTS = Path(__file__).parents[1] / "docs/benchmarks/zero.jsonl"
-JOBS = {"full": "ZeRO-2, all weights", "lora": "ZeRO-3, LoRA"}
+JOBS = {"full": "ZeRO-2, full fine-tuning", "lora": "ZeRO-3, LoRA"}
+SETUPS = {
+    "alone": "one idle machine",
+    "limit": "no-communication baseline",
+    "plain": "plain DeepSpeed",
+    "auto": "`auto`",
+}
 FAST_MBIT = 10_000
 STEPS, UNSTEADY = 16, 11
 """The steps of a run whose loss counts, and the first ones, in which `auto` chooses the bits."""
@@ -142,13 +148,13 @@ def plain_step(text: str, job: str, results: Path) -> None:
 def table(results: Path) -> None:
     """Print the table in Markdown. Each ratio is the median of those within a turn."""
     rows = [json.loads(line) for line in results.read_text().splitlines()]
-    speeds = "times one idle machine", "of the limit"
-    sizes = "MB sent in a step", "peak memory, MB"
-    echo_headings("job", "link, Mbit/s", "side", "step, s", *speeds, *sizes, "loss")
+    speeds = "speedup over one machine", "fraction of baseline throughput"
+    sizes = "sent per step (MB)", "peak memory (MB)"
+    echo_headings("job", "bandwidth (Mbit/s)", "setup", "step time (s)", *speeds, *sizes, "loss")
     for job, title in JOBS.items():
         runs = {(row["side"], row["turn"]): row for row in rows if row["job"] == job}
         mbit = f"{runs['auto', 0]['mbit']:,}"
-        for kind in ("alone", "limit", "plain", "auto"):
+        for kind, setup in SETUPS.items():
             own = {turn: per_step(row) for (name, turn), row in runs.items() if name == kind}
             hosts = 1 if kind == "alone" else 2
             gains = [hosts * per_step(runs["alone", turn]) / step for turn, step in own.items()]
@@ -164,7 +170,7 @@ def table(results: Path) -> None:
             cells = [f"{median(own.values()):.2f}", f"{median(gains):.2f}", share]
             last = runs[kind, max(own)]
             cells += f"{per_step(last, 'bytes') / 1e6:,.1f}", f"{last['peak_bytes'] / 1e6:,.0f}"
-            echo_row(title, mbit, kind, *cells, f"{plain:.4f}" if kind == "plain" else loss)
+            echo_row(title, mbit, setup, *cells, f"{plain:.4f}" if kind == "plain" else loss)
 
 
 if __name__ == "__main__":
