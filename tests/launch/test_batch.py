@@ -95,7 +95,10 @@ def test_a_finished_run_is_not_requeued(job):
 def test_a_run_that_saved_nothing_is_not_requeued(job):
     code, asked, err = job(f"trap 'exit 138' USR1; {WAIT}", "USR1")
     assert (code, asked) == (138, "")
-    assert err == "arignote: not queued again, since no step was saved: use a longer --time\n"
+    assert (
+        err
+        == "arignote: the job saved no new step and was not requeued. Use a longer --time limit.\n"
+    )
 
 
 def test_sigterm_is_forwarded_to_the_run(job):

@@ -37,9 +37,9 @@ def test_a_model_file_may_define_its_own_data(tmp_path):
 @pytest.mark.parametrize(
     ("run", "message"),
     [
-        ({}, r"no model given"),
+        ({}, r"no model was specified"),
         ({"model": "digits-mpl"}, r"unknown model 'digits-mpl'"),
-        ({"model": "none.py:Net"}, r"no file '.*none\.py'"),
+        ({"model": "none.py:Net"}, r"cannot find the model file '.*none\.py'"),
         ({"model": "digits-mlp", "rule": "bps"}, r"unknown rule 'bps': did you mean 'bsp'"),
         ({"model": "digits-mlp", "rule": "bsp:scheme=x"}, r"rule bsp: scheme: got 'x'"),
         ({"model": "digits-mlp", "exchange": "ring9"}, r"unknown exchange 'ring9'"),
@@ -47,9 +47,12 @@ def test_a_model_file_may_define_its_own_data(tmp_path):
         ({"model": "digits-mlp", "exchange": "allreduce:x"}, r"unknown codec 'x'"),
         (
             {"model": "digits-mlp", "data": "digit"},
-            r"unknown data set 'digit': did you mean 'digits",
+            r"unknown dataset 'digit': did you mean 'digits",
         ),
-        ({"model": "cifar10-cnn"}, r"cifar10-cnn has no data of its own: choose some with --data"),
+        (
+            {"model": "cifar10-cnn"},
+            r"cifar10-cnn does not come with a dataset\. Pass one with --data",
+        ),
     ],
 )
 def test_every_mistake_is_found(run, message):
@@ -60,8 +63,8 @@ def test_every_mistake_is_found(run, message):
 @pytest.mark.parametrize(
     ("optimizer", "own"),
     [
-        ({"momentum": 0.9}, r"\(sgd\) has momentum 0\.9 of its own"),
-        ({"name": "adamw"}, r"\(adamw\) has moments of its own"),
+        ({"momentum": 0.9}, r"\(sgd\) already uses momentum 0\.9"),
+        ({"name": "adamw"}, r"\(adamw\) already uses moment estimates"),
         ({}, None),
     ],
 )
@@ -71,7 +74,7 @@ def test_momentum_is_refused_if_the_rule_has_its_own(optimizer, own):
     if own is None:
         check(asked)
         return
-    with pytest.raises(UserError, match=rf"^easgd:momentum=0\.9 has a momentum, and .*{own}"):
+    with pytest.raises(UserError, match=rf"easgd:momentum=0\.9 applies momentum, but .*{own}"):
         check(asked)
 
 
@@ -94,9 +97,17 @@ def files(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("model", "data", "message"),
     [
-        (IMAGES, "npy:gone", r"gone does not exist: name the folder with x_train"),
-        (TOKENS, "digits", r"gpt-nano trains on sequences, but digits holds images: choose other"),
-        (TEXTS, "text:long.txt", r"lstm trains on texts, but text:long\.txt holds sequences"),
+        (IMAGES, "npy:gone", r"gone does not exist\. Pass a directory that contains x_train"),
+        (
+            TOKENS,
+            "digits",
+            r"gpt-nano trains on sequences, but the dataset digits contains images\. Choose",
+        ),
+        (
+            TEXTS,
+            "text:long.txt",
+            r"lstm trains on texts, but the dataset text:long\.txt contains sequences",
+        ),
     ],
 )
 def test_data_that_does_not_fit_is_refused(model, data, message, files):
@@ -119,7 +130,7 @@ def test_files_on_other_hosts_are_not_required_here():
 
 def test_only_images_can_be_augmented(files):
     asked = {"run": {"model": TOKENS, "data": "text:long.txt"}, "train": {"augment": "mirror"}}
-    with pytest.raises(UserError, match=r"data set text holds no images to augment"):
+    with pytest.raises(UserError, match=r"dataset text contains no images to augment"):
         check(settings(**asked))
 
 
@@ -140,5 +151,5 @@ def test_a_login_node_does_not_judge_the_gpus_of_other_hosts(monkeypatch):
     elsewhere = {"workers": 2, "hosts": ["node0:2"]}
     check(settings(run=run, launch=elsewhere))
     for launch in ({"workers": 2}, elsewhere | {"devices": ["cpu"]}):
-        with pytest.raises(UserError, match="nccl needs every worker on a GPU"):
+        with pytest.raises(UserError, match="nccl requires a GPU for every worker"):
             check(settings(run=run, launch=launch))

@@ -97,8 +97,8 @@ def test_an_unknown_launcher(machine):
     with pytest.raises(UserError) as caught:
         find_launcher(TWO)
     assert str(caught.value) == (
-        f"{program} is not a known MPI launcher (Open MPI, MPICH, Intel MPI): it calls itself "
-        "'LAM 7.1'; name another with --set launch.mpirun=PATH"
+        f"{program} is not a supported MPI launcher (Open MPI, MPICH or Intel MPI). It identifies "
+        "itself as 'LAM 7.1'. Use --set launch.mpirun=PATH to select a different launcher."
     )
 
 
@@ -127,10 +127,12 @@ def test_the_setting_comes_before_the_variable(machine, monkeypatch, tmp_path):
 
 def test_a_named_launcher_that_is_missing(machine, monkeypatch):
     machine.program("mpirun", OPEN_MPI)
-    with pytest.raises(UserError, match=r"launch\.mpirun='mpirum' is not a program here: give its"):
+    with pytest.raises(
+        UserError, match=r"launch\.mpirun='mpirum' is not an executable on this host\. Set it"
+    ):
         find_launcher(Launch(workers=2, mpirun="mpirum"))
     monkeypatch.setenv("ARIGNOTE_MPIRUN", "/no/mpirun")
-    with pytest.raises(UserError, match=r"launch\.mpirun='/no/mpirun' is not a program here"):
+    with pytest.raises(UserError, match=r"launch\.mpirun='/no/mpirun' is not an executable"):
         find_launcher(TWO)
 
 
@@ -189,7 +191,9 @@ def test_debians_mpich_is_loaded_by_the_name_that_mpi4py_is_linked_to(debian, tm
         assert Path(folder, "libmpi.so.12").read_text() == "libmpich.so.12"
         assert variables["MPI4PY_LIBMPI"] == f"{folder}/libmpi.so.12"
     (tmp_path / "file").touch()
-    with pytest.raises(UserError, match=r"libmpich.so.12 needs a link .* set XDG_CACHE_HOME to"):
+    with pytest.raises(
+        UserError, match=r"create the symlink .*libmpich.so.12\. Set XDG_CACHE_HOME to"
+    ):
         mpi4py_variables(library, {"XDG_CACHE_HOME": str(tmp_path / "file")})
 
 
@@ -220,10 +224,10 @@ class TestSlurm:
 
     def test_without_its_pmi_and_without_mpirun(self, machine):
         machine.program("srun", "MPI plugin types are...\n\tnone")
-        with pytest.raises(UserError, match=r"Slurm has no pmi2, .* has: none\): use --set"):
+        with pytest.raises(UserError, match=r"Slurm plugin pmi2, .* shows: none\)\. Add --set"):
             find_launcher(TWO)
         machine.program("mpirun", OPEN_MPI)
-        with pytest.raises(UserError, match=r"Slurm has no pmix, .* has: none\): use --set"):
+        with pytest.raises(UserError, match=r"Slurm plugin pmix, .* shows: none\)\. Add --set"):
             find_launcher(Launch(workers=2, launcher="srun"))
 
     def test_srun_and_mpirun_can_be_chosen(self, machine):
@@ -243,7 +247,9 @@ class TestSlurm:
 
     def test_starting_several_launchers_with_srun_is_refused(self, monkeypatch):
         monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
-        with pytest.raises(UserError, match=r"srun has started this command 2 times: leave out"):
+        with pytest.raises(
+            UserError, match=r"srun started 2 copies of this command\. Run it without"
+        ):
             find_launcher(TWO)
 
 
@@ -251,7 +257,9 @@ def test_an_allocation_without_srun(machine, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "12")
     machine.program("mpirun", HYDRA)
     assert isinstance(find_launcher(TWO).flavor, MPICH)
-    with pytest.raises(UserError, match=r"launch\.launcher='srun' but there is no srun on PATH"):
+    with pytest.raises(
+        UserError, match=r"launch\.launcher is set to 'srun', but srun was not found on PATH"
+    ):
         find_launcher(Launch(workers=2, launcher="srun"))
 
 
@@ -302,17 +310,19 @@ def test_it_is_found(srun, lists, wanted, name):
 
 
 def test_it_is_not_there(srun):
-    message = r"Slurm has no pmix, which .* \(srun --mpi=list has: pmi2\): use --set launch\.lau"
+    message = (
+        r"Slurm plugin pmix, which .* \(`srun --mpi=list` shows: pmi2\)\. Add --set launch\.lau"
+    )
     with pytest.raises(UserError, match=message):
         usable_pmi(srun(OF_17), "pmix")
-    with pytest.raises(UserError, match=r"Slurm has no pmi2, .* has: none\)"):
+    with pytest.raises(UserError, match=r"Slurm plugin pmi2, .* shows: none\)"):
         usable_pmi(srun("none\n"), "pmi2")
 
 
 @pytest.mark.parametrize(
     ("version", "message"),
     [
-        ("slurm 21.08.8", "before Slurm 22.05 it would take GPUs"),
+        ("slurm 21.08.8", "before 22.05, a second step would take GPUs"),
         ("slurm-wlm 22.05.8", "task 1: Ex"),
     ],
 )
@@ -324,13 +334,15 @@ def test_a_step_beside_the_workers_is_refused(machine, version, message):
 
 
 def test_it_is_listed_but_does_not_load(srun):
-    message = r"Slurm cannot load its plugin pmix, .* \(can not load PMIx library\): use --set"
+    message = r"Slurm cannot load the plugin pmix, .* \(can not load PMIx library\)\. Add --set"
     with pytest.raises(UserError, match=message):
         usable_pmi(srun(OF_22_05, NOT_LOADED), "pmix")
 
 
 def test_no_answer(tmp_path):
-    with pytest.raises(UserError, match=r"srun --mpi=list failed \(.*No such file.*\): use --set"):
+    with pytest.raises(
+        UserError, match=r"`srun --mpi=list` failed \(.*No such file.*\)\. Add --set"
+    ):
         usable_pmi(str(tmp_path / "srun"), "pmix")
 
 
@@ -348,7 +360,7 @@ def test_worker_environment(monkeypatch):
 def test_a_variable_to_forward_must_be_set(monkeypatch):
     monkeypatch.setenv("MY_KEY", "1")
     assert prepare(Launch(environment=["MY_KEY"]), ["py"]).environment["MY_KEY"] == "1"
-    with pytest.raises(UserError, match=r"launch\.environment: 'MY_KYE' is not set here"):
+    with pytest.raises(UserError, match=r"'MY_KYE' from launch\.environment, .* is not set"):
         prepare(Launch(environment=["MY_KYE"]), ["py"])
 
 

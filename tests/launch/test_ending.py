@@ -42,13 +42,15 @@ def write_summary(folder, status, not_saved=""):
 
 def test_workers_that_exited_without_an_error(tmp_path):
     message = failed(Outcome(0), tmp_path)
-    assert message.startswith("the workers exited before the run was finished, without an error;")
+    assert message.startswith("the workers exited without an error before the run had finished.")
 
 
 def test_processes_left_after_the_end_are_reported(tmp_path, capsys):
     write_summary(tmp_path, "finished")
     assert conclude(Outcome(-15), tmp_path, Launch()) == 0
-    assert "the run is finished; remaining processes were ended" in capsys.readouterr().err
+    assert (
+        "the run finished, and its remaining processes were terminated" in capsys.readouterr().err
+    )
 
 
 def test_an_error_while_stopping_is_reported(tmp_path):
@@ -60,7 +62,10 @@ def test_an_error_while_stopping_is_reported(tmp_path):
 def test_a_stop_signal_after_the_run_had_finished(tmp_path, capsys):
     write_summary(tmp_path, "finished")
     assert conclude(Outcome(0, asked_to_stop=signal.SIGTERM), tmp_path, Launch()) == 0
-    assert capsys.readouterr().err == "arignote: the run had finished before SIGTERM\n"
+    assert (
+        capsys.readouterr().err
+        == "arignote: the run had already finished when it received SIGTERM\n"
+    )
 
 
 def save(folder):
@@ -73,7 +78,7 @@ def test_a_stop_that_saved_a_checkpoint(tmp_path, capsys):
     write_summary(tmp_path, "stopped")
     assert conclude(Outcome(0, asked_to_stop=signal.SIGINT), tmp_path, Launch()) == 130
     assert capsys.readouterr().err == (
-        "arignote: stopped by SIGINT, saved at step 7; go on with: "
+        "arignote: stopped by SIGINT, saved at step 7. To resume, run: "
         f"arignote train --resume {tmp_path}\n"
     )
 
@@ -82,11 +87,17 @@ def test_a_stop_that_saved_no_checkpoint(tmp_path, capsys):
     report = Report(rank=0, host="a", exit_code=1, message="lost", expected=True)
     outcome = Outcome(-15, asked_to_stop=signal.SIGTERM, report=report)
     assert conclude(outcome, tmp_path, Launch()) == 143
-    assert "stopped by SIGTERM; nothing was saved yet: start again" in capsys.readouterr().err
+    assert (
+        "stopped by SIGTERM. No checkpoint was saved yet, so you need to start the run again."
+        in capsys.readouterr().err
+    )
     save(tmp_path)
     assert conclude(outcome, tmp_path, Launch()) == 143
     said = capsys.readouterr().err
-    assert "stopped by SIGTERM; the newest checkpoint is of step 7; go on with: arignote tr" in said
+    assert (
+        "stopped by SIGTERM (the latest checkpoint is from step 7). To resume, run: arignote tr"
+        in said
+    )
 
 
 def test_workers_stopped_by_another_program(tmp_path, capsys):
@@ -94,7 +105,7 @@ def test_workers_stopped_by_another_program(tmp_path, capsys):
     save(tmp_path)
     assert conclude(Outcome(0), tmp_path, Launch()) == 143
     said = capsys.readouterr().err
-    assert "arignote: the workers were stopped, saved at step 7; go on with: " in said
+    assert "arignote: the workers were stopped, saved at step 7. To resume, run: " in said
 
 
 FULL = "worker 0: [Errno 28] No space left on device"
@@ -103,11 +114,14 @@ FULL = "worker 0: [Errno 28] No space left on device"
 @pytest.mark.parametrize("asked", [0, signal.SIGTERM])
 def test_a_finished_run_whose_last_step_was_not_saved(tmp_path, asked):
     write_summary(tmp_path, "finished", FULL)
-    why = f"finished, but the last checkpoint could not be written ({FULL}): "
-    assert failed(Outcome(0, asked_to_stop=asked), tmp_path) == f"{why}there is none on disk"
+    why = f"training finished, but the final checkpoint could not be written ({FULL}). "
+    assert (
+        failed(Outcome(0, asked_to_stop=asked), tmp_path)
+        == f"{why}There is no earlier checkpoint on disk."
+    )
     (tmp_path / "checkpoints/step-00000005").mkdir(parents=True)
     outcome = Outcome(0, asked_to_stop=asked)
-    assert failed(outcome, tmp_path) == f"{why}the newest on disk is of step 5"
+    assert failed(outcome, tmp_path) == f"{why}The latest checkpoint on disk is from step 5."
 
 
 def test_a_stopped_run_whose_last_step_was_not_saved(tmp_path, capsys):
@@ -115,16 +129,18 @@ def test_a_stopped_run_whose_last_step_was_not_saved(tmp_path, capsys):
     (tmp_path / "checkpoints/step-00000005").mkdir(parents=True)
     assert conclude(Outcome(0, asked_to_stop=signal.SIGTERM), tmp_path, Launch()) == 143
     assert capsys.readouterr().err == (
-        "arignote: stopped by SIGTERM at step 7, but the last checkpoint could not be written "
-        f"({FULL}): the newest on disk is of step 5; go on with: arignote train --resume "
-        f"{tmp_path}\n"
+        "arignote: stopped by SIGTERM at step 7, but the final checkpoint could not be written "
+        f"({FULL}). The latest checkpoint on disk is from step 5. "
+        f"To resume, run: arignote train --resume {tmp_path}\n"
     )
 
 
 def test_the_summary_of_an_earlier_part_does_not_count_if_no_worker_trained(tmp_path):
     write_summary(tmp_path, "finished")
     (tmp_path / NEXT_CONFIG_FILE).touch()
-    assert failed(Outcome(0), tmp_path).startswith("the workers exited before the run was finished")
+    assert failed(Outcome(0), tmp_path).startswith(
+        "the workers exited without an error before the run had finished"
+    )
 
 
 @pytest.mark.parametrize("code", [1, 2])
@@ -156,17 +172,18 @@ def test_workers_that_did_not_all_join(tmp_path):
     outcome = Outcome(-15, death=Death(15), overdue=True)
     message = failed(outcome, tmp_path, Launch(workers=3, start_timeout_seconds=2.5))
     assert message.startswith(
-        "the 3 workers did not all start within 2.5 s (launch.start_timeout_seconds): "
-        "run `arignote doctor`, and look at this machine's load"
+        "not all of the 3 workers started within 2.5 s (launch.start_timeout_seconds). Run "
+        "`arignote doctor`, and check whether this machine is overloaded."
     )
     outcome.missing = "worker 1, worker 2"
     message = failed(outcome, tmp_path, Launch(workers=3, start_timeout_seconds=2.5))
-    assert message.endswith(": worker 1, worker 2 did not begin to join MPI")
+    assert message.endswith(": worker 1, worker 2 never began to initialize MPI")
 
 
 def test_a_launcher_that_failed(tmp_path):
     assert failed(Outcome(213), tmp_path) == (
-        "the launcher ended with code 213; nothing was saved yet: start again"
+        "the launcher exited with code 213. No checkpoint was saved yet, so you need to start the "
+        "run again."
     )
 
 
@@ -175,9 +192,12 @@ def test_the_reason_a_worker_reported(tmp_path):
     assert reason(Outcome(1, report=report), tmp_path, Launch()) == "X: y"
 
 
-BROKE = "was killed, or its host or network failed: the connections to it broke"
-LEFT = "exited during the run without an error (does its code call os._exit?)"
-FULL = "was killed by SIGBUS, as when /dev/shm is full: see `df /dev/shm` on its host"
+BROKE = "was killed, or its host or network failed (the connections to it were lost)"
+LEFT = "exited in the middle of the run without an error (does your code call os._exit?)"
+FULL = (
+    "was killed by SIGBUS, which can happen when /dev/shm is full (run `df /dev/shm` on that host "
+    "to check)"
+)
 SERVER = {"rank": 2, "host": "b", "pid": 72, "kind": "server"}
 PEERS = [{"rank": 0, "host": "a", "pid": 70}, {"rank": 1, "host": "b", "pid": 71}]
 
@@ -190,7 +210,11 @@ PEERS = [{"rank": 0, "host": "a", "pid": 70}, {"rank": 1, "host": "b", "pid": 71
         (None, Death(9, rank=2), "server 2 was killed by SIGKILL"),
         (PEERS, Death(9, rank=1), "worker 1 (host b, pid 71) was killed by SIGKILL"),
         (PEERS, Death(11, pid=70), "worker 0 (host a, pid 70) was killed by SIGSEGV"),
-        (PEERS, Death(9, launcher=True), "the launcher of the workers was killed by SIGKILL"),
+        (
+            PEERS,
+            Death(9, launcher=True),
+            "the process that launched the workers was killed by SIGKILL",
+        ),
         (PEERS[:1], Death(9), "worker 0 (host a, pid 70) was killed by SIGKILL"),
         (PEERS[:1], Death(9, pid=99), "a worker (pid 99) was killed by SIGKILL"),
         (PEERS, Death(0, rank=1), f"worker 1 (host b, pid 71) {LEFT}"),
@@ -211,7 +235,8 @@ def test_a_worker_that_was_killed(tmp_path, peers, death, who):
         log.close()
     outcome = Outcome(137, death=death, joined=True)
     assert failed(outcome, tmp_path, Launch(workers=2)) == (
-        f"{who}; all other processes were ended; go on with: arignote train --resume {tmp_path}"
+        f"{who}. All other processes were terminated. To resume, run: arignote train --resume "
+        f"{tmp_path}"
     )
 
 

@@ -79,7 +79,7 @@ def test_the_cable_comes_before_wifi_and_docker():
 def test_a_blocked_cable_gives_way_and_is_named_if_nothing_works():
     assert names_in(choose(MadeUp(blocked=["10.0.0.2"], **WIFI_AND_CABLE))) == ["wlan0", "wlp2s0"]
     setup = choose(MadeUp(blocked=["10.0.0.2", "192.168.1.3"], **WIFI_AND_CABLE))
-    assert setup.problem.startswith("a cannot reach port 7 of b at 10.0.0.2 (enp3s0): timed out")
+    assert setup.problem.startswith("a cannot reach port 7 on b at 10.0.0.2 (enp3s0): timed out")
     assert not (setup.variables or setup.daemons)
 
 
@@ -117,7 +117,10 @@ def test_a_choice_for_another_mpi_does_not_count():
 def test_a_choice_of_the_user_on_any_host_stays():
     setup = choose(MadeUp(settings=["btl_tcp_if_exclude = lo in x.conf"], **WIFI_AND_CABLE))
     assert not setup.variables and setup.daemons
-    assert "btl_tcp_if_exclude = lo in x.conf; without that, MPI takes eno1 and" in setup.doubt
+    assert (
+        "btl_tcp_if_exclude = lo in x.conf. Without that setting, MPI would use eno1 and"
+        in setup.doubt
+    )
     setup = choose(MadeUp(**WIFI_AND_CABLE), chosen=["PRTE_MCA_prte_if_include=wlan0"])
     assert setup.variables and not setup.daemons
 
@@ -145,7 +148,7 @@ def test_only_the_probe_itself_counts_as_an_answer():
         port = listener.getsockname()[1]
         threading.Thread(target=host_probe._answer, args=(listener, "word"), daemon=True).start()
         assert host_probe._dial("127.0.0.2", "127.0.0.1", port, "word") == ""
-        assert "something else" in host_probe._dial("127.0.0.1", "127.0.0.1", port, "other")
+        assert "a different program" in host_probe._dial("127.0.0.1", "127.0.0.1", port, "other")
         listener.shutdown(socket.SHUT_RDWR)
     assert host_probe._dial("127.0.0.1", "127.0.0.1", port, "word") == "Connection refused"
 

@@ -84,18 +84,19 @@ def test_variables_are_not_on_the_command_line(answer, facts):
     [
         (
             {"code": 255, "stderr": "ssh: connect to host h1 port 22: Connection refused\n"},
-            "nohost.invalid cannot be used: ssh: connect to host h1 port 22: Connection refused: "
-            f"try `ssh -x -oBatchMode=yes nohost.invalid exec {sys.executable} -V`",
+            "nohost.invalid cannot be used: ssh: connect to host h1 port 22: Connection refused. "
+            f"Run `ssh -x -oBatchMode=yes nohost.invalid exec {sys.executable} -V` to test the "
+            "host.",
         ),
-        ({"code": 3}, "nohost.invalid cannot be used: exit code 3: try `ssh"),
-        ({"stdout": '{"node": 7}'}, "nohost.invalid has another version of arignote: install"),
+        ({"code": 3}, "nohost.invalid cannot be used: exit code 3. Run `ssh"),
+        ({"stdout": '{"node": 7}'}, "nohost.invalid has a different version of Arignote. Install"),
         (
             {"error": subprocess.TimeoutExpired("ssh", 8)},
-            "nohost.invalid did not answer within 8 s: try `ssh",
+            "nohost.invalid did not respond within 8 s. Run `ssh",
         ),
         (
             {"error": FileNotFoundError(2, "No such file", "ssh")},
-            "nohost.invalid cannot be asked",
+            "cannot connect to nohost.invalid",
         ),
     ],
 )
@@ -116,8 +117,10 @@ def test_hosts_with_the_same_difference_share_one_line(facts):
     old = facts({"torch": "2.12.0"})
     hosts = {"h0": facts(), "h1": old, "h2": facts({"MPI": "MPICH 5"}), "h3": old}
     assert list(differences(hosts)) == [
-        "h1, h3: torch is 2.12.0, on h0 2.13.0: install the same environment on all hosts",
-        "h2: MPI is MPICH 5, on h0 Open MPI v5.0.11: install the same environment on all hosts",
+        "on h1, h3, torch is 2.12.0, but on h0 it is 2.13.0. Install the same environment on all "
+        "hosts.",
+        "on h2, MPI is MPICH 5, but on h0 it is Open MPI v5.0.11. Install the same environment on "
+        "all hosts.",
     ]
 
 
@@ -125,8 +128,8 @@ def test_shortages(facts):
     hosts = {"h0": facts(), "h1": facts(cores=2, free_memory_gib=1.5, free_shared_memory_gib=0.0)}
     hosts["h1"].gpus, hosts["h1"].gpu_problem = [{"name": "H100"}], "no driver"
     lines = list(shortages(hosts, {"h0": 4, "h1": 3}))
-    assert [line.partition(" ")[0] for line in lines] == ["h1:"] * 4
-    assert lines[0] == "h1: 3 workers share 2 cores: use h1:2"
+    assert len(lines) == 4 and all("h1" in line and "h0" not in line for line in lines)
+    assert lines[0].startswith("3 workers on h1 would share only 2 CPU cores. Pass h1:2 in --hosts")
 
 
 def test_many_names_are_shortened():
@@ -156,10 +159,14 @@ def test_a_run_starts_only_on_hosts_with_the_same_software(answers, facts):
     check(start_timeout_seconds=8)
     assert answers["asked"] == [8]
     answers["h1"] = facts({"torch": "2.0"})
-    with pytest.raises(UserError, match=r"^h1: torch is 2\.0, on h0 2\.13\.0: install the same"):
+    with pytest.raises(UserError, match=r"^on h1, torch is 2\.0, .* Install the same") as caught:
         check()
+    assert caught.value.what == "on h1, torch is 2.0, but on h0 it is 2.13.0"
     answers |= {"h0": "h0 is away", "h1": "h1 is away"}
-    with pytest.raises(UserError, match=r"^h0 is away \(1 more: arignote doctor --hosts h0,h1\)$"):
+    with pytest.raises(
+        UserError,
+        match=r"^h0 is away\. Run `arignote doctor --hosts h0,h1` to see 1 more problem\.$",
+    ):
         check()
 
 
@@ -176,14 +183,21 @@ def test_hosts_that_are_not_asked(answers, monkeypatch):
 def test_a_host_that_was_lost_during_the_start_is_named(answers, tmp_path):
     settings = Launch(hosts=FAR, workers=2, start_timeout_seconds=3)
     overdue = Outcome(-15, overdue=True)
-    assert reason(overdue, tmp_path, settings).endswith("run `arignote doctor --hosts h0:1,h1:1`")
+    assert reason(overdue, tmp_path, settings).endswith(
+        "Run `arignote doctor --hosts h0:1,h1:1` to test the hosts."
+    )
     answers["h1"] = "h1 did not answer"
-    assert reason(overdue, tmp_path, settings).startswith("h1 did not answer; the 2 workers did")
+    assert reason(overdue, tmp_path, settings) == (
+        "not all of the 2 workers started within 3 s (launch.start_timeout_seconds): h1 did "
+        "not answer"
+    )
 
 
 def test_a_host_that_was_replaced_by_one_with_other_software_is_lost(answers, facts):
     settings = Launch(hosts=[*FAR, "h2:1"], workers=3, min_workers=2)
     answers |= {"h1": facts({"torch": "2.0"}), "h2": facts()}
     assert without_lost_hosts(settings).hosts == ["h0:1", "h2:1"]
-    with pytest.raises(ArignoteError, match=r"^h1: torch is 2\.0, .* on all hosts; the other hos"):
+    with pytest.raises(
+        ArignoteError, match=r"^on h1, torch is 2\.0, .* on all hosts\. The remaining hosts"
+    ):
         without_lost_hosts(settings.model_copy(update={"min_workers": 0}))

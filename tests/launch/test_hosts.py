@@ -60,7 +60,9 @@ def test_hosts(text, host):
 def test_invalid_hosts(text):
     with pytest.raises(UserError) as caught:
         parse_host(text)
-    assert str(caught.value) == (f"got host {text!r}, expected name or name:slots, such as node1:4")
+    assert str(caught.value) == (
+        f"invalid host {text!r}: expected NAME or NAME:SLOTS, such as node1:4"
+    )
 
 
 @pytest.mark.parametrize(
@@ -90,19 +92,19 @@ def test_hostfiles(text, hosts, tmp_path):
     [
         (
             "a\nb slots=x\n",
-            r"hosts', line 2: got 'b slots=x', expected NAME slots=N or NAME:N",
+            r"'b slots=x' on line 2 of .*hosts': expected NAME slots=N or NAME:N",
         ),
-        ("climax1 slot=4\n", r"line 1: got 'climax1 slot=4', .*'slot' is none of slots="),
-        ("a slots=4 port=22\n", r"'port' is none of"),
-        ("a b\n", r"'b' is none of"),
-        ("a:2 slots=4\n", r"gives slots twice"),
-        ("a slots=4 max_slots=2\n", r"more slots than max_slots"),
-        ("a user=-oProxyCommand\n", r"one plain name of a user"),
-        ("a:4:5\n", r"hosts', line 1: got 'a:4:5'"),
-        ("a slots=0\n", r"hosts', line 1: got 'a slots=0', expected NAME"),
-        ("a:0\n", r"hosts', line 1: got 'a:0', expected NAME"),
-        ("", r"hosts' names no host"),
-        ("# a\n\n", r"hosts' names no host"),
+        ("climax1 slot=4\n", r"'climax1 slot=4' on line 1 .*'slot' is not one of .*slots="),
+        ("a slots=4 port=22\n", r"'port' is not one of"),
+        ("a b\n", r"'b' is not one of"),
+        ("a:2 slots=4\n", r"slots is specified twice"),
+        ("a slots=4 max_slots=2\n", r"slots is greater than max_slots"),
+        ("a user=-oProxyCommand\n", r"a single plain user name"),
+        ("a:4:5\n", r"'a:4:5' on line 1 of .*hosts'"),
+        ("a slots=0\n", r"'a slots=0' on line 1 of .*hosts': expected NAME"),
+        ("a:0\n", r"'a:0' on line 1 of .*hosts': expected NAME"),
+        ("", r"hosts' does not list any hosts"),
+        ("# a\n\n", r"hosts' does not list any hosts"),
     ],
 )
 def test_invalid_hostfiles(text, message, tmp_path):
@@ -113,10 +115,10 @@ def test_invalid_hostfiles(text, message, tmp_path):
 
 
 def test_unreadable_hostfiles(tmp_path):
-    with pytest.raises(UserError, match=r"hostfile '.*none' cannot be read: .*No such file"):
+    with pytest.raises(UserError, match=r"cannot read the hostfile '.*none': .*No such file"):
         read_hostfile(tmp_path / "none")
     (tmp_path / "bytes").write_bytes(b"\xff")
-    with pytest.raises(UserError, match=r"bytes', line 1: got "):
+    with pytest.raises(UserError, match=r"invalid entry .* on line 1 of .*bytes'"):
         read_hostfile(tmp_path / "bytes")
 
 
@@ -136,7 +138,9 @@ def test_node_names(text, names):
 
 @pytest.mark.parametrize("text", ["", "n[1-", "a,n[1,a]", "n[1-2-3]", "n]1"])
 def test_invalid_node_names(text):
-    with pytest.raises(UserError, match=r"SLURM_JOB_NODELIST is .*expected names such as n\[1-4\]"):
+    with pytest.raises(
+        UserError, match=r"SLURM_JOB_NODELIST=.*expected a node list such as n\[1-4\]"
+    ):
         expand_nodes(text)
 
 
@@ -145,7 +149,9 @@ def test_counts():
     assert expand_counts("72", "X", 1) == (72,)
     assert expand_counts("2(x1),1", "X", 2) == (2, 1)
     for text in ("2(3)", "2,1"):
-        with pytest.raises(UserError, match=r"^X is .*, expected numbers for 3 hosts, such as 2"):
+        with pytest.raises(
+            UserError, match=r"^cannot parse X=.* each of the 3 hosts, .* such as 2"
+        ):
             expand_counts(text, "X", 3)
 
 
@@ -168,7 +174,10 @@ def test_slurm_with_few_variables():
 def test_a_heterogeneous_job_is_refused():
     # In salloc there is no list of all nodes; in sbatch it is that of the first part.
     for environment in ({"SLURM_JOB_ID": "12"}, SLURM):
-        message = r"Slurm job 12 is heterogeneous \(2 parts\), .*: ask for all tasks in one, "
+        message = (
+            r"Slurm job 12 is a heterogeneous job with 2 components, .* Request all tasks in a "
+            r"single"
+        )
         with pytest.raises(UserError, match=message):
             find_allocation(environment | {"SLURM_HET_SIZE": "2"})
     assert find_allocation(SLURM | {"SLURM_HET_SIZE": "1"}) is not None
@@ -186,7 +195,9 @@ def test_the_hosts_that_are_used_are_filled_in_order():
     assert found.hosts_for(7) == found.hosts
     # Further workers take the cores of the tasks.
     assert [host.slots for host in found.hosts_for(14)] == [4, 4, 4, 2]
-    with pytest.raises(UserError, match=r"29 workers but Slurm job 12 has 28 slots: use -n 28, or"):
+    with pytest.raises(
+        UserError, match=r"29 workers, but Slurm job 12 has only 28 slots\. Use -n 28, or"
+    ):
         found.hosts_for(29)
 
 
@@ -201,7 +212,7 @@ def test_without_a_requested_number_of_tasks_each_core_takes_one():
     )
     assert found.slots == 2
     assert found.hosts_for(6) == (Host("n1", 3), Host("n2", 3))
-    with pytest.raises(UserError, match=r"9 workers but Slurm job 12 has 8 slots"):
+    with pytest.raises(UserError, match=r"9 workers, but Slurm job 12 has only 8 slots"):
         found.hosts_for(9)
 
 
@@ -225,21 +236,21 @@ def test_pbs(tmp_path):
     assert found.slots == 3
     assert found.hosts_for(6) == (Host("a", 4), Host("b", 2))
     file.write_text("\n")
-    with pytest.raises(UserError, match=r"PBS_NODEFILE names .*, which names no host: use --hosts"):
+    with pytest.raises(UserError, match=r"PBS_NODEFILE points to does not list any hosts.*--hosts"):
         find_allocation(environment)
     file.unlink()
-    with pytest.raises(UserError, match=r"PBS_NODEFILE names .*, which cannot be read: .*No such"):
+    with pytest.raises(UserError, match=r"cannot read .* PBS_NODEFILE points to: .*No such"):
         find_allocation(environment)
 
 
 def test_several_launchers_under_srun_are_refused():
-    with pytest.raises(UserError, match=r"srun has started this command 4 times: leave out srun"):
+    with pytest.raises(UserError, match=r"srun started 4 copies of this command.* without srun"):
         refuse_inside_srun({"SLURM_STEP_NUM_TASKS": "4"})
     refuse_inside_srun({"SLURM_STEP_NUM_TASKS": "4", "SLURM_PTY_PORT": "1"})
     refuse_inside_srun({"SLURM_STEP_NUM_TASKS": "1"})
     refuse_inside_srun({})
     for name in ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE"):
-        with pytest.raises(UserError, match=r"mpirun has started this command 2 times: leave out"):
+        with pytest.raises(UserError, match=r"mpirun started 2 copies of this command.* without"):
             refuse_inside_srun({name: "2"})
 
 
@@ -254,7 +265,9 @@ class TestLayer:
         assert allocation_layer([one, {}], {}) == {"launch": {"workers": 6}}
         assert allocation_layer([one, two], {}) == {"launch": {"workers": 5}}
         assert allocation_layer([{}], two) == {"launch": {"workers": 5}}
-        message = r"servers=7 leaves no slot of Slurm job 12 for a worker \(it has 7\): use fewer"
+        message = (
+            r"servers=7 leaves no slot for a worker, .* Slurm job 12 has only 7 slots\. Use fewer"
+        )
         with pytest.raises(UserError, match=message):
             allocation_layer([{"launch": {"servers": 7}}], {})
 
@@ -296,7 +309,7 @@ class TestPlace:
         assert place(Launch(workers=6), has_servers=True).servers == 1
         assert place(Launch(workers=7), has_servers=True).servers == 0
         slurm(SLURM_CPUS_PER_TASK="1")
-        message = r"7 workers and 1 server but Slurm job 12 has 7 slots: use -n 6,"
+        message = r"7 workers and 1 server, but Slurm job 12 has only 7 slots\. Use -n 6,"
         with pytest.raises(UserError, match=message):
             place(Launch(workers=7, servers=1), has_servers=True)
 
@@ -369,14 +382,17 @@ class TestGpus:
 
     def test_waste_is_reported(self, placed):
         assert placed(UNEVEN).warning.startswith(
-            "7 workers on n1 share 4 GPUs, while 3 of the job's GPUs on other hosts are idle: ask"
+            "7 workers on n1 share 4 GPUs, while 3 of the job's GPUs on other hosts are idle. "
+            "Request"
         )
         assert placed(UNEVEN, devices="cpu").warning == ""
         assert placed(UNEVEN, per_node=4).hosts == (Host("n1", 7), Host("n2", 1))
-        with pytest.raises(UserError, match="10 workers but Slurm job 12 has 8 slots: use -n 8"):
+        with pytest.raises(
+            UserError, match=r"10 workers, but Slurm job 12 has only 8 slots\. Use -n 8"
+        ):
             placed(UNEVEN, per_node=5)
         one_core = placed(ONE_EACH | {"SLURM_CPUS_PER_TASK": "1"})
-        assert one_core.warning.startswith("4 workers on n1 share 1 core: ask Slurm for more")
+        assert one_core.warning.startswith("4 workers on n1 share 1 core. Request more CPU cores")
 
     def test_the_task_of_a_shell_is_no_number_of_workers(self, placed):
         shell = {"SLURM_JOB_NODELIST": "n1", "SLURM_JOB_CPUS_PER_NODE": "2", "SLURM_PTY_PORT": "1"}

@@ -39,7 +39,7 @@ def test_options_become_a_layer(tmp_path, monkeypatch):
     assert layer(workers=3) == {"workers": 3}
     assert layer(per_node=3) == {"workers": 3}
     assert layer(per_node=3, hosts="a:4,b:4")["workers"] == 6
-    with pytest.raises(UserError, match=r"got -n 2 and --nproc-per-node 3: give one of them"):
+    with pytest.raises(UserError, match=r"-n 2 and --nproc-per-node 3 cannot be used together"):
         layer(workers=2, per_node=3)
     assert layer(devices="cuda0,cpu") == {"devices": ["cuda:0", "cpu"], "workers": 2}
     # One without a number is every worker's, however many there are.
@@ -64,13 +64,13 @@ def test_options_become_a_layer(tmp_path, monkeypatch):
 
 
 def test_invalid_options(tmp_path):
-    with pytest.raises(UserError, match="got device 'gpu'"):
+    with pytest.raises(UserError, match="invalid device 'gpu'"):
         layer(devices="cpu,gpu")
-    with pytest.raises(UserError, match="got host ''"):
+    with pytest.raises(UserError, match="invalid host ''"):
         layer(hosts="a:4,")
-    with pytest.raises(UserError, match="cannot be read"):
+    with pytest.raises(UserError, match="cannot read the hostfile"):
         layer(hostfile=str(tmp_path / "none"))
-    with pytest.raises(UserError, match="--hosts and --hostfile both name hosts: keep one"):
+    with pytest.raises(UserError, match="--hosts and --hostfile cannot be used together"):
         layer(hostfile="hosts", hosts="c:7")
 
 
@@ -129,18 +129,24 @@ def test_the_default_number_of_servers(settings, has_servers, servers):
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"workers": 2, "servers": 3}, r"^3 servers for a rule without a parameter server: use"),
+        (
+            {"workers": 2, "servers": 3},
+            r"^requested 3 servers, but this rule does not use a parameter server\. Pass",
+        ),
         (
             {"workers": 4, "hosts": ["a:2", "b"]},
-            r"4 workers but only 3 slots on 2 hosts: use -n 3, or give the hosts more",
+            r"4 workers, but the hosts have only 3 slots in total\. Use -n 3, or add slots",
         ),
         (
             {"workers": 2, "devices": ["cuda:0"]},
-            r"^1 device for 2 workers: name one device per worker, or only cuda, which shares",
+            r"^got 1 device for 2 workers\. List one device per worker, or pass just cuda",
         ),
-        ({"workers": 1, "devices": ["gpu"]}, r"got device 'gpu', expected cpu, cuda"),
-        ({"workers": 1, "hosts": ["a:b"]}, r"got host 'a:b'"),
-        ({"workers": 60000}, r"60000 processes on one host need at least 12000 GiB, but .* -n"),
+        ({"workers": 1, "devices": ["gpu"]}, r"invalid device 'gpu': expected cpu, cuda"),
+        ({"workers": 1, "hosts": ["a:b"]}, r"invalid host 'a:b'"),
+        (
+            {"workers": 60000},
+            r"60000 processes on one host need at least 12000 GiB of memory, but .* -n",
+        ),
     ],
 )
 def test_placements_that_do_not_fit(settings, message):
@@ -153,7 +159,7 @@ def test_hosts_and_hostfile_exclude_each_other(tmp_path):
     path.write_text("a slots=2\n")
     assert place(Launch(workers=2, hostfile=str(path))).hosts == (Host("a", 2),)
     with pytest.raises(
-        ValidationError, match=r"hosts and hostfile both name hosts: set hosts=\[\]"
+        ValidationError, match=r"hosts and hostfile cannot both be set.* hosts=\[\]"
     ):
         Launch(workers=2, hostfile=str(path), hosts=["b:2"])
 
@@ -162,10 +168,12 @@ def test_gpus_of_this_machine(monkeypatch):
     monkeypatch.setattr(placement, "count_gpus", lambda: 2)
     assert place(Launch(workers=3, devices=["cuda:0", "cuda1", "cpu"])).workers == 3
     assert place(Launch(workers=5, devices=["cuda"])).workers == 5
-    with pytest.raises(UserError, match=r"^device cuda:2 does not exist: torch sees 2 GPUs here"):
+    with pytest.raises(UserError, match=r"^device cuda:2 does not exist, .* sees only 2 GPUs"):
         place(Launch(workers=1, devices=["cuda:2"]))
     monkeypatch.setattr(placement, "count_gpus", lambda: 0)
-    with pytest.raises(UserError, match=r"^device cuda cannot be used on this machine: .*; for"):
+    with pytest.raises(
+        UserError, match=r"^device cuda cannot be used on this machine .*--devices cpu.*: ."
+    ):
         place(Launch(workers=1, devices=["cuda"]))
     # Other hosts may have more.
     assert place(Launch(workers=1, hosts=["a:1"], devices=["cuda:3"])).workers == 1
@@ -178,13 +186,13 @@ def test_spares_stay_free():
     layer = launch_layer({"hosts": "a:2,b:2,c:2", "spares": 2})
     placement = place(Launch(**layer), has_servers=True)
     assert (placement.workers, placement.servers) == (4, 0)
-    with pytest.raises(UserError, match="beside 3 workers the hosts have 1 free slot: add hosts"):
+    with pytest.raises(UserError, match=r"have 1 free slot after placing 3 workers\. Add hosts"):
         launch_layer({"hosts": "a:2,b:2", "workers": 3, "spares": 2})
-    with pytest.raises(UserError, match="name several with --hosts"):
+    with pytest.raises(UserError, match=r"requires at least two hosts.*--hosts"):
         launch_layer({"workers": 2, "spares": 1})
-    with pytest.raises(UserError, match="cannot replace a host with 4 slots"):
+    with pytest.raises(UserError, match="not enough to replace a host with 4 slots"):
         launch_layer({"hosts": "a:4,b:4", "spares": 1})
-    with pytest.raises(UserError, match="as -n and --servers"):
+    with pytest.raises(UserError, match="Pass -n and --servers"):
         given_layers({"spares": 1, "config": None, "assignments": ["launch.servers=1"]}, {})
 
 
@@ -223,6 +231,8 @@ def test_a_quota_limits_the_threads_here_and_prevents_binding(cores, monkeypatch
 def test_a_limit_on_memory_counts_only_here(monkeypatch):
     monkeypatch.setattr(placement, "free_memory_bytes", lambda: 2**29)
     monkeypatch.setattr(placement, "is_here", lambda host: False)
-    with pytest.raises(UserError, match=r"need at least 0\.8 GiB, but 0\.5 GiB are free: use -n 2"):
+    with pytest.raises(
+        UserError, match=r"need at least 0\.8 GiB .* only 0\.5 GiB is free\. Use -n 2"
+    ):
         place(Launch(workers=4))
     assert place(Launch(workers=4, hosts=["a:4"])).workers == 4

@@ -52,7 +52,8 @@ class TestAsking:
 
     def test_a_run_that_is_not_running(self, tmp_path):
         assert self.refused(tmp_path) == (
-            "RUN is not running: use arignote train --resume RUN -n 4",
+            "RUN is not running. To resume it with a different number of workers, run: arignote "
+            "train --resume RUN -n 4",
             2,
         )
         with only_launcher(tmp_path):
@@ -63,7 +64,7 @@ class TestAsking:
     def test_a_second_request_is_refused(self, running):
         (running / REQUEST).write_text("{}")
         assert self.refused(running) == (
-            "RUN is being resized already: wait until that is over",
+            "RUN is already being resized. Wait for that resize to finish.",
             2,
         )
         assert left(running) == [REQUEST]
@@ -74,14 +75,14 @@ class TestAsking:
 
         monkeypatch.setattr(os, "link", full)
         assert self.refused(running) == (
-            "run folder RUN cannot be written: No space left on device",
+            "cannot write to the run directory RUN: No space left on device",
             2,
         )
         assert left(running) == []
 
     def test_a_request_that_takes_too_long_is_withdrawn(self, running):
         assert self.refused(running, ArignoteError, timeout_seconds=0.05) == (
-            "RUN was not resized within 0.05 s: see its terminal",
+            "RUN was not resized within 0.05 s. Check the run's output for details.",
             1,
         )
         assert left(running) == []
@@ -91,7 +92,7 @@ class TestAsking:
         [
             ("finished", "the run has ended (finished at step 7)"),
             ("stopped", "the run has ended (stopped at step 7)"),
-            (None, "the run has ended (see its terminal)"),
+            (None, "the run has ended (see its output for details)"),
         ],
     )
     def test_a_run_that_ends_before_it_answers(self, tmp_path, monkeypatch, status, message):
@@ -99,7 +100,10 @@ class TestAsking:
             end(tmp_path, status)
         seen = iter([True, True, False])
         monkeypatch.setattr(resize, "has_launcher", lambda folder: next(seen))
-        assert self.refused(tmp_path, ArignoteError) == (f"RUN was not resized: {message}", 1)
+        assert self.refused(tmp_path, ArignoteError) == (
+            f"RUN was not resized, because {message}",
+            1,
+        )
         assert left(tmp_path) == []
 
     @pytest.fixture
@@ -185,7 +189,7 @@ class TestTheLauncher:
             assert not take()
             assert answer(tmp_path) == (
                 "refused",
-                "the request is another user's: ask as the user who runs it",
+                "only the user who started the run can resize it",
             )
 
     def test_the_group_cannot_change_a_request(self, tmp_path):
@@ -213,7 +217,7 @@ class TestTheLauncher:
             assert status == "resized"
             assert message.startswith(f"{before} -> {words} at step 7, paused for 0.")
             assert screen.lines[-2:] == [
-                f"resize: {before} -> {words}, as soon as this step is saved",
+                f"resize: {before} -> {words} as soon as the current step is saved",
                 f"resize: {message}",
             ]
         events = [(e["event"], e["before"], e["workers"]) for e in read_events(tmp_path)]
@@ -223,7 +227,9 @@ class TestTheLauncher:
         resizer = make()
         request(tmp_path, hosts=["a:1", "b:1"])
         assert resizer.must_stop()
-        assert screen.lines == ["resize: 2 workers elsewhere, as soon as this step is saved"]
+        assert screen.lines == [
+            "resize: 2 workers on different hosts or devices as soon as the current step is saved"
+        ]
 
     def test_a_request_waits_until_the_workers_train(self, make, screen, tmp_path):
         resizer = make()
@@ -238,24 +244,30 @@ class TestTheLauncher:
     @pytest.mark.parametrize(
         ("launch", "begun", "message"),
         [
-            ({"workers": 2}, {}, "it has 2 workers already, and nothing else would change"),
+            (
+                {"workers": 2},
+                {},
+                "the run already has 2 workers, and no other setting would change",
+            ),
             (
                 {"workers": 3},
                 {"can_change_workers": False},
-                "its model distributes its data itself, so the number of workers cannot change "
-                "within an epoch: it continues with 2 workers",
+                "the model partitions the data itself, so the number of workers cannot change in "
+                "the middle of an epoch. The run continues with 2 workers.",
             ),
             (
                 {"workers": 101},
                 {},
-                "101 workers but only 100 training samples: use at most -n 100",
+                "requested 101 workers, but the dataset has only 100 training samples. Use -n 100 "
+                "or fewer workers.",
             ),
             ({"workers": 0}, {}, "launch.workers: got 0, input should be greater than or equal"),
             ({"wokers": 3}, {}, "unknown key in [launch] 'wokers': did you mean 'workers'?"),
             (
                 {"mpirun": "evil"},
                 {},
-                "a request cannot change launch.mpirun: resume the run with it",
+                "launch.mpirun cannot be changed by a resize. Stop the run and resume it with the "
+                "new setting.",
             ),
             ({"workers": 3}, {}, "there is no MPI"),
         ],
@@ -329,12 +341,13 @@ class TestTheLauncher:
         assert coming.goes_on(Outcome(1, report=report))
         assert coming.settings.launch.workers == 2
         why = "3 workers failed to start: X: no"
-        assert screen.lines[1:] == [report.text(), f"resize: {why}; back to 2 workers"]
+        assert screen.lines[1:] == [report.text(), f"resize: {why}. Reverting to 2 workers."]
         screen.begun = dict(BEGIN)
         assert not coming.must_stop()
         status, message = answer(tmp_path)
         assert status == "failed"
-        assert message.startswith(f"{why}; it continues with 2 workers, paused for 0.")
+        assert message.startswith(f"{why}. The run paused for 0.")
+        assert message.endswith("and continues with 2 workers.")
         problems = [event["problem"] for event in read_events(tmp_path)]
         assert problems == ["", why]
         # The next one is a new story.

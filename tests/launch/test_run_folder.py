@@ -36,7 +36,8 @@ def test_an_existing_run_is_not_overwritten(tmp_path):
     with pytest.raises(UserError) as caught:
         make_run_folder(tmp_path, Settings(), resume=False)
     assert str(caught.value) == (
-        f"{tmp_path} already holds a run: choose another --out, or delete it: it saved nothing"
+        f"{tmp_path} already contains a run. Choose a different --out directory, or delete the "
+        "directory (that run saved no checkpoint)."
     )
     assert (tmp_path / "config.toml").read_bytes() == before
 
@@ -89,7 +90,9 @@ def test_a_truncated_config_is_refused(tmp_path):
         try:
             layer = read_config(tmp_path)
         except UserError as error:
-            assert "is not TOML" in str(error) or "is cut short: its last setting" in str(error)
+            assert "is not valid TOML" in str(error) or "is truncated: its last setting" in str(
+                error
+            )
         else:
             assert resolve([("", layer)]) == made
 
@@ -103,9 +106,13 @@ def test_a_run_that_failed_before_its_first_step_is_overwritten(tmp_path):
 
 def test_a_file_in_place_of_the_folder(tmp_path):
     (tmp_path / "file").touch()
-    with pytest.raises(UserError, match=r"run folder .*file cannot be written: Not a directory"):
+    with pytest.raises(
+        UserError, match=r"cannot write to the run directory .*file: Not a directory"
+    ):
         make_run_folder(tmp_path / "file", Settings(), resume=False)
-    with pytest.raises(UserError, match=r"run folder .*run cannot be written: Not a directory"):
+    with pytest.raises(
+        UserError, match=r"cannot write to the run directory .*run: Not a directory"
+    ):
         make_run_folder(tmp_path / "file" / "run", Settings(), resume=False)
 
 
@@ -164,17 +171,19 @@ def test_models_that_are_trusted(project, model):
 @pytest.mark.parametrize(
     ("model", "why"),
     [
-        ("runs/a/net.py:Net", "in its own folder"),
-        ("nets/../runs/a/net.py:Net", "in its own folder"),
-        ("runs.a.net:Net", "in its own folder"),
+        ("runs/a/net.py:Net", "inside the run directory"),
+        ("nets/../runs/a/net.py:Net", "inside the run directory"),
+        ("runs.a.net:Net", "inside the run directory"),
         # Its package is the run's.
-        ("runs.a.link:Net", "in its own folder"),
-        ("../net.py:Net", "not below the current folder"),
-        ("link.py:Net", "not below the current folder"),
+        ("runs.a.link:Net", "inside the run directory"),
+        ("../net.py:Net", "outside the current directory"),
+        ("link.py:Net", "outside the current directory"),
     ],
 )
 def test_models_that_may_be_somebody_elses(project, model, why):
-    with pytest.raises(UserError, match=f"{why} and may be somebody else's code: read it, then"):
+    with pytest.raises(
+        UserError, match=f"{why} and may contain someone else's code. Review the file, then"
+    ):
         refuse_foreign_code(project / "runs/a", {"run.model": model})
 
 

@@ -27,10 +27,10 @@ def test_output_and_exit_code_pass(tmp_path, capsys):
 
 
 def test_a_killed_script(tmp_path):
-    killed = r"^a worker was killed by SIGKILL; all other processes were ended"
+    killed = r"^a worker was killed by SIGKILL\. All other processes were terminated\."
     with pytest.raises(ArignoteError, match=killed + "$"):
         run(tmp_path, "import os; os.kill(os.getpid(), 9)")
-    with pytest.raises(ArignoteError, match=killed + "; --restarts N starts the script again$"):
+    with pytest.raises(ArignoteError, match=killed + " Add --restarts N to restart the script"):
         loads = "from arignote.base import control; control.mark(control.LOADED)"
         run(tmp_path, f"{loads}; import os; os.kill(os.getpid(), 9)")
 

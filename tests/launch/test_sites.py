@@ -32,7 +32,7 @@ def test_the_pmi_follows_the_mpi(version, environment, pmi):
 
 
 def test_intel_mpi_needs_its_library():
-    with pytest.raises(UserError, match="Intel MPI needs I_MPI_PMI_LIBRARY"):
+    with pytest.raises(UserError, match="under srun unless I_MPI_PMI_LIBRARY is set"):
         wanted_pmi(INTEL, {})
 
 

@@ -14,7 +14,7 @@ import pytest
 from limits import WAIT_SECONDS
 
 READS = "print('read', rank, (Path.home() / 'corpus/a').read_text())"
-QUESTION = "me@b lacks ~/corpus (6 B). Copy it and start again? [y/N] "
+QUESTION = "me@b is missing ~/corpus (6 B). Copy it and restart? [y/N] "
 
 
 @contextmanager
@@ -50,12 +50,14 @@ def at_terminal(site, script, *options, typed_before=b"", is_foreground=True, **
 def test_a_yes_starts_again_with_the_copy(site, homes):
     homes("shared", "corpus/a")
     with at_terminal(site, READS) as (run, shown, keys):
-        assert shown("[y/N] ").endswith(f"add --copy ~/corpus\narignote: {QUESTION}")
+        assert shown("[y/N] ").endswith(
+            f"Add --copy ~/corpus to send what it needs.\narignote: {QUESTION}"
+        )
         assert not list((site.homes / "b").rglob("a"))
         os.write(keys, b"y\n")
         rest = shown()
     assert run.returncode == 0 and "read 1 shared" in rest
-    assert "next time, write `arignote run --copy ~/corpus ...`" in rest
+    assert "next time, use `arignote run --copy ~/corpus ...`" in rest
 
 
 @pytest.mark.parametrize("answer", [b"\n", b"no\n", b"\x04", b"\x03", b""])
@@ -73,7 +75,9 @@ if "run" in sys.orig_argv:
         text = shown("[y/N] ")
         answer and os.write(keys, answer)
         text += shown()
-    assert run.returncode == 1 and text.count(QUESTION) == text.count("missed files of yours") == 1
+    assert (
+        run.returncode == 1 and text.count(QUESTION) == text.count("some of your local files") == 1
+    )
     assert not list((site.homes / "b").rglob("a"))
 
 
@@ -82,7 +86,7 @@ def test_nobody_is_asked(site, homes, has_stepped):
     homes("shared", "corpus/a")
     script = "write(f\"{os.environ['ARIGNOTE_CONTROL']}/stepped\")\n" * has_stepped + READS
     with at_terminal(site, script, is_foreground=has_stepped) as (run, shown, _):
-        assert shown().endswith("add --copy ~/corpus\n")
+        assert shown().endswith("Add --copy ~/corpus to send what it needs.\n")
     assert run.returncode == 1
 
 
@@ -113,8 +117,8 @@ assert Path(os.environ["SCANS"], "a").read_text() == "voxels"
         *_, line, question = shown("[y/N] ").splitlines()
         os.write(keys, b"Y\n")
         rest = shown()
-    assert line.endswith(f"me@b has missed SCANS: add {options}")
-    assert f"Add {options} and start again?" in question and run.returncode == 0, rest
+    assert line.endswith(f"me@b is missing SCANS. Add {options} to send what it needs.")
+    assert f"Add {options} and restart?" in question and run.returncode == 0, rest
 
 
 def test_a_sent_variable_names_no_path_but_follows_one_that_is_named(site, disk):
@@ -151,7 +155,10 @@ if not (Path.home() / ".cache/huggingface/hub/models--a--large").exists():
         *_, line, question = shown("[y/N] ").splitlines()
         os.write(keys, b"y\n")
         rest = shown()
-    assert line.endswith("me@b cannot download the model a/large: add --set launch.copy_gb=1")
+    assert line.endswith(
+        "me@b could not download the model a/large. Add --set launch.copy_gb=1 to upload your "
+        "local copy."
+    )
     assert "(20.0 kB). Add --set launch.copy_gb=1 and" in question and run.returncode == 0, rest
 
 
@@ -159,7 +166,7 @@ if not (Path.home() / ".cache/huggingface/hub/models--a--large").exists():
 def test_a_worker_that_has_looked_for_git_gets_the_line_about_it(site, looks):
     (site.project / ".git").mkdir()
     script = f"{looks} and Path('.git').exists()\nrank and next(iter([]))"
-    assert (".git, which is not copied to me@b" in site.run(script, code=1)[1]) == looks
+    assert (".git directory, which is not copied to me@b" in site.run(script, code=1)[1]) == looks
 
 
 @pytest.mark.parametrize("misses", [True, False])
@@ -175,10 +182,10 @@ write(str(rank), "begun anew")
 """
     with site.start(script) as run:
         try:
-            assert not misses or any("me@b lacks ~/state" in line for line in run.stderr)
+            assert not misses or any("me@b is missing ~/state" in line for line in run.stderr)
         finally:
             (site.homes / "told").touch()
         _, err = run.communicate()
     kept = {text for path, text in site.files().items() if path.startswith("aside/")}
     assert kept == ({"good weights 0", "good weights 1"} if misses else set())
-    assert run.returncode == 0 and ("has overwritten 0, 1" in err) == misses
+    assert run.returncode == 0 and ("overwrote 0, 1" in err) == misses

@@ -92,7 +92,10 @@ def test_a_host_without_gpus_gets_one_worker():
 
 @pytest.mark.parametrize(
     ("settings", "said"),
-    [({"hosts": ["b:2222"]}, "write ssh://b:2222"), ({"min_workers": 1}, "min-workers needs MPI")],
+    [
+        ({"hosts": ["b:2222"]}, "write ssh://b:2222"),
+        ({"min_workers": 1}, "min-workers requires MPI"),
+    ],
 )
 def test_what_it_refuses(settings, said):
     with pytest.raises(UserError, match=said):
@@ -103,7 +106,7 @@ def test_another_build_is_refused_unless_the_user_allows_it():
     facts = collect(counts_gpus=False, is_remote=True)._replace(code="0")
     link = SimpleNamespace(name="b", version=arignote.__version__, python="python", is_remote=True)
     link.agent = SimpleNamespace(host=SimpleNamespace(facts=lambda **_: facts))
-    with pytest.raises(UserError, match=r"another build .*pip install"):
+    with pytest.raises(UserError, match=r"different build .*pip install"):
         ask_and_check(link, Launch(), counts_gpus=False)
     ask_and_check(link, Launch(check_hosts=False), counts_gpus=False)
 
@@ -158,7 +161,7 @@ def test_a_killed_wrapper_is_read_from_the_report_of_torchrun():
     first, later = (ProcessFailure(rank, 1, code, "none") for rank, code in enumerate((-9, -15)))
     later.timestamp += 1
     report = ChildFailedError("wrapper.py", {0: first, 1: later})
-    assert _error_in(str(report)) == "the parent of a worker was killed by signal 9"
+    assert _error_in(str(report)) == "a worker's parent process was killed by signal 9"
     assert _error_in("the end\n======\n") == "the end"
 
 

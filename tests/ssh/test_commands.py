@@ -61,7 +61,7 @@ def finish(site, process, code=0):
 def test_each_kind_of_command_runs_on_both_hosts(site, start, words):
     output = finish(site, start(*words, "a b", "--hosts"))
     assert "worker 0 a b --hosts" in output and "worker 1 a b --hosts" in output
-    assert "once for each worker" not in output
+    assert "once per worker" not in output
 
 
 def other_python(site):
@@ -77,7 +77,9 @@ def other_python(site):
 def test_a_console_command_is_found_beside_the_python_of_each_host(site, start, name):
     commands = other_python(site)
     python = f"--set=launch.python={commands}/python"
-    assert "me@b has no command 'pytest': install it" in finish(site, start(python, name), code=2)
+    assert "the command 'pytest' was not found on me@b. Install it" in finish(
+        site, start(python, name), code=2
+    )
     (commands / "pytest").write_text("#!/moved/python\nimport sys; print('in', sys.prefix)")
     (commands / "pytest").chmod(0o755)
     output = finish(site, start(python, name, "--version"))
@@ -88,13 +90,13 @@ def test_a_console_command_is_found_beside_the_python_of_each_host(site, start, 
 @pytest.mark.parametrize(
     ("words", "error"),
     [
-        (["trl", "sft"], "no script or command 'trl': check the name"),
-        (["./none.sh"], "no script './none.sh'"),
-        (["python"], "python has no script to run"),
-        (["python", "-m", "none"], "no module 'none'"),
-        (["A=1", "train.py"], "put `env` before it"),
-        (["odd"], "'odd' cannot be started: check the program in its first line"),
-        (["--set=launch.launcher=mpirun", "train.sh"], "only a run over ssh takes other commands"),
+        (["trl", "sft"], "a script or command named 'trl'. Check the spelling"),
+        (["./none.sh"], "cannot find the script './none.sh'"),
+        (["python"], "no script was passed to python"),
+        (["python", "-m", "none"], "cannot find the module 'none'"),
+        (["A=1", "train.py"], "`env`"),
+        (["odd"], "cannot execute 'odd'. Check the interpreter in its shebang line"),
+        (["--set=launch.launcher=mpirun", "train.sh"], "can only be launched over ssh"),
     ],
 )
 def test_a_command_that_cannot_start_gets_one_line(site, start, words, error):
@@ -105,7 +107,7 @@ def test_a_command_that_cannot_start_gets_one_line(site, start, words, error):
 
 def test_a_shell_script_that_runs_twice_on_a_host_gets_a_line(site, start):
     output = finish(site, start("train.sh", hosts="localhost,me@b:2"))
-    assert output.count("runs once for each worker, so 2 times at once on me@b") == 1
+    assert output.count("runs once per worker, so 2 copies will run in parallel on me@b") == 1
 
 
 def test_the_users_own_sitecustomize_runs(site, start):
@@ -133,7 +135,7 @@ def test_a_pipe_in_a_shell_script_ends_quietly(site, start):
 def test_an_exit_code_passes_through_the_shell_without_a_restart(site, start, code):
     (site.project / "train.py").write_text(f"import os; exit({code} * int(os.environ['RANK']))")
     output = finish(site, start("--restarts=1", "train.sh"), code=code)
-    assert f"has ended with the exit code {code}" in output and "restart" not in output
+    assert f"exited with code {code}" in output and "restart" not in output
 
 
 def test_a_script_that_is_killed_below_a_shell_starts_again(site, start):
@@ -168,7 +170,7 @@ def test_a_torchrun_without_arignote_gets_a_warning(site, start):
         "from importlib.util import find_spec; find_spec('torch.distributed.run')"
     )
     output = finish(site, start(f"{prefix}/bin/python", "find.py"))
-    assert f"torchrun runs in {prefix}, which lacks Arignote" in output
+    assert f"runs in the environment {prefix}, where Arignote is not installed" in output
 
 
 def test_a_script_without_a_first_line_runs_under_bash_if_it_is_named_so(tmp_path):

@@ -52,9 +52,10 @@ def test_the_devices_of_a_host(host, names, visible, workers, devices, said):
 
 def test_the_devices_stay_in_the_starting_line_however_long_it_gets():
     workers = [(f"node{number}", 2, "RTX 3060") for number in range(12)]
-    first, second = wording.starting(workers, "through an ssh tunnel, because " + "x" * 80)
-    assert first == "starting 24 workers: 2 each on node0, node1, node2 and 9 more (RTX 3060)"
-    assert second.startswith("they connect through")
+    (line,) = wording.starting(workers, "through an ssh tunnel, because " + "x" * 80)
+    names = ", ".join(name for name, _, _ in workers)
+    assert line.startswith(f"starting 24 workers: 2 each on {names} (RTX 3060)")
+    assert "connect through an ssh tunnel" in line
 
 
 def test_a_gpu_beside_a_torch_for_cpus_stays_idle(host, monkeypatch, tmp_path):
@@ -63,9 +64,9 @@ def test_a_gpu_beside_a_torch_for_cpus_stays_idle(host, monkeypatch, tmp_path):
     monkeypatch.setattr(topology, "torch_build", lambda: topology.TorchBuild("2+cpu", "", ""))
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     idle = host(gpu_problem=collect(counts_gpus=True, is_remote=True).gpu_problem)
-    for runs_copy, advice in ((False, "pytorch.org"), (True, "a torch for CUDA here")):
+    for runs_copy, advice in ((False, "pytorch.org"), (True, "a CUDA build of torch locally")):
         (line,) = checks.about_gpus(idle, runs_copy=runs_copy)
-        assert line.startswith("the GPU of b will stay idle") and advice in line
+        assert line.startswith("the GPU on b will not be used") and advice in line
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     assert collect(counts_gpus=True, is_remote=True).gpu_problem == ""
 
@@ -74,9 +75,15 @@ def test_the_torch_of_a_machine_that_only_launches_does_not_count(host):
     a, b, older = host("a", torch="9.1.0"), host("b", torch="9.1.2+cu130"), host("c", torch="9.0")
     assert checks.unlike_torch([a, b], ()) == {}
     (line,) = checks.unlike_torch([a, older], ()).values()
-    assert "9.0 on c, and 9.1.0 on a" in line and "torch==9.1.0" in line and "copy" not in line
-    assert "install torch==9.1.0 here" in checks.unlike_torch([host("bare"), a], ["bare"])["bare"]
-    assert "on this host" in checks.unlike_torch([host("localhost"), a], ())["a"]
+    assert (
+        "c has torch 9.0, but a has torch 9.1.0" in line
+        and "torch==9.1.0" in line
+        and "copy" not in line
+    )
+    assert (
+        "Install torch==9.1.0 locally" in checks.unlike_torch([host("bare"), a], ["bare"])["bare"]
+    )
+    assert "but the local host has" in checks.unlike_torch([host("localhost"), a], ())["a"]
     for with_torch in (True, False):
         differences = Differences()
         differences.compare("a", a.facts.packages | {"torch": "9.1.0"}, with_torch=with_torch)
@@ -92,13 +99,18 @@ def test_the_advice_names_an_installer_that_the_host_has(host, packages, command
 
 
 def test_a_lack_of_memory_gets_shares_only_if_another_card_may_have_room():
-    assert for_error(FULL, 1, TWO, RULE).endswith("as with --shares 2,1")
-    assert for_error(FULL, 1, [Host("localhost", 2)], RULE).endswith("--shares 2,1")
-    assert for_error(FULL, 0, TWO, {}).endswith("--rule auto --shares 1,2")
+    assert for_error(FULL, 1, TWO, RULE).endswith(
+        "add --shares 2,1 to give the other workers a larger share of each batch."
+    )
+    assert "add --shares 2,1 to" in for_error(FULL, 1, [Host("localhost", 2)], RULE)
+    assert "add --rule auto --shares 1,2 to" in for_error(FULL, 0, TWO, {})
     given = for_error(FULL, 1, TWO, RULE | {"ARIGNOTE_SHARES": "2,1"})
-    assert given.endswith("or that worker's share") and "--" not in given
+    assert (
+        given.endswith("lower this worker's value in the --shares option.")
+        and "add --" not in given
+    )
     everywhere = for_error(FULL, 1, TWO, RULE, full=["localhost"])
-    assert "lower the batch size" in everywhere and "shares" not in everywhere
+    assert "Reduce the per-device batch size" in everywhere and "shares" not in everywhere
     assert for_error("MemoryError", 1, TWO, RULE) == ""
 
 
@@ -114,14 +126,14 @@ def test_a_lack_of_memory_is_blamed_on_the_shares_only_if_the_batch_has_grown(mo
         monkeypatch.setattr(failure, name, "")
     ChangedBatches("--shares 2,1", rank).note_division((8, 4))
     cause = failure.describe(RuntimeError(FULL), rank).likely_cause
-    assert cause == "" if rank else "enlarged this worker's batch to 8 samples" in cause
+    assert cause == "" if rank else "increased this worker's batch size to 8," in cause
     assert "leave out the shares" in failure.describe(RuntimeError("other"), rank).likely_cause
 
 
 def test_the_global_rank_as_a_device_gets_advice():
     error = "torch.AcceleratorError: CUDA error: invalid device ordinal"
     assert "LOCAL_RANK" in for_error(error, 1, TWO, RULE)
-    assert "write b:1" in for_error(error, 2, [TWO[0], Host("b", 2)], RULE, gpus=1)
+    assert "Pass b:1" in for_error(error, 2, [TWO[0], Host("b", 2)], RULE, gpus=1)
     assert for_error(error, 0, TWO, RULE) == ""
 
 
@@ -183,11 +195,11 @@ os.abort()
 """
     _, err = site.run(script, code=1)
     last = err.splitlines()[-1]
-    assert ("after worker 1 had ended" in last) == is_late and ("--restarts" in last) != is_late
+    assert ("after worker 1 had exited" in last) == is_late and ("--restarts" in last) != is_late
 
 
 def test_the_advice_follows_the_traceback(site):
     script = f"if rank:\n    raise RuntimeError({FULL!r})\ntime.sleep(3600)"
     _, err = site.run(script, code=1)
     assert "starting 2 workers: 1 on localhost (CPU), 1 on me@b (CPU)" in err
-    assert "Traceback" in err and err.endswith("--rule auto --shares 2,1\n")
+    assert "Traceback" in err and "add --rule auto --shares 2,1 to" in err.splitlines()[-1]

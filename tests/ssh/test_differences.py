@@ -15,7 +15,9 @@ from arignote.ssh.sync.final_merge import describes_model
 
 def warnings_in(err):
     lines = (line.removeprefix("arignote: ") for line in err.splitlines())
-    return sorted(line for line in lines if not line.startswith(("copied", "starting", "brought")))
+    return sorted(
+        line for line in lines if not line.startswith(("copied", "starting", "retrieved"))
+    )
 
 
 @pytest.mark.parametrize("is_mounted", [False, True], ids=["mirror", "shared folder"])
@@ -30,9 +32,14 @@ all(found) or sys.exit("no data")
 write(f"seen{rank}", str([file.name + file.read_text() for file in folder.iterdir()]))
 """
     _, err = site.run(script, code=1)
-    assert err.count("lacks") == 1 and not list((site.homes / "b").rglob("x"))
-    assert "me@b lacks ~/sets/a/x, which this host has: add --copy ~/sets\n" in err
-    assert err.endswith("me@b has missed files of yours: add --copy ~/sets\n")
+    assert err.count("which exists on") == 1 and not list((site.homes / "b").rglob("x"))
+    assert (
+        "me@b is missing ~/sets/a/x, which exists on the local host. Add --copy ~/sets to upload "
+        "it.\n" in err
+    )
+    assert err.endswith(
+        "me@b is missing some of your local files. Add --copy ~/sets to send what it needs.\n"
+    )
     assert warnings_in(site.run(script, "--copy=~/sets/a")[1]) == []
     assert site.files()["seen0"] == site.files()["seen1"]
     assert not (site.homes / "b/sets").exists() and not list(site.homes.rglob("links-*"))
@@ -57,12 +64,12 @@ def test_the_last_line_names_the_highest_folder_that_may_be_copied(site, homes, 
         f"os.makedirs((path := Path.home() / {missed!r}).parent, exist_ok=True), path.read_text()"
     )
     _, err = site.run(script, "--set=launch.copy_gb=0.0001", code=1)
-    assert err.endswith(f"add --copy ~/{advised}\n"), err
+    assert err.endswith(f"Add --copy ~/{advised} to send what it needs.\n"), err
 
 
 def test_a_shard_that_stays_in_another_hosts_home_is_named(site, homes):
     (line,) = warnings_in(site.run("write(Path.home() / f'out/shard{rank}.pt')")[1])
-    assert "b/out/shard1.pt on its own disk" in line and line.endswith("add --copy ~/out")
+    assert "b/out/shard1.pt on its own disk" in line and "Add --copy ~/out to get" in line
 
 
 @pytest.mark.parametrize(("name", "can_share"), [("a___pairs", True), ("json", False)])
@@ -73,7 +80,7 @@ if rank:
     raise FileNotFoundError(2, f"Failed to open local file '{table}'. Detail: No such file")
 """
     line = site.run(script, arguments=[name], code=1)[1].splitlines()[-1]
-    assert "lacks cache-1.arrow" in line and ("HF_DATASETS_CACHE=$PWD/" in line) == can_share
+    assert "is missing cache-1.arrow" in line and ("HF_DATASETS_CACHE=$PWD/" in line) == can_share
 
 
 def test_only_what_a_worker_needs_of_another_host_is_named(site, homes):
@@ -92,10 +99,10 @@ rank or write("old/best.pt", "new")
 barrier()
 Path("old/best.pt").read_text(), Path("own cache").read_text(), os.listdir(shared.parent)
 """  # noqa: E501
-    lines = [line.partition(":")[0] for line in warnings_in(site.run(script)[1])]
+    lines = [line.partition(". ")[0] for line in warnings_in(site.run(script)[1])]
     assert lines == [
-        "me@b has read an old ~/old/best.pt, which this host has written",
-        "this host lacks ~/stale/last.pt, which me@b has",
+        "me@b read an outdated version of ~/old/best.pt, which the local host wrote during the run",
+        "the local host is missing ~/stale/last.pt, which exists on me@b",
     ]
 
 
@@ -109,7 +116,7 @@ if not (net := Path.home() / "downloads/net").exists():
 barrier(), net.read_text(), os.listdir(net.parent)
 """
     (line,) = warnings_in(site.run(script, "--copy=~/teacher")[1])
-    assert "has other files in" in line and (site.homes / "b/teacher").read_text() == "SHARED"
+    assert "has its own files in" in line and (site.homes / "b/teacher").read_text() == "SHARED"
 
 
 def test_a_worker_that_polls_gets_its_line_during_the_run(site, homes):
@@ -121,7 +128,7 @@ while not (flag.exists() or Path(os.environ["HOMES"], "enough").exists()):
 """
     with site.start(script) as process:
         try:
-            assert any("me@b does not see ~/ready" in line for line in process.stderr)
+            assert any("me@b cannot see ~/ready" in line for line in process.stderr)
         finally:
             (site.homes / "enough").touch()
         process.communicate()
@@ -133,19 +140,19 @@ write(part := Path.home() / f"parts/{rank}"), barrier()
 time.sleep(0.3), rank or os.listdir(part.parent), shutil.rmtree(part.parent)
 rank and write("../runs/predictions")
 """
-    stayed, unseen = warnings_in(site.run(script)[1])
-    assert stayed.startswith("../runs/predictions has stayed in me@b:")
-    assert unseen.startswith("this host does not see ~/parts/1, which me@b has written")
+    unseen, stayed = warnings_in(site.run(script)[1])
+    assert stayed.startswith("the run wrote ../runs/predictions to me@b:")
+    assert unseen.startswith("the local host cannot see ~/parts/1, which me@b wrote")
 
 
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        (["--copy=~/data/below"], "can neither be read nor created"),
-        (["--copy=~"], "we copy no home folder"),
-        (["--copy=~/.ssh"], "looks secret"),
-        (["--copy=~/data", "--set=launch.copy_gb=0"], "leave one of them out"),
-        (["--copy=~/data", "--set=launch.copy_gb=0.00001"], "add --set launch.copy_gb=1"),
+        (["--copy=~/data/below"], "cannot be read or created"),
+        (["--copy=~"], "home directories are never copied"),
+        (["--copy=~/.ssh"], "looks like a secret"),
+        (["--copy=~/data", "--set=launch.copy_gb=0"], "Remove one of the two options"),
+        (["--copy=~/data", "--set=launch.copy_gb=0.00001"], "Add --set launch.copy_gb=1"),
     ],
 )
 def test_a_path_that_cannot_be_copied_stops_the_run(site, homes, options, words):
@@ -219,7 +226,7 @@ def test_a_transfer_leaves_one_line_and_guesses_no_time_from_its_first_bytes(cap
     console.summarize("copied"), console.summarize("copied")
     early, later, summary = "".join(capfd.readouterr()).splitlines()
     assert early.endswith("20 B of 92.8 kB") and later.endswith("kB of 92.8 kB, about 60 s left")
-    assert summary.endswith("more to b (30.0 kB)") and len(summary) <= 160
+    assert summary.endswith("~/sets/28, ~/sets/29 to b (30.0 kB)")
 
 
 def test_our_lines_leave_a_bar_and_a_warning_of_another_python_is_no_news(capfd):

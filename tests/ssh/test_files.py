@@ -63,7 +63,7 @@ def test_a_link_stays_inside_only_if_no_other_link_can_lead_it_out():
 def test_a_home_folder_and_a_large_one_are_refused(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path / "me"))
     for root in (tmp_path, tmp_path / "me"):
-        with pytest.raises(UserError, match=r"no home folder.*copy_gb=0"):
+        with pytest.raises(UserError, match=r"home directories are never copied.*copy_gb=0"):
             check_folder(root, "b")
     make(tmp_path, {"data": "x" * 2000})
     with pytest.raises(UserError, match=r"more than 1e-06 GB.*copy_gb=0"):

@@ -80,7 +80,10 @@ def test_the_command_deepspeed_starts_one_worker(cli, run, options):
 @pytest.mark.skipif(not DEEPSPEED.exists(), reason="`make setup` installs DeepSpeed")
 def test_the_autotuning_of_deepspeed_gets_a_line(run):
     said = run(f"{WITH_DEEPSPEED}\ndeepspeed --autotuning run train.py", code=2).err
-    assert "--autotuning, which starts runs of its own" in said and "Traceback" not in said
+    assert (
+        "--autotuning is not supported because it launches its own runs" in said
+        and "Traceback" not in said
+    )
 
 
 def test_the_options_for_processes_give_way_and_the_others_stay(cli, run):
@@ -100,7 +103,7 @@ def test_the_options_for_processes_give_way_and_the_others_stay(cli, run):
     assert sharded["variables"]["ACCELERATE_USE_FSDP"] == "true"
     assert simple["variables"]["ACCELERATE_USE_CPU"] == "true"
     assert old["arguments"] == ["--local-rank=1"]
-    assert done.err.count("options for processes, hosts and ports are ignored") == 1
+    assert done.err.count("number of processes, the hosts or the ports are ignored") == 1
 
 
 def test_two_trainings_in_a_row_work_with_torchs_own_group(cli, run):
@@ -144,12 +147,12 @@ if rank == 0:
 
 def test_a_launcher_that_only_one_worker_starts_gets_a_line(run):
     done = run(f'if [ "$RANK" = 0 ]; then {TORCHRUN} --no-python true; fi')
-    assert done.err.count("some workers have ended without the last torchrun") == 1
+    assert done.err.count("some workers exited without running the last `torchrun`") == 1
 
 
 def test_an_exit_code_passes_through(run):
     done = run(f"{TORCHRUN} train.py\n", "--restarts=1", more="sys.exit(3 * rank)", code=3)
-    assert "exit code 3" in done.err and "Traceback" not in done.err
+    assert "exited with code 3" in done.err and "Traceback" not in done.err
 
 
 def test_an_error_is_shown_although_the_shell_goes_on(run):

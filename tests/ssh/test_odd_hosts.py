@@ -52,7 +52,7 @@ def test_our_own_crash_shows_its_traceback(site, when, host):
     home = "b" if host == "me@b" else "shared"
     site.customize(ON_HOST.format(home=home, process=process, code=code))
     _, err = site.run("time.sleep(3600)", "--set=launch.copy_gb=0", code=exit_code)
-    assert err.count(f"our process on {host} has failed:\nTraceback") == 1, err
+    assert err.count(f"an Arignote process on {host} crashed:\nTraceback") == 1, err
     assert re.search(r"\n  File .*arignote/ssh/.*, in bug\n", err, re.DOTALL), err
     assert re.match(f"arignote: error: .* on {host} .*our bug", err.splitlines()[-1]), err
 
@@ -85,7 +85,7 @@ def test_a_segmentation_fault_of_the_agent_shows_where_it_was(site):
     site.customize(ON_HOST.format(home="b", process=AGENT, code=code))
     with site.start("time.sleep(3600)") as run:
         _, err = run.communicate()
-    assert re.search("Segmentation fault.*streams.py.*has crashed", err, re.DOTALL), err
+    assert re.search("Segmentation fault.*streams.py.* crashed", err, re.DOTALL), err
 
 
 def test_the_errors_of_torchrun_itself_are_no_crashes():
@@ -100,14 +100,16 @@ def test_a_traceback_of_a_login_script_is_not_ours(site):
     ssh.write_text(ssh.read_text().replace("os.chdir(home)", f"os.write(2, {noise.encode()!r})"))
     script = "import psutil; rank and psutil.Process().parents()[2].terminate(); time.sleep(3600)"
     _, err = site.run(script, code=1)
-    assert "Traceback" not in err and "connection to me@b has broken" in err
+    assert "Traceback" not in err and "connection to me@b was lost" in err
 
 
 def test_a_mac_is_refused_as_a_host(site):
     code = "import ctypes, psutil; sys.platform = 'darwin'; ctypes.CDLL = bug"
     site.customize(ON_HOST.format(home="b", process=AGENT, code=code))
     _, err = site.run("", code=2)
-    assert re.fullmatch("arignote: error: me@b: .* this is macOS: leave it out of --hosts\n", err)
+    assert re.fullmatch(
+        "arignote: error: me@b: .* runs macOS. Remove this host from the --hosts option.\n", err
+    )
 
 
 @pytest.mark.parametrize(
@@ -160,7 +162,7 @@ def test_a_container_keeps_caches_and_the_mirror_on_its_large_disk(site):
     got = json.loads(site.files()["got"])
     assert got["HF_HOME"] == site.environment["HF_HOME"] and Path(got["PWD"]).is_relative_to(volume)
     assert not got.keys() & {"TRITON_PTXAS_PATH", "GLOO_SOCKET_IFNAME"}
-    assert "me@b lacks the interface in GLOO_SOCKET_IFNAME" in err
+    assert "GLOO_SOCKET_IFNAME is not forwarded to me@b, because the network interface" in err
 
 
 @pytest.mark.parametrize(

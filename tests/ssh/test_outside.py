@@ -107,7 +107,10 @@ write(f"seen{{rank}}", str([texts, [n for n in os.listdir(data) if n.isdigit()],
     assert seen == (site.project / "seen0").read_text()
     assert seen.startswith(str([["7", "far", "one", "two", "mine", "linked", "shard"]])[:-1])
     assert err.count("arignote: copied ") == 1
-    assert "set/.env (looks secret)" in err and "config is not copied (looks secret)" in err
+    assert (
+        "set/.env (looks like a secret)" in err
+        and "config is missing on me@b and will not be copied (looks like a secret)" in err
+    )
     assert not {"SECRET", "SIBLING"} & sent(site)
     assert (site.project / "sub/data").readlink() == Path("../../only here/linked")
     assert not re.search("copied .* to me@b", site.run(script, arguments=arguments)[1])
@@ -133,8 +136,8 @@ write(f"seen{rank}", str([name for name in os.listdir(data) if name != "0"]))
 rank and write(f"{data}/index", "of b")
 """
     _, err = site.run(script, arguments=["~/data"])
-    assert "differ from yours (0 is missing there): to give it yours, add --copy " in err
-    assert f"me@b has written index in its own {theirs}" in err and "this folder to me@b" in err
+    assert "differs from your local version (0 is missing on that host). Add --copy " in err
+    assert f"me@b wrote index to its own {theirs}" in err and "the working directory to me@b" in err
     assert site.files()["seen0"] == site.files()["seen1"]
 
 
@@ -158,7 +161,7 @@ def test_the_settings_of_other_programs_and_folders_of_secrets_are_never_copied(
     make(tmp_path, dict.fromkeys([".config/gcloud/a", ".docker/config.json", "secrets/a"], ""))
     for path in (".config/gcloud", ".docker/config.json", "secrets", "wandb_key.txt"):
         (tmp_path / "wandb_key.txt").touch()
-        assert privacy.why_never(tmp_path / path) == "looks secret", path
+        assert privacy.why_never(tmp_path / path) == "looks like a secret", path
 
 
 def test_each_worker_finds_its_own_last_checkpoint_in_the_next_run(site, disk):
@@ -188,11 +191,14 @@ def test_a_large_path_stays_and_the_advice_leads_on(site, disk):
     script, words = "print(rank, sys.argv[1])", [f"{disk}/data"]
     out, err = site.run(script, "--set=launch.copy_gb=0.00001", arguments=words)
     assert out.count(words[0]) == 2
-    advice = re.findall(r"data is not copied .* add (--set \S+), or copy it with `rsync", err)
+    advice = re.findall(
+        r"data is missing .* not be copied .* Add (--set \S+) to raise .* run `rsync", err
+    )
     assert "/mirrors/" in site.run(script, *advice[0].split(), arguments=words)[0]
     _, err = site.run(script, "--set=launch.copy_gb=0", arguments=words)
     assert (
-        "lies outside this folder, and is missing on me@b" in err and "arignote: copied" not in err
+        "outside the working directory and does not exist on me@b" in err
+        and "arignote: copied" not in err
     )
 
 
@@ -206,7 +212,7 @@ def test_a_missing_neighbor_of_a_copied_file_is_explained(site, disk):
     make(disk, {"a.yaml": "", "base.yaml": "base"})
     script = "rank and print(Path(sys.argv[1]).with_name('base.yaml').read_text())"
     _, err = site.run(script, arguments=[f"{disk}/a.yaml"], code=1)
-    assert f"which this host has: add --copy '{disk}'\n" in err
+    assert f"which exists on the local host. Add --copy '{disk}' to upload it.\n" in err
     assert "base" in site.run(script, f"--copy={disk}", arguments=[f"{disk}/a.yaml"])[0]
 
 
@@ -251,7 +257,7 @@ def test_the_named_entries_of_the_hub_cache_are_sent(site, variable):
         f"snapshots/{COMMIT}/weights": "model",
         f"snapshots/{COMMIT}/config.json": "{}",
     }
-    assert "the model a/b" in err and "the data set a/MySet" in err
+    assert "the model a/b" in err and "the dataset a/MySet" in err
     assert variable == "HF_HUB_CACHE" or (there / "datasets/a___my_set/x/train.arrow").exists()
     assert not {"SECRET", "OTHER", "OLD"} & sent(site) and not any(there.glob("hub/.locks/*"))
     assert "arignote: copied" not in site.run("", arguments=words)[1]
@@ -262,8 +268,8 @@ def test_a_large_model_and_another_version_get_a_line(site):
     download(here, "models--large", "x" * 20_000), download(here, "models--other", "new")
     make(there, {"models--other/refs/main": "b" * 40})
     _, err = site.run("", "--set=launch.copy_gb=0.00001", arguments=["large", "other"])
-    assert re.search("me@b lacks the model large .* add --set launch.copy_gb=1\n", err)
-    assert "me@b has another version of the model other" in err
+    assert re.search("me@b does not have the model large .* Add --set launch.copy_gb=1 to", err)
+    assert "me@b has a different version of the model other" in err
     assert site.files(there) == {"models--other/refs/main": "b" * 40}
     shutil.rmtree(there)
     site.run("", "--set=launch.copy_gb=0", arguments=["other"])

@@ -26,7 +26,7 @@ def test_a_line_names_the_file_whose_contents_differ_and_its_advice_works(site, 
         make(site.homes / host, {"pets/a.jpg": "same", "pets/train/labels": host[0]})
     script = "print(rank, Path(sys.argv[1], 'train/labels').expanduser().read_text())"
     out, err = site.run(script, arguments=["~/pets"])
-    assert "(train/labels has other contents): to give it yours, add --copy ~/pets\n" in err
+    assert "(train/labels has different contents). Add --copy ~/pets to upload" in err
     assert "1 b" in out and "delete" not in err
     assert "1 s" in site.run(script, "--copy=~/pets", arguments=["~/pets"])[0]
 
@@ -40,7 +40,7 @@ def test_copy_shares_a_folder_whatever_it_has(site, homes, state):
     _, err = site.run(SHARES, "--copy=~/results")
     assert {"of0", "of1"} <= site.files(site.homes / "shared/results").keys()
     assert ("--copy ~/results does not exist yet" in err) == (state in ("missing", "only on b"))
-    assert ("has other files in" in err) == (state == "only on b")
+    assert ("has its own files in" in err) == (state == "only on b")
     assert not list((site.homes / "b").glob("results/of*"))
 
 

@@ -87,7 +87,7 @@ def test_a_run_goes_on_with_the_mirror_of_a_release(site, version, program):
         now = (work / name).stat()
         assert (now.st_ino, now.st_mode) == (before.st_ino, before.st_mode), name
     files = site.files()
-    assert files["aside/checkpoint-2/trainer_state.json"] == "{" and "half written" in err
+    assert files["aside/checkpoint-2/trainer_state.json"] == "{" and "did not finish writing" in err
     assert {"0.6.0": "lost", "0.7.0": "whole"}.get(version, "early") in texts(asides[1]).values()
     assert files["out/model"] == "today"
     assert [bool(before) for before in earlier] == [is_before_0_8, True]
@@ -232,7 +232,7 @@ def test_the_note_of_a_release_leads_a_renamed_folder_to_its_mirrors(site, versi
 def test_a_stale_shard_is_refused_while_its_host_is_absent(site, version):
     restore(site, version, "lost-host")
     _, err = site.run("", hosts="localhost,me@c", code=2)
-    assert "last/shard1.pt is of an earlier save than last/shard0.pt" in err
+    assert "last/shard1.pt is from an earlier save than last/shard0.pt" in err
 
 
 @SINCE_0_8

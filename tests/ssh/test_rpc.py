@@ -105,7 +105,7 @@ def test_errors_say_whether_the_other_end_lives(ends, monkeypatch):
     with pytest.raises(RemoteError, match="it is full"):
         part.threaded(CHANGE, fails=True)
     private = requests_of(Whole)["Whole.part.at_once"]._replace(name="Whole.part.private")
-    with pytest.raises(RemoteError, match="serves no request"):
+    with pytest.raises(RemoteError, match="does not support the request"):
         near.call(private, (), {})
     monkeypatch.setattr(calls, "_IDLE_SECONDS", 0.0)
     with pytest.raises(StalledError, match="b has not answered"):

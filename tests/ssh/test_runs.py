@@ -53,7 +53,9 @@ if sys.argv[1:]:
     there = sorted([ODD, "edited", "inside", "stale", "train.py"])
     assert out == f"[worker 1 on me@b] {there} {arguments} edited\n"
     assert (
-        "leaves out .env (looks secret), outside (leads outside); if" in err
+        "not copied to remote hosts: .env (looks like a secret), outside (symlink to an outside "
+        "path). If"
+        in err
         and "copied 4 files" in err
     )
     assert site.files() == {
@@ -68,7 +70,9 @@ if sys.argv[1:]:
         (site.project / name).unlink()
     (site.mirror() / "never back").write_text("kept")
     out, err = site.run(script)
-    assert "stale" not in out and "never back" in out and "has left never back on me@b" in err
+    assert (
+        "stale" not in out and "never back" in out and "found never back on me@b, left over" in err
+    )
     assert site.files()["never back"] == "kept" and "same" not in site.files()
 
 
@@ -86,7 +90,10 @@ if "--set=launch.launcher=ssh" in sys.orig_argv:
 def test_the_line_about_the_copy_has_the_hosts_in_the_order_of_the_command(site):
     site.customize(C_ANSWERS_LAST)
     _, err = site.run("", hosts="me@c,me@b")
-    assert "copied 1 file of this folder to me@c, me@b" in err and "sitecustomize" not in err
+    assert (
+        "copied 1 file from the working directory to me@c, me@b" in err
+        and "sitecustomize" not in err
+    )
 
 
 @pytest.mark.parametrize("hosts", ["localhost,me@b", "me@b,me@c", "me@b,me@shared"])
@@ -103,7 +110,7 @@ time.sleep(3600)
 """
     out, err = site.run(script, "--restarts=1", hosts=hosts)
     assert out.count("['step2/0', 'step2/1']") == 2
-    assert f"worker 1 on {hosts.split(',')[1]} was killed by SIGKILL; the script starts" in err
+    assert f"worker 1 on {hosts.split(',')[1]} was killed by SIGKILL. Restarting the script" in err
     assert not (site.project / "step1").exists()
 
 
@@ -145,7 +152,7 @@ time.sleep(3600)
         time.sleep(0.5)
         (site.homes / "b.").rename(site.homes / "b")
         said += run.communicate()[1]
-    assert run.returncode == 0 and "the ssh connection to me@b has broken" in said, said
+    assert run.returncode == 0 and "the ssh connection to me@b was lost" in said, said
 
 
 def test_a_failed_run_takes_no_file_and_no_link_from_the_user(site):
@@ -154,7 +161,7 @@ def test_a_failed_run_takes_no_file_and_no_link_from_the_user(site):
     script = "rank or (write('model.pt', 'to'), os.mkdir('data'), sys.exit(3))"
     _, err = site.run(script, hosts="me@b,localhost", code=3)
     assert site.files() == {"model.pt": "to", "aside/localhost/model.pt": "good"}
-    assert (site.project / "data").is_symlink() and "has overwritten model.pt" in err
+    assert (site.project / "data").is_symlink() and "overwrote model.pt" in err
 
 
 def test_a_file_that_does_not_arrive_is_kept_on_its_host(site):
@@ -163,8 +170,10 @@ def test_a_file_that_does_not_arrive_is_kept_on_its_host(site):
         "real('/proc/none' if str(path).endswith('closed') else path, *a, **k)"
     )
     script = "rank and sys.argv[1:] and (write('closed'), write('open'))"
-    assert "has not come back" in site.run(script, arguments=["write"], code=1)[1]
-    assert "that cannot come back" in site.run(script, code=2)[1]
+    assert (
+        "could not be copied back. They remain" in site.run(script, arguments=["write"], code=1)[1]
+    )
+    assert "that could not be copied back" in site.run(script, code=2)[1]
     assert (site.mirror() / "closed").exists() and "open" in site.files()
 
 
@@ -191,7 +200,7 @@ time.sleep(3600)
 """
     with site.start(SAVE + script, "--restarts=1", hosts="me@b,localhost") as run:
         _, err = run.communicate()
-    assert run.returncode == 0 and "checkpoint-2 half written" in err, err
+    assert run.returncode == 0 and "did not finish writing the checkpoint checkpoint-2" in err, err
 
 
 def test_a_checkpoint_stays_if_a_lost_host_has_its_other_part(site):
@@ -199,13 +208,13 @@ def test_a_checkpoint_stays_if_a_lost_host_has_its_other_part(site):
     (earlier / "trainer_state.json").write_text("{}")
     script = "save(2, '{}'), meet('saved'), rank and agent.terminate(), time.sleep(3600)"
     _, err = site.run(SAVE + script, code=1)
-    assert "half written" not in err and (site.project / "checkpoint-2").exists()
+    assert "did not finish writing" not in err and (site.project / "checkpoint-2").exists()
 
 
 def test_a_folder_that_cannot_be_written_is_refused(site):
     site.customize("import tempfile\ntempfile.NamedTemporaryFile = lambda **_: open('/', 'w')")
     _, err = site.run("", code=2)
-    assert re.fullmatch("arignote: error: .* cannot take the files .*copy_gb=0\n", err)
+    assert re.fullmatch("arignote: error: cannot write to .* copied back.*copy_gb=0 .*\n", err)
 
 
 def test_a_failure_is_shown_once_with_its_host_and_code(site):
@@ -224,7 +233,7 @@ time.sleep(3600)
     assert "copied" not in err and "an effect" not in err
     assert err.endswith(
         "[worker 2 on me@shared] the cause\n"
-        "arignote: error: worker 2 on me@shared has ended with the exit code 7\n"
+        "arignote: error: worker 2 on me@shared exited with code 7\n"
     )
 
 
@@ -235,7 +244,7 @@ def test_a_reason_is_shown_although_worker_0_ends_with_the_same_code(site):
 
 def test_a_mistake_of_all_workers_is_shown_once(site):
     _, err = site.run("meet('all'); import nothing_like_it", code=1)
-    assert err.count("Traceback") == 1 and "of every host have ended" in err
+    assert err.count("Traceback") == 1 and "on every host exited" in err
 
 
 @pytest.mark.parametrize(
@@ -313,7 +322,8 @@ def test_other_hosts_get_no_secret_and_no_path_that_they_lack(site):
     assert not got.keys() & {"HF_TOKEN", "HF_HOME", "OTHER"} and "/no/such" not in got["PATH"]
     assert (got["WANDB_MODE"], got["MINE"]) == ("offline", "x")
     assert got["WANDB_DIR"] == f"{site.mirror()}/logs"
-    assert "looks secret: HF_TOKEN" in err and "me@b lacks the path in HF_HOME" in err
+    assert "look like secrets and are not forwarded to remote hosts: HF_TOKEN" in err
+    assert "HF_HOME is not forwarded to me@b, because the path" in err
 
 
 @pytest.mark.parametrize("is_early", [True, False])
@@ -351,8 +361,8 @@ rank and print(os.environ["MASTER_PORT"])
 def test_each_problem_gets_a_line(site):
     _, err = site.run("", "--set=launch.python=~/none", hosts="localhost,me@x,me@b", code=2)
     assert re.fullmatch(
-        "arignote: error: ssh cannot log in to me@x .*: check the name.*\n"
-        "arignote: error: me@b has no Python with Arignote at ~/none: "
+        "arignote: error: ssh login to me@x failed .* Check the host name.*\n"
+        "arignote: error: me@b has no Python with Arignote installed at ~/none. "
         ".*launch.python=PATH.*launch.python=copy.*\n",
         err,
     )

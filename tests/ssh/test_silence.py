@@ -52,15 +52,15 @@ def follow(found_at, silences, limit=300, most=float("inf")):
 @pytest.mark.parametrize(
     ("found_at", "lost_at", "why"),
     [
-        (lambda _: NO_ANSWER, 300, "b has been silent for 300 s"),
-        (lambda _: None, 300, "b has been silent for 300 s"),
-        (lambda t: ALIVE if t >= 295 else NO_ANSWER, 430, "a new login"),
-        (lambda t: ALIVE if t == 30 or t >= 250 else NO_ANSWER, 380, "a new login"),
-        (lambda t: ALIVE if t == 30 else NO_ANSWER, 300, "b has been silent for 300 s"),
-        (lambda t: REFUSED if t >= 250 else NO_ANSWER, 380, "b has been silent for 380 s"),
-        (lambda t: ALIVE if t >= 298 else None, 431, "a new login"),
-        (lambda _: ALIVE, 300, "as after a change of address"),
-        (lambda t: GONE if t >= 45 else NO_ANSWER, 50, "as after a reboot"),
+        (lambda _: NO_ANSWER, 300, "b has not responded for 300 s"),
+        (lambda _: None, 300, "b has not responded for 300 s"),
+        (lambda t: ALIVE if t >= 295 else NO_ANSWER, 430, "new ssh logins"),
+        (lambda t: ALIVE if t == 30 or t >= 250 else NO_ANSWER, 380, "new ssh logins"),
+        (lambda t: ALIVE if t == 30 else NO_ANSWER, 300, "b has not responded for 300 s"),
+        (lambda t: REFUSED if t >= 250 else NO_ANSWER, 380, "b has not responded for 380 s"),
+        (lambda t: ALIVE if t >= 298 else None, 431, "new ssh logins"),
+        (lambda _: ALIVE, 300, "an IP address may have changed"),
+        (lambda t: GONE if t >= 45 else NO_ANSWER, 50, "it may have rebooted"),
     ],
     ids=[
         "away",
@@ -77,13 +77,17 @@ def follow(found_at, silences, limit=300, most=float("inf")):
 def test_the_logins_decide_when_a_silent_host_is_lost(found_at, lost_at, why):
     seen = follow(found_at, [1000])
     assert lost_at <= seen.lost_at <= lost_at + 21 and why in seen.why
-    assert len(seen.lines) == 1 and "silent for 20 s" in seen.lines[0] and "300 s" in seen.lines[0]
+    assert (
+        len(seen.lines) == 1
+        and "not responded for 20 s" in seen.lines[0]
+        and "300 s" in seen.lines[0]
+    )
 
 
 def test_each_silence_has_the_whole_time_and_only_a_long_one_has_lines():
     seen = follow(lambda _: NO_ANSWER, [19, 299, 299, 0])
     assert not seen.why
-    assert [line.split()[2] for line in seen.lines] == ["been", "back", "been", "back"]
+    assert [line.split()[2] for line in seen.lines] == ["not", "responding"] * 2
 
 
 def test_only_a_host_that_is_away_counts_as_waited_for():
@@ -202,8 +206,8 @@ write(f"of {rank}"), barrier()
         time.sleep(channel.SILENT_SECONDS + 5)
         run.send_signal(signal.SIGCONT)
         out, err = run.communicate()
-    assert run.returncode == 0 and "is back after it was suspended" in err, err
-    assert "has been silent" not in err and site.files().keys() == {"of 0", "of 1"}
+    assert run.returncode == 0 and "resumed after being suspended" in err, err
+    assert "has not responded" not in err and site.files().keys() == {"of 0", "of 1"}
     assert [out.count(f"{rank} line ") for rank in range(2)] == [20_000] * 2
 
 
@@ -218,8 +222,11 @@ meet("silent"), rank or print("ready"), time.sleep(3600)
         assert run.stdout.readline() == "ready\n"
         run.send_signal(signal.SIGINT)
         err = run.communicate(timeout=WAIT_SECONDS)[1]
-    assert run.returncode == 130 and "me@b is silent, so its workers may still run" in err, err
-    assert "has not come back" in err
+    assert (
+        run.returncode == 130
+        and "me@b is not responding, so its workers may still be running" in err
+    ), err
+    assert "could not be copied back" in err
 
 
 def test_a_failure_is_named_while_another_host_is_silent(site):
@@ -229,7 +236,7 @@ rank and psutil.Process().parents()[2].suspend()
 meet("silent"), rank and time.sleep(3600), time.sleep(4), sys.exit(7)
 """
     with site.start(script) as run:
-        assert any("exit code 7; we wait for me@b's files" in line for line in run.stderr)
+        assert any("code 7. Waiting for me@b to respond" in line for line in run.stderr)
         run.send_signal(signal.SIGINT)
         run.communicate(timeout=WAIT_SECONDS)
     assert run.returncode == 130
@@ -312,6 +319,6 @@ def test_a_worker_only_fails_by_leaving_if_another_waits_for_it(first, second, c
     failure = joins.failure(codes)
     assert bool(failure) == has_left
     assert not failure or failure.line() == (
-        "worker 1 on b has ended with the exit code 0 without joining the process group, and "
-        "worker 0 on a waits for it in init_process_group"
+        "worker 1 on b exited with code 0 without joining the process group, while worker 0 on a "
+        "is waiting for it in init_process_group"
     )

@@ -85,7 +85,7 @@ def test_an_error_of_all_workers_blames_no_host_even_if_worker_0_is_slow(site):
 def test_the_last_line_has_the_error_of_the_worker_that_failed_first(site):
     script = "meet('all'); rank and {}['first']; time.sleep(0.5); raise OSError('later')"
     _, err = site.run(script, code=1)
-    assert err.endswith("worker 1 on me@b has ended with the exit code 1: KeyError: 'first'\n")
+    assert err.endswith("worker 1 on me@b exited with code 1: KeyError: 'first'\n")
 
 
 def test_a_report_of_all_workers_blames_no_host_and_ends_with_its_cause(site):
@@ -104,4 +104,4 @@ os.rename("new", "failure.json"), sys.exit(1)
 
 def test_workers_that_have_trained_alone_get_the_last_line(site):
     script = "write('model', str(rank)); rank and write(os.environ['ARIGNOTE_CONTROL'] + '/alone')"
-    assert "have not trained together" in site.run(script)[1].splitlines()[-1]
+    assert "did not train together" in site.run(script)[1].splitlines()[-1]

@@ -56,10 +56,15 @@ HOME = ["10.0.0.1", "10.0.0.2"]
         ({"own": ["2a01::1"], "seen": ["2a01::2", "2a01::1"]}, "ssh to b uses the public address"),
         ({"own": ["2a01::1"], "seen": ["fd00::1", "fd00::2"]}, "b has the public address 2a01::1,"),
         ({"own": ["2a01::1"], "seen": []}, "b has the public address 2a01::1,"),
-        ({"is_blocked": True}, "a firewall or NAT stops b; on a safe LAN, open a --master-port"),
+        (
+            {"is_blocked": True},
+            "a firewall or NAT blocks connections from b (on a trusted LAN, you can open a port "
+            "and pass it with --master-port)",
+        ),
         (
             {"is_blocked": True, "port": 4000},
-            "a firewall or NAT stops b; on a safe LAN, open port 4000",
+            "a firewall or NAT blocks connections from b (on a trusted LAN, you can open port "
+            "4000)",
         ),
     ],
 )
@@ -70,7 +75,7 @@ def test_a_tunnel_has_a_reason_and_never_advises_to_drop_the_relay(monkeypatch, 
 
 @pytest.mark.parametrize("port", [0, 4000])
 def test_a_blocked_port_only_suggests_the_option_if_it_was_not_given(monkeypatch, port):
-    with pytest.raises(UserError, match="b does not reach port 4000") as raised:
+    with pytest.raises(UserError, match="b cannot reach port 4000") as raised:
         described(monkeypatch, "direct", is_blocked=True, port=port)
     assert ("--master-port" in str(raised.value)) == (not port)
 
@@ -82,7 +87,7 @@ def test_a_public_address_of_ipv6_does_not_count_at_home(monkeypatch):
 
 def test_a_run_without_the_relay_has_an_alarm(monkeypatch):
     words = described(monkeypatch, "direct", own=["2a01::1"])
-    assert words.startswith("directly, so port 4000 lets anyone run code")
+    assert words.startswith("directly, so anyone who can reach port 4000 can run code")
 
 
 @pytest.mark.parametrize("asked", ["auto", "one-port"])
@@ -95,7 +100,9 @@ def test_the_relay_admits_the_hosts_and_their_routers_so_the_line_has_no_alarm(m
 def test_the_alarm_stays_if_a_proxy_may_forward_the_port(monkeypatch):
     """b reaches the first host at an address that is not its own, and comes from a third one."""
     words = described(monkeypatch, seen=["192.168.0.7", "10.0.0.2"])
-    assert words.startswith("directly, so behind a proxy, port 4000 lets anyone run code")
+    assert words.startswith(
+        "directly, so behind a proxy, anyone who can reach port 4000 can run code"
+    )
 
 
 def test_a_cable_with_link_local_addresses_is_tried_first():

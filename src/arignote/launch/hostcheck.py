@@ -117,10 +117,10 @@ def check_hosts(
     problems += differences(facts) if facts else ()
     if problems:
         more = (
-            f" Run `arignote doctor --hosts {','.join(hosts)}` to see "
+            f"Run `arignote doctor --hosts {','.join(hosts)}` to see "
             f"{quantity(len(problems) - 1, 'more problem')}."
         )
-        line = problems[0] + (more if len(problems) > 1 else "")
+        line = join_sentences(problems[0], more if len(problems) > 1 else "")
         if not all_answer:
             raise UserError(line)
         error = LackError(line)

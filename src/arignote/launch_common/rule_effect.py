@@ -29,5 +29,5 @@ def check_rule_had_effect(
         raise UserError(wording.own_exchange_has_failed(rule))
     if has_divided:
         shares = as_likely_cause(f"--shares {variables.get(SHARES_VARIABLE, '')}")
-        raise UserError(f"the script did not train any DistributedDataParallel module; {shares}")
+        raise UserError(f"the script did not train any DistributedDataParallel module. {shares}")
     raise UserError(wording.rule_had_no_effect(rule))

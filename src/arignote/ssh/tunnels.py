@@ -279,7 +279,7 @@ class ConnectionPlan:
             if self.mode == AUTO:
                 which = f"port {port}" if self._port else "a port and pass it with --master-port"
                 self.reason = (
-                    f"a firewall or NAT blocks direct connections from {missing[0]} (on a trusted "
+                    f"a firewall or NAT blocks connections from {missing[0]} (on a trusted "
                     f"LAN, you can open {which})"
                 )
                 return False

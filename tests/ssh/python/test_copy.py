@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from small_python import OF_LAUNCHER, fill, install
 
-SENT = r"sending ([\d,]+) files? of this Python environment to (.*?)(?:, about .*)? \((.*)B\)"
+SENT = r"sending ([\d,]+) files? from the Python environment to (.*?)(?:, about .*)? \((.*)B\)"
 WHERE = """
 import json, sqlite3, ssl, subprocess, sysconfig, click, mine, hooked
 if rank:
@@ -61,7 +61,7 @@ def test_two_bare_hosts_run_what_is_installed_here_and_get_no_secret(bare):
     script = WHERE.replace("HAS_HEADERS", str(has_headers))
     _, err = bare.run(script, hosts="localhost,me@b,me@c")
     assert re.search(SENT, err)[2] == "me@b, me@c"
-    assert "mine/.env (looks secret)" in err and "deploy (has a private key)" in err
+    assert "mine/.env (looks like a secret)" in err and "deploy (contains a private key)" in err
     for rank, host in ((1, "b"), (2, "c")):
         for path in json.loads(bare.files()[f"{rank}.json"]):
             assert Path(path).exists()
@@ -132,7 +132,7 @@ def test_a_compressed_copy_is_smaller_and_goes_on_after_a_broken_connection(bare
     bare.run("")
     write(bare.packages, {"large.bin": text})
     carried = cut(bare, 10**7)
-    assert "the copy will go on" in bare.run("", "--set=launch.link_mbit=20")[1]
+    assert "Reconnecting to resume the upload" in bare.run("", "--set=launch.link_mbit=20")[1]
     assert 0.4 * len(text) < carried() < 0.6 * len(text)
     (arrived,) = bare.cache.glob(f"*/root{bare.packages}/large.bin")
     assert arrived.read_text() == text
@@ -144,7 +144,7 @@ def test_a_copy_goes_on_after_broken_connections_and_a_kill(bare):
     carried = cut(bare, 10**6, 10**8, -(10**8))
     with bare.start("", fast) as run:
         _, err = run.communicate()
-    assert run.returncode == -9 and "has broken; the copy will go on" in err
+    assert run.returncode == -9 and "was lost. Reconnecting to resume the upload" in err
     assert not bare.copies()
     script = "import hashlib, site; print(rank, hashlib.md5(Path(*site.getsitepackages()[:1],"
     out, _ = bare.run(f"{script} 'large.bin').read_bytes()).hexdigest())", fast)
@@ -181,15 +181,19 @@ import email.mime.text
 @pytest.mark.parametrize(
     ("program", "prints", "said"),
     [
-        ("uname", "Linux riscv64", r"it is Linux riscv64, and this host Linux .*uv venv"),
-        ("getconf", "glibc 2.2", r"it has glibc 2.2, but \S+ needs 2\.\d+.*glibc 2.28 or newer"),
+        ("uname", "Linux riscv64", r"runs Linux riscv64, but the local host runs Linux .*uv venv"),
+        (
+            "getconf",
+            "glibc 2.2",
+            r"has glibc 2.2, but \S+ requires glibc 2\.\d+.*glibc 2.28 or later",
+        ),
         (
             "cat",
             "NVRM version: Kernel Module  470.256.02",
-            "driver is 470.*CUDA 12.*needs 525.*update",
+            "driver is version 470.*CUDA 12.*requires version 525.*Update",
         ),
-        ("df", "/dev/a 9000 8000 1000 90% /", r"its disk has 1.0 MB free, but .* needs \d+"),
-        ("tar", "tar: x: Cannot write: No space left on device", "its disk is full"),
+        ("df", "/dev/a 9000 8000 1000 90% /", r"\d MB needed, 1.0 MB free"),
+        ("tar", "tar: x: Cannot write: No space left on device", "the disk is full"),
     ],
 )
 def test_a_host_that_cannot_run_a_copy_gets_one_line(bare, program, prints, said):

@@ -40,9 +40,8 @@ def test_it_compresses_if_that_saves_time(
 
 
 @pytest.mark.parametrize("seconds", [60, 1500])
-def test_the_line_has_the_slowest_host_and_fits_two_rows(seconds):
+def test_the_line_has_the_slowest_host_and_names_every_host(seconds):
     slow = forecast.Forecast(33000, 66 * 10**8, seconds, 19.6, 1)
-    for length in range(1, 100):
-        line = forecast.title({"a": slow._replace(seconds=9, mbit=900), "b" * length: slow})
-        assert "at 20 Mbit/s" in line and ("pip install" in line) == (seconds > 300)
-        assert len(f"arignote: {line} (13,200.0 MB)") <= 160
+    line = forecast.title({"a": slow._replace(seconds=9, mbit=900), "b" * 100: slow})
+    assert "at 20 Mbit/s" in line and ("with pip" in line) == (seconds > 300)
+    assert f"to a, {'b' * 100}," in line

@@ -62,7 +62,7 @@ def add_compiler(site, *, has_headers=True):
         (site.homes / "Python.h").touch()
 
 
-@pytest.mark.parametrize("why", ["neither gcc nor clang", "no Python.h"])
+@pytest.mark.parametrize("why", ["neither gcc nor clang", "Python.h is missing"])
 def test_a_missing_compiler_is_named_first_and_torch_does_without(site, why):
     pretend_gpus(site)
     if "Python.h" in why:
@@ -77,7 +77,7 @@ def test_a_missing_compiler_is_named_once_and_before_python_is_copied(bare):
     add_program(bare, "cat", "NVRM version: Kernel Module  580.65.06")
     err = bare.run(SCRIPT)[1]
     assert err.count("C compiler") == 1 and "python3-dev" not in err
-    assert err.index("C compiler") < err.index("of this Python environment")
+    assert err.index("C compiler") < err.index("from the Python environment")
     assert (bare.project / "native").read_text() == "1"
 
 
@@ -142,7 +142,9 @@ def test_the_driver_is_also_checked_for_a_hosts_own_python(site, driver):
     pretend_gpus(site, driver)
     add_compiler(site)
     err = site.run(SCRIPT)[1]
-    said = re.search("no GPU on me@b.* driver is 570.* CUDA 13.* 580: update the driver", err)
+    said = re.search(
+        "not find a GPU on me@b.* version 570.* CUDA 13.* 580 .* Update the driver", err
+    )
     assert bool(said) == ("driver" in err) == driver.startswith("570")
     assert "compiler" not in err and (site.project / "native").read_text() == "unset"
 
@@ -150,17 +152,17 @@ def test_the_driver_is_also_checked_for_a_hosts_own_python(site, driver):
 @pytest.mark.parametrize(
     ("answers", "file", "advice"),
     [
-        ({"libc": "glibc 2.35"}, "/usr/bin/python3.12", "on this host again.*--managed-python"),
+        ({"libc": "glibc 2.35"}, "/usr/bin/python3.12", "Recreate your local.*--managed-python"),
         (
             {"libc": "glibc 2.35"},
             f"{sysconfig.get_path('purelib')}/extra/unused.so",
             f"check_hosts=false.*uv venv --seed --python {sysconfig.get_python_version()}",
         ),
-        ({"libc": "glibc 2.17"}, "python", "glibc 2.28 or newer"),
-        ({"libc": "musl libc"}, "python", "glibc 2.28 or newer"),
-        ({"driver": "Kernel Module  570.86.10"}, "python", "update the driver"),
-        ({"system": "Darwin arm64"}, "python", "needs Linux"),
-        ({"tar": ""}, "python", "install tar"),
+        ({"libc": "glibc 2.17"}, "python", "glibc 2.28 or later"),
+        ({"libc": "musl libc"}, "python", "glibc 2.28 or later"),
+        ({"driver": "Kernel Module  570.86.10"}, "python", "Update the driver"),
+        ({"system": "Darwin arm64"}, "python", "requires Linux"),
+        ({"tar": ""}, "python", "Install tar"),
     ],
 )
 def test_each_obstacle_has_its_own_advice(monkeypatch, answers, file, advice):

@@ -27,8 +27,8 @@ def test_other_packages_are_named_at_the_start_and_after_a_failed_import(small, 
     install(small.packages, "timm", "2.0")
     install(theirs, "timm", "1.0")
     line = (
-        "the Python on me@b lacks peft, and has timm 1.0 (here 2.0): "
-        "--set launch.python=copy takes this host's"
+        "the Python environment on me@b is missing peft, and has timm 1.0 (local: 2.0). You can "
+        "add --set launch.python=copy to use a copy of the local Python environment instead."
     )
     lines = small.run("import peft", code=1)[1].splitlines()
     assert f"arignote: {line}" in lines and lines[-1].endswith(line)
@@ -47,7 +47,7 @@ def test_packages_on_pythonpath_count_on_both_hosts(small, theirs):
     ssh = small.bin / "ssh"
     ssh.write_text(ssh.read_text().replace("**kept,", f"**kept, 'PYTHONPATH': '{first}',"))
     out, err = small.run("import peft, timm; print(rank, timm.__file__)")
-    assert out.count(str(second)) == 2 and "the Python on" not in err
+    assert out.count(str(second)) == 2 and "the Python environment on" not in err
 
 
 def test_the_working_folder_wins_over_what_the_host_has_installed(small, theirs):
@@ -73,17 +73,17 @@ os.environ.copy(), os.getenv("CONDA_DEFAULT_ENV"), os.getenv("NOWHERE"), "HF_TOK
 write(str(rank), os.environ.get("DATA_SET", "toy"))
 """
     _, err = site.run(script, hosts="localhost,me@b:2,me@shared")
-    (line,) = re.findall(".*the program reads.*", err)
-    assert "reads DATA_SET," in line and "large" not in err and site.files()["1"] == "toy"
-    _, err = site.run(script, "--set", line.partition("--set ")[2].strip("'"))
-    assert "the program reads" not in err and site.files()["1"] == "large"
+    (line,) = re.findall(".*reads the environment variable.*", err)
+    assert "variable DATA_SET," in line and "large" not in err and site.files()["1"] == "toy"
+    _, err = site.run(script, "--set", re.search("--set '(.*)'", line)[1])
+    assert "reads the environment variable" not in err and site.files()["1"] == "large"
 
 
 def test_a_variable_that_a_shell_script_mentions_is_named(site):
     site.environment |= {"EPOCHS": "7", "UNREAD": "1"}
     (site.project / "job.sh").write_text('#!/bin/sh\necho "${EPOCHS:-1} $NOWHERE"')
     _, err = site.run("", program="job.sh")
-    assert re.findall(r"the program reads (\w+)", err) == ["EPOCHS"]
+    assert re.findall(r"reads the environment variable (\w+)", err) == ["EPOCHS"]
 
 
 def test_the_variables_of_a_login_are_never_named():

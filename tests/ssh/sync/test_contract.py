@@ -105,7 +105,7 @@ if rank:
 time.sleep(3600)
 """
     _, err = run(site, script, code=1)
-    assert "me@b had not fetched out/model.pt yet" in err and "has missed .cache/tokens" in err
+    assert "me@b had not fetched out/model.pt yet" in err and "could not find .cache/tokens" in err
 
 
 def test_a_file_that_is_being_rewritten_arrives_whole(site):
@@ -216,7 +216,7 @@ for step in range(4):
 assert sorted(os.listdir("out")) == ["step3"]
 """
     _, err = run(site, script)
-    assert re.findall("have written (.*); the other", err) == ["out/step3/model.pt"]
+    assert re.findall("conflicting versions of (.*) were written", err) == ["out/step3/model.pt"]
     assert {path: text[-5:] for path, text in site.files().items()} == {
         "prepared/data": "equal",
         "out/step3/model.pt": "xxxx0",
@@ -337,7 +337,7 @@ barrier()
     _, err = run(site, script)
     assert (site.project / ".env").read_text() == "mine"
     assert not os.path.lexists(site.project / "up") and not os.path.lexists(site.project / "etc")
-    assert "a link from another host leads out of this folder: etc, up" in err
+    assert "the symlink etc, up from another host points outside" in err
 
 
 def test_the_workers_settings_and_another_runs_link_get_no_line(site):
@@ -347,7 +347,7 @@ rank and os.symlink("/home/me/.cache/arignote/mirrors/abc-2/work/project/second"
 barrier()
 """
     _, err = run(site, script)
-    assert "have written scores; the other" in err and "a link" not in err
+    assert "conflicting versions of scores were written" in err and "the symlink" not in err
     assert site.files()["aside/me@b/opt.yaml"] == "1" and not os.path.lexists(
         site.project / "second"
     )
@@ -377,7 +377,7 @@ print(os.listdir("classes"), made, rank)
 def test_without_inotify_each_barrier_looks_at_all_files(site, fault):
     site.customize(f"import ctypes\nctypes.CDLL.inotify_{fault}")
     script = "write(f'a/{rank}'), barrier(); assert sorted(os.listdir('a')) == ['0', '1']"
-    assert "me@b cannot watch all folders" in run(site, script)[1]
+    assert "me@b cannot watch all directories" in run(site, script)[1]
 
 
 def test_on_a_shared_disk_no_worker_waits_for_an_agent(site):

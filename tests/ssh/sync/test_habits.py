@@ -122,7 +122,7 @@ with open("rows", "r+b") as file:
     meet("opened"), file.seek(rank), file.write(b"x")
 barrier()
 """
-    assert "me@b has changed rows in place while another host did" in run(site, script)[1]
+    assert "me@b and another host modified rows in place" in run(site, script)[1]
 
 
 def test_the_newest_file_by_ctime_is_not_the_last_to_arrive(site):
@@ -195,7 +195,7 @@ if rank:
     mine = dict.fromkeys(("settings", "notes"), "mine")
     assert site.files() == {**mine, "results": "mine, new", "compiled": "new"}
     assert (own_path / "results").read_text() == "old clone"
-    assert "me@b has written notes in" in err and "rsync -a" in err
+    assert "me@b wrote notes to its own" in err and "rsync -a" in err
 
 
 def test_an_import_by_the_absolute_path_takes_the_copy(site):

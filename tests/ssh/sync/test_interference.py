@@ -102,7 +102,7 @@ assert Path(os.environ["ARIGNOTE_CONTROL"], "transfer").exists(), "the rules wer
         assert list(site.files()) == ["1.pt"]
         (site.homes / "stalled").unlink()
     assert sorted(site.files()) == ["2.pt", "aside/localhost/1.pt", "latest"]
-    assert "wait for 2.pt" in site.err and "name localhost first" in site.err
+    assert "waiting for 2.pt" in site.err and "List localhost first" in site.err
 
 
 @pytest.mark.parametrize("name", ["last.pt", "temporary"])
@@ -154,8 +154,8 @@ time.sleep(3600)
         pass
     (site.homes / "stalled").unlink()
     _, err = site.run(RESUMES, hosts="localhost,me@c", code=2)
-    assert "last/shard1.pt is of an earlier save than last/shard0.pt" in err
-    assert "has left last/shard1.pt on me@b" in site.run(RESUMES)[1]
+    assert "last/shard1.pt is from an earlier save than last/shard0.pt" in err
+    assert "found last/shard1.pt on me@b, left over" in site.run(RESUMES)[1]
 
 
 def test_a_file_whose_writer_was_killed_replaces_nothing(site):
@@ -171,7 +171,7 @@ time.sleep(3600)
     files = site.files()
     assert files["last/shard1.pt"] == f"1{LARGE}" and files["closed"] == "whole"
     assert files["aside/me@b/last/shard1.pt"] == "2" and "not have finished writing" in err
-    assert "is of an earlier save" in site.run(RESUMES, code=2)[1]
+    assert "is from an earlier save" in site.run(RESUMES, code=2)[1]
     shutil.rmtree(site.project / "last")
     site.run("assert not os.path.exists('last')")
 

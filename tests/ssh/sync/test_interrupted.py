@@ -65,11 +65,12 @@ def test_without_that_host_the_run_refuses_and_both_remedies_work(site):
         pass
     shutil.copytree(site.project, copy := site.project.with_name("copy"))
     (line,) = site.run(SCRIPT, hosts="localhost,me@c", arguments=["last"], code=2)[1].splitlines()
-    assert "last/shard_1.bin may be of another save" in line and "add me@b to --hosts" in line
+    assert "shards last/shard_1.bin and" in line and "may be from different saves" in line
+    assert "add me@b to the --hosts option" in line
 
     original, site.project = site.project, copy
     line = site.run(SCRIPT, arguments=["last"], code=2)[1].strip()
-    assert f"start once in {original}" in line
+    assert f"start a run from {original} once" in line
     (copy / line.rpartition("delete ")[2]).unlink()
     assert site.run(SCRIPT, arguments=["last"])[0].count("has 2") == 1
 

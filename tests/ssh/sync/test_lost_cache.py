@@ -34,7 +34,7 @@ def site(site):
 def test_without_its_records_a_mirror_changes_nothing(site, cleared):
     _, err = site.run(f"{SAVED}rank and ({cleared})\ntime.sleep(3600)", code=1)
     assert site.files() == OF_USER | OF_RUN and (site.project / "train.py").exists()
-    assert "somebody has deleted" in err and "Traceback" not in err, err
+    assert "was deleted during the run" in err and "Traceback" not in err, err
 
 
 def test_a_restart_gets_a_new_mirror(site):
@@ -53,7 +53,7 @@ assert len(Path("notes/old.pt").read_text()) == 200_000
 """
     _, err = site.run(SAVED + script)
     assert site.files() == OF_USER | {f"aside/localhost/{p}": text for p, text in OF_RUN.items()}
-    assert "gets them again" in err and "has deleted out/" in err, err
+    assert "are being uploaded again" in err and "another host deleted out/" in err, err
 
 
 def test_a_workers_deletion_and_any_rename_are_followed(site):

@@ -1,5 +1,7 @@
 """The user's other files neither stall nor end a run, and a loader keeps no file open."""
 
+import re
+
 import pytest
 
 OTHER = """
@@ -16,7 +18,7 @@ ON_B = 'if os.environ["HOME"].endswith("/b") and "agent" in " ".join(__import__(
 
 def test_a_barrier_waits_for_a_file_of_unknown_origin(site):
     script = "rank or other('table', bytes(3_000_000))\nbarrier()\nassert has_bytes('table')"
-    assert "only gets" not in site.run(OTHER + script)[1]
+    assert "will only be copied" not in site.run(OTHER + script)[1]
 
 
 @pytest.mark.parametrize(
@@ -25,7 +27,7 @@ def test_a_barrier_waits_for_a_file_of_unknown_origin(site):
         (
             "2",
             "import shutil; shutil.disk_usage = lambda _: shutil._ntuple_diskusage(0, 0, 10**6)",
-            "not fit",
+            "not enough disk space",
         ),
         (
             "2",
@@ -33,7 +35,7 @@ def test_a_barrier_waits_for_a_file_of_unknown_origin(site):
             "Staging._named = lambda *_: open('/dev/full', 'wb', 0).write(b'x')",
             "No space",
         ),
-        ("0.002", "pass", "exceed launch.copy_gb"),
+        ("0.002", "pass", "exceed the launch.copy_gb limit"),
     ],
     ids=["too large", "a full disk", "above the limit"],
 )
@@ -52,7 +54,7 @@ assert has_bytes("moved") != bool(rank)
     (site.project / "tool").write_text("#!/bin/sh\n")
     (site.project / "tool").chmod(0o755)
     _, err = site.run(OTHER + script, f"--set=launch.copy_gb={setting}")
-    assert "me@b only gets download" in err and why in err, err
+    assert re.search(r"download\S* will only be copied to me@b", err) and why in err, err
 
 
 def test_a_file_that_is_rewritten_faster_than_it_travels_holds_up_no_barrier(site):
@@ -75,7 +77,7 @@ done.set(), rank or thread.join(), write(os.environ["HOMES"] + "/fast"), barrier
 # A worker that does need the file still gets it.
 assert has_bytes("buffer") != bool(rank) and len(Path("buffer").read_bytes()) == 5_000_000
 """
-    assert "changes faster than it travels" in site.run(OTHER + script)[1]
+    assert "changes faster than it can be copied" in site.run(OTHER + script)[1]
 
 
 @pytest.mark.parametrize(

@@ -52,8 +52,8 @@ assert not [name for name in os.listdir(f"/proc/self/root{out}") if name.startsw
     assert not os.path.lexists(disk / "out/planted")
     kept = {path.name for path in site.project.glob(".arignote/aside/**/*") if not path.is_dir()}
     assert kept == {"gone", "y", "PRIVATE", "planted", "old", "one"}
-    assert f"has deleted {disk}/out/gone" in err and "which is no named path" in err
-    assert f"has overwritten {disk}/one, {disk}/out/old" in err or err.count("overwritten") == 2
+    assert f"another host deleted {disk}/out/gone" in err and "that path was not passed" in err
+    assert f"overwrote {disk}/one, {disk}/out/old" in err or err.count("overwrote") == 2
 
 
 @pytest.mark.parametrize("hosts", ["localhost,me@b", "me@b,localhost"])
@@ -198,7 +198,7 @@ while len(list(Path(os.environ["HOMES"]).glob("both-*"))) < 4:
     for run in runs:
         with run:
             _, err = run.communicate()
-        assert run.returncode == 0 and "data/index, which is no named path" in err, err
+        assert run.returncode == 0 and "data/index, but that path was not passed" in err, err
     assert [path.name for path in (disk / "data").iterdir()] == ["x"]
 
 
@@ -208,7 +208,7 @@ def test_a_change_behind_a_link_gets_a_line(site, disk):
     _, err = site.run(
         "rank or write(f'{sys.argv[1]}/far/best', 'newer')", arguments=[f"{disk}/out"]
     )
-    assert f"{disk}/out/far/best changed behind a link" in err, err
+    assert f"{disk}/out/far/best changed during the run, but changes behind a symlink" in err, err
 
 
 def test_files_for_another_file_system_need_no_room_in_the_working_folder(site):
@@ -236,7 +236,8 @@ def test_a_host_with_other_shards_of_the_same_size_is_named(site):
         make(site.homes / host, {"results/shard_0.pt": "same", "results/shard_1.pt": host[0]})
     _, err = site.run("", arguments=["~/results"])
     assert re.search(
-        r"me@b uses its own .*results, whose files differ from yours \(shard_1.pt has", err
+        r"me@b will use its own .*results, which differs from your local version \(shard_1.pt has",
+        err,
     ), err
 
 

@@ -37,7 +37,7 @@ if not rank:
 barrier(), os.system(f": $HOME; : '{out}'*"), write(f"{out}/{rank}"), barrier()
 """  # noqa: E501
     err = run(site, disk, script)
-    assert b"PRIVATE" not in site.traces_on() and "has also got" not in err
+    assert b"PRIVATE" not in site.traces_on() and "also received" not in err
     assert {"run/0", "run/1"} <= site.files(disk).keys()
 
 
@@ -54,7 +54,7 @@ if rank:
     assert Path(f"{out}_val/1").read_text() == "asked"
 """
     err = run(site, disk, script)
-    assert b"PRIVATE" not in site.traces_on() and f"me@b has also got {disk}/run_val/1\n" in err
+    assert b"PRIVATE" not in site.traces_on() and f"me@b also received {disk}/run_val/1\n" in err
 
 
 def test_opening_or_renaming_the_users_files_here_sends_nothing(site, disk):
@@ -103,7 +103,7 @@ if not rank:
         "run-before/weights": "2",
         "run.log": "0\n1\n2\n",
     }
-    assert "two hosts" not in err and "overwritten" not in err
+    assert "two hosts" not in err and "overwrote" not in err
 
 
 @pytest.mark.parametrize(("gb", "is_whole"), [(2, True), (0.0001, False)])
@@ -120,8 +120,8 @@ assert posix.access(f"{{out}}_data/old", os.R_OK) == ({is_whole} or not rank)
 assert len(Path(f"{{out}}_data/old").read_text()) == 200_000
 """
     err = run(site, disk, script, f"--set=launch.copy_gb={gb}")
-    assert f"has also got {disk}/run_data/old" in err
-    assert ("exceeds launch.copy_gb" in err) != is_whole
+    assert f"also received {disk}/run_data/old" in err
+    assert ("is larger than launch.copy_gb" in err) != is_whole
 
 
 def test_what_compiled_code_writes_comes_back_and_the_unseen_file_is_kept(site, disk):
@@ -131,7 +131,7 @@ rank and os.system(f"echo new > '{out}.h5'; {sys.executable} -SIc 'import os, sy
 """  # noqa: E501
     err = run(site, disk, script)
     assert site.files(disk)["run.h5"] == site.files(disk)["run_plots/1"] == "new\n"
-    assert "mine" in site.files().values() and f"has overwritten {disk}/run.h5" in err
+    assert "mine" in site.files().values() and f"overwrote {disk}/run.h5" in err
     assert b"PRIVATE" not in site.traces_on()
 
 
@@ -142,15 +142,15 @@ def test_a_listed_file_is_kept_if_a_shell_appends_to_it(site, disk, name):
 rank and __import__("glob").glob(out + "*") and os.system(f"echo new >> '{{out}}{name[3:]}'")
 """
     err = run(site, disk, script)
-    assert "mine\n" in site.files().values() and f"has overwritten {disk}/{name}" in err
-    assert "lacks" not in err
+    assert "mine\n" in site.files().values() and f"overwrote {disk}/{name}" in err
+    assert "missing" not in err
 
 
 def test_a_pattern_in_a_personal_folder_names_none_of_its_files(site, disk):
     folder = disk / "Documents"
     make(folder, {"run/a": "", "run PRIVATE.xlsx": "", "PRIVATE.pdf": ""})
     err = run(site, folder, "rank and __import__('glob').glob(out + '*')")
-    assert "PRIVATE" not in err and f"has listed {folder}, but only sees" in err
+    assert "PRIVATE" not in err and f"listed {folder}, but it only sees" in err
 
 
 def test_a_named_sibling_and_the_working_folder_keep_their_own_cycles(site, disk):
@@ -176,8 +176,11 @@ def test_a_sibling_that_is_never_copied_gets_a_line(site, disk):
     make(disk, {"run/a": "", "far/x": "PRIVATE", "run_token": "PRIVATE"})
     (disk / "run_val").symlink_to("far")
     err = run(site, disk, "os.path.exists(f'{out}_val/x'), os.path.exists(f'{out}_token')")
-    assert f"me@b does not get {disk}/run_val (leads outside): name its target with --copy" in err
-    assert "run_token (looks secret)" in err and b"PRIVATE" not in site.traces_on()
+    assert f"{disk}/run_val is not copied to me@b (symlink to an outside path). Use --copy" in err
+    assert (
+        "run_token is not copied to me@b (looks like a secret)" in err
+        and b"PRIVATE" not in site.traces_on()
+    )
 
 
 @pytest.mark.parametrize(

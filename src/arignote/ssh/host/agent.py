@@ -122,7 +122,7 @@ def main() -> NoReturn:
     faulthandler.enable()
     channel = Channel(source, target)
     try:
-        require_linux("leave it out of --hosts")
+        require_linux("Remove this host from the --hosts option.")
     except UserError as error:
         refusing = Calls(partial(channel.send, Kind.CALL), "the launcher")
         refusing.refusal = str(error)

@@ -104,7 +104,7 @@ class Pythons:
             self.warn_of_gpus(c_compiler.warning(name, c_compiler.NONE_FOUND, runs_copy=True))
         if left_out := [f"{path} ({why})" for path, why in sorted(bundle.left_out.items())]:
             self._console.remark(
-                "these paths are excluded from the copy of your Python environment: "
+                "these paths are excluded from the copy of the Python environment: "
                 f"{shorten(left_out)}"
             )
         # The hosts may share this one's uplink, so their trials begin together.
@@ -112,5 +112,5 @@ class Pythons:
         size = sum(forecast.size for forecast in forecasts.values())
         self._console.flush_remarks()
         self._console.say(f"{title(forecasts)} ({size_text(size)})")
-        with self._console.progress("sending Python", size) as count:
+        with self._console.progress("sending the Python installation", size) as count:
             hosts.each(lambda connection: deliveries[connection.name].send(count), names)

@@ -69,7 +69,7 @@ def _samples(missing: Sequence[tuple[str, range]]) -> list[bytes]:
 def title(by_host: Mapping[str, Forecast]) -> str:
     """Return the line for copies that travel side by side, as their trials did."""
     slowest = max(by_host.values(), key=lambda found: (found.seconds, found.files))
-    what, end = f"{quantity(slowest.files, 'file')} from your Python environment", ""
+    what, end = f"{quantity(slowest.files, 'file')} from the Python environment", ""
     if mbit := slowest.mbit:
         rate = f"{mbit:,.0f}" if mbit >= 10 else f"{mbit:.2g}"
         end = f", about {duration(slowest.seconds)} at {rate} Mbit/s"

@@ -94,7 +94,7 @@ class Upload:
                     broken_at = time.monotonic()
                     self._say(
                         f"the connection to {self._name} was lost. Reconnecting to resume the "
-                        "upload."
+                        "upload of the Python environment."
                     )
                 seconds = self._settings.start_timeout_seconds
                 if self._is_closed or time.monotonic() - broken_at > seconds:
@@ -207,7 +207,9 @@ class Upload:
     def _send(self, count: Callable[[int], None]) -> None:
         self._write(COMPRESSED if self._level else PLAIN)
         if (answer := self._answer()) == ["waiting"]:
-            self._say(f"waiting for another upload to {self._name} to finish")
+            self._say(
+                f"waiting for another upload of the Python environment to {self._name} to finish"
+            )
         while answer == ["waiting"]:
             answer = self._answer()
         self._read_missing(answer[1])

@@ -113,5 +113,5 @@ class InterruptedRuns:
                         f"{original.prefix}{other} may be from different saves, because the files "
                         f"that an interrupted run left on {mirror.host} are not accessible. "
                         f"{'' if is_here else how}To continue without them, verify the checkpoint "
-                        f"and delete {os.path.relpath(note.path)} first."
+                        f"and then delete {os.path.relpath(note.path)}"
                     )
