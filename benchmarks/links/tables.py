@@ -333,8 +333,8 @@ def jobs(_: Results) -> str:
         if name in TOO_LARGE_FOR_TRICKLE:
             return (
                 "Probably slower than one machine at this job's 32,768 tokens per step, because a "
-                "24 GB GPU has [too little memory](gpus.md#memory-usage-of-trickle) for `trickle`. Two hosts break "
-                "even at a global batch of about 130,000 tokens."
+                "24 GB GPU has [too little memory](gpus.md#memory-usage-of-trickle) for `trickle`. "
+                "Two hosts break even at a global batch of about 130,000 tokens."
             )
         return "Use `--rule auto`." if ratio > 1 else "Plain DDP may be fast enough."
 
