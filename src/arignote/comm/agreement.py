@@ -12,7 +12,7 @@ from arignote.base.lazy import torch
 from arignote.base.rule_names import EXCHANGE_VARIABLE, RULE_VARIABLE
 from arignote.comm import connect_mode
 
-PROTOCOL = 7
+PROTOCOL = 8
 """Raise this number if workers can no longer train together with those of the last release."""
 RULE_VARIABLES = (RULE_VARIABLE, EXCHANGE_VARIABLE)
 """They must be equal for a DDP script. A script with `attach` does not read them."""
