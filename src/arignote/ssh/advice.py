@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -22,8 +23,10 @@ from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
 from arignote.ssh.question import Lack
 from arignote.ssh.remedy import Remedy
+from arignote.ssh.worker.reports import Program
 
 _LAST_LINES = 4
+_MOST_PROGRAMS = 64
 
 
 class Advice:
@@ -31,6 +34,8 @@ class Advice:
 
     def __init__(self, hosts: Hosts, job: Job, folders: Folders, differences: Differences) -> None:
         self._hosts, self._job, self._folders, self._differences = hosts, job, folders, differences
+        self.programs: dict[str, deque[Program]] = defaultdict(lambda: deque(maxlen=_MOST_PROGRAMS))
+        """The latest Python programs that the command has started on each host."""
 
     def about_unfetched(self, host: str, error: str) -> list[str]:
         """Return lines about files of the copied folders. They are only known until the merge."""

@@ -177,7 +177,7 @@ class Differences:
             return whole
         outside = self._hosts.by_name[host].agent.outside
         for folder in whole.parents:
-            if self._is_too_broad(folder) or outside.has_old_files(self._names[host].usual(folder)):
+            if self.is_too_broad(folder) or outside.has_old_files(self._names[host].usual(folder)):
                 break
             # A project may have a folder `models`, with its other files beside that.
             if not _COLLECTION.fullmatch(str(folder)):
@@ -188,9 +188,9 @@ class Differences:
 
     def may_advise(self, folder: Path) -> bool:
         """Return whether we would name a path for `--copy`."""
-        return not (self._is_too_broad(folder) or _COLLECTION.fullmatch(str(folder)))
+        return not (self.is_too_broad(folder) or _COLLECTION.fullmatch(str(folder)))
 
-    def _is_too_broad(self, folder: Path) -> bool:
+    def is_too_broad(self, folder: Path) -> bool:
         """Return whether we name neither this folder nor one above it."""
         has_cache = any(
             cache.is_relative_to(folder) for cache in hub_cache.folders(os.environ).values()
@@ -208,7 +208,7 @@ class Differences:
         if privacy.why_never(whole) or not self._job.settings.copy_gb:
             there = Path(missed.use.path)
             return f"Run {missing.how_to_copy(missed.path, connection, there)} to copy it."
-        if is_folder(whole) and self._is_too_broad(whole):
+        if is_folder(whole) and self.is_too_broad(whole):
             return "Use --copy to upload only the files or subdirectories that your script needs."
         self.advised[missed.use.host].append(whole)
         return f"Add {Remedy([whole])} to upload it."

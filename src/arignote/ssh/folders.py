@@ -93,6 +93,10 @@ class Folders:
         """See `OutsideRemarks`."""
         return self._outside.remarks.too_large
 
+    def withheld(self, name: str) -> list[Path]:
+        """See `Siblings.withheld`."""
+        return self._sessions.withheld(name) if self._sessions else []
+
     def unsent_models(self, name: str) -> Mapping[str, Amount]:
         """Return the named entries of the Hugging Face cache that were too large for a host."""
         return self._hub.unsent[name]

@@ -59,7 +59,7 @@ from arignote.ssh.protocol.events import Said, Saving
 from arignote.ssh.remedy import Remedy
 from arignote.ssh.start import Start
 from arignote.ssh.tunnels import ConnectionPlan
-from arignote.ssh.worker.reports import Command, Used
+from arignote.ssh.worker.reports import Command, Program, Used
 
 _MOST_TRIES = 3
 """How often a host may be lost again during one recovery."""
@@ -314,6 +314,8 @@ class Run:
                 self._console.say(line)
             case Used() | Command() as report:
                 self._differences.hear(event.host, report)
+            case Program() as program:
+                self._advice.programs[event.host].append(program)
             case _ if self._attempt is not None:
                 self._attempt.on_event(event)
 

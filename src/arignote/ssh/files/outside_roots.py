@@ -119,6 +119,13 @@ def roots_for_new(
     return [OutsideRoot(some, root, stems, others, is_new=True) for root, some in groups.items()]
 
 
+def siblings_in(root: Path, scope: Scope) -> list[str]:
+    """Return the existing paths whose names extend a named path, and that `--copy` would accept."""
+    folders = {parent_of(stem) for stem in scope.fields()[1]}
+    paths = (folder + name for folder in folders for name in scope.names_in(root, folder))
+    return sorted(p for p in filter(scope.sibling_of, paths) if not privacy.why_never(root / p))
+
+
 def nearest_folder(path: Path) -> Path:
     """Return the first folder above a path that exists."""
     return next(filter(is_folder, path.parents))

@@ -62,7 +62,7 @@ class OutsidePaths(Outside):
         return self._fingerprint.contents_in(key)
 
     def written_at(self, paths: list[str], since_ns: int) -> dict[str, Listing]:
-        return _written_at(paths, since_ns)
+        return written_at(paths, since_ns)
 
     def has_old_files(self, paths: list[str]) -> bool:
         for path in filter(_real, paths):
@@ -132,7 +132,7 @@ def _real(path: str) -> str:
     return str(real_path(whole, Path.cwd())) if is_there and not is_borrowed else ""
 
 
-def _written_at(paths: list[str], since_ns: int) -> dict[str, Listing]:
+def written_at(paths: list[str], since_ns: int) -> dict[str, Listing]:
     """Return the files at these paths that have changed since then; a file's own name is empty."""
     deadline, found = time.monotonic() + _SEARCH_SECONDS, {}
     for path in filter(_real, paths):

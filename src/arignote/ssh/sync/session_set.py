@@ -74,6 +74,11 @@ class SessionSet:
         """See `Notices.missed`."""
         return [path for session in self._sessions.values() for path in session.notices.missed]
 
+    def withheld(self, name: str) -> list[Path]:
+        """See `Siblings.withheld`."""
+        mirrored = (one for one in self._sessions.values() if name in one.names[1:])
+        return [p for one in mirrored for p in one.siblings.withheld(one.names.index(name, 1))]
+
     def serve_workers(self, paths: Mapping[str, str]) -> dict[str, dict[str, Any]]:
         """Let changes flow. If a host is lost, the attempt will find that.
 

@@ -16,6 +16,7 @@ import os
 import threading
 from collections import defaultdict
 from collections.abc import Collection, Iterator
+from pathlib import Path
 
 from arignote.base.errors import quantity
 from arignote.ssh.console import with_tilde
@@ -24,13 +25,16 @@ from arignote.ssh.disk.changes import HOME, Change
 from arignote.ssh.disk.listing import (
     Type,
     entry_at,
+    file_time_ns,
     has_only_folders_above,
+    is_log,
     is_plain,
     parent_of,
     stays_in_scope,
 )
 from arignote.ssh.disk.original import Original
-from arignote.ssh.files.outside_roots import OutsideScan, measure
+from arignote.ssh.files.outside_roots import OutsideScan, measure, siblings_in
+from arignote.ssh.host.outside_paths import written_at
 from arignote.ssh.sync.broker import Broker
 from arignote.ssh.sync.notices import Notices
 from arignote.ssh.worker.protocol import Access
@@ -65,6 +69,8 @@ class Siblings:
         self._mirrors = range(HOME + 1, len(broker.tasks))
         self._fits: dict[str, bool] = {}
         self._sent: dict[int, set[str]] = defaultdict(set)
+        self._delivered: set[tuple[int, str]] = set()
+        self._begun_ns = file_time_ns()
         self.unseen: set[str] = set()
 
     def may_arrive(self, path: str) -> bool:
@@ -136,9 +142,26 @@ class Siblings:
 
     def note_sent(self, disk: int, version: Change) -> None:
         """A mirror gets the bytes of a version."""
+        self._delivered.add((disk, version.content_id))
         is_users = version.is_file and not (version.by_worker or version.is_private)
         if is_users and self._all.sibling_of(version.path):
             self._sent[disk].add(version.path)
+
+    def withheld(self, disk: int) -> Iterator[Path]:
+        """Yield the siblings with a file that changed during the run and is missing in a mirror."""
+
+        def is_missing(path: str) -> bool:
+            with self._broker.changed:
+                head, version = self._broker.heads.get(path), self._home.version_at(path)
+            is_own = head is not None and head.disk == disk
+            return not (is_own or (disk, version.content_id) in self._delivered)
+
+        siblings = {str(self._root / p): p for p in siblings_in(self._root, self._all)}
+        for whole, files in written_at(list(siblings), self._begun_ns).items():
+            paths = (f"{siblings[whole]}/{file}".rstrip("/") for file in files)
+            # A log changes during every run, for example if the user pipes our output to `tee`.
+            if any(self._is_hidden(p) and not is_log(p) and is_missing(p) for p in paths):
+                yield Path(whole)
 
     def lines(self) -> Iterator[str]:
         """Yield a line for each host that has got files which no worker of this run has written."""

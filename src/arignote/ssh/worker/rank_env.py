@@ -21,7 +21,7 @@ from arignote.base.env_vars import PLACE_VARIABLE
 from arignote.base.internals import deepspeed, launchers
 from arignote.base.internals.imports import after_import
 from arignote.ssh.worker import agent_client, wrapper
-from arignote.ssh.worker.reports import Command, report
+from arignote.ssh.worker.reports import Command, Program, report
 
 _STARTED = "ARIGNOTE_STARTED"
 _ADDRESS = ("MASTER_ADDR", "MASTER_PORT")
@@ -85,6 +85,8 @@ def take(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> None:
     if any("from multiprocessing." in word for word in sys.orig_argv):
         after_import(launchers.GROUPS_MODULE, launchers.patch_of_default_group(_keep).hold)
         return
+    with suppress(OSError):
+        report(Program(os.getcwd(), sys.argv[1:]))
     _undo_launcher(env)
     after_import(launchers.LAUNCHER_MODULE, launchers.patch_of_launcher(start).hold)
     deepspeed.start_in_place(start)

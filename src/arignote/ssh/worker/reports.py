@@ -29,6 +29,13 @@ class Command(NamedTuple):
     words: list[str]
 
 
+class Program(NamedTuple):
+    """A Python program has started in this working directory, with these arguments."""
+
+    folder: str
+    words: list[str]
+
+
 class Joining(NamedTuple):
     """A worker has entered or left an `init_process_group` for all workers."""
 
@@ -37,7 +44,7 @@ class Joining(NamedTuple):
     has_joined: bool = False
 
 
-def report(event: Used | Command | Joining) -> None:
+def report(event: Used | Command | Program | Joining) -> None:
     """Send the launcher an event."""
     if not (folder := os.environ.get("ARIGNOTE_CONTROL")):
         return
