@@ -14,8 +14,9 @@ class QsgdOptions(Options):
     """The options of `qsgd`."""
 
     bits: Literal["auto", "32", "8", "4"] = "auto"
-    """The bits of each gradient between the hosts; 32 sends the gradients as they are. `auto`
-    takes the most with which the steps hardly wait. With a number, a run repeats exactly."""
+    """The number of bits per gradient value that is sent between hosts. With 32, the gradients are
+    not quantized. `auto` chooses the highest precision that does not noticeably slow down training.
+    Set a fixed number if you need exactly reproducible runs."""
 
 
 class AutoOptions(Options):
