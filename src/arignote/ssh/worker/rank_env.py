@@ -85,8 +85,10 @@ def take(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> None:
     if any("from multiprocessing." in word for word in sys.orig_argv):
         after_import(launchers.GROUPS_MODULE, launchers.patch_of_default_group(_keep).hold)
         return
-    with suppress(OSError):
-        report(Program(os.getcwd(), sys.argv[1:]))
+    # Libraries start their helper processes with `python -c`.
+    if sys.argv[:1] != ["-c"]:
+        with suppress(OSError):
+            report(Program(os.getcwd(), sys.argv[1:]))
     _undo_launcher(env)
     after_import(launchers.LAUNCHER_MODULE, launchers.patch_of_launcher(start).hold)
     deepspeed.start_in_place(start)
