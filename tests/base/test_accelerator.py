@@ -85,7 +85,7 @@ def test_a_worker_whose_device_cannot_be_used(monkeypatch: pytest.MonkeyPatch) -
         pick_device(["cuda:0"], SerialCommunicator())
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
-    message = r"cannot use device cuda:1: it sees one GPU there; use --devices cuda, which"
+    message = r"cannot use device cuda:1 because it sees only one GPU. Pass --devices cuda to"
     with pytest.raises(UserError, match=message):
         pick_device(["cuda:1"], SerialCommunicator())
 
@@ -102,5 +102,5 @@ def test_identity_and_loans(monkeypatch: pytest.MonkeyPatch) -> None:
     del Properties.pci_bus_id
     assert accelerator.pci_address(torch.device("cuda:0")) == ""
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
-    with pytest.raises(LookupError, match="GPU GPU-6 is hidden from it"):
+    with pytest.raises(LookupError, match="GPU GPU-6 is not visible to this process"):
         accelerator.borrow({"device": "GPU-6"}, torch.zeros(1))

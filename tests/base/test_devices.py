@@ -36,7 +36,9 @@ def test_known_names(text, device):
 def test_anything_else_is_named_in_the_message(text):
     with pytest.raises(UserError) as caught:
         parse_device(text)
-    assert str(caught.value) == f"got device {text!r}, expected cpu, cuda or cuda:N (as in cuda:0)"
+    assert str(caught.value) == (
+        f"invalid device {text!r}: expected cpu, cuda or cuda:N (for example, cuda:0)"
+    )
 
 
 @pytest.mark.parametrize(

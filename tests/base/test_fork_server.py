@@ -129,7 +129,7 @@ def test_a_folder_that_is_not_private_is_not_used(servers, temporary, fault, mon
     assert connect("run") is None
     with pytest.raises(PermissionError):
         start_server("run", os.environ, lasts=True)
-    assert capsys.readouterr().err.count("is no private folder of this user: set TMPDIR") == 1
+    assert capsys.readouterr().err.count("is not a private directory of this user") == 1
     assert not servers
     (temporary / "t").mkdir()
     monkeypatch.setenv("TMPDIR", str(temporary / "t"))

@@ -248,7 +248,7 @@ STOPS = [
 @pytest.mark.parametrize(("name", "broken", "start"), STOPS, ids=[one[0] for one in STOPS])
 def test_without_an_assumption_we_stop_in_one_line(name, broken, start, change):
     change(*broken)
-    with pytest.raises(UserError, match=f"^torch .* has changed {name}, on which .* older torch$"):
+    with pytest.raises(UserError, match=rf"^torch .* changed .* \({name}\) .* older version"):
         start()
 
 

@@ -133,17 +133,17 @@ def test_gpus_that_torch_will_see(machine, build, variables, count):
 @pytest.mark.parametrize(
     ("build", "driver", "variables", "line"),
     [
-        (CPU, True, {}, "its torch (2.13.0+cpu) is built without CUDA and ROCm: see"),
-        (CUDA, False, {}, "no NVIDIA driver is loaded: install one"),
-        (CUDA, True, {"CUDA_VISIBLE_DEVICES": ""}, "CUDA_VISIBLE_DEVICES='' hides all GPUs: unset"),
+        (CPU, True, {}, "torch 2.13.0+cpu was built without CUDA or ROCm support (see"),
+        (CUDA, False, {}, "no NVIDIA driver is loaded (install one"),
+        (CUDA, True, {"CUDA_VISIBLE_DEVICES": ""}, "CUDA_VISIBLE_DEVICES='' hides all GPUs (unset"),
         (ROCM, False, {"HIP_VISIBLE_DEVICES": "-1"}, "HIP_VISIBLE_DEVICES='-1' hides all GPUs"),
-        (ROCM, False, {}, "torch 2.13.0+rocm7.1 finds none: check that rocm-smi works"),
+        (ROCM, False, {}, "torch 2.13.0+rocm7.1 cannot find an AMD GPU (check that rocm-smi"),
         (
             CUDA,
             True,
             {},
-            "torch 2.13.0+cu130 is built for CUDA 13.0, and driver 535.104 supports CUDA up to "
-            "12.2 (unknown error): update the driver, or install a torch for an older CUDA",
+            "torch 2.13.0+cu130 was built for CUDA 13.0 and driver 535.104 supports CUDA up to "
+            "12.2 (unknown error), so update the driver or install a torch build for an older CUDA",
         ),
     ],
 )

@@ -41,7 +41,7 @@ _LOST_PEER = re.compile(
 )
 _TRANSPORT = re.compile(r"gloo|NCCL|torch\.distributed\.Dist")
 _HANGS_UNDER_QSGD = re.compile("same number of batches|call the same collectives")
-_DROPS_SHARES = re.compile("(leave out|remove|without) (the |--)?shares", re.IGNORECASE)
+_DROPS_SHARES = re.compile("(leave out|without|not use) (the |--)shares", re.IGNORECASE)
 _NO_MEMORY = re.compile("MemoryError|out of memory|allocate memory|ALLOC_FAILED")
 _OF_RULES = re.compile(
     r"arignote\.(unchanged\.(?!frameworks)|session\.|base\.internals\.(ddp|reducer|fsdp|dtensor)$)"

@@ -140,7 +140,7 @@ def trickle_sends(
 ) -> AmountLine:
     """Return the line with the amount that trickle sends."""
     amount = f"{sender} sends {size} per step ({reason}) [{spec}]"
-    line = AmountLine(sentences(amount, _TOO_LITTLE if warns else "", remark.strip(" ·")))
+    line = AmountLine(sentences(amount, _TOO_LITTLE if warns else "", remark.removeprefix(" · ")))
     line.warns = warns
     return line
 

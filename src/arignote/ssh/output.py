@@ -18,7 +18,7 @@ from arignote.ssh.tracebacks import crashes_in, error_in
 _LAST_BYTES = 1 << 15
 _ERROR_BYTES = 8192
 _LOG_CHARACTERS = 100_000
-_LOST_RELAY = re.compile(rf"arignote: .*{LOST_RELAY_ADVICE}\r?\n".encode())
+_LOST_RELAY = re.compile(rf"arignote: .*{re.escape(LOST_RELAY_ADVICE)}\r?\n".encode())
 _NO_NAME = re.compile(rb"\[W[^\n]*\[c10d\] The hostname of the client socket cannot be [^\n]*\n")
 """torch looks up the name of ::ffff:127.0.0.1 only for its log, and warns if DNS has none."""
 

@@ -69,9 +69,12 @@ def test_without_all_hosts_no_job_is_started(fake):
 @pytest.mark.parametrize(
     ("job", "line"),
     [
-        (JOB.replace('s": 2', 's": 1'), "2 processes under mpirun have an MPI_COMM_WORLD of"),
-        (JOB.replace("MULTIPLE", "SINGLE"), "this MPI has no THREAD_MULTIPLE"),
-        ("unusable (segmentation fault)", "2 processes under mpirun: unusable (segmentation"),
+        (JOB.replace('s": 2', 's": 1'), "mpirun started 2 processes, but MPI_COMM_WORLD"),
+        (
+            JOB.replace("MULTIPLE", "SINGLE"),
+            "this MPI library does not support MPI_THREAD_MULTIPLE",
+        ),
+        ("unusable (segmentation fault)", "a test job with 2 processes under mpirun failed: unu"),
     ],
 )
 def test_a_broken_mpi(fake, job, line):
@@ -94,7 +97,7 @@ def test_no_mpi(fake, monkeypatch):
 def test_gpus_without_a_cuda_aware_mpi(fake, facts):
     fake.hosts["h0"] = facts(gpus=[{"name": "H100"}])
     [line] = advice(hosts=["h0:2"], workers=2)
-    assert line.startswith("this MPI is not CUDA-aware")
+    assert line.startswith("this MPI library is not CUDA-aware")
 
 
 def test_links_between_hosts(fake):
@@ -103,36 +106,49 @@ def test_links_between_hosts(fake):
     found = doctor.examine(Launch(hosts=["a", "b", "c"], workers=3), timeout_seconds=1)
     assert [(link.first, link.second, link.back_mbit) for link in found.links] == [("a", "c", 8)]
     assert (found.links_left_out, "links" in found.mpi) == (2, False)
-    assert found.advice[0].startswith("the link a - c has 8 Mbit/s, less than 500: use a faster")
+    assert found.advice[0].startswith(
+        "the link between a and c runs at 8 Mbit/s, which is below 500"
+    )
 
 
 @pytest.mark.parametrize(
     ("ab", "ac", "bc", "lines"),
     [
         (900, 1000, 950, []),
-        (9000, 100, 100, ["c reaches at most 100 Mbit/s, the other hosts 9000"]),
+        (9000, 100, 100, ["c reaches at most 100 Mbit/s, while the other hosts reach 9000 Mbit/s"]),
         (
             9000,
             1000,
             9000,
-            ["the link a - c has 1000 Mbit/s, but both hosts reach 9000 with others"],
+            [
+                "the link between a and c runs at 1000 Mbit/s, although both hosts reach 9000 "
+                "Mbit/s with other hosts"
+            ],
         ),
-        (90, 80, 90, ["the link a - c has 80 Mbit/s, less than 500 (as do 2 more)"]),
+        (
+            90,
+            80,
+            90,
+            [
+                "the link between a and c runs at 80 Mbit/s, which is below 500 Mbit/s "
+                "(also true of 2 other links)"
+            ],
+        ),
     ],
 )
 def test_slow_links(ab, ac, bc, lines):
     found = slow_links({("a", "b"): ab, ("a", "c"): ac, ("b", "c"): bc})
-    assert [line.partition(":")[0] for line in found] == lines
+    assert [line.partition(". ")[0] for line in found] == lines
 
 
 def test_clocks_routes_gpus_and_threads(fake, facts):
     fake.job = JOB.replace('"no", "binding"', '"yes", "clocks": [0, -2.5], "binding"')
     fake.hosts["b"] = facts(ways={"a": "lo"}, gpus=[{"name": "H100"}], cores=2)
-    assert [line.partition(":")[0] for line in advice(hosts=["a", "b"], workers=2, threads=4)] == [
-        "the clock of b is 2.5 s behind that of a",
-        "on b, the name a leads back to the host itself",
+    assert [line.partition(". ")[0] for line in advice(hosts=["a", "b"], workers=2, threads=4)] == [
+        "the clock on b is 2.5 s behind the clock on a",
+        "on b, the hostname a resolves to the host itself",
         "b has H100, but a has no GPU",
-        "b",
+        "b has only 2 cores for 1 x 4 threads",
     ]
 
 
@@ -145,7 +161,7 @@ def test_a_named_interface(fake, facts, value, missing):
         hosts=["a:2"], workers=2, mpirun_arguments=["--mca", "btl_tcp_if_include", value]
     )
     assert [line.partition(", which")[0] for line in lines] == missing * [
-        f"a has no interface {value}"
+        f"btl_tcp_if_include selects the network interface {value}"
     ]
 
 

@@ -125,7 +125,7 @@ def test_what_a_run_survives_is_only_a_note(lab, with_mpi):
     with_mpi.problems = ["mpirun has no answer"]
     code, found = lab.doctor("--hosts", "a,b")
     assert (code, found["advice"]) == (0, [])
-    parts = "numpy is 1.0", "/dev/shm", "no gcc", "none on a", "--shares 1,3", "mpirun has no"
+    parts = "numpy is 1.0", "/dev/shm", "no gcc", "not on a", "--shares 1,3", "mpirun has no"
     assert all(part in note for part, note in zip(parts, found["notes"], strict=True))
 
 
@@ -133,7 +133,7 @@ def test_a_gpu_that_torch_cannot_use_is_advice(lab):
     lab.results["hosts"]["b"] |= {"has_gpu": True, "gpu_problem": "the driver is too old"}
     code, found = lab.doctor("--hosts", "a,b")
     assert (code, found["notes"]) == (1, [])
-    assert found["advice"] == ["b: torch cannot use its GPUs: the driver is too old"]
+    assert found["advice"] == ["torch cannot use the GPUs on b: the driver is too old"]
 
 
 @pytest.mark.parametrize(("is_forwarded", "hosts"), [(False, ["a:1", "b:1"]), (True, [])])
@@ -148,7 +148,7 @@ def test_mpi_opens_no_port_that_the_run_keeps_closed(lab, with_mpi, is_forwarded
     [
         ("arignote: hello\narignote: error: one\narignote: error: two\n", ["one", "two"]),
         ("Traceback (most recent call last):\n  ...\nOSError: broken\n\n", ["OSError: broken"]),
-        ("", ["the run has ended with the exit code 2"]),
+        ("", ["the test run exited with code 2"]),
     ],
 )
 def test_a_run_that_fails_is_advice_even_after_its_results(lab, err, advice):
@@ -165,7 +165,7 @@ def test_a_run_that_fails_is_advice_even_after_its_results(lab, err, advice):
         ({"difference": 0.1, "how": "x", "tolerance": 0.3}, "", None),
         ({"difference": 0.1, "how": "x"}, "", "auto: the result is wrong (x)"),
         ({"difference": float("nan"), "how": "x"}, "", "auto: the result is wrong (x)"),
-        ({}, "arignote: error: worker 1 was killed", "auto has failed: worker 1 was killed"),
+        ({}, "arignote: error: worker 1 was killed", "auto failed: worker 1 was killed"),
     ],
 )
 def test_the_training_is_judged(lab, row, err, problem):
@@ -219,21 +219,21 @@ def test_the_c_compiler(monkeypatch, tmp_path):
     monkeypatch.delenv("CC", raising=False)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr("sysconfig.get_path", lambda _: str(tmp_path))
-    assert find_c_compiler() == "unusable (there is neither gcc nor clang)"
+    assert find_c_compiler() == "unusable (neither gcc nor clang is installed)"
     clang = tmp_path / "clang"
     clang.write_text("#!/bin/sh\nexit $STATUS\n")
     clang.chmod(0o755)
-    assert find_c_compiler() == f"unusable ({tmp_path} has no Python.h)"
+    assert find_c_compiler() == f"unusable (Python.h is missing from {tmp_path})"
     (tmp_path / "Python.h").touch()
     for status, found in (("1", f"unusable ({clang} cannot compile Python.h)"), ("0", str(clang))):
         monkeypatch.setenv("STATUS", status)
         assert find_c_compiler() == found
     monkeypatch.setenv("CC", "other")
-    assert find_c_compiler() == "unusable (CC=other is no program)"
+    assert find_c_compiler() == "unusable (CC=other is not an executable)"
 
 
 def test_an_mpi_that_does_not_start_says_what_it_needs(lab, with_mpi, monkeypatch):
     failure = {}, ["unusable (exit code 181)"]
     monkeypatch.setattr("arignote.tools.doctor.checks.run_job", lambda *_: failure)
     code, found = lab.doctor("--hosts", "a,b")
-    assert code == 0 and "181); MPI needs this Python" in found["notes"][-1]
+    assert code == 0 and "181). MPI requires the same Python" in found["notes"][-1]

@@ -54,7 +54,10 @@ def test_a_fast_link_gets_a_rule_only_for_shares(monkeypatch, capsys, slower, va
     with pytest.raises(SystemExit, match="0"):
         main(["doctor", *NODE.split(), "0"])
     printed = capsys.readouterr().out
-    assert ("set no rule" in printed, "export" in printed) == (not variables, bool(variables))
+    assert ("not need to set a rule" in printed, "export" in printed) == (
+        not variables,
+        bool(variables),
+    )
 
 
 @pytest.mark.parametrize(
@@ -97,13 +100,13 @@ def test_a_gpu_that_does_not_work_is_named_and_gets_no_share(monkeypatch, is_ava
         broken = speeds.measure_workers(1)
     found = examined(monkeypatch, broken, host("A100", 300, 100))
     (advice,) = found.advice
-    assert re.search(f"torch cannot use its GPUs: {words}", advice)
+    assert re.search(f"torch cannot use the GPUs on .*: {words}", advice)
     assert "ARIGNOTE_SHARES" not in str(found.variables)
 
 
 def test_a_host_without_a_gpu_beside_one_with_gpus(monkeypatch):
     (advice,) = examined(monkeypatch, host("cpu", 1), host("A100", 300, 300)).advice
-    assert advice.startswith("torch finds no GPU on ")
+    assert advice.startswith("torch found a GPU on ")
 
 
 @pytest.mark.parametrize(("has_bf16", "dtype"), [(True, torch.bfloat16), (False, torch.float16)])
@@ -134,10 +137,10 @@ def test_unlike_hosts_get_a_share_for_each_worker(monkeypatch, slower, shares):
     [
         ("--nnodes 2", "--node-rank is missing"),
         ("--node_rank 0", "--nnodes is missing"),
-        (f"{NODE} 2", "give 0 to 1"),
-        (f"{NODE} 0 --nproc-per-node 0", "give 1 to"),
-        (f"{NODE} 0 --train", "leave out --train"),
-        (f"{NODE} 0", "another --master-port"),
+        (f"{NODE} 2", "between 0 and 1"),
+        (f"{NODE} 0 --nproc-per-node 0", "between 1 and"),
+        (f"{NODE} 0 --train", "combined with --train"),
+        (f"{NODE} 0", "different --master-port"),
     ],
 )
 def test_wrong_options_and_a_port_in_use(capsys, options, words):

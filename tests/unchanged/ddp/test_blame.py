@@ -44,8 +44,8 @@ def test_the_last_line(cli, rule, how, error):
     ends = run_on_hosts(cli, "ab", "train.py", how, ARIGNOTE_RULE=rule, code=1)
     lasts = [one.stderr.splitlines()[-1] for one in ends]
     if error:
-        line = f"arignote: this {error} has passed through a part of torch that the rule replaces"
-        assert f"{line}, so the script may run without ARIGNOTE_RULE" in lasts
+        line = f"arignote: this {error} was raised inside PyTorch code that Arignote patches"
+        assert any(last.startswith(line) and "without ARIGNOTE_RULE " in last for last in lasts)
     else:
         assert any("Error: " in last for last in lasts)
-        assert not any("may run without" in last for last in lasts)
+        assert not any("running the script without" in last for last in lasts)

@@ -318,7 +318,7 @@ def test_large_buffers_have_no_copy_and_still_follow(monkeypatch):
     assert run.agrees("small")
     [(rank, warning)] = run.warnings
     assert rank == 1
-    assert "stray has changed here but not on worker 0" in warning
+    assert "stray changed on this worker but not on worker 0" in warning
 
 
 def drift(module, rank, step):
@@ -357,8 +357,8 @@ def test_a_large_buffer_is_named_once_arrives_late_and_starves_no_other():
     assert run.agrees("a")
     [(rank, warning)] = run.warnings
     assert rank == 0
-    assert "buffers are too large" in warning
-    assert "the largest is a, with 800 kB" in warning
+    assert "buffers that changed on worker 0 are too large" in warning
+    assert "the largest is a, 800 kB" in warning
 
 
 @pytest.mark.parametrize("steps", [(1, 40, 0), (40, 3, 20), (17, 17, 17)])

@@ -56,12 +56,12 @@ def told(cli, script):
 
 
 def test_accelerate_broadcasts_the_batches_of_a_stream(cli):
-    (line,) = re.findall(".*own collectives.*", told(cli, ACCELERATE))
+    (line,) = re.findall(".*collective calls in the script.*", told(cli, ACCELERATE))
     assert "accelerate/data_loader.py:" in line and "dispatch_batches=False" in line
 
 
 def test_lightning_is_only_warned_of_a_long_broadcast_before_it_validates(cli):
     before, _, text = told(cli, LIGHTNING).rpartition("VALIDATION")
-    assert "own collectives" not in before and "all of worker 0's weights" not in before
-    (line,) = re.findall(".*all of worker 0's weights.*", text)
-    assert "Lightning does so in validate" in line
+    assert "collective calls in the script" not in before and "weights from worker 0" not in before
+    (line,) = re.findall(".*weights from worker 0.*", text)
+    assert "Lightning does this in validate" in line

@@ -24,14 +24,14 @@ DIVIDED = {
 }
 UNSURE = ("sums_a_tenth", "sums_as_much_as_a_division", "averages_in_bytes", "averages_by_sends")
 HEAVY = {
-    "averages": r"4.1 kB per step, most of it in all_reduce \(communicating.py:\d+\), while the "
-    r"rule saves at most the gradients' 4.4 kB: .* leave that to the rule",
+    "averages": r"4.1 kB per step, mostly in all_reduce \(communicating.py:\d+\)\. The rule "
+    r"cannot .* only the 4.4 kB of gradients\. .* remove them",
     "averages_and_then_divides": "all_reduce",
     "scatters_sums_and_gathers": "all_reduce",
     "gathers_gradients": "all_gather",
     "gathers_largest_entries": "all_gather",
     "shares_preconditioners": "broadcast",
-    "divides_outside_of_the_step": "broadcast .* only from its samples, so use ARIGNOTE_RULE=qsgd",
+    "divides_outside_of_the_step": "broadcast .* that worker's samples, so use ARIGNOTE_RULE=qsgd",
     "gathers_objects": "all_gather",
 }
 LIGHT = ("sums_norms", "gathers_rarely", "sums_functionally")
@@ -54,14 +54,16 @@ def test_only_a_division_is_refused_and_large_collectives_are_named(cli, size, r
     for outcomes in map(outcomes_of, ended):
         assert {outcomes[name] for name in right} == {"trained"}, outcomes
         for name, call in DIVIDED.items():
-            words = rf"divides its work .* Custom does with {call} \(communicating.py:\d+\).*=qsgd"
+            words = rf"shards its update .*\(Custom calls {call} \(communicating.py:\d+\).*=qsgd"
             assert re.match(f"UserError: .*{words}", outcomes[name]), name
     told = {name: text for text, name in re.findall(r"(?s)(.*?)end of (\w+)\n", ended[0].stderr)}
     for name, words in HEAVY.items():
-        assert len(re.findall(f"own collectives carry .*{words}", told[name])) == 1, told[name]
-    warned = [name for name in right for _ in re.findall("Custom may divide .*=qsgd", told[name])]
+        assert len(re.findall(f"collective calls send .*{words}", told[name])) == 1, told[name]
+    warned = [
+        name for name in right for _ in re.findall("Custom .* may be sharding .*=qsgd", told[name])
+    ]
     assert warned == ["gathers_largest_entries", *UNSURE, *["averages_in_pairs"] * (size > 2)]
-    assert [name for name in LIGHT if "collectives carry" in told[name]] == []
+    assert [name for name in LIGHT if "collective calls send" in told[name]] == []
     assert re.search(r"in every step.* all_reduce \(.* take at least", told["sums_functionally"])
 
 
@@ -70,7 +72,7 @@ def test_under_bsp_they_train_and_are_told_nothing(cli):
     first, _ = run_workers(cli, 2, SCRIPT, *DIVIDED, "averages", ARIGNOTE_RULE="bsp")
     outcomes = outcomes_of(first)
     assert set(outcomes.values()) == {"trained"}, outcomes
-    assert "own collectives" not in first.stderr
+    assert "collective calls" not in first.stderr
 
 
 SHARDED = """
@@ -104,7 +106,7 @@ def test_under_fsdp_only_a_division_between_hosts_is_refused(cli):
     (cli.folder / "train.py").write_text(SHARDED)
     run_on_hosts(cli, "aabb", "train.py", ARIGNOTE_RULE=TRICKLE)
     ended = run_on_hosts(cli, "aabb", "train.py", "world", code=2, ARIGNOTE_RULE=TRICKLE)
-    assert re.search("Owners does with broadcast .*ARIGNOTE_RULE=qsgd", ended[0].stderr)
+    assert re.search("Owners calls broadcast .*ARIGNOTE_RULE=qsgd", ended[0].stderr)
 
 
 COMPILED = """

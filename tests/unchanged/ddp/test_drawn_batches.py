@@ -54,7 +54,7 @@ def assert_names_shares(end):
 
 def assert_refuses_sizes(end):
     assert_names_shares(end)
-    line = r"arignote: error: \w+ \(drawn_batches.py:\d+\) got shapes"
+    line = r"arignote: error: \w+ \(drawn_batches.py:\d+\) was called with shapes"
     assert re.search(line, "".join(end.errors)), end
     assert 2 in end.codes, end
 
@@ -68,11 +68,11 @@ def test_one_script_of_each_kind(cli):
     scripts = ["distributed+skip_other+", "distributed+view+", "distributed++ring", "own+view+ring"]
     skipping, failing, sending, whole = run(cli, scripts, "2,1")
     assert_names_shares(skipping)
-    assert "so far, the script has trained on none of its batches of 11" in skipping.errors[0]
+    assert "so far, the script has not trained on any of its batches of 11" in skipping.errors[0]
     assert_names_shares(failing)
     assert_refuses_sizes(sending)
     assert_undisturbed(whole)
-    assert whole.errors[0].count("own batch sampler (ByTask)") == 1
+    assert whole.errors[0].count("custom batch sampler (ByTask)") == 1
 
 
 @pytest.mark.slow
@@ -92,7 +92,7 @@ def test_drawn_scripts(cli):
             assert_names_shares(ours)
             continue
         assert_undisturbed(ours)
-        assert ("own batch sampler" in ours.errors[0]) == (kind in WHOLE), ours
+        assert ("custom batch sampler" in ours.errors[0]) == (kind in WHOLE), ours
         torch.testing.assert_close(ours.weights, theirs.weights, msg=ours.script)
 
 
@@ -105,7 +105,7 @@ def test_only_calls_whose_size_follows_the_batch_are_refused(cli, shares, rule):
     harmless, spare, *refused = run(cli, [*scripts, "attach++all_gather"], shares, rule, workers)
     assert_undisturbed(harmless)
     assert not any(spare.codes), spare
-    assert "is shorter than the tensor" in "".join(spare.errors)
+    assert "is smaller than the tensor" in "".join(spare.errors)
     for end in refused:
         assert_refuses_sizes(end)
 

@@ -19,7 +19,13 @@ EXAMPLES = os.environ.get("ARIGNOTE_HABIT_EXAMPLES", "8")
 )
 def test_the_common_weights_stay_equal(cli, workers, examples):
     for ended in run_workers(cli, workers, SCRIPT, SEED, examples, ARIGNOTE_RULE="trickle"):
-        for false_alarm in ("learning rate", "left its loop", "has skipped", "overwrit", "never"):
+        for false_alarm in (
+            "learning rate",
+            "left its training loop",
+            "skipped an",
+            "overwrit",
+            "never",
+        ):
             assert false_alarm not in ended.stderr
 
 

@@ -97,7 +97,7 @@ def test_a_stuck_helper_gets_one_line_and_a_deadline(cache, monkeypatch):
     for _ in range(2):
         precompile.wait_for(QSGD.module)
     os.close(lock)
-    assert len(lines) == 1 and "waits for Numba to compile the loops of qsgd" in lines[0]
+    assert len(lines) == 1 and "for Numba to compile the CPU kernels for qsgd" in lines[0]
 
 
 def test_at_a_hand_over_the_workers_share_one_helper_with_a_normal_priority(cache, monkeypatch):
@@ -195,5 +195,5 @@ def test_the_workers_compile_nothing_themselves(cli, cache, rule):
         for ended in run_on_hosts(cli, "ab", "train.py", **variables):
             hits, misses = map(int, ended.stdout.split()[-2:])
             assert hits and not misses
-            assert ended.stderr.count("waits for Numba") <= most_lines
+            assert ended.stderr.count("waiting for Numba") <= most_lines
         assert not helpers(cache)

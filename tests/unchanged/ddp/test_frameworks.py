@@ -20,7 +20,7 @@ def test_each_worker_learns_the_features_of_the_other(cli):
     options = "--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
     variables = {"ARIGNOTE_RULE": TRICKLE, "PYTHONPATH": supplied_timings.FOLDER}
     ended = run_launcher(cli, *TORCHRUN, *options, DRIVER, *jobs, **variables)
-    assert ended.stderr.count(f"(as set) · {TRICKLE}") == len(JOBS)
+    assert ended.stderr.count(f"(as configured) [{TRICKLE}") == len(JOBS)
     for job in jobs:
         for rank in range(2):
             unexplained = torch.load(cli.folder / job / f"unexplained-{rank}.pt")

@@ -93,8 +93,9 @@ def test_a_resume_with_another_global_batch_gets_advice(
     assert train(3, 2)[1] == []
     _, lines = train(batch, accumulation, checkpoint, max_steps=3)
     warning = (
-        "arignote: the Trainer may skip or repeat samples, because checkpoint-2 had a global batch "
-        f"of 6, and this run has {batch * accumulation}: to continue the same training, {advice}"
+        "arignote: the Trainer may skip or repeat samples because checkpoint-2 was saved with a "
+        f"global batch size of 6, but this run uses {batch * accumulation}. To resume with the "
+        f"same global batch size, {advice}"
     )
     assert lines == [warning] * (advice is not None)
 

@@ -28,10 +28,10 @@ WORKING = (
     "CPU, then GPU",
 )
 BROKEN = {
-    "one on the CPU": "worker 1 .* has no backend .* worker 0 has nccl",
+    "one on the CPU": "worker 1 .* uses no backend .* worker 0 uses nccl",
     "shared GPU": 'workers 0 and 1 share a GPU .* "gloo"',
-    "versions": "has NCCL 2.28.3, but worker 0 .* has NCCL 2.27.3: install",
-    "no interface": "no interface none0 .* set NCCL_SOCKET_IFNAME=lo",
+    "versions": "has NCCL 2.28.3, but worker 0 .* has NCCL 2.27.3. Install",
+    "no interface": "cannot find a network interface none0 .* set NCCL_SOCKET_IFNAME=lo",
     "error": "failed on worker 0 .*Failed to CUDA calloc",
 }
 
@@ -62,7 +62,7 @@ def test_a_worker_that_hangs_says_so_and_one_that_has_failed_ends_the_run(monkey
 
     def hang(*_):
         while not said.get(timeout=WAIT_SECONDS).startswith(
-            "worker 1 waits for the first collective"
+            "worker 1 is waiting for a test collective"
         ):
             pass
         assert ended.wait(WAIT_SECONDS)

@@ -14,10 +14,12 @@ from gain_lines import ABOUT_GAIN
 from pretended_hosts import run_on_hosts
 from torch_launch import run_launcher
 
+from arignote.base.wording import KEEPS_QSGD
+
 TESTS = Path(__file__).parents[2]
 HABITS = TESTS / "support/worker_checks/auto_habits.py"
-HANDS_OVER = r"arignote: auto hands (?:DDP|FSDP)\(\S+\) over to {} after {} steps, .* will differ\n"
-KEEPS = r"(?m)^arignote: (?=.*auto keeps DDP\(\S+\) with qsgd).*{}"
+HANDS_OVER = r"arignote: switching (?:DDP|FSDP)\(\S+\) to {} .* after {} steps .* will differ\.\n"
+KEEPS = rf"(?m)^arignote: (?=.*(?:{KEEPS_QSGD})).*{{}}"
 
 STEPS_BEFORE = {
     "Plain": 4,
@@ -35,25 +37,25 @@ STEPS_BEFORE = {
 }
 """The habits that are handed over, with the steps that their wrapper has made by then."""
 REASONS = {
-    "FastLink": "travel unchanged, because the link is fast enough.*=32",
-    "BusyCores": "travel unchanged, because the link is fast enough.*=32",
+    "FastLink": "uncompressed .* because the network is fast enough.*=32",
+    "BusyCores": "uncompressed .* because the network is fast enough.*=32",
     "Join": r"uses join\(\)",
-    "Subclass": "does not know the optimizer SGD",
-    "Lookahead": "does not know the optimizer Slow",
-    "Overwrites": "changes the weights between",
-    "PreHookOverwrites": "changes the weights .* in a step hook",
-    "PostHookOverwrites": "changes the weights .* in a step hook",
-    "GlobalHookOverwrites": "changes the weights .* in a step hook",
-    "ClosureOverwrites": "changes the weights .* a closure",
-    "CoupledDecay": "weight_decay of Adam",
+    "Subclass": "SGD is not known to work with trickle",
+    "Lookahead": "Slow is not known to work with trickle",
+    "Overwrites": "modifies the weights .*between",
+    "PreHookOverwrites": "modifies the weights .* in a step hook",
+    "PostHookOverwrites": "modifies the weights .* in a step hook",
+    "GlobalHookOverwrites": "modifies the weights .* in a step hook",
+    "ClosureOverwrites": "modifies the weights .* a closure",
+    "CoupledDecay": "Adam uses coupled weight_decay",
     "ByHand": "no torch.optim.Optimizer",
-    "SumInStep": r"the step of SGD calls all_reduce \(auto_habits.py",
+    "SumInStep": r"SGD.step\(\) calls all_reduce \(auto_habits.py",
     "OwnerUpdates": "sends weights or gradients itself, with broadcast",
-    "LargeCollectives": "carry 4,000 bytes",
-    "LocalSteps": "without a synchronizing backward pass",
-    "IdleOptimizer": "LBFGS does not take part",
+    "LargeCollectives": "send 4,000 bytes",
+    "LocalSteps": "without a backward pass that synchronizes",
+    "IdleOptimizer": "LBFGS is not called",
     "TwoWrappers": "a second model",
-    "SecondWrapperWaits": "trains several wrappers",
+    "SecondWrapperWaits": "trains several DDP models",
     "FrozenForNow": "freezes, unfreezes",
     "UnlikeRates": "learning rates differ",
 }
@@ -95,20 +97,18 @@ def check_handed_over(ended, rule="trickle", steps=4):
         line = HANDS_OVER.format(rule, STEPS_BEFORE.get(name, steps))
         assert one.has_learned and len(re.findall(line, one.said)) == 1, f"{name}: {one}"
         # Only qsgd would have left the workers identical.
-        assert one.results[0] != one.results[-1] and "auto keeps" not in one.said, f"{name}: {one}"
+        assert one.results[0] != one.results[-1] and not re.search(KEEPS_QSGD, one.said), one
         check_one_choice(one.said)
 
 
 def check_one_choice(said):
     """The other lines here depend on the script, on Numba's cache, or on the way to connect."""
-    others = (
-        f"arignote: ({ABOUT_GAIN})|waits for Numba|own collectives make|Lightning uses|master port"
-    )
-    others += "|first host has broadcast"  # The Trainer resumes FSDP from worker 0's weights.
+    others = f"arignote: ({ABOUT_GAIN})|for Numba|wait for each other|Lightning uses|master port"
+    others += "|first host broadcast"  # The Trainer resumes FSDP from worker 0's weights.
     lines = [line for line in re.findall("arignote: .*", said) if not re.search(others, line)]
-    assert len(lines) == 1 and said.count("hosts train") <= 1, said
-    # The reason why auto cannot hand over may take a further row.
-    assert len(re.sub(r"(with qsgd\S*), because .*", r"\1", lines[0])) <= 160, said
+    assert len(lines) == 1 and said.count("estimated speedup") <= 1, said
+
+    assert said.count("the global batch size") <= 1, said
 
 
 def check_kept(ended):
@@ -116,7 +116,7 @@ def check_kept(ended):
         assert one.has_learned and re.search(KEEPS.format(REASONS[name]), one.said), (
             f"{name}: {one}"
         )
-        assert "trickle" not in one.said, f"{name}: {one}"
+        assert not re.search("arignote: switching|trickle:", one.said), f"{name}: {one}"
         assert ("weights of DDP" in one.said) == (name == "LocalSteps"), f"{name}: {one}"
         if name not in ("LocalSteps", "TwoWrappers", "SecondWrapperWaits"):
             check_one_choice(one.said)
@@ -147,11 +147,13 @@ def test_a_new_wrapper_is_judged_anew(cli):
     stay += ["OptimizerGoesOnSecond", "ScalerGoesOn"]
     follow = ["SecondPlainStage", "LoadAndWrapAgain", "FirstModelTrainsOn"]
     for name, one in run_jobs(cli, "ab", stay + follow).items():
-        choices = ["hands", "keeps" if name in stay else "hands"]
+        choices = ["switching", "" if name in stay else "switching"]
         assert one.has_learned, f"{name}: {one}"
-        assert re.findall(r"\bauto (hands|keeps) ", one.said) == choices, f"{name}: {one}"
+        assert re.findall(f"arignote: (switching) |{KEEPS_QSGD}", one.said) == choices, (
+            f"{name}: {one}"
+        )
         assert (one.results[0] == one.results[1]) == (name in stay), f"{name}: {one}"
-        assert ("an earlier model goes on" in one.said) == (name == "FirstModelTrainsOn"), one
+        assert ("an earlier model already uses" in one.said) == (name == "FirstModelTrainsOn"), one
         assert "weights of DDP" not in one.said, f"{name}: {one}"
 
 
@@ -164,12 +166,16 @@ def test_a_worker_that_misses_the_step_of_the_hand_over_ends_as_under_ddp(cli):
         assert (one.results[0] == one.results[2]) == (name == "StepsLate"), f"{name}: {one}"
     assert not ended.pop("SkipsItsLastStep").said
     for one in ended.values():
-        assert re.search(KEEPS.format("do not all make the same optimizer steps"), one.said), one
+        assert re.search(KEEPS.format("do not all take the same optimizer steps"), one.said), one
 
 
 def test_an_outage_at_the_step_of_the_hand_over_only_delays_it(cli):
     (one,) = run_jobs(cli, "ab", ["LinkAwayAtItsStep"]).values()
-    assert one.has_learned and "auto hands" in one.said and "auto keeps" not in one.said, one
+    assert (
+        one.has_learned
+        and "arignote: switching" in one.said
+        and not re.search(KEEPS_QSGD, one.said)
+    ), one
 
 
 @pytest.mark.slow
@@ -188,7 +194,7 @@ def test_a_compiled_wrapper_and_a_compiled_step(cli):
 
 @pytest.mark.slow
 def test_a_habit_that_begins_later_gets_a_message_that_names_qsgd(cli):
-    words = {"LateJoin": "join", "LateLBFGS": "LBFGS", "LateLayer": "layer", "LateRates": "rate of"}
+    words = {"LateJoin": "join", "LateLBFGS": "LBFGS", "LateLayer": "layer", "LateRates": "rate at"}
     for name, one in run_jobs(cli, "ab", list(words)).items():
         assert one.codes == ([0, 0] if name == "LateRates" else [2, 2]), f"{name}: {one}"
         assert re.search(f"(?m)^arignote: .*{words[name]}.*ARIGNOTE_RULE=qsgd", one.said), one
@@ -199,10 +205,10 @@ def test_a_habit_that_begins_later_gets_a_message_that_names_qsgd(cli):
 @pytest.mark.parametrize(
     ("hosts", "habit", "words"),
     [
-        ("aa", "Plain", "all its workers are on one host; auto leaves .* as plain DDP\n$"),
-        ("ab", "OwnHook", "it has another .* hook.*; auto leaves .* as plain DDP\n$"),
-        ("ab", "OwnCheckpoints", "weights .* differ .* since the start, .* checkpoint of its own"),
-        ("ab", "MergedAdapters", "frozen weights .* in 0.base, .* ARIGNOTE_RULE=qsgd\n"),
+        ("aa", "Plain", "auto has no effect .* on the same host. .* plain DDP.\n$"),
+        ("ab", "OwnHook", "auto has no effect .* communication hook. .* plain DDP.\n$"),
+        ("ab", "OwnCheckpoints", "weights .* differ .* since the start.* .including checkpoints"),
+        ("ab", "MergedAdapters", "frozen weights .* .in 0.base, .* ARIGNOTE_RULE=qsgd instead.\n"),
     ],
 )
 def test_what_else_a_line_says(cli, hosts, habit, words):
@@ -235,7 +241,7 @@ def test_drawn_scripts_learn_from_both_workers(cli):
     for name, one in run_jobs(cli, "ab", plan).items():
         script = scripts[name]
         assert one.has_learned, f"{script}: {one}"
-        assert ("auto hands" in one.said) == script.has("float32"), f"{script}: {one}"
+        assert ("arignote: switching" in one.said) == script.has("float32"), f"{script}: {one}"
         if script.has("codebook"):
             first, second = (torch.load(cli.folder / f"{name}-{r}.pt")["codebook"] for r in (0, 1))
             assert first.any() and torch.equal(first, second), str(script)
@@ -299,7 +305,7 @@ def run_on_simulated_gpus(cli, hosts, way, prelude=""):
 @pytest.mark.parametrize(("hosts", "way"), [("ab", "direct"), ("aab", "one-port")])
 def test_on_simulated_gpus(cli, hosts, way):
     said, found = run_on_simulated_gpus(cli, hosts, way)
-    assert "auto hands" in said and not found["identical"] and found["distance"] < 1
+    assert "arignote: switching" in said and not found["identical"] and found["distance"] < 1
 
 
 @pytest.mark.slow
@@ -310,7 +316,10 @@ def test_one_full_gpu_keeps_all_workers_with_qsgd(cli):
         "accelerator.memory_bytes = lambda index: (1000 if index else 1 << 30, 1 << 30)\n"
     )
     said, found = run_on_simulated_gpus(cli, "ab", "direct", prelude)
-    assert re.search(KEEPS.format("MB more on GPU 1 of worker 1"), said) and found["identical"]
+    assert (
+        re.search(KEEPS.format("MB of extra memory on GPU 1 of worker 1"), said)
+        and found["identical"]
+    )
 
 
 TOKENS = """
@@ -343,9 +352,9 @@ def test_the_trainer_counts_its_tokens_alone_from_the_right_step_on(cli):
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ("train digits-cnn --rule auto", "auto only serves a script"),
-        ("run -n 2 --rule auto --shares 1,2,3 train.py", "does not fit the number of workers"),
-        ("run -n 2 --rule auto:bits=4 train.py", "the rule auto has no options"),
+        ("train digits-cnn --rule auto", "auto only supports scripts"),
+        ("run -n 2 --rule auto --shares 1,2,3 train.py", "does not match the number of workers"),
+        ("run -n 2 --rule auto:bits=4 train.py", "the auto rule does not take options"),
     ],
 )
 def test_the_launcher_refuses_before_it_starts_workers(cli, arguments, words):

@@ -42,12 +42,12 @@ def slow(*values):
             "",
             "train()",
             "",
-            "DistributedSampler, as docs/ddp-scripts.md#from-one-gpu-to-ddp",
+            "DistributedSampler .see docs/ddp-scripts.md#from-one-gpu-to-ddp",
             False,
         ),
         slow("os.getenv('NO') and dist.init_process_group()", "train()", "", "WORLD_SIZE", False),
-        slow(OWN_GROUP, "train()", "", "counted only that host's GPUs", False),
-        slow(OWN_GROUP, "train()", "auto", "counted only that host's GPUs", True),
+        slow(OWN_GROUP, "train()", "", "only counted the local GPUs", False),
+        slow(OWN_GROUP, "train()", "auto", "only counted the local GPUs", True),
         slow(OWN_WORLD, SPAWN, "auto", "spawn", True),
         slow(HANGS, SPAWN, "", "mp.spawn", True),
     ],
@@ -64,7 +64,7 @@ def test_the_line_comes_once_and_early(cli, before, start, rule, words, stops):
         check=False,
     )
     during, has_ended, after = done.stderr.partition("the loop has ended")
-    assert len(re.findall(f"do not train together.*{words}", during)) == 1, done.stderr
+    assert len(re.findall(f"are not training together.*{words}", during)) == 1, done.stderr
     assert "together" not in after and bool(done.returncode) == stops == (not has_ended)
 
 

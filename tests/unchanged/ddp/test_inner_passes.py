@@ -20,7 +20,9 @@ def test_the_same_with_factors_between_hosts(cli):
     first, _ = run_on_hosts(
         cli, "ab", SCRIPT, ARIGNOTE_RULE="bsp:factors=on", ARIGNOTE_LINK_MBIT="10"
     )
-    assert re.search("[1-9] layers? travels? as factors", first.stderr), first.stderr
+    assert re.search("[1-9] layers? (is|are) sent as sufficient factors", first.stderr), (
+        first.stderr
+    )
 
 
 @pytest.mark.slow

@@ -38,7 +38,7 @@ def test_all_workers_stop_at_the_same_step(cli, rule, package, way):
 @pytest.mark.slow
 def test_a_worker_with_fewer_batches_is_named(cli):
     with started_workers(cli, 2, SCRIPT, "lightning", "uneven", ARIGNOTE_RULE="trickle") as waits:
-        assert "has left its loop" in waits[1]().stderr
+        assert "has left its training loop" in waits[1]().stderr
 
 
 @pytest.mark.slow

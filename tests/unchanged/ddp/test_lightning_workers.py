@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -74,20 +75,20 @@ def test_only_the_first_line_that_creates_trainers_gets_all_workers(cli, case, p
     assert_together(second)
     assert [one["workers"] for one in other] == [1, 1]
     assert "num_nodes" not in errs[0]
-    assert "do not train together" in errs[1] and "num_nodes=2 and devices=1" in errs[1]
+    assert "are not training together" in errs[1] and "num_nodes=2 and devices=1" in errs[1]
 
 
 def test_unequal_hosts_and_a_later_trainer_on_worker_0(cli):
     printed, errs = run(cli, [2, 1], SCRIPT, "spawning", "pytorch_lightning")
     assert_together([fits[0] for fits in printed])
     assert printed[0][1]["workers"] == 1
-    assert "train together" not in "".join(errs)
+    assert not re.search("train(ing)? together", "".join(errs))
     assert "num_nodes" not in "".join(errs)
 
 
 def test_unequal_hosts_are_not_advised_to_set_num_nodes(cli):
     _, errs = run(cli, [2, 1], SCRIPT, "trainers", "lightning")
-    assert "create this one on the same line" in errs[1] and "num_nodes" not in errs[1]
+    assert "on the same line of code as the first" in errs[1] and "num_nodes" not in errs[1]
 
 
 @pytest.mark.parametrize("package", ["lightning", "lightning_fabric"])

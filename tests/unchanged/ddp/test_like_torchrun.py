@@ -15,7 +15,7 @@ COMPILED = ("compile-before", "compile-after")
 
 def run_and_compare(cli, workers, jobs):
     ended = cli("run", "-n", str(workers), "--rule", "bsp", DRIVER, *jobs)
-    assert ended.err.count("takes over the exchange") >= len(jobs)
+    assert ended.err.count(" to synchronize DDP(") >= len(jobs)
     check_against_torchrun(cli.folder, cli.environment, workers, jobs)
 
 
@@ -53,7 +53,7 @@ def test_the_frameworks_trickle_without_collectives_in_their_steps(cli):
     rule = "trickle:one_in=3,delay=2"
     jobs = names([rule], FRAMEWORKS)
     ended = cli("run", "-n", "2", "--rule", "bsp", DRIVER, *jobs)
-    assert ended.err.count(f"(as set) · {rule}") >= len(jobs) // 2
+    assert ended.err.count(f"(as configured) [{rule}") >= len(jobs) // 2
     for job in jobs:
         assert all(w.isfinite().all() for w in torch.load(cli.folder / job / "weights.pt").values())
     steps = json.loads((cli.folder / rule / "trainer/collectives.json").read_text())

@@ -76,8 +76,8 @@ def run(cli, script, *arguments, **variables):
 )
 def test_the_same_batches_get_one_line_under_every_rule(cli, rule, kind):
     first, second = run(cli, SAME_DATA, kind, ARIGNOTE_RULE=rule)
-    assert (first.stderr + second.stderr).count("same batches") == 1
-    assert "worker 0 on a and worker 1 on b seem to train on the same batches" in first.stderr
+    assert (first.stderr + second.stderr).count("same data") == 1
+    assert "worker 0 on a and worker 1 on b appear to be training on the same data" in first.stderr
 
 
 @dataclass
@@ -157,7 +157,7 @@ def test_marks_allow_for_rounding_and_need_all_workers():
     assert not weight_marks.agree([mark(0, 0), mark(1, 0.2)], 2)
     assert not weight_marks.agree([mark(0, 0), mark(1, 0)], 3)
     assert weight_marks.agree([], 1) is None
-    with pytest.raises(UserError, match="weights differ at the end"):
+    with pytest.raises(UserError, match="final weights differ"):
         check_rule_had_effect(
             {"ARIGNOTE_RULE": "auto"}, has_trained=False, has_divided=False, weights_agree=False
         )
@@ -180,5 +180,5 @@ def test_a_script_may_average_its_own_gradients(cli, how, rule, agree):
     first, _ = run(cli, OWN_EXCHANGE, how, ARIGNOTE_RULE=rule, ARIGNOTE_CONTROL=str(control))
     assert weight_marks.agree([mark.name for mark in control.iterdir()], 2) == agree
     exchanges = how in ("averages", "at first")
-    assert first.stderr.count("changes nothing so far") == exchanges
-    assert ("do not train together" in first.stderr) != exchanges
+    assert first.stderr.count("has had no effect so far, because") == exchanges
+    assert ("are not training together" in first.stderr) != exchanges

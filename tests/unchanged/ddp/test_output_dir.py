@@ -44,7 +44,7 @@ def test_all_take_the_time_of_worker_0(agree, form):
     moments = datetime(2030, 12, 31, 23, 59, 58, 17), datetime(2031, 1, 1, 0, 7, 11, 530_000)
     first, second = (moment.strftime(f"out/bert-L6-{form}") for moment in moments)
     taken, said = agree(first, second)
-    assert taken == first and "all take worker 0's" in said
+    assert taken == first and "will use the directory of worker 0" in said
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ def test_all_take_the_time_of_worker_0(agree, form):
 )
 def test_any_other_difference_gets_a_warning(agree, names):
     taken, said = agree(*names)
-    assert taken == names[1] and "give all workers the same one" in said
+    assert taken == names[1] and "Use the same output_dir on all workers" in said
 
 
 def test_one_folder_under_two_names_gets_no_line(agree, tmp_path):

@@ -31,7 +31,7 @@ def obstacle_after(parameters, steps):
     [
         ([[0, 1], [0, 1], [0, 1]], ""),
         ([[], [0], [0, 1], [], [1, 0]], ""),  # A GradScaler is finding its scale.
-        ([[0, 1], [0], [0, 1]], "an optimizer does not take part in every step"),
+        ([[0, 1], [0], [0, 1]], "one of the optimizers is not called in every step"),
     ],
 )
 def test_an_optimizer_that_pauses_is_an_obstacle(steps, obstacle):

@@ -40,14 +40,14 @@ def test_scripts_that_go_on_and_what_they_are_told(cli):
     names = (*ARE_TOLD, *GO_ON, "uneven_end_without_a_round")
     told = run_workers(cli, 2, SCRIPT, *names, ARIGNOTE_RULE="bsp")[0].stderr
     for words in (
-        r"the learning rate of step 7, .* is 0.1 on worker 0, but 0.05 on worker 1",
-        r"every step.* all_gather \(apart.py:\d+\); a step of .* ms has 3 of them, which take",
-        r"changes the weights of Linear without the step of a torch.optim.Optimizer",
-        r"reducer was asked for something_new",
+        r"the learning rate at step 7 is 0.1 on worker 0 but 0.05 on worker 1",
+        r"every step.* all_gather \(apart.py:\d+\)\. These calls \(3 per step\) take .* ms step",
+        r"updates the weights of Linear without calling step\(\) on a torch.optim.Optimizer",
+        r"uses something_new on DDP's reducer",
     ):
         assert len(re.findall(words, told)) == 1, told
-    assert told.index("the learning rate of") < told.index("unequal rates has ended")
-    assert "left its loop" not in told
+    assert told.index("the learning rate at") < told.index("unequal rates has ended")
+    assert "left its training loop" not in told
     assert "overwrit" not in told
 
 
@@ -65,7 +65,7 @@ def test_a_worker_that_stops_early_is_named_and_may_still_save(cli, rule):
     warning, error = second.stderr.splitlines()
     assert "worker 0 is at destroy_process_group after 8 backward passes" in warning
     assert "worker 0 is at the end of its script after 8 backward passes" in error
-    assert "decide an early stop by a value that all workers share" in error
+    assert "base early stopping on a value that is the same on all workers" in error
 
 
 @pytest.mark.slow
@@ -73,7 +73,7 @@ def test_a_worker_that_stops_early_is_named_and_may_still_save(cli, rule):
 def test_uneven_batches_before_a_barrier_are_named(cli, rule):
     for ended in ends(cli, "uneven_batches", rule, TIMEOUT_SECONDS="3600"):
         assert ended.returncode == 2, ended.stderr
-        assert "give every worker the same number of batches" in ended.stderr
+        assert "Give every worker the same number of batches" in ended.stderr
         assert "Traceback" not in ended.stderr and "replica.shard" not in ended.stderr
 
 
@@ -82,8 +82,8 @@ def test_uneven_batches_before_a_barrier_are_named(cli, rule):
     ("name", "words"),
     [
         ("uneven_batches", r"worker 0 is at barrier \(apart.py:\d+\) .* same number of batches"),
-        ("early_stop", r"worker 0 is at the end of its script .* has left its loop"),
-        ("collective_of_one_worker", r"barrier .* all workers must call the same collectives"),
+        ("early_stop", r"worker 0 is at the end of its script .* has left its training loop"),
+        ("collective_of_one_worker", r"barrier .* All workers must call the same collectives"),
     ],
 )
 def test_the_causes_are_named_over_mpi_too(cli, name, words):

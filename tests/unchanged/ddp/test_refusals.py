@@ -14,11 +14,11 @@ from torch_launch import run_workers
 
 SCRIPT = Path(__file__).parent / "user_scripts/refused.py"
 FEATURES = {
-    "subgroup": "DDP over a part of the workers: use ARIGNOTE_RULE=qsgd",
-    "norm_over_subgroup": "SyncBatchNorm over a part of the workers: use ARIGNOTE_RULE=qsgd",
-    "ignored_parameter": "trained parameters that DDP is told to ignore: use ARIGNOTE_RULE=qsgd",
+    "subgroup": "DDP on a subset of the workers. Use ARIGNOTE_RULE=qsgd",
+    "norm_over_subgroup": "SyncBatchNorm on a subset of the workers. Use ARIGNOTE_RULE=qsgd",
+    "ignored_parameter": "parameters that DDP is configured to ignore. Use ARIGNOTE_RULE=qsgd",
     "hook": "the communication hook fp16_compress_hook",
-    "join": r"join\(\): use ARIGNOTE_RULE=qsgd",
+    "join": r"join\(\)\. Use ARIGNOTE_RULE=qsgd",
     "delayed_all_reduce": "a delayed or compiled all_reduce",
     "compiled_all_reduce": "a delayed or compiled all_reduce",
     "asynchronous_rule": "the asynchronous rule easgd",
@@ -26,17 +26,17 @@ FEATURES = {
     "sharded_update": "sharded=on",
     "zero": "ZeroRedundancyOptimizer.*=qsgd",
     "lbfgs": "LBFGS.*=qsgd",
-    "no_optimizer": r"no torch\.optim\.Optimizer.*=qsgd",
-    "sharded_weights_in_wrapper": "DDP around sharded weights",
-    "sharded_weights_in_optimizer": "tensor or expert parallelism",
+    "no_optimizer": r"manual weight updates.* torch\.optim\.Optimizer.*=qsgd",
+    "sharded_weights_in_wrapper": "DDP on a model with sharded parameters",
+    "sharded_weights_in_optimizer": "tensor parallelism, expert parallelism",
     "fsdp": "uses FSDP1 .*fsdp_version: 2 in Accelerate.* in the Trainer",
-    "deepspeed": "DeepSpeed: use ARIGNOTE_RULE=auto, or run the script without",
+    "deepspeed": "DeepSpeed. Use ARIGNOTE_RULE=auto instead, or run the script without",
     "deepspeed_with_configured_optimizer": "DeepSpeed",
     "attach": r"calls arignote\.attach",
-    "other_size": "world_size 3 where the run has 2",
-    "other_rank": "rank [01] where the run has [01]",
+    "other_size": "world_size=3 when the launcher assigned world_size=2",
+    "other_rank": "rank=[01] when the launcher assigned rank=[01]",
     "no_size": r"file://\S+ without a world_size",
-    "other_torch": r"the DDP of torch \d",
+    "other_torch": r"DDP from torch \d",
     "different_rules": "has ARIGNOTE_RULE=diloco .* worker 0 has ARIGNOTE_RULE=bsp",
 }
 
@@ -58,5 +58,5 @@ def test_a_refusal_names_no_rule_if_none_was_given(cli):
     call = "torch.distributed.init_process_group('gloo', rank=0, world_size=1)"
     (cli.folder / "train.py").write_text(f"import torch\n{call}")
     said = cli("run", "-n", "2", "--set", "launch.launcher=ssh", "train.py", code=2).err
-    assert "cannot connect the workers of a script that uses world_size 1 where" in said
+    assert "cannot connect the workers because the script uses world_size=1 when" in said
     assert "--rule" not in said and "Traceback" not in said

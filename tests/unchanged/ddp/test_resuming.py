@@ -1,4 +1,4 @@
-"""After a restart, the Hugging Face Trainer goes on from a checkpoint of the same call and run."""
+"""After a restart, the Hugging Face Trainer resumes from a checkpoint of the same call and run."""
 
 from __future__ import annotations
 
@@ -70,14 +70,14 @@ def test_it_goes_on_and_ends_with_the_undisturbed_weights(start, capsys):
     undisturbed = start.net.weight
     start(0, dies_at=4)
     assert start(1) == [3, 4, 5] and torch.equal(start.net.weight, undisturbed)
-    assert "goes on from out/checkpoint-2" in capsys.readouterr().err
+    assert "is resuming from out/checkpoint-2" in capsys.readouterr().err
 
 
 def test_it_takes_no_checkpoint_of_an_older_run(start, capsys):
     start(0, name="older")
     start(0, dies_at=1)
     assert start(1) == [1, 2, 3, 4, 5]
-    assert "begins again at step 0" in capsys.readouterr().err
+    assert "is restarting from step 0" in capsys.readouterr().err
 
 
 def test_two_calls_that_share_a_folder(start):
@@ -107,6 +107,16 @@ def test_it_takes_no_checkpoint_that_lacks_a_file(start):
     start(0, dies_at=5)
     Path("out/checkpoint-4/scheduler.pt").unlink()
     assert start(1)[0] == 3
+
+
+def test_the_search_does_not_trigger_downloads_of_older_checkpoints(start):
+    # On a remote host, a large file is downloaded as soon as Python tests whether it exists.
+    start(0, dies_at=5)
+    with patch.object(os, "stat", wraps=os.stat) as stat:
+        assert start(1) == [5]
+    weights = {str(call.args[0]) for call in stat.call_args_list if "model.safe" in str(call.args)}
+    assert "out/checkpoint-4/model.safetensors" in weights
+    assert "out/checkpoint-2/model.safetensors" not in weights
 
 
 def test_it_takes_no_checkpoint_that_another_call_has_begun_to_overwrite(start):

@@ -30,7 +30,7 @@ for epoch in range(6):
         dist.all_reduce(torch.ones(1), async_op=True).wait()
 dist.destroy_process_group()
 """
-SAVE = r"the save of a checkpoint \(train.py:1[57]\).*validation losses .* all_reduce of the loss"
+SAVE = r"a checkpoint save \(train.py:1[57]\).*validation losses .* all-reduced loss"
 
 
 @pytest.mark.slow
@@ -41,7 +41,7 @@ SAVE = r"the save of a checkpoint \(train.py:1[57]\).*validation losses .* all_r
         ("2 1 barrier", SAVE),
         ("5 1", SAVE),
         ("2 1 async", SAVE),
-        ("2 0 alone", "at barrier .* whether to save a checkpoint"),
+        ("2 0 alone", "at barrier .* when to save a checkpoint"),
     ],
 )
 def test_the_error_names_the_save(cli, arguments, words):

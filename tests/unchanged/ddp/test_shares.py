@@ -33,7 +33,7 @@ def test_bsp_ends_with_the_weights_of_torchrun(cli, shares, counts, kinds):
     options = ("-n", str(len(counts)), "--rule", "bsp", "--shares", shares)
     ended = cli("run", *options, DRIVER, *jobs)
     assert ended.err.count(f"batches of {' + '.join(map(str, counts))} samples") == 1
-    assert ended.err.count("began like a validation") == ("begins-in-eval" in kinds)
+    assert ended.err.count("looked like a validation") == ("begins-in-eval" in kinds)
     assert "did not train" not in ended.err
     for job in jobs:
         files = sorted((cli.folder / job).glob("sizes-*.json"))
@@ -74,7 +74,7 @@ def test_other_habits_under_qsgd_and_auto(cli):
     path = f"{TESTS / 'support/helpers'}:{cli.environment['PYTHONPATH']}"
     variables = {"ARIGNOTE_RULE": "auto", "ARIGNOTE_SHARES": "3,1", "PYTHONPATH": path}
     first, _ = pretended_hosts.run_on_hosts(cli, "ab", script, **variables)
-    assert first.stderr.count("auto hands") == 1 and "does not apply" not in first.stderr
+    assert first.stderr.count("switching DDP") == 1 and "is ignored" not in first.stderr
 
 
 @pytest.mark.slow
@@ -99,14 +99,14 @@ def test_attach_the_other_rules_and_the_refusals(cli):
     [
         (
             ["--rule", "trickle", TESTS / "unchanged/ddp/user_scripts/gpt.py"],
-            "draws its own batches",
+            "builds its batches without a supported DataLoader",
         ),
         (
             [TESTS / "unchanged/ddp/user_scripts/images.py"],
-            "needs a rule to use shares: add --rule auto",
+            "only work with a synchronization rule. Add --rule auto",
         ),
-        ([TESTS / "compat/horovod/user_scripts/accumulate.py"], "not Horovod"),
-        (["asynchronous.py"], "is for synchronous rules"),
+        ([TESTS / "compat/horovod/user_scripts/accumulate.py"], "not for Horovod"),
+        (["asynchronous.py"], "only applies to synchronous rules"),
     ],
 )
 def test_a_refusal_is_one_line(cli, words, line):
@@ -124,7 +124,7 @@ def test_a_refusal_is_one_line(cli, words, line):
 def test_shares_without_a_rule_are_not_ignored_under_other_launchers(cli):
     script = TESTS / "unchanged/ddp/user_scripts/uneven.py"
     ended = run_workers(cli, 2, script, "plain", code=2, ARIGNOTE_SHARES="2,1")
-    assert "needs a rule to use shares: add ARIGNOTE_RULE=auto" in ended[0].stderr
+    assert "only work with a synchronization rule. Add ARIGNOTE_RULE=auto" in ended[0].stderr
     assert "Traceback" not in ended[0].stderr
 
 
@@ -144,4 +144,4 @@ def test_a_slow_worker_is_noticed_although_the_script_waits_for_it(cli, rule):
         "    optimizer.step()\n"
     )
     ended = cli("run", "-n", "2", "--rule", rule, "slow.py")
-    assert ended.err.count("--shares 3,1 would divide") == 1
+    assert ended.err.count("Use --shares 3,1 to give") == 1

@@ -28,7 +28,7 @@ def test_a_script_under_torchrun_has_the_bits_of_attach(cli):
     behind_ddp = {}
     for rule in (FIXED, "trickle"):
         ended = torchrun(cli, LOOP, ARIGNOTE_RULE=rule)
-        (chosen,) = set(re.findall(r" · (trickle:one_in=\d+,delay=\d+)", ended.stderr))
+        (chosen,) = set(re.findall(r" \[(trickle:one_in=\d+,delay=\d+)", ended.stderr))
         assert rule in ("trickle", chosen)
         behind_ddp[rule] = chosen, results(cli, "ddp")
     run_workers(cli, 2, LOOP, *{chosen for chosen, _ in behind_ddp.values()})
@@ -52,7 +52,7 @@ def test_a_script_under_torchrun_has_the_bits_of_attach(cli):
 def test_with_equal_data_frameworks_compute_what_they_do_under_ddp(cli, jobs):
     """The scripts clip, and note the norms of the gradients that the framework shows them."""
     ended = torchrun(cli, DRIVER, *(f"{FIXED}/{job}" for job in jobs), ARIGNOTE_RULE="bsp")
-    assert ended.stderr.count(f"(as set) · {FIXED}") == len(jobs)
+    assert ended.stderr.count(f"(as configured) [{FIXED}") == len(jobs)
     torchrun(cli, DRIVER, *(f"bsp/{job}" for job in jobs), ACCELERATE_USE_CPU="true")
     for job in jobs:
         for rank in range(2):

@@ -15,7 +15,7 @@ RUN = ("run", "-n", "2", "--rule", "bsp")
 
 
 def the_error(ended):
-    lines = [line for line in ended.err.splitlines() if "takes over the exchange" not in line]
+    lines = [line for line in ended.err.splitlines() if " to synchronize DDP(" not in line]
     assert len(lines) == 1, ended.err
     return lines[0]
 
@@ -26,11 +26,11 @@ def the_error(ended):
         ("fsdp1", "uses FSDP"),
         ("hook", "the communication hook fp16_compress_hook"),
         ("join", "uses join()"),
-        ("subgroup", "DDP over a part of the workers"),
+        ("subgroup", "DDP on a subset of the workers"),
         # The children must be those of the worker, and not of a pool of the tests.
-        pytest.param("spawn", "workers that the script spawns", marks=pytest.mark.cold),
-        pytest.param("spawn-late", "workers that the script spawns", marks=pytest.mark.cold),
-        pytest.param("forkserver-late", "workers that the script spawns", marks=pytest.mark.cold),
+        pytest.param("spawn", "spawn their own workers", marks=pytest.mark.cold),
+        pytest.param("spawn-late", "spawn their own workers", marks=pytest.mark.cold),
+        pytest.param("forkserver-late", "spawn their own workers", marks=pytest.mark.cold),
     ],
 )
 def test_what_cannot_work_stops_before_the_first_step(cli, trouble, words):
@@ -70,7 +70,7 @@ def test_workers_that_the_child_of_a_wrapper_spawns_are_refused(cli):
         f"import subprocess, sys\nsys.exit(subprocess.run({command}).returncode)"
     )
     process = cli.start(*RUN, "wrapper.py")
-    assert "workers that the script spawns" in process.communicate()[1]
+    assert "spawn their own workers" in process.communicate()[1]
     assert process.returncode != 0
     assert not (cli.folder / "stepped").exists()
 
@@ -86,7 +86,7 @@ def test_on_one_host_no_rule_is_advised(cli):
     (cli.folder / "gan.py").write_text(f"{script}import time\ntime.sleep(0.5)\n")
     ended = cli("run", "-n", "2", "gan.py")
     assert "--rule" not in ended.err
-    assert "takes over" not in ended.err
+    assert " to synchronize " not in ended.err
 
 
 def test_workers_that_a_wrapper_starts(cli):
@@ -95,13 +95,13 @@ def test_workers_that_a_wrapper_starts(cli):
         f"import subprocess, sys, torch\nsubprocess.run({command}, check=True)"
     )
     ended = cli(*RUN, "wrapper.py")
-    assert ended.err.count("takes over the exchange of DDP(Linear): 5 parameters, 2 workers") == 1
+    assert ended.err.count("to synchronize DDP(Linear) with 5 parameters on 2 workers") == 1
 
 
 def test_a_recorded_run_with_a_restart(cli):
     options = ("--rule", "diloco:period=4", "--restarts", "1", "--out", "out")
     ended = cli("run", "-n", "2", *options, SCRIPT, "death")
-    assert "the script starts again from its first line" in ended.err
+    assert "Restarting the script from the beginning" in ended.err
     assert len(list(cli.folder.glob("ended-*"))) == 2
     summary = json.loads((cli.folder / "out/summary.json").read_text())
     assert summary["steps"] == 40

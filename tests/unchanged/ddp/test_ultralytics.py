@@ -23,11 +23,11 @@ def test_each_worker_of_a_host_gets_its_own_gpu(monkeypatch, listed, gpus):
 @pytest.mark.parametrize(
     ("device", "batch", "rect", "line"),
     [
-        ("cpu", 16, False, "device=cpu: give each worker a GPU"),
-        ("cuda", -1, False, "batch=-1: .* batch=32"),
+        ("cpu", 16, False, "device=cpu. Give each worker a GPU"),
+        ("cuda", -1, False, "batch=-1. .* batch=32"),
         ("cuda", 0.7, False, "batch=0.7"),
         ("cuda", 1, False, "batch=1"),
-        ("cuda", 16, True, "rect=True.*pass rect=False"),
+        ("cuda", 16, True, "rect=True.*Pass rect=False"),
     ],
 )
 def test_options_for_a_single_worker_are_refused(monkeypatch, device, batch, rect, line):

@@ -29,9 +29,9 @@ print("the loop has ended", file=sys.stderr)
 @pytest.mark.parametrize(
     ("case", "words"),
     [
-        ("no group", "has created no process group"),
-        pytest.param("no wrapper", "has wrapped no module", marks=pytest.mark.slow),
-        pytest.param("not called", "call the wrapper, not its module", marks=pytest.mark.slow),
+        ("no group", "did not create a process group"),
+        pytest.param("no wrapper", "did not wrap a model", marks=pytest.mark.slow),
+        pytest.param("not called", "call the wrapper instead of", marks=pytest.mark.slow),
     ],
 )
 def test_the_line_comes_once_and_within_the_loop(cli, case, words):

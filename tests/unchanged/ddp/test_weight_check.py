@@ -68,19 +68,23 @@ def test_weights_may_differ_within_a_pass(lines_of):
 
 @pytest.mark.parametrize(
     ("step", "steps", "since"),
-    [(1, 2, "the start"), (2, 5, "one of the steps 2 to 3"), (11, 70, "one of the steps 8 to 15")],
+    [
+        (1, 2, "the start"),
+        (2, 5, "some point between steps 2 and 3"),
+        (11, 70, "some point between steps 8 and 15"),
+    ],
 )
 def test_one_line_says_where_and_since_when(lines_of, step, steps, since):
     (line,) = lines_of(steps, shift_at(step))
-    assert f"between worker 0 on a and worker 1 on b, in 1.bias, since {since}," in line
+    assert f"between worker 0 on a and worker 1 on b (in 1.bias, since {since})," in line
 
 
 def test_a_long_run_is_still_checked(lines_of):
     (line,) = lines_of(770, shift_at(600, by=1))
-    assert "steps 512 to 767" in line
+    assert "steps 512 and 767" in line
 
 
 def test_frozen_weights_count_only_if_they_were_equal(lines_of):
     assert lines_of(9, shift_at(1, 3), are_frozen=True) == []
     (line,) = lines_of(9, shift_at(3, by=1e-4), are_frozen=True)
-    assert re.search("frozen weights .* 1.bias, since one of the steps 2 to 3 .*qsgd$", line)
+    assert re.search("frozen weights .* 1.bias, since .* steps 2 and 3\\), .*qsgd instead", line)

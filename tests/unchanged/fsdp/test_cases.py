@@ -93,7 +93,10 @@ def test_other_rules_and_two_models(cli):
 @pytest.mark.slow
 def test_a_host_that_leaves_its_loop_is_named(cli):
     command = sys.executable, pretended_hosts.__file__, "aabb", CASES, "early_stop"
-    assert "has left its loop" in run_launcher(cli, *command, code=1, ARIGNOTE_RULE="bsp").stderr
+    assert (
+        "has left its training loop"
+        in run_launcher(cli, *command, code=1, ARIGNOTE_RULE="bsp").stderr
+    )
 
 
 @pytest.mark.slow
@@ -127,7 +130,7 @@ def test_drawn_scripts_that_handle_shards_by_hand(cli, hosts):
 def test_unequal_hosts_are_refused_once_the_sharded_model_is_to_be_trained(cli):
     for ended in run_on_hosts(cli, "aab", CASES, "unequal_hosts", code=2, ARIGNOTE_RULE="bsp"):
         assert "the student is trained" in ended.stdout
-        assert "hosts with 2 and 1 workers: start the same" in ended.stderr.splitlines()[-1]
+        assert "numbers of workers (2, 1). Start the same" in ended.stderr.splitlines()[-1]
         assert "Traceback" not in ended.stderr
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -23,13 +24,11 @@ def test_bsp_and_qsgd_give_the_weights_of_plain_fsdp_and_trickle_runs(cli, hosts
         variables = {"ARIGNOTE_RULE": rule, "LOCAL_WORLD_SIZE": str(len(hosts))} | variables
         folder = f"with-{rule}"
         said = fork_on_hosts(cli, hosts, PROGRAM, folder, *names, imports=IMPORTS, **variables)[0]
-        assert said.count("takes over the exchange of FSDP") == (
-            3 + len(names) if rule == "bsp" else 0
-        )
-        assert (" · trickle:" in said) == (rule == "trickle")
-        assert ("the gradients of FSDP" in said) == rule.startswith("qsgd")
-        assert "only some workers" not in said and "hosts has all shards" not in said
-        assert "drift apart" not in said and "no effect" not in said
+        assert said.count("to synchronize FSDP") == (3 + len(names) if rule == "bsp" else 0)
+        assert (" [trickle:" in said) == (rule == "trickle")
+        assert ("[qsgd:bits=" in said) == rule.startswith("qsgd")
+        assert "only some workers" not in said and "holds a full set of shards" not in said
+        assert not re.search("drift|diverg|out of sync", said) and "no effect" not in said
         return torch.load(cli.folder / folder / "weights.pt")
 
     plain = run("", names)
@@ -45,6 +44,6 @@ def test_bsp_and_qsgd_give_the_weights_of_plain_fsdp_and_trickle_runs(cli, hosts
 def test_auto_hands_over_and_the_script_saves_and_resumes(cli, name):
     variables = {"ARIGNOTE_RULE": "auto", "LOCAL_WORLD_SIZE": "2"}
     said = run_on_hosts(cli, "ab", PROGRAM, "out", name, **variables)[0].stderr
-    assert said.count("auto hands FSDP") == 1, said
-    assert "takes over" not in said and "must fit" not in said
+    assert said.count("switching FSDP") == 1, said
+    assert " to synchronize " not in said and "must fit" not in said
     assert "only some workers" not in said

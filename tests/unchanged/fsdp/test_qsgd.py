@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from pathlib import Path
 
@@ -42,8 +43,8 @@ def test_through_one_port(cli):
 def test_habits_mean_what_they_mean_under_plain_fsdp(cli):
     names = "summed own_hook step_in_backward late_all_reduce finalized_by_hand scaled teacher"
     said = run(cli, "aabb", "cases.py", f"{names} own_mesh", "qsgd:bits=32")
-    assert said.count("the gradients of FSDP(Sequential) travel unchanged") == 1
-    assert "drift apart" not in said
+    assert len(re.findall("sending .*gradients.* uncompressed", said)) == 1
+    assert not re.search("drift|diverg|out of sync", said)
 
 
 @pytest.mark.parametrize(("hosts", "scripts"), [("ab", 5), ("aabb", 3)])

@@ -92,7 +92,7 @@ def test_a_longer_wait_has_the_link_measured_again_and_gets_a_line_if_it_rounds(
     links = [GIGABIT, MeasuredLink(1e5, 0.0005)]
     choice = Choice(measure=iter(links).__next__)
     report = Report("DDP(Net)", choice, 2, prints=True)
-    for link, words in zip(links, ("unchanged: 32 kB", "in 4 bits: 4 kB"), strict=True):
+    for link, words in zip(links, ("uncompressed (32 kB", "to 4 bits (4 kB"), strict=True):
         for _ in range(50):
             wait = 1e3 * choice.bits / link.bytes_per_second
             choice.observe(Timing(wait, 0.05 + wait, sent_bytes=1e3 * choice.bits))
@@ -108,16 +108,21 @@ def test_auto_says_its_choice_although_the_training_ends_within_the_survey(capsy
     report.end_pass()
     report.at_end()
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith("arignote: the run was too short to choose the bits")
-    assert line.endswith("same gradients (auto keeps DDP(Net) with qsgd, because it must)")
+    assert line.startswith("arignote: training ended before auto finished tuning")
+    assert line.endswith("auto cannot switch to trickle because it must.")
 
 
-@pytest.mark.parametrize("model", ["DDP(Net)", "FSDP(XLMRobertaForSequenceClassification)"])
-def test_the_choice_fills_at_most_two_rows(model):
-    lines = [wording.auto_hands_over(model, "bsp/trickle", 256, share) for share in (None, 1)]
-    lines.append(wording.ended_before_choice(model, ""))
-    for obstacle in (None, ""):
-        for bits in (4, 32):
-            lines.append(wording.gradients_travel(model, bits, 3e10, obstacle, is_fixed=False))
-            assert f"qsgd:bits={bits}" in lines[-1]
-    assert max(len(f"arignote: {line}") for line in lines) <= 160
+def test_a_long_model_name_is_never_truncated():
+    model = f"FSDP({'XLMRobertaForSequenceClassification' * 5})"
+    assert model in wording.auto_hands_over(model, "bsp/trickle", 256, 1)
+    assert model in wording.ended_before_choice(model, "")
+    for bits in (4, 32):
+        line = wording.gradients_travel(model, bits, 3e10, None, is_fixed=False)
+        assert model in line and line.endswith(f"[qsgd:bits={bits}]")
+
+
+def test_the_model_is_only_named_if_there_are_several(capsys, monkeypatch):
+    monkeypatch.setattr(Report, "_models", 0)
+    for name, is_named in ("DDP(Generator)", False), ("DDP(Critic)", True):
+        Report(name, Choice(), 2, prints=True).at_end()
+        assert (name in capsys.readouterr().err) == is_named

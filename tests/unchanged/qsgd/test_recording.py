@@ -33,4 +33,4 @@ def test_the_steps_of_a_forked_child_do_not_count(cli):
 
 
 def test_a_folder_that_cannot_be_created_gets_a_warning(cli):
-    assert "worker 0 cannot record the run in train.py/out" in run(cli, "train.py/out")
+    assert "worker 0 cannot write the run's event log to train.py/out" in run(cli, "train.py/out")

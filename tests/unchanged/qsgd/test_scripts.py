@@ -16,7 +16,7 @@ HABITS = TESTS / "support/worker_checks/qsgd_habits.py"
 MORE_HOSTS = "aa", "aab", "abc", "abab", "abcc"
 HOSTS = ["ab", *(pytest.param(one, marks=pytest.mark.slow) for one in MORE_HOSTS)]
 USUAL_LINES = (
-    ".*( travel .*qsgd:bits|qsgd leaves DDP.* as plain DDP| connect through the master port"
+    ".*(gradients .*qsgd:bits|qsgd has no effect on DDP.* plain DDP|hosts through the master port"
     f")|{ABOUT_GAIN}"
 )
 
@@ -44,8 +44,8 @@ def test_habits_keep_their_meaning(cli, hosts):
     ended = run(cli, hosts, HABITS, 0)
     assert ended[0].stdout.count("checking") >= 20
     assert unusual_lines(ended) == []
-    assert "because it has another communication hook" in ended[0].stderr
-    assert ("because all its workers are on one host" in ended[0].stderr) == (hosts == "aa")
+    assert "has already registered a communication hook" in ended[0].stderr
+    assert ("all of its workers are on the same host" in ended[0].stderr) == (hosts == "aa")
 
 
 @pytest.mark.slow
@@ -71,7 +71,7 @@ def run_jobs(cli, jobs, **variables):
 def test_frameworks_learn_from_both_workers_and_keep_them_identical(cli):
     jobs = names(["qsgd:bits=4"], [f"{one}-disjoint" for one in FRAMEWORKS[::2]])
     ended = run_jobs(cli, jobs, ARIGNOTE_RULE="qsgd")
-    assert ended.stderr.count(" in 4 bits: ") == len(jobs) and unusual_lines([ended]) == []
+    assert ended.stderr.count(" to 4 bits (") == len(jobs) and unusual_lines([ended]) == []
     for job in jobs:
         first, second = (torch.load(cli.folder / job / f"unexplained-{n}.pt") for n in range(2))
         assert first == second < 0.05, job
@@ -125,23 +125,47 @@ def test_fixed_bits_repeat_and_get_one_line(cli, script):
     # The gloo of torch 2.8 prints lines of its own first.
     assert len({float(one.stdout.splitlines()[-1]) for ended in runs for one in ended}) == 1
     first, second = runs[0]
-    line = "the gradients of DDP(Linear) travel in 8 bits: 20.7 kB in a step (qsgd:bits=8)"
+    line = "quantizing gradients to 8 bits (20.7 kB per step) [qsgd:bits=8]"
     assert first.stderr == f"arignote: {line}\n"
     assert second.stderr == ""
+
+
+SHORT_RUN = """
+import sys, torch, torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+dist.init_process_group("gloo")
+net = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+optimizer = torch.optim.SGD(net.parameters(), 0.1)
+rows = torch.randn(8 * int(sys.argv[1]), 2) + dist.get_rank()
+for batch in DataLoader(rows, 4, sampler=DistributedSampler(rows)):
+    net(batch).sum().backward()
+    optimizer.step()
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.parametrize(("rule", "steps"), [("auto", 2), ("qsgd", 12), ("trickle", 3)])
+def test_a_short_run_prints_the_global_batch_size_once(cli, rule, steps):
+    (cli.folder / "train.py").write_text(SHORT_RUN)
+    first, second = run(cli, "ab", "train.py", steps, ARIGNOTE_RULE=rule)
+    lines = re.findall("the global batch size.*", first.stderr + second.stderr)
+    assert lines == ["the global batch size is 8 (2 workers x 4 per worker)"], first.stderr
 
 
 @pytest.mark.slow
 @pytest.mark.quiet
 def test_a_slow_worker_is_no_reason_for_fewer_bits(cli, script):
     first, _ = run(cli, "ab", script, "slow worker")
-    assert "travel unchanged" in first.stderr and first.stderr.count("arignote") == 1
+    assert "gradients uncompressed" in first.stderr and first.stderr.count("arignote") == 1
 
 
 @pytest.mark.parametrize(
     ("how", "words"),
     [
-        pytest.param("python reducer", "because .* Python.* as plain DDP", marks=pytest.mark.slow),
-        ("no wrapper", "the script has wrapped no module.* has had no effect so far"),
+        pytest.param(
+            "python reducer", "because .* Python.* with plain DDP", marks=pytest.mark.slow
+        ),
+        ("no wrapper", "the script did not wrap a model.* So far, .* has had no effect"),
     ],
 )
 def test_a_line_says_if_the_hook_does_not_run(cli, script, how, words):
@@ -152,9 +176,9 @@ def test_a_line_says_if_the_hook_does_not_run(cli, script, how, words):
 @pytest.mark.parametrize(
     ("how", "variables", "words"),
     [
-        ("", {"ARIGNOTE_SHARES": "1,2"}, "cannot serve a script that draws its own batches"),
+        ("", {"ARIGNOTE_SHARES": "1,2"}, "does not support a script that builds its batches"),
         ("", {"ARIGNOTE_RULE": "qsgd:bits=2"}, "bits.*'32', '8' or '4'"),
-        ("attach", {"ARIGNOTE_RULE": ""}, "qsgd only serves a script with .* use the rule bsp"),
+        ("attach", {"ARIGNOTE_RULE": ""}, "qsgd only supports scripts .* use the rule bsp"),
     ],
 )
 def test_what_it_cannot_serve_gets_one_line(cli, script, how, variables, words):
@@ -165,10 +189,10 @@ def test_what_it_cannot_serve_gets_one_line(cli, script, how, variables, words):
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        ("train digits-cnn --rule qsgd", "for arignote train and attach, use the rule bsp"),
-        ("run -n 2 --rule bsp/qsgd train.py", "qsgd cannot be the rule across hosts"),
+        ("train digits-cnn --rule qsgd", "or arignote.attach, use the rule bsp"),
+        ("run -n 2 --rule bsp/qsgd train.py", "qsgd cannot be used across hosts"),
         ("run -n 2 --rule qsdg train.py", "did you mean 'qsgd'"),
-        ("run -n 2 --rule qsgd --exchange ring train.py", "the exchange is ring"),
+        ("run -n 2 --rule qsgd --exchange ring train.py", "the exchange strategy ring"),
     ],
 )
 def test_the_launcher_refuses_before_it_starts_workers(cli, script, arguments, words):

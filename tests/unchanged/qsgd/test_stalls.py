@@ -139,7 +139,7 @@ def test_a_worker_with_a_further_batch_may_wait_in_the_broadcast_of_buffers():
 def test_a_call_that_has_returned_is_named_if_it_was_the_wrong_one():
     positions = {0: IN_PASS, 1: Position(51, PASS, 50, PASS)}
     line = parted(1, positions, CALLS | {50: "all_reduce", 51: PASS}, NAMES)
-    assert line.startswith("worker 1 has begun all_reduce, where worker 0 is at a backward pass")
+    assert line.startswith("worker 1 has started all_reduce, but worker 0 is at a backward pass")
 
 
 def test_who_is_awaited():
@@ -147,7 +147,7 @@ def test_who_is_awaited():
         return awaited(0, dict(enumerate([own, *others])), NAMES)
 
     assert of(IN_PASS, Position(49, PASS, 49, "", "a.py:3")) == "worker 2, which is at a.py:3"
-    assert of(IN_PASS, IN_PASS).startswith("the link")
+    assert of(IN_PASS, IN_PASS).startswith("the network")
     assert of(IN_PASS) == ""
     computing, in_forward = IN_PASS._replace(inside=""), IN_PASS._replace(inside=BUFFERS)
     assert of(in_forward, computing, own=in_forward) == "worker 2, which is at train.py:5"
@@ -191,7 +191,10 @@ def said_by(cli, how, **options):
 
 def test_a_long_evaluation_is_named_without_blame(cli):
     _, second = said_by(cli, "evaluates")
-    line = r"worker 1 on b has waited \d+ s at barrier \(train.py:\d+\) for worker 0 on a, which is"
+    line = (
+        r"worker 1 on b has been waiting for \d+ s at barrier \(train.py:\d+\) for worker 0 on a,"
+    )
+    line += " which is"
     assert re.search(line, second) and "batches" not in second
 
 
@@ -210,9 +213,11 @@ def test_a_rule_with_a_session_names_a_wait_in_the_same_line(cli, how, rule, con
     variables = {"ARIGNOTE_RULE": rule, "ARIGNOTE_CONNECT": connect}
     _, second = run_on_hosts(cli, "ab", "train.py", how, **variables)
     evaluates = WITH_SESSION.partition("# evaluates")[0].count("\n") + 1
-    line = rf"worker 1 on b has waited \d+ s at {place} \(train.py:\d+\) for worker 0 on a, "
+    line = (
+        rf"worker 1 on b has been waiting for \d+ s at {place} \(train.py:\d+\) for worker 0 on a, "
+    )
     assert re.search(rf"{line}which is at train.py:({evaluates}|{evaluates - 1})\n", second.stderr)
-    assert not re.search("waiting for worker 0 .* since|batches", second.stderr)
+    assert not re.search("waiting for worker 0 .*since|batches", second.stderr)
 
 
 @pytest.mark.slow
@@ -220,13 +225,13 @@ def test_a_wait_whose_cause_is_named_gets_no_second_line(cli):
     (cli.folder / "train.py").write_text(LEAVES)
     rule = "trickle:one_in=3,delay=1"
     _, second = run_on_hosts(cli, "ab", "train.py", ARIGNOTE_RULE=rule, code=[0, 2])
-    assert "the run stops when it has ended" in second.stderr and "has waited" not in second.stderr
+    assert "run will stop when worker" in second.stderr and "has been waiting" not in second.stderr
 
 
 @pytest.mark.slow
 def test_a_worker_that_does_not_answer_is_named(cli):
     first, _ = said_by(cli, "freezes")
-    assert re.search(r"no answer comes from worker 1 on b, .* pass \(train.py:\d+\)", first)
+    assert re.search(r"no response from worker 1 on b, .* pass \(train.py:\d+\)", first)
 
 
 def test_a_batch_too_few_is_named_although_the_workers_would_wait_on(cli):
@@ -247,4 +252,6 @@ def test_an_error_with_a_long_cleanup_stays_the_last_line(cli):
 
 def test_a_worker_that_has_ended_early_is_named_after_the_traceback(cli):
     first, _ = said_by(cli, "ends", code=[1, 0])
-    assert re.search("end of its script after 9: .* of batches", first.splitlines()[-1])
+    assert re.search(
+        "end of its script after 9 backward passes. .* of batches", first.splitlines()[-1]
+    )

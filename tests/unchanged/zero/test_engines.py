@@ -134,8 +134,8 @@ def test_rounded_gradients_keep_the_hosts_equal_and_skip_only_the_overflow(cli, 
 @slow
 def test_auto_chooses_the_bits_and_says_so_once(cli):
     _, said = run(cli, "ab", "auto", ["train,stage=2,steps=20"])
-    (line,) = re.findall("arignote: .*", said)
-    assert "auto keeps DeepSpeed(Sequential) with qsgd:bits=" in line
+    (line,) = re.findall("arignote: (?!the global batch size).*", said)
+    assert "gradients" in line and "[qsgd:bits=" in line
 
 
 @slow
@@ -193,7 +193,9 @@ def test_a_checkpoint_of_all_workers_gets_a_line(cli):
     run(cli, "ab", None, [f"resumes,stage={n},steps=1,save=all{n}" for n in "23"])
     for n in "23":
         _, said = run(cli, "ab", "auto", [f"resumes,stage={n},steps=2,load=all{n}"], code=1)
-        assert re.match("the checkpoint has 2 partitions, .* has 1, .*without", one_error(said))
+        assert re.match(
+            "the checkpoint has 2 ZeRO partitions, .* has 1, .*without", one_error(said)
+        )
     compare(cli, "ab", ["evaluates,stage=2,load=all2"], rule="auto")
 
 
@@ -201,27 +203,27 @@ def test_a_checkpoint_of_all_workers_gets_a_line(cli):
 @pytest.mark.parametrize("stage", "03")
 def test_hosts_that_drift_apart_stop(cli, stage):
     _, said = run(cli, "ab", EXACT, [f"drifts,stage={stage}"], code=1)
-    assert "the hosts' weights differ before step 2, in 0.weight" in one_error(said)
+    assert "weights differ between hosts before step 2 (in 0.weight" in one_error(said)
 
 
 @slow
 def test_a_lack_of_memory_says_where_the_model_lies(cli):
     _, said = run(cli, "ab", "auto", ["lacks_memory"], code=1)
-    assert said.splitlines()[-1].endswith("without a rule, it is spread over all hosts")
+    assert said.splitlines()[-1].endswith("Without a rule, it is partitioned across all hosts.")
 
 
 @slow
 def test_each_refusal_names_its_feature(cli):
     _, said = run(cli, "ab", "auto", ["refusals"], program="internal.py")
     for name, line in json.loads(re.findall("refused: (.*)", said)[0]).items():
-        assert name in line and line.endswith("run the script without ARIGNOTE_RULE"), line
+        assert name in line and line.endswith("Run the script without ARIGNOTE_RULE instead."), line
 
 
 @slow
 def test_unequal_hosts_only_train_without_zero(cli):
     compare(cli, "aab", ["train,stage=0", *stages("evaluates", "23"), "writes"])
     _, said = run(cli, "aab", "auto", ["train,stage=3,init"], code=1)
-    assert "ZeRO on hosts with unequal numbers of workers (2, 1)" in one_error(said)
+    assert "ZeRO on hosts with different numbers of workers (2, 1)" in one_error(said)
 
 
 @slow
@@ -245,11 +247,11 @@ def test_a_script_that_does_not_train_works_under_every_rule(cli, rule):
 @slow
 def test_the_other_rules_name_auto(cli):
     _, said = run(cli, "ab", "trickle", ["train,stage=2"], code=1)
-    assert "uses DeepSpeed: use ARIGNOTE_RULE=auto, or run the script without" in one_error(said)
+    assert "uses DeepSpeed. Use ARIGNOTE_RULE=auto instead, or run the script" in one_error(said)
 
 
 @slow
 def test_one_host_is_plain_deepspeed(cli):
     said = compare(cli, "aa", stages("train,steps=7", "023"), within=0, rule="qsgd:bits=4")
-    (line,) = re.findall("arignote: .*", said)
-    assert "all workers of DeepSpeed are on one host" in line
+    (line,) = re.findall("arignote: (?!the global batch size).*", said)
+    assert "all DeepSpeed workers are on the same host" in line

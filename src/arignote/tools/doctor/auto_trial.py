@@ -36,7 +36,7 @@ def results(
 ) -> Iterator[dict[str, Any]]:
     """Yield the fields of a `self_test.Trial`. A run's row is empty until it ends; collective."""
     name = accelerator.name(device.index) if accelerator.is_gpu(device) else str(device)
-    problem = f"{host}: torch cannot use its GPUs: {gpu_problem}"
+    problem = f"torch cannot use the GPUs on {host}: {gpu_problem}"
     own = [host, name, problem if gpu_problem and topology.has_gpu() else ""]
     hosts, names, problems = zip(*comm.allgather_object(own, _WHAT), strict=True)
     machines = {"workers": comm.size, "hosts": len(set(hosts)), "devices": sorted(set(names))}

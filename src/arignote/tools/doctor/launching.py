@@ -29,7 +29,9 @@ from arignote.ssh.job import Job
 MARK = "arignote-doctor: "
 """The probe begins each line of its results with this."""
 _ERROR = "arignote: error: "
-_PROGRESS = re.compile(r"arignote: (?!error)(.*(th(is|e) Python|copy (will|to))|.* left$|doctor )")
+_PROGRESS = re.compile(
+    r"arignote: (?!error)(.*(Python (environment|installation)|\bupload\b)|.* left$|doctor )"
+)
 """The lines of the run that the user sees at once."""
 _PLACEMENT = {"hosts", "hostfile", "workers"}
 _OF_THE_USERS_RUN = (rule_names.EXCHANGE_VARIABLE, env_vars.SHARES_VARIABLE)

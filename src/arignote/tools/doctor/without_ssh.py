@@ -146,10 +146,8 @@ def _wait_for_port(host: str, port: int, seconds: float) -> None:
 
 def _through_ssh(host: str, port: int) -> str:
     first = "FIRST_HOST" if is_loopback_name(host) else host
-    return (
-        "If the hosts can only reach each other over ssh, "
-        f"{connect_mode.tunnel_recipe(first, port)}"
-    )
+    recipe = connect_mode.tunnel_recipe(first, port)
+    return f"If the hosts can only reach each other over ssh, {recipe}."
 
 
 def _describe(found: Findings, members: Members, endpoints: Sequence[Endpoint] | None) -> None:
@@ -177,7 +175,7 @@ def _missing_gpus(found: Findings) -> Iterator[str]:
     with_gpus = [host for host, facts in found.hosts.items() if set(facts["devices"]) - {CPU}]
     for host, facts in found.hosts.items():
         if problem := facts.get("gpu_problem"):
-            yield f"{host}: torch cannot use its GPUs: {problem}"
+            yield f"torch cannot use the GPUs on {host}: {problem}"
         elif with_gpus and host not in with_gpus:
             yield (
                 f"torch found a GPU on {with_gpus[0]} but not on {host}. Run `arignote doctor` on "

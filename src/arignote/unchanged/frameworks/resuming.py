@@ -162,5 +162,6 @@ def _is_complete(folder: Path, names: list[str], arguments: Any) -> bool:
     has_optimizer = any("optimizer" in name or name.startswith("global_step") for name in names)
     random_state = folder / f"rng_state_{arguments.process_index}.pth"
     is_torn = random_state.exists() and not zipfile.is_zipfile(random_state)
-    has_all = all((folder / name).exists() for name in names)
+    # On a remote host, `exists` downloads a large file, but `lexists` does not.
+    has_all = all(os.path.lexists(folder / name) for name in names)
     return has_optimizer and has_all and not is_torn and not arguments.save_only_model

@@ -347,8 +347,8 @@ class Loaders:
                     # The batch has tensors of other lengths too, so we cannot be sure.
                     self.division.changed.warn(
                         f"{self.division.shares.option} weights each worker's gradients by the "
-                        "size of its whole batch, but the script appears to split its batches. To "
-                        f"get correct gradients, {WHOLE_BATCHES}, or run without shares."
+                        "size of its whole batch, but the script appears to split its batches. "
+                        f"Either {WHOLE_BATCHES}, or leave out the shares."
                     )
                 return batch
         what = (

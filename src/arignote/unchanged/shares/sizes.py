@@ -117,13 +117,13 @@ def _check(call: Call) -> None:
             if _may_be_spare_room(call, first, other):
                 changed.warn(
                     f"the tensor sent in {place} is smaller than the tensor that receives it. If "
-                    "its size depends on the batch size, pad it or run without shares."
+                    "its size depends on the batch size, pad it, or leave out the shares."
                 )
                 continue
             line = (
                 f"{place} was called with shapes {tuple(first.shape)} and {tuple(other.shape)} on "
-                "different workers, because shares give the workers different batch sizes. Pass "
-                "sums or padded tensors to this call, or run without shares."
+                "different workers, because --shares gives the workers different batch sizes. Pass "
+                "sums or padded tensors to this call, or leave out the shares."
             )
             if comm is None:
                 store.set(_REFUSAL, line)
