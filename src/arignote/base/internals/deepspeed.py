@@ -21,37 +21,46 @@ Around = Callable[..., Any]
 """It replaces a function, and gets the original before the arguments."""
 
 ENGINE_MODULE = "deepspeed.runtime.engine"
-_ENGINE = "runtime.engine:DeepSpeedEngine"
-_PARTITIONS = "runtime.zero.partition_parameters"
 _STAGE_2 = "runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer"
 _STAGE_3 = "runtime.zero.stage3:DeepSpeedZeroOptimizer_Stage3"
-_EPILOGUE = "overlapping_partition_gradients_reduce_epilogue"
 _SUMS_OF_STAGE_3 = "_DeepSpeedZeroOptimizer_Stage3__param_id_to_grad_partition"
-_NAMES = {
-    "engine": [f"{_ENGINE}.__init__"],
-    "training": [
-        *(f"{_ENGINE}.backward", f"{_ENGINE}.step"),
-        "runtime.pipe.engine:PipelineEngine.train_batch",
-    ],
-    "zero.Init": [f"{_PARTITIONS}:Init.__init__"],
-    "gathering": [f"{_PARTITIONS}:GatheredParameters.__init__"],
-    "end of gathering": [f"{_PARTITIONS}:GatheredParameters.__exit__"],
-    "broadcast": ["comm:broadcast"],
-    "placing of the model": [f"{_ENGINE}._configure_distributed_model"],
-    "group": ["utils.groups:_get_sequence_data_parallel_group"],
-    "size of the group": ["utils.groups:_get_sequence_data_parallel_world_size"],
-    "rank in the group": ["utils.groups:_get_sequence_data_parallel_rank"],
-    "all-reduce": [f"{_ENGINE}._reduce_non_expert_gradients"],
-    "end of backward": [f"{_STAGE_2}.{_EPILOGUE}", f"{_STAGE_3}.{_EPILOGUE}"],
-    "step of stage 2": [f"{_STAGE_2}.step"],
-    "start of stage 3's step": [f"{_STAGE_3}._pre_step"],
-    "verdict on an overflow": [f"{_STAGE_2}._update_scale", f"{_STAGE_3}._update_scale"],
-    "reading of a gradient": [f"{_STAGE_3}.get_fp32_grad_for_param"],
-    "loading of the module": [f"{_ENGINE}.load_module_state_dict"],
-    "loading of the partitions": [f"{_ENGINE}._load_zero_checkpoint"],
-    "command": ["launcher.runner:main"],
+_PATCHED = {
+    "runtime.engine": (
+        "DeepSpeedEngine.__init__",
+        "DeepSpeedEngine.backward",
+        "DeepSpeedEngine.step",
+        "DeepSpeedEngine._configure_distributed_model",
+        "DeepSpeedEngine._reduce_non_expert_gradients",
+        "DeepSpeedEngine.load_module_state_dict",
+        "DeepSpeedEngine._load_zero_checkpoint",
+    ),
+    "runtime.pipe.engine": ("PipelineEngine.train_batch",),
+    "runtime.zero.partition_parameters": (
+        "Init.__init__",
+        "GatheredParameters.__init__",
+        "GatheredParameters.__exit__",
+    ),
+    "runtime.zero.stage_1_and_2": (
+        "DeepSpeedZeroOptimizer.overlapping_partition_gradients_reduce_epilogue",
+        "DeepSpeedZeroOptimizer.step",
+        "DeepSpeedZeroOptimizer._update_scale",
+    ),
+    "runtime.zero.stage3": (
+        "DeepSpeedZeroOptimizer_Stage3.overlapping_partition_gradients_reduce_epilogue",
+        "DeepSpeedZeroOptimizer_Stage3._pre_step",
+        "DeepSpeedZeroOptimizer_Stage3._update_scale",
+        "DeepSpeedZeroOptimizer_Stage3.get_fp32_grad_for_param",
+    ),
+    "utils.groups": (
+        "_get_sequence_data_parallel_group",
+        "_get_sequence_data_parallel_world_size",
+        "_get_sequence_data_parallel_rank",
+    ),
+    "comm": ("broadcast",),
+    "launcher.runner": ("main",),
 }
-"""What we replace, by our word for it."""
+"""The functions that Arignote patches, by the DeepSpeed module that defines them."""
+_MODULE_OF = {name: module for module, names in _PATCHED.items() for name in names}
 _READ = {
     _STAGE_2: "cpu_offload single_partition_of_fp32_groups params_in_partition",
     _STAGE_3: "offload_optimizer fp32_partitioned_groups_flat fp16_groups inf_or_nan_tracker "
@@ -71,23 +80,22 @@ def _get(target: str) -> Any:
     return getattr(*_place(target))
 
 
-def _patch(target: str, around: Around) -> Patch:
+def _patch(name: str, around: Around) -> Patch:
     def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
         return functools.wraps(original)(lambda *given, **named: around(original, *given, **named))
 
-    owner, name = _place(target)
-    return Patch(lambda: owner, name, wrap)
+    owner, attribute = _place(f"{_MODULE_OF[name]}:{name}")
+    return Patch(lambda: owner, attribute, wrap)
 
 
-def replace(what: str, around: Around) -> None:
-    """Replace the functions for which this word stands, once the script imports them."""
+def replace(name: str, around: Around) -> None:
+    """Patch a function in `_PATCHED`, such as `DeepSpeedEngine.step`, once it is imported."""
 
-    def patch(target: str) -> None:
+    def patch() -> None:
         with suppress(AttributeError, KeyError):  # `missing_name` reports that.
-            _patch(target, around).hold()
+            _patch(name, around).hold()
 
-    for target in _NAMES[what]:
-        after_import(f"deepspeed.{target.partition(':')[0]}", functools.partial(patch, target))
+    after_import(f"deepspeed.{_MODULE_OF[name]}", patch)
 
 
 def version() -> str:
@@ -98,12 +106,12 @@ def version() -> str:
 @functools.cache
 def missing_name() -> str:
     """Return a name that we replace, and that this version lacks; otherwise an empty text."""
-    for target in (target for targets in _NAMES.values() for target in targets):
+    for name, module in _MODULE_OF.items():
         try:
-            owner, name = _place(target)
-            vars(owner)[name]  # We could not replace one that a class only inherits.
+            owner, attribute = _place(f"{module}:{name}")
+            vars(owner)[attribute]  # We could not replace one that a class only inherits.
         except (ImportError, AttributeError, KeyError):
-            return target.partition(":")[2]
+            return name
     return ""
 
 
@@ -158,13 +166,13 @@ def has_other_parallelism() -> bool:
 def partitioning_over(group: Any) -> Iterator[None]:
     """Let an engine that is built in the block partition over `group`, but count all workers."""
     answers = {
-        "group": lambda _: group,
-        "size of the group": lambda _: group.size(),
-        "rank in the group": lambda _: group.rank(),
+        "_get_sequence_data_parallel_group": lambda _: group,
+        "_get_sequence_data_parallel_world_size": lambda _: group.size(),
+        "_get_sequence_data_parallel_rank": lambda _: group.rank(),
     }
     with ExitStack() as stack:
-        for what, answer in answers.items():
-            stack.callback(_patch(_NAMES[what][0], answer).hold().remove)
+        for name, answer in answers.items():
+            stack.callback(_patch(name, answer).hold().remove)
         yield
 
 
@@ -307,4 +315,4 @@ def start_in_place(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> No
         if not start(None, words[0], [*words[1:], *given.user_args]):
             original(args)
 
-    replace("command", main)
+    replace("main", main)

@@ -25,15 +25,21 @@ from typing import Any
 from arignote.base.internals import deepspeed
 from arignote.session.record import of_process
 
-_FUNCTIONS = {"engine": "build", "zero.Init": "begin_init", "training": "train"}
-"""For each part of DeepSpeed that every rule replaces, the function of `engines.py`."""
+_FUNCTIONS = {
+    "DeepSpeedEngine.__init__": "build",
+    "DeepSpeedEngine.backward": "train",
+    "DeepSpeedEngine.step": "train",
+    "PipelineEngine.train_batch": "train",
+    "Init.__init__": "begin_init",
+}
+"""The DeepSpeed methods that are patched under every rule, with their wrappers in `engines.py`."""
 
 
 def install() -> None:
     """Prepare this process for DeepSpeed, if `ddp.install` has found a rule."""
     if of_process.needs_wrapper:
-        for what, name in _FUNCTIONS.items():
-            deepspeed.replace(what, partial(_call, name))
+        for method, wrapper in _FUNCTIONS.items():
+            deepspeed.replace(method, partial(_call, wrapper))
 
 
 def _call(name: str, /, *arguments: Any, **options: Any) -> Any:

@@ -136,15 +136,21 @@ def _serve(engine: Any) -> None:
 @functools.cache
 def _install() -> None:
     weights.install()
-    deepspeed.replace("placing of the model", _place_model)
-    deepspeed.replace("all-reduce", _all_reduce)
-    deepspeed.replace("end of backward", functools.partial(_after, Mean.after_backward))
-    deepspeed.replace("step of stage 2", functools.partial(_before, Mean.before_step))
-    deepspeed.replace("start of stage 3's step", functools.partial(_after, Mean.before_step))
-    deepspeed.replace("verdict on an overflow", functools.partial(_after, Mean.after_verdict))
-    deepspeed.replace("reading of a gradient", functools.partial(_before, Mean.before_reading))
-    deepspeed.replace("loading of the module", _load_module)
-    deepspeed.replace("loading of the partitions", _load_partitions)
+    deepspeed.replace("DeepSpeedEngine._configure_distributed_model", _place_model)
+    deepspeed.replace("DeepSpeedEngine._reduce_non_expert_gradients", _all_reduce)
+    deepspeed.replace("DeepSpeedEngine.load_module_state_dict", _load_module)
+    deepspeed.replace("DeepSpeedEngine._load_zero_checkpoint", _load_partitions)
+    stage_2, stage_3 = "DeepSpeedZeroOptimizer", "DeepSpeedZeroOptimizer_Stage3"
+    for method, when, call in (
+        (f"{stage_2}.overlapping_partition_gradients_reduce_epilogue", _after, Mean.after_backward),
+        (f"{stage_3}.overlapping_partition_gradients_reduce_epilogue", _after, Mean.after_backward),
+        (f"{stage_2}.step", _before, Mean.before_step),
+        (f"{stage_3}._pre_step", _after, Mean.before_step),
+        (f"{stage_2}._update_scale", _after, Mean.after_verdict),
+        (f"{stage_3}._update_scale", _after, Mean.after_verdict),
+        (f"{stage_3}.get_fp32_grad_for_param", _before, Mean.before_reading),
+    ):
+        deepspeed.replace(method, functools.partial(when, call))
 
 
 def _before(

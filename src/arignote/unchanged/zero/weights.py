@@ -32,8 +32,8 @@ _writer: list[int] = []
 def install() -> None:
     """Make the patches, because something is about to be partitioned within the hosts."""
     deepspeed.replace("broadcast", _broadcast)
-    deepspeed.replace("gathering", _gather)
-    deepspeed.replace("end of gathering", _end_gathering)
+    deepspeed.replace("GatheredParameters.__init__", _gather)
+    deepspeed.replace("GatheredParameters.__exit__", _end_gathering)
 
 
 def take_from_(source: int, tensors: Sequence[Tensor], device: torch.device) -> None:

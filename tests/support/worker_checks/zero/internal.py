@@ -94,8 +94,8 @@ def own_group():
 def other_version(version, *absent):
     def build():
         internals.missing_name.cache_clear()
-        names = {"absent": list(absent)}
-        with patch.object(deepspeed, "__version__", version), patch.dict(internals._NAMES, names):
+        names = patch.dict(internals._MODULE_OF, dict.fromkeys(absent, "runtime.engine"))
+        with patch.object(deepspeed, "__version__", version), names:
             try:
                 engine_for(network(), config_for(2))
             finally:
@@ -139,9 +139,7 @@ REFUSED = {
     "zero.Init with a group": own_group,
     "sparse gradients": sparse,
     "0.16.9, which is older than 0.17": other_version("0.16.9"),
-    "9.0, which lacks DeepSpeedEngine.gone": other_version(
-        "9.0", "runtime.engine:DeepSpeedEngine.gone"
-    ),
+    "9.0, which lacks DeepSpeedEngine.gone": other_version("9.0", "DeepSpeedEngine.gone"),
 }
 
 
