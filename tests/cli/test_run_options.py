@@ -38,26 +38,26 @@ def plan(capsys, tmp_path, monkeypatch):
         ("--rule bsq train.py", "did you mean 'bsp'"),
         ("--rule diloco:perod=3 train.py", "did you mean 'period'"),
         ("--exchange asa:fp17 train.py", "unknown codec"),
-        ("--rule local-sgd --exchange asa:topk train.py", "topk only suits gradients"),
+        ("--rule local-sgd --exchange asa:topk train.py", "topk only works for gradients"),
         ("--hosts a:1,b:1 --exchange shm train.py", "hier"),
         *((f"--rule {r} train.py", "asynchronous") for r in ("easgd", "asgd", "gosgd", "adpsgd")),
-        ("--rule bsp:delay=1 train.py", "leave out delay=1"),
-        ("--rule bsp:sharded=on train.py", "leave out sharded=on"),
+        ("--rule bsp:delay=1 train.py", "Remove delay=1"),
+        ("--rule bsp:sharded=on train.py", "Remove sharded=on"),
         ("--rule bsp:delay=1/diloco train.py", "delay=1 cannot be used"),
-        ("--rule mine.py:Mine train.py", "no file 'mine.py'"),
+        ("--rule mine.py:Mine train.py", "cannot find the rule file 'mine.py'"),
         ("--nnodes 2 --node_rank 0 train.py", "--hosts A:4,B:4"),
         ("--nnodes=1:4 train.py", "--hosts A:4,B:4"),
-        ("--node_rank=1 train.py", "--node_rank is for torchrun's rendezvous"),
-        ("--rdzv-endpoint a:1 train.py", "--rdzv-endpoint is for"),
+        ("--node_rank=1 train.py", "--node_rank is a torchrun rendezvous option"),
+        ("--rdzv-endpoint a:1 train.py", "--rdzv-endpoint is a torchrun rendezvous option"),
         ("--max_restarts 3 train.py", "--restarts N"),
         ("--tee 3 train.py", "no option --tee"),
-        ("--standalone --hosts a:1,b:1 train.py", "is for one host"),
-        ("--nproc_per_node auto --hosts a:64 train.py", "is for this host"),
+        ("--standalone --hosts a:1,b:1 train.py", "only applies to runs on a single host"),
+        ("--nproc_per_node auto --hosts a:64 train.py", "only applies to runs on the local host"),
         ("--nproc_per_node many train.py", "a number, gpu, cpu or auto"),
         ("--master_port 70000 train.py", "65535"),
-        ("-m no_such.module", "no module 'no_such.module'"),
-        ("-m .train", "no module '.train'"),
-        ("-m train.py", "leave out -m"),
+        ("-m no_such.module", "cannot find the module 'no_such.module'"),
+        ("-m .train", "cannot find the module '.train'"),
+        ("-m train.py", "Remove -m"),
     ],
 )
 def test_a_mistake_gets_one_line(plan, line, said):
@@ -74,7 +74,7 @@ def test_variables_mean_the_same_as_the_flags(plan, monkeypatch):
     assert "asynchronous" in plan("train.py")[2]
     assert plan("--rule bsp/diloco train.py")[1][0] == "ARIGNOTE_RULE=bsp/diloco"
     monkeypatch.setenv("TORCH_DEVICE_BACKEND_AUTOLOAD", "0")
-    assert "AUTOLOAD keeps torch from loading the rule" in plan("--rule bsp train.py")[2]
+    assert "AUTOLOAD prevents torch from loading Arignote's rule" in plan("--rule bsp train.py")[2]
 
 
 def test_torchruns_spellings(plan):
@@ -90,7 +90,7 @@ def test_devices_are_counted_as_by_torchrun(monkeypatch):
     assert [*map(torchrun.workers_per_host, ("gpu", "cpu", "auto", "5"))] == [2, 3, 2, 5]
     monkeypatch.setattr(torchrun, "count_gpus", lambda: 0)
     assert torchrun.workers_per_host("auto") == 3
-    with pytest.raises(UserError, match="finds no GPU"):
+    with pytest.raises(UserError, match="did not find any GPUs"):
         torchrun.workers_per_host("gpu")
 
 
@@ -126,7 +126,7 @@ def test_the_line_about_secrets_says_what_to_add(plan, monkeypatch):
     _, words, err = plan("--hosts a:1,b:1 train.py")
     assert "HF_TOKEN" not in words
     assert "abc" not in err
-    option, value = shlex.split(err.partition("add ")[2])
+    option, value = shlex.split(err.partition("Add ")[2].partition(" to forward")[0])
     _, words, err = plan(f"--hosts a:1,b:1 {option} {value.replace(' ', '')} train.py")
     assert "HF_TOKEN" in words
     assert err == ""

@@ -31,7 +31,10 @@ def test_every_route_with_every_codec(route):
         if codec.name in CARRIED[route]:
             assert type(spec.options) is spec.codec_type.options_type
             continue
-        reason = rf"^{route} cannot carry {codec.name}: .*; use asa:{codec.name}, or {route} with f"
+        reason = (
+            rf"^the route {route} does not support the codec {codec.name}, because .*\. "
+            f"Use asa:{codec.name}, or use {route} with f"
+        )
         with pytest.raises(UserError, match=reason):
             _ = spec.options
 
@@ -62,19 +65,25 @@ def test_aliases():
         ("", r"unknown exchange '': known: .*allreduce"),
         # It does not average: a rule swaps.
         ("pair", r"unknown exchange 'pair'"),
-        ("topk,k=0.1", r"names a codec but no route: write asa:topk,k=0\.1"),
-        ("my.py:Mine", r"names a codec but no route: write asa:my\.py:Mine"),
+        ("topk,k=0.1", r"specifies a codec but no route\. Add a route, as in asa:topk,k=0\.1"),
+        ("my.py:Mine", r"specifies a codec but no route\. Add a route, as in asa:my\.py:Mine"),
         ("asa:fp23", r"unknown codec 'fp23': did you mean 'fp32'\?"),
-        ("auto:fp16", r"auto takes no codec, got 'auto:fp16': .* such as asa:fp16"),
-        ("asa:,k=1", r"'asa:,k=1' names no codec: complete it, or remove the ':'"),
+        (
+            "auto:fp16",
+            r"got 'auto:fp16', but the exchange auto does not accept a codec.* such as asa:fp16",
+        ),
+        ("asa:,k=1", r"'asa:,k=1' is missing a codec name. Add a codec, or remove the ':'"),
         ("asa:fp32,k=1", r"codec fp32: unknown key 'k'"),
-        ("asa:fp32,k", r"codec fp32: got 'k', expected key=value; keys: none"),
-        ("asa:topk,k=1,k=2", r"gives 'k' twice: keep one"),
+        ("asa:fp32,k", r"codec fp32: got 'k', but expected key=value. The valid keys are: none"),
+        ("asa:topk,k=1,k=2", r"sets 'k' twice"),
         ("asa:topk,k=0", r"codec topk: k: got '0'"),
         ("asa:topk,k=inf", r"codec topk: k: got 'inf'"),
         ("asa:topk,k=1.5", r"codec topk: k: .*a fraction below 1, or a whole number of elements"),
         ("asa:topk,momentum=1", r"codec topk: momentum: got '1'"),
-        ("asa:topk,0.1", r"codec topk: got '0.1', expected key=value; keys: k, momentum"),
+        (
+            "asa:topk,0.1",
+            r"codec topk: got '0.1', but expected key=value. The valid keys are: k, momentum",
+        ),
         ("asa:powersgd,rank=2.5", r"codec powersgd: rank: got '2.5'"),
     ],
 )
@@ -106,16 +115,36 @@ def test_placements(text, devices, hosts):
 @pytest.mark.parametrize(
     ("text", "devices", "hosts", "message"),
     [
-        ("shm", [], 2, r"shm works within one host, .* on 2: use hier:fp32 .*, or asa:fp"),
-        ("ipc", ["cuda:0"] * 2, 2, r"ipc works within one host, .* on 2: use nccl:fp32"),
-        ("ipc", [], 1, r"ipc needs every worker on a GPU \(--devices .*\): on CPUs use shm:fp32"),
-        ("nccl", ["cpu"] * 2, 2, r"nccl needs every worker on a GPU .*: on CPUs use asa:fp32"),
-        ("nccl", ["cuda:0", "cpu"], 1, r"nccl needs every worker on a GPU"),
+        (
+            "shm",
+            [],
+            2,
+            r"shm only works within a single host, .* on 2 hosts. Use hier:fp32 .* or asa:fp",
+        ),
+        (
+            "ipc",
+            ["cuda:0"] * 2,
+            2,
+            r"ipc only works within a single host, .* on 2 hosts. Use nccl:fp32",
+        ),
+        (
+            "ipc",
+            [],
+            1,
+            r"ipc requires a GPU for every worker \(--devices .*\)\. On CPUs, use shm:fp32",
+        ),
+        (
+            "nccl",
+            ["cpu"] * 2,
+            2,
+            r"nccl requires a GPU for every worker .*\. On CPUs, use asa:fp32",
+        ),
+        ("nccl", ["cuda:0", "cpu"], 1, r"nccl requires a GPU for every worker"),
         (
             "nccl",
             ["cuda:0"] * 2,
             1,
-            r"nccl does not support two workers on one GPU: use ipc",
+            r"NCCL does not support two workers on the same GPU. Use the exchange ipc",
         ),
     ],
 )
@@ -131,7 +160,10 @@ def test_which_codecs_carry_weights(codec):
     if codec in ("fp32", "fp16", "bf16"):
         spec.check_rule("easgd", "weights")
     else:
-        message = rf"easgd exchanges weights, and {codec} only suits gradients.*: use asa:fp16, or"
+        message = (
+            f"easgd exchanges weights, but the codec {codec} only works for gradients"
+            r".* Use asa:fp16, or"
+        )
         with pytest.raises(UserError, match=message):
             spec.check_rule("easgd", "weights")
 
@@ -143,7 +175,7 @@ def test_a_codec_of_ones_own():
     spec = exchange_spec(Mine, route="hier", k=3)
     spec.check(hosts=2)
     assert (spec.name, spec.codec_type, spec.options.k) == ("hier:Mine,k=3", Mine, 3)
-    with pytest.raises(UserError, match="shm cannot carry Mine"):
+    with pytest.raises(UserError, match="shm does not support the codec Mine"):
         exchange_spec(Mine, route="shm").check()
     assert exchange_spec("asa:my_codec.py:Mine,k=3").codec == "my_codec.py:Mine"
 

@@ -50,7 +50,9 @@ def test_a_file_is_not_run(folder):
 
 def test_a_missing_package(folder):
     (folder / "net.py").write_text("import nowhere_at_all\nclass Net: ...\n")
-    with pytest.raises(UserError, match=r"net\.py: No module named 'nowhere_at_all': install its"):
+    with pytest.raises(
+        UserError, match=r"net\.py: No module named 'nowhere_at_all'\. Install the missing"
+    ):
         find_model("net.py:Net").load()
 
 
@@ -104,28 +106,31 @@ def test_load_imports_a_module(folder):
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("", r"no model given: arignote train MODEL; known: digits-mlp, "),
+        ("", r"no model was specified.* built-in models: digits-mlp, "),
         ("digits-mpl", r"unknown model 'digits-mpl': did you mean 'digits-mlp'\? known: "),
-        ("missing.py:Net", r"no file '.*missing\.py' for the model: check the path before ':'"),
-        ("net.py", r"model 'net\.py' names no class: write net\.py:Class"),
+        (
+            "missing.py:Net",
+            r"cannot find the model file '.*missing\.py'\. Check the path before the ':'",
+        ),
+        ("net.py", r"model 'net\.py' does not specify a class\. Write it as net\.py:Class"),
         ("net.py:Nett", r"net\.py: unknown class 'Nett': did you mean 'Net'\? known: Bare, "),
         ("net.py:", r"net\.py: unknown class '': known: Bare, Base, "),
-        ("nowhere_at_all:Net", r"no module 'nowhere_at_all' for the model: 'nowhere_at_all' is "),
+        ("nowhere_at_all:Net", r"model module 'nowhere_at_all', because 'nowhere_at_all' is "),
         (
             "json.nowhere:Net",
-            r"no module 'json\.nowhere' for the model: 'json\.nowhere' is neither",
+            r"model module 'json\.nowhere', because 'json\.nowhere' is neither",
         ),
-        (":Net", r"no module '' for the model"),
-        ("a..b:Net", r"no module 'a\.\.b' for the model"),
-        ("sys:Net", r"(module|no module) 'sys' for the model"),
-        ("folder_only:Net", r"module 'folder_only' for the model is not a Python file"),
+        (":Net", r"cannot find the model module ''"),
+        ("a..b:Net", r"cannot find the model module 'a\.\.b'"),
+        ("sys:Net", r"the model module 'sys'"),
+        ("folder_only:Net", r"the model module 'folder_only' is not a Python source file"),
         ("broken.py:Net", r"broken\.py is not valid Python: .*line 1"),
         ("binary.py:Net", r"binary\.py is not valid Python: "),
         ("null.py:Net", r"null\.py is not valid Python: "),
-        ("computed.py:Net", r"computed\.py: Net\.defaults must be a plain dictionary such as"),
-        ("listed.py:Net", r"Net\.defaults must be a plain dictionary"),
-        ("numbered.py:Net", r"Net\.defaults must be a plain dictionary"),
-        ("unhashable.py:Net", r"Net\.defaults must be a plain dictionary"),
+        ("computed.py:Net", r"computed\.py: Net\.defaults must be a dictionary literal, such as"),
+        ("listed.py:Net", r"Net\.defaults must be a dictionary literal"),
+        ("numbered.py:Net", r"Net\.defaults must be a dictionary literal"),
+        ("unhashable.py:Net", r"Net\.defaults must be a dictionary literal"),
     ],
 )
 def test_mistakes(name, message, folder):

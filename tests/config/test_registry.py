@@ -15,7 +15,7 @@ ENTRIES = [(family, entry) for family in REGISTRIES for entry in family]
 
 
 def test_there_are_families():
-    assert {family.kind for family in REGISTRIES} >= {"rule", "route", "codec", "model", "data set"}
+    assert {family.kind for family in REGISTRIES} >= {"rule", "route", "codec", "model", "dataset"}
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_the_page_of_models_says_the_same(entry):
 
 def test_the_page_of_data_has_them_all():
     page = (Path(__file__).parents[2] / "docs" / "data-reference.md").read_text(encoding="utf-8")
-    table = page.split("\n## ")[0]
+    table = page.split("\n## ")[0].partition("|---")[2]
     rows = {line.split(":")[0].split("`")[1] for line in table.splitlines() if line[:3] == "| `"}
     assert rows == {entry.name for entry in registry.DATA}
 

@@ -75,38 +75,46 @@ def test_settings_do_not_change():
         # A clash between keys may come from two layers, so none is named.
         (
             {"optimizer": {"nesterov": True}},
-            r"^optimizer: nesterov=true needs optimizer\.name='sgd'",
+            r"^optimizer: nesterov=true requires optimizer\.name='sgd'",
         ),
         (
             {"optimizer": {"name": "rmsprop", "momentum": 0.5, "nesterov": True}},
-            r"^optimizer: nesterov=true needs .*'sgd' and optimizer\.momentum above 0",
+            r"^optimizer: nesterov=true requires .*'sgd' and a positive optimizer\.momentum",
         ),
         (
             {"optimizer": {"name": "rmsprop", "betas": [0.9, 0.99]}},
-            r"^optimizer: betas are not a setting of rmsprop: use adam or adamw, or leave them at ",
+            r"^optimizer: rmsprop does not have a betas setting\. Use adam or adamw, or "
+            "leave betas at the default of ",
         ),
         ({"optimizer": {"name": "adam", "betas": [0.9]}}, r"optimizer\.betas: got \[0\.9\], "),
         (
             {"optimizer": {"name": "adam", "momentum": 0.9}},
-            r"^optimizer: momentum is not a setting of adam: use sgd or rmsprop",
+            r"^optimizer: adam does not have a momentum setting.* use sgd or rmsprop",
         ),
         (
             {"optimizer": {"name": "rmsprop", "fused": True}},
-            r"^optimizer: torch has no fused rmsprop: leave fused out",
+            r"^optimizer: there is no fused rmsprop in PyTorch. Remove",
         ),
-        ({"schedule": {"name": "step"}}, r"^schedule: schedule\.name='step' needs schedule\.mile"),
+        (
+            {"schedule": {"name": "step"}},
+            r"^schedule: schedule\.name='step' requires schedule\.mile",
+        ),
         (
             {"schedule": {"horizon_epochs": 9.0, "name": "step", "milestones": [1.0]}},
-            r"horizon_epochs is for schedule\.name='poly' or 'cosine', got 'step': set sched",
+            "horizon_epochs only applies to the 'poly' and 'cosine' schedules, but .* is "
+            r"'step'\. Set sched",
         ),
         (
             {"schedule": {"horizon_epochs": 9.5, "name": "poly"}},
-            r"^schedule\.horizon_epochs=9\.5 comes before the end, train\.epochs=10: the learning",
+            r"^schedule\.horizon_epochs=9\.5 is less than train\.epochs=10, so the learning",
         ),
-        ({"schedule": {"milestones": [1]}}, r"milestones is for schedule\.name='step', got 'const"),
+        (
+            {"schedule": {"milestones": [1]}},
+            r"milestones only applies to schedule\.name='step', but the schedule is 'const",
+        ),
         (
             {"schedule": {"name": "step", "milestones": [2, 1]}},
-            r"^schedule: schedule\.milestones must ascend, got \[2\.0, 1\.0\]",
+            r"^schedule: schedule\.milestones must be in ascending order, but got \[2\.0, 1\.0\]",
         ),
     ],
 )
@@ -143,7 +151,10 @@ def test_nest():
 
 @pytest.mark.parametrize("name", ["epochs", "train.", ""])
 def test_nest_needs_a_section_and_a_key(name):
-    with pytest.raises(UserError, match=r"x: got .*, expected section\.key, such as train\.epochs"):
+    with pytest.raises(
+        UserError,
+        match=r"x: got .*, but expected a name of the form section\.key, such as train\.epochs",
+    ):
         nest({name: 1}, "x")
 
 
@@ -174,9 +185,13 @@ def test_the_last_set_counts():
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("train.epochs", r"--set: got 'train\.epochs', expected section\.key=value"),
-        ("epochs=3", r"--set: got 'epochs', expected section\.key, such as train\.epochs"),
-        ("=3", r"--set: got '', expected section\.key"),
+        ("train.epochs", r"--set: got 'train\.epochs', but expected section\.key=value"),
+        (
+            "epochs=3",
+            r"--set: got 'epochs', but expected a name of the form section\.key, such as "
+            r"train\.epochs",
+        ),
+        ("=3", r"--set: got '', but expected a name of the form section\.key"),
     ],
 )
 def test_set_that_is_wrong(text, message):
@@ -191,15 +206,15 @@ def test_a_file(tmp_path):
 
 
 def test_files_that_are_wrong(tmp_path):
-    with pytest.raises(UserError, match=r"no config file '.*nothing\.toml'"):
+    with pytest.raises(UserError, match=r"cannot find the config file '.*nothing\.toml'"):
         read_file(tmp_path / "nothing.toml")
-    with pytest.raises(UserError, match=r"config file '.*' cannot be read: .*Not a regular file"):
+    with pytest.raises(UserError, match=r"cannot read the config file '.*': .*Not a regular file"):
         read_file(tmp_path)
     (tmp_path / "bytes.toml").write_bytes(b"\n\xff")
-    with pytest.raises(UserError, match=r"bytes\.toml' cannot be read: line 2 is not UTF-8"):
+    with pytest.raises(UserError, match=r"bytes\.toml', because line 2 is not valid UTF-8"):
         read_file(tmp_path / "bytes.toml")
     (tmp_path / "no.toml").write_text("[train\n")
-    with pytest.raises(UserError, match=r"no\.toml' is not TOML: .*line 1") as caught:
+    with pytest.raises(UserError, match=r"no\.toml' is not valid TOML: .*line 1") as caught:
         read_file(tmp_path / "no.toml")
     assert "\n" not in str(caught.value)
 

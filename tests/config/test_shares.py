@@ -35,13 +35,16 @@ def test_no_counts_are_faster_than_the_fastest():
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        *((text, "expected positive numbers") for text in ("2:1", "1,0", "1,nan", "inf,1", "2,")),
-        ("2,1,1", "does not fit the number of workers"),
-        ("9,1 --batch-size 2", "leaves worker 1 none of the 4 samples"),
-        ("2,1 --rule easgd", "asynchronous rule easgd both divide"),
-        ("2,1 --logical-workers 4", "--logical-workers both divide"),
-        ("2,1 --set train.balance=true", "train.balance both divide"),
-        ("2,1 --min-workers 1", "needs all its workers"),
+        *(
+            (text, "expected comma-separated positive numbers")
+            for text in ("2:1", "1,0", "1,nan", "inf,1", "2,")
+        ),
+        ("2,1,1", "does not match the number of workers"),
+        ("9,1 --batch-size 2", "gives worker 1 none of the 4 samples"),
+        ("2,1 --rule easgd", "cannot be combined with the asynchronous rule easgd"),
+        ("2,1 --logical-workers 4", "cannot be combined with --logical-workers"),
+        ("2,1 --set train.balance=true", "cannot be combined with train.balance"),
+        ("2,1 --min-workers 1", "requires a fixed number of workers"),
     ],
 )
 def test_the_launcher_refuses(words, line, capsys):

@@ -50,12 +50,14 @@ def test_an_empty_part_is_ignored(text, meant):
 
 def test_a_part_of_spaces_is_refused():
     text = "a: "
-    with pytest.raises(UserError, match=f"'{text}' has an empty part: complete it, or remove the"):
+    with pytest.raises(
+        UserError, match=f"'{text}' contains an empty option. Fill it in, or remove the"
+    ):
         parse_spec(text)
 
 
 def test_an_option_given_twice():
-    with pytest.raises(UserError, match="'a:b=1,b=2' gives 'b' twice: keep one"):
+    with pytest.raises(UserError, match="'a:b=1,b=2' sets 'b' twice"):
         parse_spec("a:b=1,b=2")
 
 

@@ -46,13 +46,14 @@ def test_the_values_are_allowed_and_end_the_warning(rule):
 @pytest.mark.parametrize(
     ("workers", "rule", "end"),
     [
-        (2, "diloco", "use a shorter period, such as period=2,outer_momentum=0.5"),
+        (2, "diloco", "Use a shorter period, such as period=2,outer_momentum=0.5."),
         (
             2,
             "diloco:period=10",
-            "diloco:period=10: a run of 23 steps has 2 rounds, too few for period=10 and "
-            "outer_momentum=0.9, and may learn no more than one worker alone: give the rule "
-            "period=2,outer_momentum=0.5",
+            "diloco:period=10: with period=10 and outer_momentum=0.9, this run of 23 steps "
+            "synchronizes in only 2 rounds, so the model may not learn any more than it "
+            "would on a single worker. Set period=2,outer_momentum=0.5 in the rule's "
+            "options.",
         ),
         (1, "diloco:period=10", ""),
     ],
@@ -67,9 +68,15 @@ def test_the_trainer_warns_before_it_begins(train, workers, rule, end):
 @pytest.mark.parametrize(
     ("rule", "line"),
     [
-        ("diloco", "with period=50 and outer_momentum=0.9, a run of fewer than 12,500 steps may"),
-        ("bsp/diloco:period=8", "for 1,000 steps, give the rule outer_momentum=0.5"),
-        ("sparseloco", "with period=15, a run of fewer than 3,000 steps may"),
+        (
+            "diloco",
+            "with period=50 and outer_momentum=0.9, a run shorter than 12,500 steps synchronizes",
+        ),
+        (
+            "bsp/diloco:period=8",
+            "For a run of 1,000 steps, set outer_momentum=0.5 in the rule's options.",
+        ),
+        ("sparseloco", "with period=15, a run shorter than 3,000 steps synchronizes"),
         ("diloco:outer_momentum=0.9", ""),
         ("sparseloco:period=15", ""),
         ("local-sgd", ""),
@@ -88,5 +95,5 @@ def test_a_script_gets_values_for_its_length_at_the_end(caplog):
 
     run_threads(thread_comms(2), work)
     (line,) = caplog.messages
-    assert line.startswith("a run of 30 steps has 3 rounds")
-    assert line.endswith("give the rule period=3,outer_momentum=0.5")
+    assert "this run of 30 steps synchronizes in only 3 rounds" in line
+    assert line.endswith("Set period=3,outer_momentum=0.5 in the rule's options.")

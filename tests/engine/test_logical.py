@@ -91,7 +91,9 @@ def test_a_run_goes_on_with_other_processes(train, settings):
     train(4, settings, stop_at=2)
     train(1, settings, resume=True, stop_at=7)
     assert results(train(3, settings, resume=True, hosts="abb")) == straight
-    with pytest.raises(UserError, match="has 5 logical workers, so it cannot have 4"):
+    with pytest.raises(
+        UserError, match="started with 5 logical workers and cannot be resumed with 4"
+    ):
         train(2, settings | {"train.logical_workers": 4}, resume=True)
 
 
@@ -145,14 +147,14 @@ def resolved(**more):
 @pytest.mark.parametrize(
     ("more", "message"),
     [
-        ({"launch.workers": 3}, "3 workers but only 2 logical workers: use at most -n 2"),
-        ({"run.rule": "diloco"}, "the rule diloco cannot give: use bsp"),
-        ({"run.rule": "bsp:factors=on"}, "bsp:factors=on cannot give"),
-        ({"run.rule": "bsp:delay=1"}, "bsp:delay=1 cannot give"),
-        ({"run.exchange": "asa:fp16"}, "asa:fp16 cannot give"),
+        ({"launch.workers": 3}, "exceeds the number of logical workers .2.. Pass -n 2 or fewer"),
+        ({"run.rule": "diloco"}, "not possible with the rule diloco. Use bsp"),
+        ({"run.rule": "bsp:factors=on"}, "not possible with bsp:factors=on"),
+        ({"run.rule": "bsp:delay=1"}, "not possible with bsp:delay=1"),
+        ({"run.exchange": "asa:fp16"}, "not possible with the exchange asa:fp16"),
         ({"run.model": "lsgan-digits"}, "loads its own data"),
-        ({"run.exchange": "ring"}, "ring:fp32 cannot give"),
-        ({"train.batch_norm": "synchronized"}, "cannot join their batches"),
+        ({"run.exchange": "ring"}, "not possible with the exchange ring:fp32"),
+        ({"train.batch_norm": "synchronized"}, "process their batches one after another"),
     ],
 )
 def test_what_cannot_keep_the_promise_is_refused_before_the_start(more, message):
@@ -177,8 +179,8 @@ def test_another_processor_is_named_at_a_resume(train, settings, monkeypatch, ca
     train(1, settings, stop_at=2)
     monkeypatch.setattr("arignote.comm.location.processor_name", lambda: "Other")
     train(1, settings, resume=True)
-    assert "goes on with processor: Other" in caplog.text
-    assert "so it may not be bitwise reproducible" in caplog.text
+    assert "processor changed from " in caplog.text and " to Other since" in caplog.text
+    assert "so the resumed run may not be bitwise reproducible" in caplog.text
 
 
 DRAWS = """

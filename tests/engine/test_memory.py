@@ -86,7 +86,9 @@ def test_with_too_little_memory_for_copies_a_run_goes_on_from_its_newest_checkpo
     free = chain([10**12] * 2, repeat(1000))
     monkeypatch.setattr(memory, "free_memory_bytes", lambda: next(free))
     train(2, SMALL | {"train.steps": 14})
-    assert re.search(r"no longer copied to memory \(a copy takes .* MB on .* free\)", caplog.text)
+    assert re.search(
+        r"snapshots have been disabled \(a snapshot needs .* MB on .* free\)", caplog.text
+    )
     again = train(2, SMALL, resume=True, recover=True)
     assert resumed(again) == ["step-00000014"]
 
@@ -115,7 +117,7 @@ def test_all_the_memory_of_a_copy_is_counted_before_any_is_taken(
     monkeypatch.setattr(memory, "free_memory_bytes", lambda: needed * 10**6 - 1)
     monkeypatch.delattr(MemoryStore, "_exchange_own")
     for problem in run_threads(thread_comms(2, hosts=list(hosts)), work):
-        assert problem.startswith(f"a copy takes {needed} MB on host a")
+        assert problem.startswith(f"a snapshot needs {needed} MB on host a")
 
 
 @pytest.mark.parametrize("rule", ["bsp", "bsp:delay=1", "local-sgd:period=4"])

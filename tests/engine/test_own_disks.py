@@ -122,16 +122,18 @@ def test_damage_is_repaired_from_another_host_or_else_said(hosts):
     assert hosts.steps("b") == [1, 2]
     (hosts.path("b", 2) / "worker-00000.safetensors").unlink()
     assert hosts.load("cb") == [(1, 0), (1, 1)]
-    assert "worker-00000.safetensors is missing on host b; using an older" in hosts.said[-1]
+    assert (
+        "worker-00000.safetensors is missing on host b. Falling back to an older" in hosts.said[-1]
+    )
     shutil.rmtree(hosts.path("b", 1))
-    with pytest.raises(CheckpointError, match=r"no undamaged checkpoint .* is missing on host b$"):
+    with pytest.raises(CheckpointError, match=r"no valid checkpoint: .* is missing on host b$"):
         hosts.load("db")
 
 
 def test_the_checkpoints_of_another_training_are_neither_loaded_nor_replaced(hosts):
     hosts.save("ab", 1, "one")
     hosts.save("cd", 9, "another")
-    message = "holds one training on host a and another on host d: delete or move it"
+    message = "different training runs on hosts a and d. Delete or move"
     with pytest.raises(CheckpointError, match=message):
         hosts.load("ad")
     assert message in hosts.save("ad", 2)
@@ -149,7 +151,9 @@ def test_a_disk_that_fills_during_a_copy_leaves_no_part_anywhere(hosts, monkeypa
 
     monkeypatch.setattr(Path, "open", full)
     assert hosts.save("abc", 2) == "worker 1: [Errno 28] No space left on device"
-    with pytest.raises(CheckpointError, match=r"on host b, and cannot be copied from host a \(wor"):
+    with pytest.raises(
+        CheckpointError, match=r"on host b, and copying it from host a failed \(wor"
+    ):
         hosts.load("abc")
     assert [hosts.steps(host) for host in "abc"] == [[1], [], [1]]
 
@@ -221,7 +225,7 @@ def give_worker_1(other, monkeypatch):
 def test_a_run_does_not_begin_if_a_host_cannot_write(train, tmp_path, monkeypatch):
     (tmp_path / "file").touch()
     give_worker_1(tmp_path / "file/runs/x", monkeypatch)
-    with pytest.raises(UserError, match=r"cannot be written on host b \(.*file: Not a directory"):
+    with pytest.raises(UserError, match=r"is not writable on host b \(.*file: Not a directory"):
         train(2, SMALL, hosts="ab")
 
 
@@ -233,13 +237,15 @@ def test_a_run_moves_to_another_disk_but_no_older_one_replaces_it(train, tmp_pat
         train(2, settings, stop_at=2)
         best = [(tmp_path / run / "checkpoints/best.json").read_text() for run in ("run", "other")]
         assert best[0] == best[1]
-        with pytest.raises(CheckpointError, match=r"new already holds a run on host .*: resume it"):
+        with pytest.raises(
+            CheckpointError, match=r"new already contains a run on host .* Resume the run"
+        ):
             train(2, settings, folder="new")
     resumed = train(2, settings, folder="other", resume=True)
     assert resumed.sha == straight.sha
     assert [event["epoch"] for event in resumed.events if event["event"] == "epoch"] == [1, 2, 3]
     give_worker_1(tmp_path / "other", monkeypatch)
-    message = r"on host b, but only step-00000002 on host a: resume it with a command on host b"
+    message = r"on host b, but only step-00000002 on host a. Resume the run from host b"
     with pytest.raises(CheckpointError, match=message):
         train(2, settings, resume=True, hosts="ab")
 

@@ -38,7 +38,7 @@ def test_round_trip(tmp_path: Path) -> None:
 
 
 def test_unsupported_types_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(TypeError, match="a checkpoint cannot hold a set"):
+    with pytest.raises(TypeError, match="cannot save a value of type set"):
         save_state(tmp_path / "x", {"a": {1, 2}})
 
 

@@ -63,9 +63,9 @@ def run(text, hosts, phases, steps=20, exchange="auto", mbit=10, rule_option="--
 def test_one_line_with_the_speed_and_the_option(form, hosts, option):
     said, found, _ = run("bsp", hosts, lambda rank, step: SLOW_LINK, rule_option=form)
     line = (
-        "the workers wait for the link 90% of the time, so 2 hosts have about 0.2 times the speed "
-        f"of one machine: {option} sends only what the link carries while a step computes, but "
-        "the result is then no longer exact"
+        "the workers spend 90% of their time waiting for the network, so 2 hosts are about 0.2 "
+        f"times as fast as one machine. Consider using {option}, which sends only as much data as "
+        "the network can transfer during each step. Note that the result will no longer be exact."
     )
     assert said == [(4, line)]
     assert same_bits(found, weights("bsp", hosts, 20, exchange="auto"))
@@ -75,7 +75,10 @@ def test_one_line_with_the_speed_and_the_option(form, hosts, option):
 def test_a_script_that_can_have_auto_is_advised_that(monkeypatch, exchange, more):
     monkeypatch.setenv("ARIGNOTE_EXCHANGE", exchange)
     said, *_ = run("bsp", "aabb", lambda rank, step: SLOW_LINK, rule_option="--rule auto")
-    assert f"of one machine: --rule auto{more} rounds the gradients, or " in said[0][1]
+    assert (
+        f"as one machine. Consider using --rule auto{more}, which quantizes the gradients and, "
+        in said[0][1]
+    )
 
 
 def late(is_late):
@@ -120,8 +123,8 @@ def test_a_link_that_slows_down_is_found_with_few_collectives():
 def test_rules_that_are_not_exact(rule, hosts, step):
     said, found, _ = run(rule, hosts, lambda rank, step: {"calc": 1.0, "comm": 3.0})
     assert [at for at, _ in said] == [step]
-    assert "75% of the time, so 2 hosts have about 0.5 times" in said[0][1]
-    assert said[0][1].endswith("but it changes the result")
+    assert "75% of their time waiting for the network, so 2 hosts are about 0.5 times" in said[0][1]
+    assert said[0][1].endswith("Note that it changes the training result.")
     assert same_bits(found, weights(rule, hosts, 20, exchange="auto"))
 
 
@@ -130,7 +133,7 @@ def test_the_time_of_a_codec_is_not_that_of_a_fast_link():
         return run("bsp", "ab", lambda rank, step: SLOW_LINK, exchange="asa:fp16", mbit=mbit)[0]
 
     assert lines(10_000) == []
-    assert "--rule trickle with the exchange auto sends" in lines(10)[0][1]
+    assert "--rule trickle with the exchange auto, which sends" in lines(10)[0][1]
 
 
 @pytest.mark.parametrize(("rule", "hosts"), [("bsp", "aa"), ("sgp", "ab"), ("trickle", "ab")])

@@ -32,8 +32,11 @@ def lines(busy, batches=(6, 6), link_seconds=0.0):
 
 def test_one_line_with_the_shares_and_the_gain():
     assert lines(lambda rank, step: 1 + rank) == [
-        "worker 1 has 50% of the speed of worker 0: --shares 2,1 would divide the batches to "
-        "match, and make the steps up to 1.50 times as fast, but a larger batch needs more memory"
+        (
+            "worker 1 runs at 50% of the speed of worker 0. Use --shares 2,1 to give faster "
+            "workers larger batches, which could make training up to 1.50 times as fast. Larger "
+            "batches need more memory."
+        )
     ]
 
 

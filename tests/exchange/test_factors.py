@@ -400,12 +400,14 @@ def test_dense_layers_send_no_factors_between_different_processors(monkeypatch) 
     names = iter("xyxy")
     monkeypatch.setattr(factors, "processor_name", lambda: next(names))
     assert traffic([16, 16])[0] == 0
-    with pytest.raises(UserError, match="factors=on is not possible: the workers have different p"):
+    with pytest.raises(
+        UserError, match="factors=on cannot be used because the workers have different p"
+    ):
         traffic([16, 16], ON)
 
 
 def test_factors_on_refuses_a_codec() -> None:
-    with pytest.raises(UserError, match="factors are exact, and do not go with the codec int8"):
+    with pytest.raises(UserError, match="factors require a lossless codec, and int8"):
         traffic([1, 1], ON, "asa:int8")
 
 
@@ -421,7 +423,9 @@ def test_the_trainer_equals_one_process(train, relative_difference) -> None:
     weights = [run.trainer.task.replica.named_tensors() for run in (alone, three)]
     assert relative_difference(*weights) < 1e-12
     (line,) = (event for event in three.events if event["event"] == "traffic")
-    assert line["message"].startswith("link 100 Mbit/s (measured and rounded) · 2 layers travel as")
+    assert line["message"].startswith(
+        "link 100 Mbit/s (measured and rounded) · 2 layers are sent as"
+    )
     assert line["step_bytes"] > 0
 
 

@@ -189,7 +189,7 @@ def test_a_single_bucket_only_gets_a_thread_on_request(option: str, when: str) -
     def work(comm: Any) -> None:
         rule, replica = make(comm, option, "asa", lambda: nn.Linear(3, 2))
         rule.finish(replica)
-        assert f"exchanged {when} backward" in rule.exchange.report["update"]
+        assert f"exchanged {when} the backward pass" in rule.exchange.report["update"]
 
     run_threads(thread_comms(2, hosts=["a", "b"]), work)
 
@@ -214,9 +214,12 @@ def test_an_mpi_of_one_thread_cannot_overlap() -> None:
         with pytest.raises(UserError) as caught:
             make(comm, "on", "asa")
         assert str(caught.value) == (
-            "bsp:overlap=on is not possible: threads only supports one thread; use overlap=auto"
+            "bsp:overlap=on cannot be used because threads only supports one thread. Set "
+            "overlap=auto instead."
         )
-        with pytest.raises(UserError, match=r"^bsp:delay=1 is not possible: threads only "):
+        with pytest.raises(
+            UserError, match=r"^bsp:delay=1 needs a background thread, but threads only "
+        ):
             make(comm, "auto,delay=1", "asa")
 
     run_threads(thread_comms(2, hosts=["a", "b"]), work)
@@ -246,9 +249,20 @@ def test_finish_ends_the_thread(wait_until: Any) -> None:
 @pytest.mark.parametrize(
     ("begins", "backwards", "samples", "message"),
     [
-        (2, 0, 4, r"begin\(samples\) was called twice in a step: .* before the last backward"),
-        (1, 2, 4, r"backward ran twice after begin\(samples\): only call begin before the last"),
-        (1, 1, 3, r"step got samples=3 after begin\(samples=4\): pass the same number to both"),
+        (2, 0, 4, r"begin\(samples\) was called twice in one step\. .* before the last backward"),
+        (
+            1,
+            2,
+            4,
+            r"backward\(\) ran twice after begin\(samples\)\. Call begin only before the last",
+        ),
+        (
+            1,
+            1,
+            3,
+            r"step\(\) was called with samples=3, but begin\(\) .* samples=4\. Pass the same "
+            "number to both",
+        ),
     ],
 )
 @pytest.mark.usefixtures("small_buckets")
@@ -297,7 +311,7 @@ def test_a_worker_lost_in_the_exchange_is_named() -> None:
 
     messages = run_threads(thread_comms(3), work)
     for message in messages[::2]:
-        assert message == "worker 1 did not reach the exchange of step 2 within 0.4 s"
+        assert message == "worker 1 did not reach the gradient exchange of step 2 within 0.4 s"
 
 
 @pytest.mark.usefixtures("small_buckets")
@@ -319,7 +333,9 @@ def test_a_worker_that_ends_its_loop_while_others_have_begun() -> None:
         return "nothing"
 
     for message in run_threads(thread_comms(3), work):
-        assert message.startswith("1 of 3 workers ended their loop while others are at step 2")
+        assert message.startswith(
+            "1 of 3 workers left the training loop while the others are still at step 2"
+        )
 
 
 def test_an_error_in_the_thread_is_raised_where_it_is_awaited() -> None:
@@ -328,7 +344,9 @@ def test_an_error_in_the_thread_is_raised_where_it_is_awaited() -> None:
         if comm.rank:
             # The deadline of a job that never ends.
             comm.timeout_seconds = -30.0
-            with pytest.raises(LostWorkerError, match="an exchange in the background did not end"):
+            with pytest.raises(
+                LostWorkerError, match="timed out waiting for a background gradient exchange"
+            ):
                 background.wait(Future())
             return
 

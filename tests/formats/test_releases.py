@@ -172,7 +172,7 @@ def test_a_resumed_run_chooses_the_same_best_checkpoint(release, version, name, 
 
 
 def test_weights_that_traveled_over_the_route_pair_now_travel_by_the_rule_swap(release):
-    """The workers train as before, but a checkpoint now has worker 0's weights, not their mean."""
+    """The workers train as before, but checkpoints now has worker 0's weights, not their mean."""
     run = Path("stopped/pair")
     release(1, str(run))
     assert resume(run) == (stored.STOP, [])
@@ -253,7 +253,7 @@ def test_a_run_is_evaluated_with_the_class_names_that_its_release_read(
     code, _, err = call("evaluate", "finished/prepared")
     assert code == 0, err
     Path("prepared/classes.txt").write_text("cat\nbee\nant\n")
-    assert "use data with the same classes" in call("evaluate", "finished/prepared")[2]
+    assert "Use a dataset with the same classes" in call("evaluate", "finished/prepared")[2]
 
 
 @pytest.mark.parametrize("version", [1, 2])
@@ -355,10 +355,10 @@ def test_the_command_that_prepared_data_of_format_1_can_be_repeated(release, cal
             path.touch()
     before, command = stored.contents(Path("prepared")), ("prepare", "images", "prepared", "--size")
     code, out, _ = call(*command, "6")
-    assert code == 0 and "stays as an earlier Arignote prepared it" in out
-    assert "another SRC or with another --size" in call(*command, "8")[2]
+    assert code == 0 and "was prepared by an earlier version of Arignote" in out
+    assert "a different SRC or with a different --size" in call(*command, "8")[2]
     path.unlink()
-    assert "another SRC or with another --size" in call(*command, "6")[2]
+    assert "a different SRC or with a different --size" in call(*command, "6")[2]
     assert stored.contents(Path("prepared")) == before
 
 

@@ -29,7 +29,10 @@ from arignote.formats.defaults import OPTIONS, SETTINGS
 from arignote.recorder.events import read_events
 from arignote.recorder.summary import read_summary
 
-NEWER = f"has format {FORMAT + 1}, but this Arignote reads formats up to {FORMAT}: upgrade Arignote"
+NEWER = (
+    f"uses format version {FORMAT + 1}, but this version of Arignote "
+    f"only reads formats up to {FORMAT}. Upgrade Arignote"
+)
 
 
 def replace(path, old, new):
@@ -91,9 +94,13 @@ def test_newer_prepared_data_is_refused(release):
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        (f"version = {FORMAT}", "version = 'x'", "states the format 'x', expected a number"),
-        ("data_reader = 1", "", r"the section \[format\] is damaged"),
-        ("data_reader = 1", "data_reader = 2", "version 2 of its data reader.*upgrade Arignote"),
+        (
+            f"version = {FORMAT}",
+            "version = 'x'",
+            "has the invalid format version 'x' .expected a number",
+        ),
+        ("data_reader = 1", "", r"the \[format\] section of .* is corrupted"),
+        ("data_reader = 1", "data_reader = 2", "version 2 of its dataset reader.*Upgrade Arignote"),
     ],
 )
 def test_a_wrong_format_section(tmp_path, old, new, message):
@@ -115,14 +122,22 @@ def test_a_stored_run_keeps_its_data_reader(tmp_path, name):
 @pytest.mark.parametrize(
     ("name", "content", "message"),
     [
-        ("train-00001.bin", b"x", "train-00001.bin holds 1 bytes, expected 1,080"),
-        ("train-00001.bin", None, "train-00001.bin cannot be read"),
+        ("train-00001.bin", b"x", "train-00001.bin has 1 bytes instead of the expected 1,080"),
+        ("train-00001.bin", None, "cannot read .*train-00001.bin"),
         ("train-labels.npy", None, "train-labels.npy is missing"),
-        ("train-labels.npy", b"x", "train-labels.npy is damaged"),
-        ("index.json", b"[", "index.json is damaged"),
-        ("index.json", (b'"train-00001', b'"../train-00001'), r"damaged \(train: shards: 1: file"),
-        ("index.json", (b'"ant",', b""), "does not hold 44 labels of type int32 from 0 to 1"),
-        ("index.json", None, "an earlier Arignote was interrupted"),
+        ("train-labels.npy", b"x", "train-labels.npy is corrupted"),
+        ("index.json", b"[", "index.json is corrupted"),
+        (
+            "index.json",
+            (b'"train-00001', b'"../train-00001'),
+            r"corrupted \(train: shards: 1: file",
+        ),
+        (
+            "index.json",
+            (b'"ant",', b""),
+            "does not contain the expected 44 int32 labels in the range 0 to 1",
+        ),
+        ("index.json", None, "an earlier version of Arignote was interrupted"),
     ],
 )
 def test_damaged_prepared_data_of_format_1(release, name, content, message):
@@ -279,12 +294,14 @@ def test_more_shards_than_open_files(release, monkeypatch):
     open_data("prepared:prepared", "none")
     assert raised == [(519, 1000)]
     monkeypatch.setattr("resource.getrlimit", lambda _: (100, 200))
-    with pytest.raises(DataError, match="has 7 shards, but a process may keep only 200 files"):
+    with pytest.raises(
+        DataError, match="has 7 shards, but each process is limited to 200 open files"
+    ):
         open_data("prepared:prepared", "none")
 
 
 def test_a_damaged_record_of_prepared_data(release):
     release(2)
     Path("prepared/prepare.json").write_text("{")
-    with pytest.raises(DataError, match=r"prepare\.json cannot be read: copy it again"):
+    with pytest.raises(DataError, match=r"cannot read .*prepare\.json\. Copy the file again"):
         open_data("prepared:prepared", "none")

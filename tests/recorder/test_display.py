@@ -70,7 +70,7 @@ def test_a_whole_run(log, display, tmp_path, capsys):
         assert capsys.readouterr().out.splitlines() == [
             "digits-mlp (9,610 parameters) on digits · 2 workers · bsp · allreduce:fp32 · "
             "Open MPI 5",
-            f"run folder {tmp_path}",
+            f"run directory {tmp_path}",
             "epoch   1 · step 45 · loss 0.5123 · 12,346 images/s · "
             "calc 1.50s comm 0.25s sync 0.25s wait 0.00s",
             "  validation · accuracy 87.50% · top-5 error 1.25% · loss 0.2500",
@@ -130,7 +130,11 @@ def test_a_run_without_validation(log, display, tmp_path, capsys):
     ("changed", "line"),
     [
         ({"exchanges": 20}, "20 exchanges; steps by worker: 60, 40\n"),
-        ({}, "no exchange: the run ended before the first one; steps by worker: 60, 40\n"),
+        (
+            {},
+            "the run ended before the workers synchronized for the first time; steps by "
+            "worker: 60, 40\n",
+        ),
         ({"rule": "bsp:scheme=weights"}, None),
         ({"workers": 1, "worker_steps": [100]}, None),
     ],
@@ -203,7 +207,7 @@ def test_a_run_that_has_lost_a_worker(log, display, capsys, monkeypatch):
     display.start_again(recovers=True)
     log.write("begin", **BEGIN, steps=1200)
     display.refresh()
-    expected = "worker 1 was killed; the run went on from step 1,200 after 1.5 s\n"
+    expected = "worker 1 was killed; training resumed from step 1,200 after 1.5 s\n"
     assert capsys.readouterr() == ("", expected)
 
 
@@ -211,7 +215,7 @@ def test_a_run_that_loses_a_worker_before_it_trains_is_introduced_later(log, dis
     display.start_again(recovers=True)
     log.write("begin", **BEGIN)
     display.refresh()
-    assert "run folder" in capsys.readouterr().out
+    assert "run directory" in capsys.readouterr().out
 
 
 def test_lines_of_workers(display, capsys):
@@ -252,9 +256,11 @@ def test_weights_from_elsewhere(log, display, capsys):
     )
     display.refresh()
     assert capsys.readouterr().out.splitlines() == [
-        "weights resnet.pth: 2 of 3 tensors loaded; 1 with another shape, 0 missing in the file, "
-        "25 unknown to the model",
-        "  with another shape: fc.bias (1000,) in the file, (10,) here",
-        f"  unknown to the model: {'; '.join(f'u{number}' for number in range(20))}; "
-        "5 more (events.jsonl has all)",
+        (
+            "loaded 2 of 3 tensors from resnet.pth (1 with a different shape, 0 missing from "
+            "the file, 25 not in the model)"
+        ),
+        "  with a different shape: fc.bias (1000,) in the file, (10,) here",
+        f"  not in the model: {'; '.join(f'u{number}' for number in range(20))}; "
+        "and 5 more (see events.jsonl for the full list)",
     ]

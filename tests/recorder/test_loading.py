@@ -30,13 +30,15 @@ def test_costs_are_summed_over_the_workers() -> None:
         # 20 s of loading in the 8 s in which the worker does not wait.
         (
             {},
-            "waiting for data took 20% of the time; 80% of the loading is decode; use --loaders 3",
+            "the workers spent 20% of their time waiting for data, and the decode stage "
+            "accounts for 80% of the loading time. Pass --loaders 3 to load data faster.",
         ),
         (
             {"loaders": 0, "seconds": {"read": 2.0}},
-            "100% of the loading is read; use --loaders 1",
+            "the read stage accounts for 100% of the loading time. Pass --loaders 1 to load "
+            "data faster.",
         ),
-        ({"loaders": 3}, "decode; more loaders would not help"),
+        ({"loaders": 3}, "of the loading time. Adding loaders would not help"),
         ({"wait_seconds": 0.4}, "$"),
         ({"steps": 10_000}, "$"),
         ({"seconds": {"read": 0.0}}, "$"),

@@ -94,8 +94,9 @@ def test_a_logger_outlives_failed_calls_and_learns_how_the_run_ended(
     log("wandb", write_run(tmp_path / "run", [*made, end | {"status": status}] if status else made))
     assert (seen[:2], seen[-2:]) == ([1, 4], [30, status or "failed"])
     assert capsys.readouterr().err.splitlines() == [
-        "arignote: --log wandb has lost values, and goes on: no answer",
-        "arignote: --log wandb has lost 6 values, which events.jsonl still has",
+        "arignote: failed to send some metrics to wandb, but logging will continue: no answer",
+        "arignote: 6 metric values could not be sent to wandb, but they are still available "
+        "in events.jsonl",
     ]
 
 
@@ -105,11 +106,15 @@ def test_a_logger_that_fails_does_not_end_the_run(tmp_path, capsys, monkeypatch)
 
     monkeypatch.setitem(loggers.LOGGERS, "wandb", fails)
     log("wandb", write_run(tmp_path / "run", events()))
-    assert capsys.readouterr().err == "arignote: --log wandb ended, the run goes on: no key\n"
+    assert capsys.readouterr().err == (
+        "arignote: logging to wandb stopped because of an error, but training continues: no key\n"
+    )
 
 
 def test_a_missing_package(monkeypatch):
     monkeypatch.setattr(loggers, "find_spec", lambda name: None)
-    with pytest.raises(UserError, match=r"needs another package: pip install mlflow"):
+    with pytest.raises(
+        UserError, match=r"requires the mlflow package. Install it with `pip install mlflow"
+    ):
         require_package("mlflow")
     require_package("none")

@@ -97,13 +97,13 @@ def test_each_dtype_has_a_vector_and_a_tuple_stays_one() -> None:
 @pytest.mark.parametrize(
     ("params", "message"),
     [
-        ([], "the model's params are empty: nothing to exchange"),
-        ([np.zeros(1), [1.0]], r"params\[1\] is a list: expected a writable NumPy array"),
-        ([np.float32(1)], r"params\[0\] is a float32: expected a writable"),
-        ([np.zeros(1), "text"], r"params\[1\] is a str: expected"),
-        ([np.broadcast_to(np.zeros(1), 3)], r"params\[0\] is a ndarray: expected a writable"),
-        ([Shared("text")], r"params\[0\] is a str: expected"),
-        ([np.zeros(3, int)], r"params\[0\] is int64 \(3,\): workers average floats"),
+        ([], "the model's params list is empty, so there is nothing to synchronize"),
+        ([np.zeros(1), [1.0]], r"params\[1\] must be a writable NumPy array.* is a list"),
+        ([np.float32(1)], r"params\[0\] must be a writable .* is a float32"),
+        ([np.zeros(1), "text"], r"params\[1\] must be a writable .* is a str"),
+        ([np.broadcast_to(np.zeros(1), 3)], r"params\[0\] must be a writable .* is a ndarray"),
+        ([Shared("text")], r"params\[0\] must be a writable .* is a str"),
+        ([np.zeros(3, int)], r"params\[0\] is int64 \(3,\), but only floating-point arrays"),
     ],
 )
 def test_params_must_be_arrays_of_floats(params: list[Any], message: str) -> None:
@@ -112,16 +112,19 @@ def test_params_must_be_arrays_of_floats(params: list[Any], message: str) -> Non
 
 
 def test_params_must_be_a_list() -> None:
-    with pytest.raises(UserError, match="params are a ndarray: expected a list"):
+    with pytest.raises(UserError, match="must be a list of arrays, but it is a ndarray"):
         ArrayReplica(SimpleNamespace(params=np.zeros((2, 3))), allocate=plain)
 
 
 @pytest.mark.parametrize(
     ("later", "message"),
     [
-        ([np.zeros(3)], r"params\[0\] was float64 \(2,\) and is now float64 \(3,\): train_iter"),
-        ([np.zeros(2, np.float32)], r"was float64 \(2,\) and is now float32 \(2,\)"),
-        ([np.zeros(2)] * 2, r"had 1 params and now has 2"),
+        (
+            [np.zeros(3)],
+            r"params\[0\] changed from float64 \(2,\) to float64 \(3,\)\. The train_iter",
+        ),
+        ([np.zeros(2, np.float32)], r"changed from float64 \(2,\) to float32 \(2,\)"),
+        ([np.zeros(2)] * 2, r"params list changed from 1 to 2"),
     ],
 )
 def test_params_must_keep_their_shape_and_dtype(later: list[Any], message: str) -> None:

@@ -133,7 +133,9 @@ def test_loss_scaling_skips_a_step_that_overflowed() -> None:
 def test_nothing_to_train() -> None:
     module = nn.Linear(2, 2).requires_grad_(False)
     optimizer = torch.optim.SGD(nn.Linear(2, 2).parameters(), lr=0.1)
-    with pytest.raises(UserError, match="no parameter with requires_grad: nothing to train"):
+    with pytest.raises(
+        UserError, match="no parameters with requires_grad=True, so there is nothing to train"
+    ):
         TorchReplica(module, optimizer, allocate=plain)
 
 
@@ -145,14 +147,16 @@ def test_an_optimizer_of_another_module_is_refused() -> None:
 
 def test_complex_parameters() -> None:
     module = nn.Linear(2, 2, dtype=torch.complex64)
-    with pytest.raises(UserError, match=r"a parameter is torch\.complex64: expected a real fl"):
+    with pytest.raises(UserError, match=r"has dtype torch\.complex64, but only real fl"):
         replica_of(module)
 
 
 @pytest.mark.filterwarnings("ignore:Lazy modules")
 def test_lazy_layers() -> None:
     module = nn.Sequential(nn.Linear(2, 2), nn.LazyLinear(2))
-    with pytest.raises(UserError, match="a layer is lazy and has no weights yet: run one batch"):
+    with pytest.raises(
+        UserError, match=r"lazy layer whose weights are not initialized yet. Run one batch"
+    ):
         replica_of(module)
 
 
@@ -162,7 +166,9 @@ def test_layers_that_are_frozen_later() -> None:
     replica.zero_grad()
     for layer, trains in zip(module, (False, True), strict=True):
         layer.requires_grad_(trains)
-        with pytest.raises(UserError, match=r"frozen or unfrozen within an epoch: do so in build"):
+        with pytest.raises(
+            UserError, match=r"frozen or unfrozen in the middle of an epoch. Do this in build"
+        ):
             replica.zero_grad()
         layer.requires_grad_(not trains)
 
@@ -170,14 +176,14 @@ def test_layers_that_are_frozen_later() -> None:
 def test_parameters_that_share_their_memory() -> None:
     module = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
     module[1].weight.data = module[0].weight.data
-    with pytest.raises(UserError, match=r"two parameters share their memory.* tie layers by"):
+    with pytest.raises(UserError, match=r"parameters share the same memory.* To tie weights"):
         replica_of(module)
 
 
 def test_lbfgs() -> None:
     module = nn.Linear(2, 2)
     optimizer = torch.optim.LBFGS(module.parameters())
-    with pytest.raises(UserError, match="LBFGS evaluates the loss many times a step: use another"):
+    with pytest.raises(UserError, match=r"LBFGS is not supported.* Use a different"):
         TorchReplica(module, optimizer, allocate=plain)
 
 
@@ -185,10 +191,15 @@ def test_optimizer_state_of_another_kind_or_shape() -> None:
     module = Tied()
     state = replica_of(module).optimizer_state()
     adam = TorchReplica(module, torch.optim.Adam(module.parameters()), allocate=plain)
-    message = r"the checkpoint's optimizer is SGD over \[\d\] parameters, but this one is Adam"
+    message = (
+        r"optimizer SGD and parameter groups of sizes \[\d\], but the current optimizer is Adam"
+    )
     with pytest.raises(CheckpointError, match=message):
         adam.load_optimizer_state(state)
-    with pytest.raises(CheckpointError, match=r"SGD over \[\d\] param.* one is SGD over \[2\]"):
+    with pytest.raises(
+        CheckpointError,
+        match=r"SGD .* sizes \[\d\], but the current optimizer is SGD with sizes \[2\]",
+    ):
         replica_of(nn.Linear(2, 2)).load_optimizer_state(state)
 
 

@@ -141,7 +141,9 @@ def test_parameters_in_another_order_are_refused() -> None:
     def work(comm: Any) -> None:
         widths = [(2, 3), (3, 2)][comm.rank]
         rule, replica = make("weights", comm, nn.Linear(*widths, bias=False), "asa:fp32")
-        with pytest.raises(UserError, match="worker 1 differ in shape or order"):
+        with pytest.raises(
+            UserError, match="worker 1 and worker 0 have parameters that differ in shape or order"
+        ):
             rule.start(replica)
 
     run_threads(thread_comms(2), work)
@@ -190,9 +192,17 @@ def test_seconds_and_bytes_are_booked() -> None:
     ("rule", "exchange", "message"),
     [
         ("bsp", "asa", None),
-        ("bsp:scheme=gradient", "asa", r"shows no gradients.*use --rule bsp:scheme=weights"),
-        ("bsp:sharded=on", "asa", r"shows no gradients.*use --rule bsp:scheme=weights"),
-        ("bsp", "asa:onebit", r"shows no gradients.*onebit only suits .* --exchange asa:fp16"),
+        (
+            "bsp:scheme=gradient",
+            "asa",
+            r"does not expose its gradients.*pass --rule bsp:scheme=weights",
+        ),
+        ("bsp:sharded=on", "asa", r"does not expose its gradients.*pass --rule bsp:scheme=weights"),
+        (
+            "bsp",
+            "asa:onebit",
+            r"does not expose its gradients.*onebit only supports .* --exchange asa:fp16",
+        ),
     ],
 )
 def test_model_without_gradients(rule: str, exchange: str, message: str | None) -> None:

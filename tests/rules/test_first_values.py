@@ -55,7 +55,7 @@ def test_a_finite_value_stays_finite():
 
 
 def test_integers_against_floats_are_refused():
-    with pytest.raises(UserError, match="the dtypes int8 and float32"):
+    with pytest.raises(UserError, match=r"different dtypes .*int8 and float32"):
         started([[torch.ones(3, dtype=torch.int8)], [torch.ones(3)]])
 
 

@@ -137,7 +137,7 @@ def test_one_worker_is_told(rule: str) -> None:
     with made.consensus(replica):
         pass
     made.finish(replica)
-    assert made.warnings == [f"{rule} with one worker is plain SGD"]
+    assert made.warnings == [f"{rule} is equivalent to plain SGD when there is only one worker"]
 
 
 def test_every_worker_has_its_own_stream() -> None:
@@ -286,7 +286,10 @@ def test_lost_message_names_its_sender() -> None:
         if comm.rank == 0:
             with pytest.raises(
                 LostWorkerError,
-                match=r"^worker 2 sent nothing for the last messages before a checkpoint",
+                match=(
+                    r"^worker 2 sent nothing for the delivery of pending messages before a "
+                    "checkpoint"
+                ),
             ):
                 rule.state_dict()
         else:
@@ -300,7 +303,9 @@ def test_lost_worker_is_named_where_all_meet() -> None:
         rule = setup.make("gosgd:p=1e-12", comm)
         setup.with_arrays(rule)
         if comm.rank != 1:
-            with pytest.raises(LostWorkerError, match=r"^worker 1 did not reach the last messages"):
+            with pytest.raises(
+                LostWorkerError, match=r"^worker 1 did not reach the delivery of pending messages"
+            ):
                 rule.state_dict()
 
     run_threads(thread_comms(3, timeout_seconds=0.2), work)
@@ -310,7 +315,10 @@ def test_a_worker_that_ends_its_loop_early_is_told_of() -> None:
     def work(comm: Communicator) -> None:
         rule = setup.make("gosgd:p=0.5", comm)
         replica = setup.with_arrays(rule)
-        match = "^1 of 3 workers ended their loop while others are at the last messages"
+        match = (
+            "^1 of 3 workers left the training loop while the others are still at the delivery "
+            "of pending messages"
+        )
         with pytest.raises(UserError, match=match):
             if comm.rank:
                 rule.state_dict()

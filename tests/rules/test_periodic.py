@@ -232,7 +232,10 @@ def test_post_local_needs_a_learning_rate() -> None:
     exchange = open_exchange("shm", comm)
     replica = ArrayReplica(SimpleNamespace(params=[np.ones(2)]), allocate=exchange.route.allocate)
     spec = RuleSpec("post-local:period=7")
-    with pytest.raises(UserError, match=r"shows none: use --rule local-sgd:period=7$"):
+    with pytest.raises(
+        UserError,
+        match=r"does not expose its learning rate. Pass --rule local-sgd:period=7 instead",
+    ):
         spec.type(spec.options, comm, exchange, Recorder()).is_due(replica)
 
 
@@ -311,5 +314,5 @@ def test_other_fragments_after_a_resume_take_up_what_was_in_flight() -> None:
 
 
 def test_fewer_parameters_than_fragments_are_refused() -> None:
-    with pytest.raises(UserError, match="use fragments=49 or fewer"):
+    with pytest.raises(UserError, match="Set fragments=49 or fewer"):
         make("streaming-diloco:period=60,fragments=50", SerialCommunicator())

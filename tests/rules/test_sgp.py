@@ -234,7 +234,9 @@ def test_who_ends_its_loop_early_is_named_at_once() -> None:
             with pytest.raises(LostWorkerError):
                 rule.finish(replica)
         else:
-            with pytest.raises(UserError, match=r"^worker 0 .* finished its loop .* at step 3"):
+            with pytest.raises(
+                UserError, match=r"^worker 0 .* finished its training loop .* at step 3"
+            ):
                 rule.step(replica, NOTHING)
 
     run_threads(thread_comms(2), work)

@@ -204,7 +204,9 @@ def test_a_worker_that_is_ahead_stays_while_a_third_one_needs_its_messages(order
 
 def test_a_worker_that_has_left_its_loop_before_a_round_of_another_is_named():
     program = Program([[1] * 5, [1] * 4], delay=2)
-    with pytest.raises(UserError, match=r"worker 1 .*has left its loop after 4 of 5 backward pass"):
+    with pytest.raises(
+        UserError, match=r"worker 1 .*left the training loop after 4 of 5 backward pass"
+    ):
         run(program, Worker.end_together)
 
 

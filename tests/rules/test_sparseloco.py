@@ -65,5 +65,5 @@ def test_equal_values_arrive_unchanged(k) -> None:
 
 
 def test_a_codec_is_refused() -> None:
-    with pytest.raises(UserError, match="sparseloco compresses the changes itself"):
+    with pytest.raises(UserError, match="sparseloco does its own compression"):
         weights("sparseloco", 2, 1, exchange="asa:int8")

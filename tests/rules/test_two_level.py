@@ -112,7 +112,7 @@ def test_a_loss_that_is_not_a_number_stops_its_host_at_once_and_changes_nothing(
     found = run_threads(thread_comms(5, hosts=HOSTS), work)
     assert found[:2] == [(False, "went on")] * 2
     assert all(
-        unchanged and "not a number at step 3:" in message for unchanged, message in found[2:]
+        unchanged and "NaN or infinite at step 3," in message for unchanged, message in found[2:]
     )
 
 
@@ -125,4 +125,6 @@ def test_a_host_that_ends_its_loop_early_is_reported() -> None:
         return str(caught.value)
 
     for message in run_threads(thread_comms(5, hosts=HOSTS), work):
-        assert message.startswith("2 of 5 workers ended their loop while others are at step")
+        assert message.startswith(
+            "2 of 5 workers left the training loop while the others are still at step"
+        )

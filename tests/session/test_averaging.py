@@ -35,7 +35,7 @@ def train(steps, edit=lambda module, rank: None):
 
 def test_the_windows_reach_the_last_element_and_allow_for_rounding():
     train(4, lambda module, rank: module[0].data.add_(1e-6 * rank))
-    with pytest.raises(UserError, match="drifted apart since about step 1: 0 differs"):
+    with pytest.raises(UserError, match="been out of sync since about step 1: 0 differs"):
         train(4, lambda module, rank: module[0].data[-1, -1].add_(0.01 * rank))
 
 

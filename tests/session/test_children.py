@@ -84,7 +84,7 @@ def test_a_loader_does_not_join_in_place_of_its_worker(monkeypatch, joins, has_g
     if has_group:
         pretend_process_group(monkeypatch, 1, 2)
     assert (arignote.rank(), arignote.size()) == (1, 2)
-    with pytest.raises(UserError, match="a loader's process cannot know its local rank before"):
+    with pytest.raises(UserError, match="was called in a DataLoader worker before"):
         arignote.local_rank()
     os.environ.update(LOCAL_RANK="0")
     assert (arignote.local_rank(), joins) == (0, [])

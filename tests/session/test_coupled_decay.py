@@ -79,9 +79,11 @@ def train(rule, kind, data, steps):
 )
 def test_a_decay_against_another_worker_is_named_once(rule, kind, data, steps, caplog):
     train(rule, kind, data, steps)
-    assert caplog.text.count(f"the weight_decay of {kind.func.__name__} erases") == 1
+    assert (
+        caplog.text.count(f"the weight_decay of {kind.func.__name__} makes one worker erase") == 1
+    )
     assert "learns in 0.weight" in caplog.text
-    assert "use AdamW" in caplog.text
+    assert "Use AdamW" in caplog.text
 
 
 @pytest.mark.parametrize("steps", [38, pytest.param(1100, marks=pytest.mark.slow)])

@@ -98,9 +98,9 @@ def warnings_of(make, period=2, steps=24, script=lambda step, worker: None):
 def test_weights_that_are_computed_from_the_state_are_named_once():
     ((step, warning),) = warnings_of(custom(dual_averaging), period=4).items()
     assert step <= 20
-    assert "the optimizer or the script overwrites" in warning
+    assert "The optimizer or the script is overwriting" in warning
     assert ".weight" in warning
-    assert warning.endswith("use the rule bsp")
+    assert warning.endswith("Use the rule bsp instead.")
 
 
 def test_one_of_two_optimizers_is_enough():
@@ -108,7 +108,7 @@ def test_one_of_two_optimizers_is_enough():
         return [Custom(parameters[1:], dual_averaging), optim.SGD(parameters[:1], 0.5)]
 
     (warning,) = warnings_of(make, period=4).values()
-    assert "added to 1.weight" in warning
+    assert "other workers to 1.weight" in warning
 
 
 @pytest.mark.parametrize(("first_step", "last_step"), [(1, 20), (70, 150)])
@@ -127,7 +127,7 @@ def test_a_tensor_that_is_nearly_the_weights_is_named_with_its_key():
     ((step, warning),) = warnings_of(custom(lookahead)).items()
     assert step == 2
     assert "optimizer.state[...]['slow']" in warning
-    assert "if it overwrites" in warning
+    assert "If the optimizer overwrites" in warning
 
 
 def test_a_list_of_slow_weights_is_named():

@@ -77,12 +77,12 @@ def test_loaded_weights_stay_without_a_learning_rate(rule, steps, loaders, caplo
         return torch.stack([at_once, *run.end()])
 
     if rule == "bsp/diloco:period=4" and steps and len(loaders) == 1:
-        with pytest.raises(UserError, match="drifted apart"):
+        with pytest.raises(UserError, match="out of sync"):
             on_workers(work)
         return
     found = on_workers(work)
     if rule == "easgd:period=2" and len(loaders) == 1:
-        assert "only 1 of 3 workers have loaded" in caplog.text
+        assert "only 1 of 3 workers loaded" in caplog.text
         found = found[:, 0]
     assert_all_are(found, flat(build(1)))
 
@@ -206,7 +206,7 @@ def test_a_lookahead_in_the_loop_is_no_load_by_some_workers(rule, every, caplog)
 
     on_workers(work, 2)
     assert "only some workers" not in caplog.text
-    assert caplog.text.count("as a Lookahead does") <= 1
+    assert caplog.text.count("as the Lookahead optimizer does") <= 1
 
 
 def test_a_state_within_the_consensus_has_no_replaced_weights():

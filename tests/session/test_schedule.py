@@ -61,4 +61,4 @@ def test_the_end_names_a_layer_that_was_unfrozen_since_the_last_look(unfreezes, 
         return torch.zeros(1)
 
     on_workers(work, 2)
-    assert caplog.text.count("were added or unfrozen after the start of local-sgd") == unfreezes
+    assert caplog.text.count("were added or unfrozen after local-sgd started") == unfreezes

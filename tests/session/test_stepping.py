@@ -83,7 +83,7 @@ def test_a_run_that_is_shorter_than_the_period(rule, steps, warns, caplog):
     run_threads(
         thread_comms(2), lambda c: Run(c, rule).train(steps).replica._session.attachment.close(c)
     )
-    assert caplog.text.count("once in 4 steps, but the training had only 3") == warns
+    assert caplog.text.count("every 4 steps, but training ended after only 3") == warns
 
 
 def test_a_rule_may_learn_only_at_its_start_that_it_needs_the_old_weights(monkeypatch):

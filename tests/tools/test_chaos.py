@@ -91,6 +91,8 @@ def test_repeated_steps_count_once() -> None:
     again = [begin(0, 2), epoch(1, 64), *steps(3, 4), epoch(2, 64)]
     assert miscount([*first, *again], 4, [64, 64]) == ""
     missed = miscount([*first, begin(0, 2), *steps(4)], 4, [64, 64])
-    assert missed == "of 4 steps of worker 0, its events show 3, 3 in all"
+    assert (
+        missed == "worker 0 took 4 steps, but its event log has 3 step records for 3 distinct steps"
+    )
     missed = miscount([*first, *again[:-1]], 4, [64, 64])
-    assert missed == "samples by epoch: [64], undisturbed [64, 64]"
+    assert missed == "the samples per epoch were [64], but the fault-free run had [64, 64]"

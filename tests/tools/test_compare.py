@@ -74,8 +74,11 @@ def test_the_table(compare: Any, tmp_path: Path) -> None:
     code, out, started = compare(*grid, "--lr", "0.1,0.2", "--seeds", "2", "--target", "0.6")
     assert code == 0
     assert len(set(started)) == len(started) == 5 * 2 * 2
-    assert "impossible: gosgd, asa:int8, n = 2: gosgd exchanges weights, and int8 only" in out
-    assert "impossible: gosgd, shm, n = 2: the same as with asa\n" in out
+    assert (
+        "impossible: gosgd, asa:int8, n = 2: gosgd exchanges weights, but the codec int8 only"
+        in out
+    )
+    assert "impossible: gosgd, shm, n = 2: equivalent to the run with asa\n" in out
     heads, _, *rows = table_of(out)
     assert heads[3:] == ["accuracy", "samples/s", "seconds to 0.6", "MB to 0.6", "learning rate"]
     assert [row[0] for row in rows] == ["bsp", "bsp", "bsp", "gosgd", "ddp"]
@@ -92,11 +95,14 @@ def test_started_again(compare: Any, tmp_path: Path) -> None:
     summary.write_text(summary.read_text().replace("finished", "stopped"))
     code, out, started = compare("--rules", "bsp", "--epochs", "7")
     assert (code, started) == (2, [])
-    assert "bsp-auto-n2-seed0 is a run with another train.epochs: choose another --out" in out
+    assert (
+        "bsp-auto-n2-seed0 already contains a run with a different value of train.epochs. "
+        "Pass a different directory to --out"
+    ) in out
     code, out, started = compare("--lr", "0.3", "--out", "other")
     assert (code, len(started)) == (1, 2)
     assert "ddp-auto-n2-lr0.3-seed0: failed: the loss is not a number\n" in out
-    assert "error: no run finished" in out
+    assert "error: none of the runs finished" in out
     # A run that was interrupted goes on.
     assert compare("--rules", "bsp", "--seeds", "2")[2] == ["bsp-auto-n2-seed1"]
 
@@ -117,7 +123,10 @@ def test_a_search_gives_every_row_as_many_trials(compare: Any) -> None:
     assert "each row shows the best of 5 trials" in out
     # Started again, it repeats only the runs that failed.
     assert compare(*grid)[2] == [name for name in started if "lr0.3-" in name]
-    assert "is a run with another train.epochs" in compare(*grid, "--epochs", "7")[1]
+    assert (
+        "already contains a run with a different value of train.epochs"
+        in compare(*grid, "--epochs", "7")[1]
+    )
 
 
 def test_a_search_without_optuna(compare: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -130,7 +139,7 @@ def test_across_hosts_one_machine_is_the_baseline(compare: Any) -> None:
     code, out, started = compare(*hosts, "-n", "4", "--rules", "local-sgd", "--target", "0.6")
     assert (code, started) == (0, ["bsp-auto-n2-seed0", "local-sgd-auto-n4-seed0"])
     heads, _, *rows = table_of(out)
-    assert heads[4:7] == ["samples/s", "over one machine", "seconds to 0.6"]
+    assert heads[4:7] == ["samples/s", "speedup vs. one machine", "seconds to 0.6"]
     assert [row[4:6] for row in rows] == [["1,234", "one machine"], ["2,468", "2.00"]]
     # It is not trained twice, and not at all if every row fits on the first host.
     again = compare(*hosts, "-n", "2,4", "--rules", "bsp", "--out", "named")

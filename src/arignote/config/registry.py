@@ -107,7 +107,7 @@ MODELS = Registry(
     cifar10-cnn       models.cifar10:Cifar10CNN      358,346      3x32x32, 10            images     -                 three convolutions, no batch norm
     cifar10-toy       models.cifar10:Cifar10Toy      351,946      3x32x32, 10            images     arXiv 1605.08325  Theano-MPI's small CNN
     cifar10-alexnet   models.alexnet:Cifar10AlexNet  9,923,530    3x32x32, 10            images     -                 AlexNet-like and communication-heavy
-    alexnet           models.alexnet:AlexNet         60,965,224   3x224x224, 1000        images     Krizhevsky 2012   the original, with grouped convolutions and normalization
+    alexnet           models.alexnet:AlexNet         60,965,224   3x224x224, 1000        images     Krizhevsky 2012   the original: grouped convolutions, LRN
     alexnet-owt       models.alexnet:AlexNetOWT      61,100,840   3x224x224, 1000        images     arXiv 1404.5997   ungrouped; torchvision's layout
     googlenet         models.googlenet:GoogLeNet     13,378,280   3x224x224, 1000        images     arXiv 1409.4842   inception, two auxiliary heads in training
     vgg11             models.vgg:VGG11               132,863,336  3x224x224, 1000        images     arXiv 1409.1556   torchvision's layout

@@ -272,7 +272,7 @@ class Optimizer(Section):
             )
         if self.fused and self.name in ("rmsprop", "muon"):
             raise ValueError(
-                f"PyTorch has no fused implementation of {self.name}. Remove the fused setting, "
+                f"there is no fused {self.name} in PyTorch. Remove the fused setting, "
                 "or use a different optimizer."
             )
         if self.betas != [0.9, 0.999] and self.name not in ("adam", "adamw", "muon"):

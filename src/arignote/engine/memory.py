@@ -211,7 +211,7 @@ class MemoryStore:
         for peer, left in zip(self._comm.peers, free, strict=True):
             if needed[peer.host] > left:
                 return (
-                    f"an in-memory copy needs {needed[peer.host] / 1e6:,.0f} MB on host "
+                    f"a snapshot needs {needed[peer.host] / 1e6:,.0f} MB on host "
                     f"{peer.host}, but only {left / 1e6:,.0f} MB are free"
                 )
         return ""

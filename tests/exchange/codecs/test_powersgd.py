@@ -226,7 +226,9 @@ def test_sent_bytes_and_the_name() -> None:
 def test_nothing_to_compress() -> None:
     vector = torch.zeros(ELEMENTS)
     (comm,) = thread_comms(1)
-    with pytest.raises(UserError, match=r"rank=64 makes none of the 5 tensors smaller: use a low"):
+    with pytest.raises(
+        UserError, match=r"rank=64 cannot compress any of the model's 5 tensors.* Use a low"
+    ):
         opened(comm, vector, rank=64)
 
 

@@ -84,7 +84,11 @@ def test_slots(k: float, whole: int, part: int, slots: int) -> None:
 def test_k_above_the_number_of_elements() -> None:
     codec = TopK(TopKOptions(k=101))
     with pytest.raises(
-        UserError, match=r"^topk:k=101 is more than the 100 elements of a vector: use at most 100,"
+        UserError,
+        match=(
+            r"^topk:k=101 exceeds the number of elements in the tensor .100.. Set k to at most "
+            "100,"
+        ),
     ):
         codec.check(100)
     codec.check(101)
@@ -118,5 +122,7 @@ def test_momentum_correction_against_numpy(k: float) -> None:
 def test_a_mean_that_is_not_sparse_is_refused() -> None:
     codec = TopK(TopKOptions(k=0.01))
     wire = torch.empty(codec.mean_wire_bytes(1000, 2), dtype=torch.uint8)
-    with pytest.raises(ValueError, match="1000 nonzero elements, but the message has room for 20"):
+    with pytest.raises(
+        ValueError, match="1000 nonzero elements, but the message only has room for 20"
+    ):
         codec.encode(torch.ones(1000), wire, torch.zeros(0, 1000), 1)

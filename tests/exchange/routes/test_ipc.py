@@ -132,7 +132,8 @@ def test_a_route_for_a_thread_finds_the_same_memory() -> None:
 def test_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
     def hosts(comm: Communicator) -> None:
         message = (
-            r"ipc works within one host, but these workers are on 2: use nccl:fp32 or asa:fp32"
+            r"ipc only works within a single host, but the workers are on 2 hosts. Use nccl:fp32 "
+            "or asa:fp32"
         )
         with pytest.raises(UserError, match=message):
             IPC(comm)
@@ -140,7 +141,7 @@ def test_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
     run_threads(thread_comms(2, hosts=["a", "b"]), hosts)
 
     def no_cuda(comm: Communicator) -> None:
-        message = r"ipc needs every worker on a GPU, .*without CUDA.*; on CPUs use shm:fp32"
+        message = r"ipc requires a GPU for every worker, .*without CUDA.* On CPUs, use shm:fp32"
         with pytest.raises(UserError, match=message):
             IPC(comm)
 
@@ -148,7 +149,7 @@ def test_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
     run(2, no_cuda)
 
     def on_cpu(comm: Communicator) -> None:
-        message = r"ipc needs every worker on a GPU, and worker 0 .*: its vector is on cpu"
+        message = r"ipc requires a GPU for every worker, but worker 0 .*its tensors are on cpu"
         monkeypatch.setattr(OnCPU, "devices", ("cuda",))
         route = OnCPU(comm)
         with pytest.raises(UserError, match=message):
@@ -166,8 +167,9 @@ def test_memory_that_cannot_be_opened(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def work(comm: Communicator) -> None:
         message = (
-            r"worker 0 cannot open the memory of worker 1's GPU \(GPU 5 is hidden from it\): let "
-            r"every worker see all GPUs of the host \(CUDA_VISIBLE_DEVICES\), or use allreduce:fp32"
+            r"worker 0 cannot access the GPU memory of worker 1 \(GPU 5 is hidden from "
+            r"it\)\. Make all of the host's GPUs visible to every worker with "
+            "CUDA_VISIBLE_DEVICES, or use the exchange allreduce:fp32"
         )
         with pytest.raises(UserError, match=message):
             OnCPU(comm).allocate(7, torch.float32, CPU)

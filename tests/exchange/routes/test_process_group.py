@@ -157,7 +157,7 @@ def test_a_worker_that_does_not_come() -> None:
         if comm.rank == 1:
             expired.wait(WAIT_SECONDS)
             return
-        with pytest.raises(LostWorkerError, match=r"^gloo: a test has failed: .*Timed out"):
+        with pytest.raises(LostWorkerError, match=r"^gloo: a test failed: .*Timed out"):
             Exchange(route, FP32()).mean_(vector, what="a test")
         expired.set()
 
@@ -203,8 +203,9 @@ def test_addresses_between_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run("abb", work) == ["127.0.0.1"] * 3
     monkeypatch.setattr(rendezvous, "_reach", lambda candidates: ([], ""))
     refusal = (
-        r"a test cannot start: worker 1 \(host b, pid \d+\) cannot reach worker 0 at any of its "
-        r"addresses \(.*127.0.0.1 port \d+\): open the firewall .*, or use --exchange asa:fp32"
+        r"a test cannot start, because worker 1 \(host b, pid \d+\) cannot reach worker 0 at "
+        r"any of its addresses \(.*127.0.0.1 port \d+\)\. Allow these .* firewall, or pass "
+        "--exchange asa:fp32"
     )
 
     def refused(comm: Communicator) -> None:
@@ -225,18 +226,21 @@ def test_nccl_without_cuda(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     # The reason depends on the build of torch and on the machine's driver.
     monkeypatch.setattr("arignote.base.accelerator.why_no_gpu", lambda reason: "the reason")
-    needs = r"nccl needs every worker on a GPU, and worker 0 \(host a, pid \d+\) has none: "
-    refused(needs + "the reason; on CPUs use shm:fp32", "aa")
-    refused(needs + "the reason; on CPUs use asa:fp32", "ab")
+    needs = (
+        r"nccl requires a GPU for every worker, but worker 0 \(host a, pid \d+\) does not have "
+        r"one \("
+    )
+    refused(needs + r"the reason\)\. On CPUs, use shm:fp32", "aa")
+    refused(needs + r"the reason\)\. On CPUs, use asa:fp32", "ab")
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(dist, "is_nccl_available", lambda: False)
-    refused(r"the torch of worker 0 .* is built without NCCL: use allreduce:fp32", "aa")
+    refused(r"PyTorch on worker 0 .* was built without NCCL. Use the exchange allreduce:fp32", "aa")
 
 
 @pytest.mark.usefixtures("fake_nccl")
 def test_nccl_refuses_workers_on_cpus() -> None:
     message = (
-        r"nccl needs every worker on a GPU, and worker 0 .*: its vector is on cpu; .* shm:fp32"
+        r"nccl requires a GPU for every worker, but worker 0 .*its tensors are on cpu.* shm:fp32"
     )
 
     def work(comm: Communicator) -> None:
@@ -250,7 +254,10 @@ def test_nccl_refuses_workers_on_cpus() -> None:
 @pytest.mark.usefixtures("fake_nccl")
 def test_nccl_refuses_two_workers_on_one_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accelerator, "identity", lambda device: "GPU-1")
-    message = r"two workers on one GPU, but workers 1 and 2 share GPU-1 of host b: use ipc:fp32 or"
+    message = (
+        r"two workers on the same GPU, but workers 1 and 2 both use GPU-1 of host b. Use the "
+        "exchange ipc:fp32 or"
+    )
 
     def work(comm: Communicator) -> None:
         with pytest.raises(UserError, match=message):

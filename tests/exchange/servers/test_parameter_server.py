@@ -211,10 +211,10 @@ def test_what_is_written_is_read(servers: int, hosts: list[str] | None) -> None:
 
 
 def test_refusals() -> None:
-    message = r"4 servers for a vector of 3 elements: use --servers 3 or fewer"
+    message = r"tensor of 3 elements across 4 parameter servers. Pass --servers 3 or fewer"
     with pytest.raises(UserError, match=message):
         with_server(2, 4, 3, Elastic(), lambda groups, server: None)
-    with pytest.raises(UserError, match=r"the workers share the weights in memory, so fp16"):
+    with pytest.raises(UserError, match=r"the codec fp16 has no benefit here"):
         with_server(2, 0, 3, Elastic(), lambda groups, server: None, codec="fp16")
 
 

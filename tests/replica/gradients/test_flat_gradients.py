@@ -218,7 +218,7 @@ def test_sparse_gradients_are_refused() -> None:
     module = nn.Embedding(10, 4, sparse=True)
     gradients = flat(module)
     gradients.zero()
-    with pytest.raises(UserError, match=r"shape \(10, 4\) is sparse: .*sparse=False"):
+    with pytest.raises(UserError, match=r"shape \(10, 4\) is sparse\. .*sparse=False"):
         module(torch.tensor([1, 2])).sum().backward()
 
 

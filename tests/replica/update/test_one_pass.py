@@ -66,7 +66,9 @@ def test_a_learning_rate_in_a_tensor_is_left_to_torch():
 def test_the_state_of_other_parameters_is_refused():
     saved, reordered = large_replica(), large_replica(order=-1)
     saved.update()
-    with pytest.raises(CheckpointError, match=r"shape \(1024,\), but \(1024, 1024\) in the"):
+    with pytest.raises(
+        CheckpointError, match=r"shape \(1024,\), but .* checkpoint has shape \(1024, 1024\)"
+    ):
         reordered.load_optimizer_state(saved.optimizer_state())
     reordered.optimizer.load_state_dict(saved.optimizer.state_dict())
     with pytest.raises(RuntimeError, match="shape"):

@@ -392,19 +392,22 @@ def test_unknown_optimizers_are_not_elementwise(kind: Any, options: dict[str, An
 @pytest.mark.parametrize(
     ("given", "reason"),
     [
-        ({"exchange": "allreduce"}, "allreduce has no reduce-scatter"),
-        ({"exchange": "asa:int8"}, "int8 is lossy, and sharding also sends weights"),
+        ({"exchange": "allreduce"}, "the route allreduce does not support reduce-scatter"),
+        (
+            {"exchange": "asa:int8"},
+            "the codec int8 is lossy and would also be applied to the weights",
+        ),
         (
             {"module": lambda: nn.Linear(50, 60, dtype=torch.bfloat16)},
-            "the model is in torch.bfloat16",
+            "the model's dtype is torch.bfloat16",
         ),
         (
             {"scaler": torch.amp.GradScaler("cpu")},
-            "fp16 must check the whole gradient for infinities",
+            "fp16 loss scaling must check the full gradient for overflow",
         ),
         (
             {"optimizer": lambda module: MySGD(module.parameters(), lr=0.1)},
-            "MySGD is not known to be elementwise .*",
+            "MySGD is not known to update each element independently .*",
         ),
     ],
 )
@@ -413,7 +416,7 @@ def test_what_cannot_be_sharded(given: dict[str, Any], reason: str) -> None:
         arguments: Any = {"optimizer": adam, **given}
         assert make(comm, "sharded=auto", **arguments)[1]._shard is None
         with pytest.raises(
-            UserError, match=f"sharded=on is not possible: {reason}; use sharded=auto"
+            UserError, match=f"sharded=on cannot be used because {reason}. Set sharded=auto"
         ):
             make(comm, "sharded=on", **arguments)
 
@@ -441,8 +444,8 @@ def test_step_hooks_keep_the_update_whole() -> None:
         rule, replica = make(comm, "sharded=auto", build)
         go(rule, replica, range(2))
         assert rule.exchange.report["update"] == (
-            "gradients are exchanged after backward; every worker updates all weights: "
-            "the optimizer has step hooks, which expect to see all parameters"
+            "gradients are exchanged after the backward pass, and every worker updates all "
+            "weights: the optimizer has step hooks, which expect to see all parameters"
         )
         return replica._shard is None, len(seen)
 
@@ -461,7 +464,9 @@ def test_a_parameter_group_added_later_is_refused() -> None:
         return str(caught.value)
 
     for message in run_threads(thread_comms(2), work):
-        assert message.startswith("a parameter group was added to the optimizer after the start")
+        assert message.startswith(
+            "a parameter group was added to the optimizer after training started"
+        )
 
 
 def test_a_state_that_the_user_loads_later_is_taken() -> None:

@@ -88,7 +88,9 @@ def test_all_workers_follow_what_one_has_measured(rule, hosts, simulated, caplog
     assert all(own == amounts[0] for own in amounts)
     assert (amounts[0][19].delay, amounts[0][-1].delay) == (1, 2)
     assert rule_setup.same_bits(common, [common[0]] * len(hosts))
-    (step,) = re.findall(r"from step (\d+), for steps of 1,000 ms and.*delay=2", caplog.text)
+    (step,) = re.findall(
+        r"retuned at step (\d+) for a step time of 1,000 ms and.*delay=2", caplog.text
+    )
     assert amounts[0].index(amounts[0][-1]) + 1 == int(step)
 
 
@@ -235,10 +237,10 @@ def test_a_checkpoint_near_a_change_has_the_amount_and_the_messages(steps):
 def test_a_long_run_prints_few_of_its_changes(monkeypatch, caplog):
     monkeypatch.setattr(choice, "_PRINTED_CHANGES", 2)
     on_hosts(lambda comm: Run(comm, "trickle").train(100).end(), "ab")
-    steps = [int(step) for step in re.findall(r"\(from step (\d+)", caplog.text)]
+    steps = [int(step) for step in re.findall(r"retuned at step (\d+)", caplog.text)]
     assert len(steps) == 4
     assert steps[3] >= 2 * steps[2] >= 4 * steps[1]
-    assert caplog.text.count("few changes are printed") == 1
+    assert caplog.text.count("reported less often") == 1
     assert caplog.text.count("accumulate gradients") == 1
 
 
@@ -253,4 +255,4 @@ def test_a_long_run_prints_few_of_its_changes(monkeypatch, caplog):
 )
 def test_workers_that_share_a_link_are_told_of_two_levels(rule, hosts, lines, caplog):
     on_hosts(lambda comm: Run(comm, f"{rule}:one_in=3,delay=1").train(5).end(), hosts)
-    assert caplog.text.count("over the link: use bsp/trickle") == lines
+    assert caplog.text.count("over the network. Use the rule bsp/trickle") == lines

@@ -139,7 +139,7 @@ def test_stored_codes_of_two_bytes_lose_no_work(slices):
 
 def test_a_resume_cannot_turn_the_slices_off():
     def work(comm):
-        with pytest.raises(UserError, match="remainders slices=off would lose"):
+        with pytest.raises(UserError, match="slices=off would lose updates"):
             Worker(comm).train(6).resumed("trickle:slices=off")
 
     run_threads(thread_comms(3, hosts="abc"), work)
@@ -221,7 +221,7 @@ def test_eight_senders_send_less_than_two_messages():
 def test_a_worker_that_leaves_early_is_named(delay):
     def work(comm):
         worker = Worker(comm, f"trickle:one_in=7,delay={delay},slices=on")
-        with pytest.raises(UserError, match="1 of 3 workers ended their loop"):
+        with pytest.raises(UserError, match="1 of 3 workers left the training loop"):
             worker.train(30 if comm.rank else 12).end()
 
     run_threads(thread_comms(3, hosts="abc"), work)

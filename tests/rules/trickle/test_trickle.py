@@ -212,7 +212,9 @@ def test_the_choice_is_printed_once_and_repeats_the_bits(rule, caplog):
         return Run(comm, text, kind=torch.optim.Adam).train(12).end()
 
     chosen = on_workers(lambda comm: work(comm, rule))
-    (printed,) = re.findall(r"chosen for steps of.* (trickle:one_in=\d+,delay=\d+)", caplog.text)
+    (printed,) = re.findall(
+        r"tuned for a step time of.* (trickle:one_in=\d+,delay=\d+)", caplog.text
+    )
     assert rule.partition(":")[2] in printed
     assert torch.equal(chosen, on_workers(lambda comm: work(comm, printed)))
 
@@ -260,7 +262,7 @@ def test_a_link_that_carries_very_little_gets_a_warning(
 ):
     monkeypatch.setattr(trickle.amount, "choose", lambda *_: trickle.Amount(one_in, 2))
     on_workers(lambda comm: Run(comm, rule).train(6).end())
-    assert re.search(f"chosen for .* trickle:one_in={one_in},delay=2", caplog.text)
+    assert re.search(f"tuned for .* trickle:one_in={one_in},delay=2", caplog.text)
     assert caplog.text.count("accumulate gradients") == warnings
 
 
@@ -317,7 +319,7 @@ def test_a_state_of_other_hosts_is_refused():
     def work(comm, state=None):
         rule, replica = rule_setup.make("bsp/trickle", comm, "asa")
         if state is not None:
-            with pytest.raises(UserError, match="grouped into other hosts"):
+            with pytest.raises(UserError, match="different assignment of workers to hosts"):
                 rule.load_state_dict(state)
         saved = rule_setup.copied(rule.state_dict())
         rule.finish(replica)
@@ -332,7 +334,9 @@ def test_a_state_of_other_hosts_is_refused():
 def test_a_worker_that_ends_early_is_reported(rule, gone, more):
     def work(comm):
         opened, replica = rule_setup.make(f"{rule}:one_in=2,delay=3", comm, "asa")
-        with pytest.raises(UserError, match=f"{gone} of 3 workers ended their loop while others"):
+        with pytest.raises(
+            UserError, match=f"{gone} of 3 workers left the training loop while the others"
+        ):
             rule_setup.train(opened, replica, range(8 + more * (comm.rank > 0)))
             opened.finish(replica)
 
@@ -418,7 +422,7 @@ def test_a_state_from_within_the_consensus_resumes_there():
         with run.replica.consensus():
             weights, state = copy.deepcopy((run.module.state_dict(), run.replica.rule_state()))
             agreed = flat(run.module)
-            with pytest.raises(UserError, match=r"within replica.consensus\(\): leave"):
+            with pytest.raises(UserError, match=r"inside a replica.consensus\(\) block. Exit"):
                 run.optimizer.step()
         assert torch.equal(flat(run.module), own)
         run.end()
@@ -443,7 +447,9 @@ def test_the_consensus_of_a_short_run_has_the_work_of_its_steps(steps):
 
 def test_a_worker_that_validates_early_is_reported():
     def work(comm):
-        with pytest.raises(UserError, match=r"1 of 3 workers ended their loop .* of batches$"):
+        with pytest.raises(
+            UserError, match=r"1 of 3 workers left the training loop .* of batches.$"
+        ):
             Run(comm, "trickle:one_in=2,delay=2").train(20 if comm.rank else 8).agreed()
 
     run_threads(thread_comms(3), work)
@@ -451,9 +457,11 @@ def test_a_worker_that_validates_early_is_reported():
 
 def test_what_is_refused():
     rule, _ = rule_setup.make("bsp/trickle", SerialCommunicator())
-    with pytest.raises(UserError, match="not one of trickle across hosts"):
+    with pytest.raises(UserError, match="not saved with trickle as the rule across hosts"):
         rule.load_state_dict(rule_setup.make("bsp/diloco", SerialCommunicator())[0].state_dict())
-    with pytest.raises(UserError, match="one message for all its workers: use bsp/trickle"):
+    with pytest.raises(UserError, match=r"one update for all workers on a host.* Use bsp/trickle"):
         _ = RuleSpec("local-sgd/trickle").options
-    with pytest.raises(UserError, match="trickle compresses the steps itself, and got the codec"):
+    with pytest.raises(
+        UserError, match="trickle does its own compression and cannot be combined with the codec"
+    ):
         rule_setup.weights("trickle", 2, 1, exchange="asa:int8", dtype=torch.float32)

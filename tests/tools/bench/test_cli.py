@@ -102,14 +102,26 @@ def test_options_of_a_codec_belong_to_its_name() -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["exchange", "--elements", "1e3"], "'--elements': got '1e3', expected whole numbers"),
+        (
+            ["exchange", "--elements", "1e3"],
+            "'--elements': got '1e3', but expected positive integers",
+        ),
         (["exchange", "--exchanges", "shmm"], "unknown exchange 'shmm'"),
-        (["exchange", "--hosts", "a,b", "--exchanges", "shm"], "shm works within one host"),
-        (["exchange", "--vs", "nccl"], "got 'nccl', expected some of mpi, gloo, or none"),
-        (["exchange", "-n", "1"], "one worker has nothing to exchange: use -n 2 or more"),
+        (
+            ["exchange", "--hosts", "a,b", "--exchanges", "shm"],
+            "shm only works within a single host",
+        ),
+        (
+            ["exchange", "--vs", "nccl"],
+            "got 'nccl', but expected one or more of mpi, gloo, or none",
+        ),
+        (["exchange", "-n", "1"], "needs at least two workers. Pass -n 2 or more"),
         (["step", "--seconds", "0"], "0.0 is not in the range x>0"),
-        (["step", "--set", "train.precision=bf16"], "got bf16, but bench step compares fp32 only"),
-        (["step", "--model", "cifar10-cnn"], "cifar10-cnn has no data of its own"),
+        (
+            ["step", "--set", "train.precision=bf16"],
+            "bench step only supports fp32, but train.precision is bf16",
+        ),
+        (["step", "--model", "cifar10-cnn"], "cifar10-cnn does not come with a dataset"),
     ],
 )
 def test_mistakes_are_reported_before_anything_starts(

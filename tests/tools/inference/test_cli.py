@@ -81,7 +81,7 @@ def test_output_of_the_model_goes_to_stderr(
 def test_infer_refuses_temperatures_out_of_range(call: Call, temperature: str) -> None:
     code, out, err = call("infer", "none", "--prompt", "a", f"--temperature={temperature}")
     assert (code, out) == (2, "")
-    assert err.endswith(": expected 0, or 0.01 ... 1000\n")
+    assert "--temperature must be 0 or between 0.01 and 1000, but got " in err
 
 
 def test_infer_with_a_language_model(call: Call, make_run: Any, tmp_path: Path) -> None:
@@ -110,7 +110,7 @@ def test_export(call: Call, trained: Any, tmp_path: Path) -> None:
     file.write_bytes(b"mine")
     code, _, err = call("export", trained.folder, file.name)
     assert code == 2
-    assert "digits.safetensors exists: choose another name, or add --force" in err
+    assert "digits.safetensors already exists. Choose a different name, or add --force" in err
     assert file.read_bytes() == b"mine"
     assert call("export", trained.folder, file.name, "--force")[0] == 0
     assert file.stat().st_size == size
@@ -146,7 +146,7 @@ def test_a_model_file_that_came_with_the_run_needs_trust(
     ):
         code, _, err = call(*command)
         assert code == 2
-        assert err.startswith(f"arignote: error: made names the file {evil}, which is ")
+        assert err.startswith(f"arignote: error: the run made would execute the file {evil}, which")
     assert not evil.with_name("ran").exists()
     code, _, err = call("export", "made", "a.safetensors", "--trust")
     assert (code, evil.with_name("ran").exists()) == (0, True)
@@ -162,7 +162,7 @@ def test_a_checkpoint_cannot_name_another_model(
     config.write_text(config.read_text().replace("evil.py:Flat", "digits-mlp"))
     code, _, err = call("export", run, "a.safetensors")
     assert code == 2
-    assert "is of another model" in err
+    assert "belongs to a different model" in err
     assert not (tmp_path / "ran").exists()
 
 
@@ -170,5 +170,5 @@ def test_an_empty_validation_set(call: Call, trained: Any, monkeypatch: pytest.M
     result = {"model": "m", "checkpoint": "c", "data": "d", "loss_per_token": False}
     result |= {"samples": 0, "metrics": {}, "warnings": ["checkpoint x is damaged"]}
     monkeypatch.setattr("arignote.tools.inference.infer.evaluate", lambda *_: result)
-    out = "m · c · d · 0 samples\nnothing was measured: the validation set is empty\n"
+    out = "m · c · d · 0 samples\nno metrics were computed because the validation set is empty\n"
     assert call("evaluate", trained.folder) == (0, out, "arignote: checkpoint x is damaged\n")

@@ -125,7 +125,9 @@ def test_a_large_onnx_program_has_its_weights_beside_it(
     assert result["bytes"] == out.stat().st_size + weights.stat().st_size
     assert sum(len(one.raw_data) for one in onnx.load(out).graph.initializer) > 4 * 21_000
     out.unlink()
-    with pytest.raises(UserError, match=r"digits\.onnx\.data exists: choose another name"):
+    with pytest.raises(
+        UserError, match=r"digits\.onnx\.data already exists\. Choose a different name"
+    ):
         ask(trained.folder, out)
     assert list(tmp_path.iterdir()) == [weights]
 
@@ -153,22 +155,22 @@ def test_a_model_that_cannot_be_traced(
     (tmp_path / "odd.py").write_text(ODD)
     weights = {"dense.weight": torch.ones(3, 4), "dense.bias": torch.ones(3)}
     run = make_run(f"{tmp_path / 'odd.py'}:Odd", weights, pictures)
-    with pytest.raises(UserError, match=r"odd\.py:Odd cannot be traced by torch .*safetensors"):
+    with pytest.raises(UserError, match=r"could not trace the model .*odd\.py:Odd .*safetensors"):
         ask(run, tmp_path / "odd.pt2")
     assert not list(tmp_path.glob("*.pt2"))
 
 
 def test_a_folder_that_is_not_writable(trained: Any) -> None:
-    with pytest.raises(UserError, match=r"/proc/out\.safetensors cannot be written: "):
+    with pytest.raises(UserError, match=r"cannot write /proc/out\.safetensors: "):
         ask(trained.folder, Path("/proc/out.safetensors"))
 
 
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("folder/", "folder/ is a folder: name a file"),
-        ("digits.pth", "expected a file name that ends in .safetensors, .pt2, .onnx"),
-        ("none/digits.pt2", "no folder 'none' for digits.pt2"),
+        ("folder/", "folder/ is a directory. Pass a file name"),
+        ("digits.pth", "the file name must end in one of .safetensors, .pt2, .onnx"),
+        ("none/digits.pt2", "digits.pt2, because the directory 'none' does not exist"),
         ("digits.onnx", "pip install onnx onnxscript"),
     ],
 )

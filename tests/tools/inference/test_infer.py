@@ -54,21 +54,25 @@ def test_evaluate_normalizes_other_data_like_the_training_data(trained: Any) -> 
 
 
 def test_evaluate_refuses_data_of_other_shape_classes_or_words(trained: Any, make_run: Any) -> None:
-    with pytest.raises(UserError, match=r"has samples of shape \(1, 9, 9\), .* on \(1, 8, 8\)"):
+    with pytest.raises(
+        UserError, match=r"has samples of shape \(1, 9, 9\), .* of shape \(1, 8, 8\)"
+    ):
         evaluate(trained.folder, "last", "synthetic:1x9x9,10,train=20,validation=5")
     with pytest.raises(UserError, match=r"has 9 classes \('0', .*\.\.\.\), .* trained on 10 "):
         evaluate(trained.folder, "last", "synthetic:1x8x8,9,train=20,validation=5")
     model = load_trained(trained.folder, "last")
     card = replace(model.card, vocabulary=("a", "b"))
     run = make_run("digits-cnn", model.checkpoint.weights, card)
-    with pytest.raises(UserError, match=r"digits has 0 words \(\), but .* on 2 \('a', 'b'\)"):
+    with pytest.raises(UserError, match=r"digits has 0 words \(\), but .* on 2 words \('a', 'b'\)"):
         evaluate(run, "last")
 
 
 def test_evaluate_refuses_weights_of_another_model(make_run: Any, trained: Any) -> None:
     model = load_trained(trained.folder, "last")
     run = make_run("digits-mlp", model.checkpoint.weights, model.card)
-    with pytest.raises(CheckpointError, match=r"is of another model \(digits-mlp\): 0\.bias"):
+    with pytest.raises(
+        CheckpointError, match=r"belongs to a different model \(digits-mlp\): 0\.bias"
+    ):
         evaluate(run, "last")
 
 
@@ -125,10 +129,10 @@ def test_classify_pictures_in_gray_and_color_and_arrays(
     files = [str(tmp_path / name) for name in ("gray.png", "color.png", "good.npy")]
     gray, color_, array = probabilities(classify(run, "last", files, 5))
     assert gray == color_ == pytest.approx(array, rel=1e-4)
-    with pytest.raises(DataError, match=r"uint8 of shape \(6, 4, 3\), expected .* \(3, 6, 4\)"):
+    with pytest.raises(DataError, match=r"uint8 array of shape \(6, 4, 3\), but .* \(3, 6, 4\)"):
         classify(run, "last", [str(tmp_path / "bad.npy")], 5)
     np.save(tmp_path / "bad.npy", color.transpose(2, 0, 1) / 255)
-    with pytest.raises(DataError, match=r"values up to .*, expected pixel values 0..255: multiply"):
+    with pytest.raises(DataError, match=r"largest value .* pixel values from 0 to 255\. Multiply"):
         classify(run, "last", [str(tmp_path / "bad.npy")], 5)
 
 
@@ -157,14 +161,22 @@ def test_classify_texts_of_the_validation_set(make_run: Any, tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("file", "changes", "message"),
     [
-        ("notes.txt", {}, r"notes\.txt is no image that Pillow can read"),
-        ("gone.png", {}, r"gone\.png cannot be read \(No such file"),
-        ("notes.txt", {"sample_shape": (16,)}, r"samples of shape \(16,\), but a picture has"),
+        ("notes.txt", {}, r"notes\.txt is not an image that Pillow can read"),
+        ("gone.png", {}, r"cannot read .*gone\.png \(No such file"),
+        ("notes.txt", {"sample_shape": (16,)}, r"samples of shape \(16,\) and images have"),
         ("notes.txt", {"sample_shape": (2, 6, 4)}, r"samples of shape \(2, 6, 4\)"),
-        ("notes.txt", {"mean": (), "deviation": ()}, "did not say how pixels are normalized"),
-        ("notes.txt", {"vocabulary": ("a",), "classes": ("a",)}, "takes --prompt TEXT instead"),
-        ("notes.txt", {"vocabulary": ("a", "b")}, "was not trained on texts of hf:DIR"),
-        ("notes.txt", {"vocabulary": NAMES}, "was not trained on texts of hf:DIR"),
+        ("notes.txt", {"mean": (), "deviation": ()}, "did not define its pixel statistics"),
+        ("notes.txt", {"vocabulary": ("a",), "classes": ("a",)}, "Pass --prompt TEXT instead"),
+        (
+            "notes.txt",
+            {"vocabulary": ("a", "b")},
+            "was not trained on a text dataset loaded with hf:DIR",
+        ),
+        (
+            "notes.txt",
+            {"vocabulary": NAMES},
+            "was not trained on a text dataset loaded with hf:DIR",
+        ),
     ],
 )
 def test_files_that_a_model_cannot_use(
@@ -185,7 +197,7 @@ def test_classify_with_a_model_that_returns_no_scores(
     weights = torch.nn.Conv2d(3, 3, 1).state_dict()
     run = make_run(f"{tmp_path / 'map.py'}:Map", weights, pictures)
     Image.new("RGB", (4, 6)).save(tmp_path / "black.png")
-    with pytest.raises(UserError, match=r"returns \(1, 3, 6, 4\) for one file, .* \(1, 3\)"):
+    with pytest.raises(UserError, match=r"returned \(1, 3, 6, 4\) for one file, .* \(1, 3\)"):
         classify(run, "last", [str(tmp_path / "black.png")], 5)
 
 
@@ -221,12 +233,12 @@ def test_generate(next_letter: str) -> None:
     warm = text("é", 40, 3.0)
     assert len(warm) == 40
     assert text("é", 40, 3.0) == warm != text("é", 40, 3.0, seed=1)
-    with pytest.raises(UserError, match="--prompt: 'x' is not in the text that the model"):
+    with pytest.raises(UserError, match="--prompt: 'x' does not appear in the text that the model"):
         text("axb", 1, 1.0)
-    with pytest.raises(UserError, match="--prompt is empty"):
+    with pytest.raises(UserError, match="--prompt must contain at least one character"):
         text("", 1, 1.0)
 
 
 def test_generate_with_a_classifier(trained: Any) -> None:
-    with pytest.raises(UserError, match="a run of digits-cnn, which does not generate text"):
+    with pytest.raises(UserError, match="is digits-cnn, which cannot generate text"):
         generate(trained.folder, "last", "a", 1, 1.0, 0)

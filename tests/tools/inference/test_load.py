@@ -42,9 +42,11 @@ def test_a_damaged_newest_checkpoint_is_skipped_with_a_warning(
     saved = read_checkpoint(str(run), "last")
     assert saved.name == names[-2]
     (warning,) = saved.warnings
-    assert warning.startswith(f"checkpoint {names[-1]} is damaged: weights.safetensors has another")
-    assert warning.endswith("; using an older one")
-    with pytest.raises(CheckpointError, match=f"checkpoint {names[-1]} is damaged"):
+    assert warning.startswith(
+        f"checkpoint {names[-1]} is corrupted: weights.safetensors does not match its"
+    )
+    assert warning.endswith(". Falling back to an older checkpoint.")
+    with pytest.raises(CheckpointError, match=f"checkpoint {names[-1]} is corrupted"):
         read_checkpoint(str(run), names[-1])
 
 
@@ -58,7 +60,9 @@ def test_files_that_only_resuming_needs_may_be_missing(trained: Any, tmp_path: P
 
 def test_a_run_without_checkpoints(trained: Any, tmp_path: Path) -> None:
     shutil.copy(Path(trained.folder, "config.toml"), tmp_path)
-    with pytest.raises(CheckpointError, match=r"has no checkpoint: none was saved yet"):
+    with pytest.raises(
+        CheckpointError, match=r"has no checkpoints. Either none has been saved yet"
+    ):
         read_checkpoint(str(tmp_path), "last")
 
 
@@ -71,13 +75,13 @@ def test_checkpoints_by_name(
     assert read_checkpoint(str(run), "step-00000003").step == 3
     with pytest.raises(UserError, match=r"unknown checkpoint 'step-00000004': did you mean 'step"):
         read_checkpoint(str(run), "step-00000004")
-    with pytest.raises(CheckpointError, match=r"has no best checkpoint .*use --checkpoint last"):
+    with pytest.raises(CheckpointError, match=r"has no best checkpoint.* Pass --checkpoint last"):
         read_checkpoint(str(run), "best")
 
 
 def test_a_model_of_theano_mpis_contract(make_run: Any, pictures: DataCard) -> None:
     run = make_run("lsgan-digits", {"0": torch.ones(2)}, pictures)
-    with pytest.raises(UserError, match="lsgan-digits follows Theano-MPI's model contract"):
+    with pytest.raises(UserError, match="lsgan-digits uses the Theano-MPI model interface"):
         load_trained(run, "last")
 
 
@@ -85,7 +89,10 @@ def test_weights_of_another_shape(
     make_run: Any, flat: str, flat_weights: Any, pictures: DataCard
 ) -> None:
     run = make_run(flat, {**flat_weights, "1.bias": torch.zeros(4)}, pictures)
-    with pytest.raises(CheckpointError, match=r"1\.bias is \(4,\) there and \(3,\) here"):
+    with pytest.raises(
+        CheckpointError,
+        match=r"1\.bias is \(4,\) in the checkpoint but \(3,\) in the current model",
+    ):
         load_trained(run, "last")
 
 
@@ -97,7 +104,7 @@ def test_a_model_that_cannot_be_built_without_its_data(
         "    def build(self):\n        return nn.Linear(self.dataset.colors, 2)\n"
     )
     run = make_run(f"{tmp_path / 'more.py'}:More", {}, pictures)
-    with pytest.raises(UserError, match=r"More\.build\(\) reads dataset\.colors, but a checkpoint"):
+    with pytest.raises(UserError, match=r"More\.build\(\) reads dataset\.colors, but checkpoints"):
         load_trained(run, "last")
 
 

@@ -33,11 +33,11 @@ def predict(monkeypatch: pytest.MonkeyPatch, capsys: Any) -> Any:
 
 
 def test_compression_is_advised_only_on_a_slow_link(predict: Any) -> None:
-    assert "n = 4: plain averaging is best here" in predict("-n4", "--link", "100gbit").out
+    assert "n = 4: plain averaging is the best option" in predict("-n4", "--link", "100gbit").out
     slow = predict("-n", "1..4", "--link", "100mbit,1ms", "--rules", "bsp,gosgd").out
     # Gossip would only seem faster, because it could send few of its messages.
     assert "n = 4: try --rule bsp --exchange asa:int8" in slow
-    assert "This is speed only" in slow
+    assert "This prediction only covers speed" in slow
 
 
 def test_json_has_one_best_row_for_each_number_of_workers(predict: Any) -> None:
@@ -55,9 +55,10 @@ def test_one_machine_is_the_baseline(predict: Any) -> None:
         ["bsp, auto", "0.06x", "plain averaging"],
     ]
     assert (
-        "The speed over one machine's is 0.06x with plain averaging, 2.00x with trickle.\n" in out
-    )
-    assert "One machine alone is faster." in predict("-n2", *slow, "--rules", "bsp").out
+        "The predicted speedup over one machine is 0.06x with plain averaging, 2.00x with "
+        "trickle.\n"
+    ) in out
+    assert "A single machine is faster." in predict("-n2", *slow, "--rules", "bsp").out
     # The baseline has all workers of one host, and no straggler.
     hosts = ("-n", "4,8", "--nproc-per-node", "4", "--straggler", "2", "--json")
     rows = json.loads(predict(*hosts, *slow).out)["rows"]
@@ -69,7 +70,10 @@ def test_one_machine_is_the_baseline(predict: Any) -> None:
 def test_impossible_combinations_are_listed(predict: Any) -> None:
     printed = predict("-n2", "--rules", "easgd,diloco", "--exchanges", "asa:int8")
     assert "impossible: easgd, asa:int8: easgd exchanges weights" in printed.err
-    assert "bsp, shm: shm works within one host" in predict("--exchanges", "shm").err
+    assert (
+        "bsp, shm: the route shm only works within a single host"
+        in predict("--exchanges", "shm").err
+    )
     assert "int8" not in predict("-n2", "--rules", "bsp:sharded=on").out
     assert "| diloco, asa:int8" in printed.out
 
@@ -92,13 +96,13 @@ def test_calibration(predict: Any, tmp_path: Path) -> None:
     same = predict("--calibrate", made_run(tmp_path / "same", processor_name()))
     assert "take 2,250 ms in " in same.out
     (warning,) = same.err.splitlines()
-    assert "steps vary by 38% between workers" in warning
+    assert "step times vary by 38% between workers" in warning
     other = predict("--calibrate", made_run(tmp_path / "other", "Z80", model="alexnet"))
-    assert "ran on Z80, but codecs are timed here" in other.err
-    assert "trained alexnet with batches of 32, not digits-cnn" in other.err
+    assert "ran on Z80, but the codecs are timed on this machine" in other.err
+    assert "trained alexnet with batch size 32 instead of digits-cnn" in other.err
     assert "take 100 ms on this machine" in other.out
     short = made_run(tmp_path / "short", "", steps=1)
-    assert "trained too briefly" in predict("--calibrate", short, code=2).err
+    assert "recorded too few steps" in predict("--calibrate", short, code=2).err
 
 
 @pytest.mark.parametrize(
@@ -107,10 +111,10 @@ def test_calibration(predict: Any, tmp_path: Path) -> None:
         *[("-n", text, "from 1 to 65536") for text in ("0", "8..2", "1..", "a", "70000")],
         *[("--link", text, "such as 1gbit,50us") for text in ("1GB", "0gbit", "1gbit,5")],
         ("--straggler", "nan", "expected a factor"),
-        ("--rules", "post-local", "changes its speed"),
+        ("--rules", "post-local", "its speed changes"),
         ("--rules", "bps", "bsp"),
-        ("--rules", OWN_RULE, "there is no formula for the rule"),
-        ("--set", "train.balance=true", "no formula for train.balance"),
+        ("--rules", OWN_RULE, "no performance model for the rule"),
+        ("--set", "train.balance=true", "cannot model train.balance"),
         ("--calibrate", "nowhere", "is not a run"),
     ],
 )
@@ -126,6 +130,6 @@ def test_the_speeds_of_the_hosts_give_shares(predict: Any) -> None:
     speeds = [found[rows][-1]["over_one_machine"] for rows in ("rows", "rows_with_shares")]
     assert speeds == pytest.approx([1.0, 1.5], abs=0.01)
     assert "With --shares 2,2,1,1:" in predict(*options, "--nproc-per-node", 2).out
-    assert "leave out -n and --straggler" in predict(*options, "-n3", code=2).err
-    assert "expected positive numbers" in predict("--speeds", "1,0", code=2).err
-    assert "by --speeds" in predict("--set", "train.shares=2,1", code=2).err
+    assert "cannot be combined with -n or --straggler" in predict(*options, "-n3", code=2).err
+    assert "expected comma-separated positive numbers" in predict("--speeds", "1,0", code=2).err
+    assert "Pass --speeds" in predict("--set", "train.shares=2,1", code=2).err

@@ -29,7 +29,7 @@ def test_steps_that_were_repeated_count_once():
     assert one.last["elapsed"] == 36
     [note] = one.notes
     assert (note.elapsed, note.kind) == (19, "fault")
-    assert note.text == "worker 1 was killed; the run went on from step 15 after 2.0 s"
+    assert note.text == "worker 1 was killed; the run resumed from step 15 after 2.0 s"
 
 
 def test_the_time_between_a_stop_and_a_resume_does_not_count():

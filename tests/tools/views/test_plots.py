@@ -98,7 +98,7 @@ def test_missing_and_negative_losses(tmp_path, monkeypatch, losses, points):
 
 def test_a_folder_without_events(tmp_path):
     with pytest.raises(
-        UserError, match=r"none is not a run: it has no events\.jsonl; pass the folder of a run"
+        UserError, match=r"none is not a run directory, because it has no events\.jsonl.* --out"
     ):
         plot_runs([tmp_path / "none"], tmp_path / "plot.png")
     make_run(tmp_path / "young", epochs=0)
@@ -109,7 +109,7 @@ def test_a_folder_without_events(tmp_path):
 
 @pytest.mark.parametrize("name", ["plot.gif", "plot"])
 def test_unknown_file_types_are_refused(tmp_path, name):
-    message = rf"got '{name}', expected a file that ends in \.png, \.svg, \.pdf$"
+    message = rf"got '{name}', because the file name must end in one of \.png, \.svg, \.pdf$"
     with pytest.raises(UserError, match=message):
         plot_runs([make_run(tmp_path / "one")], tmp_path / name)
 
@@ -117,9 +117,9 @@ def test_unknown_file_types_are_refused(tmp_path, name):
 def test_a_target_that_cannot_be_written(tmp_path):
     (tmp_path / "file").touch()
     run = make_run(tmp_path / "one")
-    with pytest.raises(UserError, match=r"plot\.png cannot be written: No such file"):
+    with pytest.raises(UserError, match=r"cannot write the plot to .*plot\.png: No such file"):
         plot_runs([run], tmp_path / "none" / "plot.png")
-    with pytest.raises(UserError, match=r"plot\.png cannot be written: Not a directory"):
+    with pytest.raises(UserError, match=r"cannot write the plot to .*plot\.png: Not a directory"):
         plot_runs([run], tmp_path / "file" / "plot.png")
 
 

@@ -88,11 +88,16 @@ def test_young_and_damaged_runs(tmp_path):
         file.write('{"event": "step", "ti')
     write_report([young], page)
     assert "running" in page.read_text()
-    with pytest.raises(UserError, match=r"begun has nothing to show yet: no training has begun"):
+    with pytest.raises(
+        UserError, match=r"begun has nothing to report yet, .* training has not started"
+    ):
         write_report([write_run(tmp_path / "begun", events()[:1])], page)
-    with pytest.raises(UserError, match=r"odd/events\.jsonl has damaged events .*: remove them"):
+    with pytest.raises(
+        UserError,
+        match=r"odd/events\.jsonl contains corrupted events .* Remove the corrupted lines",
+    ):
         write_report([write_run(tmp_path / "odd", [*events(), {"event": "step"}])], page)
-    with pytest.raises(UserError, match=r"report .* cannot be written: Is a directory"):
+    with pytest.raises(UserError, match=r"cannot write the report to .*: Is a directory"):
         write_report([young], tmp_path)
 
 

@@ -65,7 +65,7 @@ def test_a_path_in_a_hint_can_be_pasted(name):
 
 
 def test_no_text_leaves_its_line_in_a_job(tmp_path, monkeypatch):
-    with pytest.raises(UserError, match="expected an option of sbatch in one line"):
+    with pytest.raises(UserError, match="must be a single line"):
         script(["true"], Path("run"), {"time": "1:00\ntouch made"}, save_before_seconds=20)
     folder = tmp_path / "a\ntouch made #"
     folder.mkdir()
@@ -88,8 +88,10 @@ main(["train", "digits-cnn"])
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert done.returncode == 2
-    assert done.stderr.startswith(f"arignote: error: Arignote needs Linux, and this is {name}: ")
-    assert done.stderr.count("\n") == 1 and "log in to your first Linux host" in done.stderr
+    assert done.stderr.startswith(
+        f"arignote: error: Arignote requires Linux, but this machine runs {name}"
+    )
+    assert done.stderr.count("\n") == 1 and "Log in to your first Linux host" in done.stderr
 
 
 def test_a_long_history_keeps_its_sums_and_its_spikes(monkeypatch):

@@ -42,7 +42,9 @@ def test_in_a_terminal_it_ends_with_the_run(tmp_path, capsys, monkeypatch, ends)
 
 
 def test_runs_that_have_not_begun(tmp_path, capsys):
-    with pytest.raises(UserError, match=r"none is not a run: it has no events\.jsonl"):
+    with pytest.raises(
+        UserError, match=r"none is not a run directory, because it has no events\.jsonl"
+    ):
         watch(tmp_path / "none", lambda: True)
     (tmp_path / "config.toml").touch()
     watch(tmp_path, lambda: True)
