@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import os
+import re
 import tempfile
 import threading
 import uuid
@@ -15,6 +17,7 @@ from arignote.base.errors import UserError, shorten
 from arignote.launch_common.hosts import Host
 from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console
+from arignote.ssh.disk import ignore, privacy
 from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.listing import OURS, file_time_ns
 from arignote.ssh.disk.old_placeholders import repair
@@ -25,6 +28,7 @@ from arignote.ssh.files.hub_copies import HubCopies
 from arignote.ssh.files.mirror_set import MirrorSet
 from arignote.ssh.files.run_notes import Noted, RunNote
 from arignote.ssh.files.trainer_saves import TrainerSaves
+from arignote.ssh.host import command
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
 from arignote.ssh.outside.choice import OutsidePaths
@@ -34,6 +38,8 @@ from arignote.ssh.sync.recovery import recover, recover_all
 from arignote.ssh.sync.session_set import SessionSet
 
 _MOST_NAMED = 20
+_DELIMITERS = re.compile(r"""[=,:;\s"'\[\]{}]""")
+"""These characters can surround a path within an argument."""
 
 
 class Folders:
@@ -101,6 +107,14 @@ class Folders:
         """Return the named entries of the Hugging Face cache that were too large for a host."""
         return self._hub.unsent[name]
 
+    def read_ignore_file(self) -> None:
+        """Load `.arignoteignore` before anything is copied, including the Python environment."""
+        ignore.load(self.root, privacy.why_never)
+        for path in filter(ignore.excludes_target, self._job.copies):
+            raise UserError(
+                f"--copy {path} is {ignore.EXCLUDED}. Remove either the option or the pattern."
+            )
+
     def choose(self) -> None:
         """Find the hosts that need a mirror; raise a UserError if they cannot have one."""
         with ExitStack() as stack:
@@ -129,7 +143,13 @@ class Folders:
             )
         elif others:
             refusals.check_folder(self.root, others[0])
+            self._check_script(others[0])
             self._copies.names = others
+        if ignore.is_active() and (names := [n for n in self._sharing if n in self._hosts.remote]):
+            self._console.remark(
+                f"{ignore.FILE} cannot hide files from {shorten(names)}, because the working "
+                "directory is on a shared file system"
+            )
         earlier = InterruptedRuns(self._hosts, self._console, self.root)
         earlier.fetch()
         self._saves.begun = earlier.saves
@@ -249,6 +269,21 @@ class Folders:
         """Move the checkpoints that the Trainer has not finished out of the script's sight."""
         self._saves.move_half_written(workers, self._all_copies, self._sharing, self._unreturned)
 
+    def _check_script(self, host: str) -> None:
+        """Raise a UserError if the script is excluded, even if it follows `python` or `bash`."""
+        first, *rest = command.portable(self._job.words)
+        scripts = [first]
+        if first == "-m" and rest:
+            scripts = [rest[0].replace(".", "/") + end for end in (".py", "/__main__.py")]
+        elif first == "python" or (command.is_shell_script([first]) and not Path(first).is_file()):
+            scripts = [word for word in rest if not word.startswith("-")][:1]
+        for script in scripts:
+            if os.path.isfile(path := self.root / script) and ignore.excludes_target(path):  # noqa: PTH113
+                raise UserError(
+                    f"cannot run {script} on {host}, because the file is {ignore.EXCLUDED}. "
+                    "Remove the pattern that matches it."
+                )
+
     def _noted(self) -> list[Noted]:
         return [
             Noted(
@@ -303,8 +338,33 @@ class Folders:
         given = {"offered": self._job.offered(), "variables": self._job.required(1, is_remote=True)}
         return {key: self.host_paths.variables_for(name, some) for key, some in given.items()}
 
+    def _name_excluded(self, paths: list[str]) -> None:
+        """Name the excluded paths up front, because we cannot see every lookup by the workers."""
+        paths += [os.path.relpath(link, self.root) for link in ignore.excluded_symlinks()]
+        if not (self.mirrored and ignore.is_active()):
+            return
+        if paths:
+            # Top-level paths come first, so that many files of one kind cannot hide a directory.
+            paths.sort(key=lambda path: (path.count("/"), not os.path.isdir(path), path))  # noqa: PTH112
+            more = f" and {len(paths) - _MOST_NAMED:,} more" if len(paths) > _MOST_NAMED else ""
+            self._console.remark(
+                f"{ignore.FILE} keeps these paths off the remote hosts: "
+                f"{', '.join(paths[:_MOST_NAMED])}{more}"
+            )
+        texts = (text for word in self._job.words[1:] for text in (word, *_DELIMITERS.split(word)))
+        for text in filter(None, dict.fromkeys(texts)):
+            path = self.root / os.path.expanduser(text)  # noqa: PTH111
+            if os.path.lexists(path) and ignore.excludes_target(path):
+                self.has_missed.set()
+                self._console.remark(
+                    f"the argument {text} is {ignore.EXCLUDED}, so the workers on "
+                    f"{shorten(self.mirrored)} cannot read it or resume from it"
+                )
+
     def _name_left_out(self) -> None:
-        if left_out := sorted((self._copies.left_out | self._outside.left_out()).items()):
+        reasons = sorted((self._copies.left_out | self._outside.left_out()).items())
+        self._name_excluded([path for path, why in reasons if why == ignore.EXCLUDED])
+        if left_out := [(path, why) for path, why in reasons if why != ignore.EXCLUDED]:
             more = len(left_out) - _MOST_NAMED
             self._console.remark(
                 "these paths are not copied to remote hosts: "

@@ -185,6 +185,7 @@ class Run:
 
     def _prepare(self) -> None:
         hosts, job = self._hosts, self._job
+        self._folders.read_ignore_file()
         hosts.connect(job.counted, self._warm_up)
         self._placed = job.place(
             {connection.name: connection.facts.gpus for connection in hosts.connections}

@@ -16,7 +16,7 @@ from arignote.ssh.disk.listing import Entry, Listing
 LARGE_BYTES = 1 << 17
 _MOST_IN_FOLDER = 256
 """More such files in one folder are samples, for which a loader must not wait."""
-_SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp", ".pt.tar", ".pth.tar")
+SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp", ".pt.tar", ".pth.tar")
 _SNIFFED_BYTES = 8 << 20
 """From this size on, we read the start of a file with any other name."""
 _START = re.compile(rb'PK\x03\x04.{26}[^/]*/data\.pkl|.{4}\0{4}\{"', re.DOTALL)
@@ -24,7 +24,7 @@ _START = re.compile(rb'PK\x03\x04.{26}[^/]*/data\.pkl|.{4}\0{4}\{"', re.DOTALL)
 
 def is_lazy(root: Path, path: str, entry: Entry) -> bool:
     """Return whether a file is a large checkpoint."""
-    if path.endswith(_SUFFIXES):
+    if path.endswith(SUFFIXES):
         return entry.size >= LARGE_BYTES
     if entry.size >= _SNIFFED_BYTES:
         with suppress(OSError), (root / path).open("rb", 0) as file:
@@ -36,7 +36,7 @@ def lazy_in(root: Path, folder: str, packed: bytes) -> Listing:
     """Return the lazy files of a packed folder."""
     if (largest := tree.largest(packed)) < LARGE_BYTES:
         return {}
-    if largest < _SNIFFED_BYTES and not any(n.endswith(_SUFFIXES) for n in tree.names_in(packed)):
+    if largest < _SNIFFED_BYTES and not any(n.endswith(SUFFIXES) for n in tree.names_in(packed)):
         return {}
     entries = tree.unpacked({folder: packed}, [folder])
     found = {path: entry for path, entry in entries.items() if is_lazy(root, path, entry)}

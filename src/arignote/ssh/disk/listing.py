@@ -103,6 +103,15 @@ def entry_at(root: Path, path: str) -> Entry | None:
     return None
 
 
+def files_at(root: Path, path: str) -> Iterator[str]:
+    """Yield all files below a relative path, or the path itself if it is not a directory."""
+    if (entry := entry_at(root, path)) and entry.type != Type.FOLDER:
+        yield path
+        return
+    for folder, _, names in os.walk(root / path):
+        yield from (os.path.relpath(f"{folder}/{name}", root) for name in names)
+
+
 def is_gone(path: Path) -> bool:
     """Return whether a path does not exist. That we may not look does not count."""
     try:

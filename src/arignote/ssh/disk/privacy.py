@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-from arignote.ssh.disk import hub_cache
+from arignote.ssh.disk import hub_cache, ignore
 from arignote.ssh.disk.listing import CACHES, Entry, Type, entry_at, is_cache, stays_inside
 
 LOOKS_SECRET, LEADS_OUTSIDE = "looks like a secret", "symlink to an outside path"
@@ -76,6 +76,8 @@ def why_it_stays(root: Path, path: str, entry: Entry) -> str:
     folder, name = os.path.split(whole)
     if any(map(is_secret, path.split("/"))) or secrets_in(folder, [name]):
         return LOOKS_SECRET
+    if ignore.excludes(whole):
+        return ignore.EXCLUDED
     if entry.type == Type.SYMLINK:
         return "" if stays_inside(path, entry.target) else LEADS_OUTSIDE
     if not os.access(whole, os.R_OK) and os.path.lexists(whole):
@@ -90,6 +92,8 @@ def why_never(path: Path) -> str:
     """Return why a path outside the working folder is not copied at any size, or an empty text."""
     homes, caches, tokens = _known_paths(os.environ.get("HOME"), os.environ.get("HF_HOME"))
     real, mode = Path(os.path.realpath(path)), stat.S_IFREG
+    if ignore.excludes(path) or ignore.excludes(real):
+        return ignore.EXCLUDED
     with suppress(OSError):
         mode = real.stat().st_mode
     # All users write into a sticky folder, such as /tmp.

@@ -25,7 +25,7 @@ from typing import IO
 
 import xxhash
 
-from arignote.ssh.disk import listing, privacy
+from arignote.ssh.disk import ignore, listing, privacy
 from arignote.ssh.disk.listing import CACHES, Listing, entry_of
 from arignote.ssh.worker.placeholders import is_placeholder
 
@@ -56,6 +56,7 @@ class Scan:
         symlinks: the targets of the links that lead outside, and were kept.
         followed: the inodes of the links that are listed as their targets; see `OutsideScan`.
         hard_linked: some of the files that have several names.
+        skips_excluded: whether to leave out the paths that `.arignoteignore` excludes.
     """
 
     def __init__(
@@ -72,6 +73,7 @@ class Scan:
         self.caches: list[str] = []
         self.followed: dict[str, int] = {}
         self.hard_linked: set[str] = set()
+        self.skips_excluded = True
         self._before_reading = before_reading
 
     def folders(self) -> Iterator[tuple[str, bytes]]:
@@ -85,11 +87,16 @@ class Scan:
         """Return one folder, and append those in it to `subfolders`."""
         if self._before_reading:
             self._before_reading(folder)
-        names, rows = self._read(folder)
-        targets, dropped = {}, set()
+        whole, targets = f"{self.root}/{folder}", {}
+        is_skipped = self.skips_excluded and ignore.excludes_contents(whole)
+        names, rows = ([], []) if is_skipped else self._read(folder)
+        dropped = ignore.excluded_in(whole, names) if self.skips_excluded else set()
+        for name in (name for name in dropped if not listing.is_cache(Path(whole, name))):
+            self.left_out[folder + name] = ignore.EXCLUDED
         if self._is_filtered:
-            dropped = privacy.secrets_in(f"{self.root}/{folder}", names)
-            self.left_out |= {folder + name: privacy.LOOKS_SECRET for name in sorted(dropped)}
+            secrets = privacy.secrets_in(whole, names) - dropped
+            self.left_out |= {folder + name: privacy.LOOKS_SECRET for name in sorted(secrets)}
+            dropped |= secrets
         for found in _NO_FILE.finditer(b"".join(rows)[1 :: _ROW.size]):
             name, mode = names[found.start()], _ROW.unpack(rows[found.start()])[0]
             if name in dropped:

@@ -130,6 +130,9 @@ class Launcher(Protocol):
     def fetch(self, path: str, waits: bool) -> str:
         """Replace a placeholder by the file in the user's folder; return the error, if any."""
 
+    def excluded(self, paths: list[str]) -> list[str]:
+        """Return the paths that `.arignoteignore` excludes."""
+
     def is_under_way(self, content_id: str) -> bool:
         """Return whether a version of this mirror is travelling to the user's folder."""
 

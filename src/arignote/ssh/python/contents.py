@@ -16,7 +16,7 @@ from pathlib import Path
 import xxhash
 
 import arignote
-from arignote.ssh.disk import listing, privacy, tree
+from arignote.ssh.disk import ignore, listing, privacy, tree
 from arignote.ssh.python import installed
 from arignote.ssh.python.installed import in_working_folder, is_in_site, names_in
 
@@ -176,7 +176,7 @@ class Contents:
 
     def _add_own(self, path: str) -> None:
         """Add a module or a package of the user's, through the filter of the working folder."""
-        if path in self.folders or path in self.files:
+        if path in self.folders or path in self.files or self._leaves_out(path):
             return
         if not Path(path).is_dir():
             with suppress(OSError):
@@ -248,11 +248,20 @@ class Contents:
                     continue
                 if target := self._location_of(real):
                     self.symlinks[path] = target
+                elif self._leaves_out(path):
+                    continue
                 elif Path(real).is_file():
                     self.files[path] = version_in(Path(real).stat())
                 elif Path(real).is_dir() and not Path(path).is_relative_to(real):
                     self._followed[real] = path
                     (self._walk if is_in_site(real) else self._add_own)(path)
+
+    def _leaves_out(self, path: str) -> bool:
+        """Return whether a path leads to one of the user's excluded files, and record that."""
+        real = os.path.realpath(path)
+        if is_excluded := not is_in_site(real) and ignore.excludes_target(real):
+            self.left_out[path] = ignore.EXCLUDED
+        return is_excluded
 
     def _location_of(self, real: str) -> str:
         """Return where the copy has a file or a folder, or an empty text."""

@@ -21,7 +21,7 @@ from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, Move, Problem
 from arignote.ssh.disk.listing import ancestors, is_plain, parent_of
 from arignote.ssh.sync.endpoint import Endpoint
 from arignote.ssh.sync.notices import Notices
-from arignote.ssh.sync.reconcile import Outcome, decide, precedes
+from arignote.ssh.sync.reconcile import Outcome, decide, decide_excluded, precedes
 from arignote.ssh.sync.unknown import TOO_MUCH, UnknownFiles
 
 _REMEMBERED_SECONDS = 30.0
@@ -58,6 +58,8 @@ class Broker:
         refused: the content ids of the losers that the user's folder has not accepted.
         paths: the latest path of each content id.
         lazy_bytes: for each folder, the size of the checkpoints that the run has saved in it.
+        excluded_on_mirrors: the disk and path of each excluded file or directory that a mirror
+            has, because a worker there has written it or needs it for writing.
         waiters: how many requests of workers are waiting for files.
     """
 
@@ -79,6 +81,7 @@ class Broker:
         self.unknown = UnknownFiles(most_bytes, notices.deferred, home.scanner.scope)
         self.paths: dict[str, str] = {}
         self.lazy_bytes: Counter[str] = Counter()
+        self.excluded_on_mirrors: set[tuple[int, str]] = set()
         self.numbers = itertools.count(1)
         self.waiters = 0
         self.why_closed = ""
@@ -121,6 +124,13 @@ class Broker:
             raise OSError(
                 errno.EINVAL, "a remote host reported a file outside the synced directory"
             )
+        if disk != HOME and self.home.excludes(change.path):
+            self.home.discover(change.path)
+            if change.entry:
+                paths = change.path, *ancestors(change.path)
+                self.excluded_on_mirrors.update((disk, path) for path in paths)
+            else:
+                self.excluded_on_mirrors.discard((disk, change.path))
         return change._replace(disk=disk, by_worker=change.by_worker or disk != HOME)
 
     def set_head(self, head: Change, holders: Iterable[int], since: int | None = None) -> None:
@@ -145,7 +155,12 @@ class Broker:
         self.heads[path] = self.head(path)
         self.paths.setdefault(self.heads[path].content_id, path)
         old, number = self.tasks[disk].pop(path, None), next(self.numbers)
-        if disk == HOME or not self.heads[path].is_private:
+        if (disk, path) in self.excluded_on_mirrors:
+            # The mirror must delete an outdated file, but may keep its own version of this save.
+            is_told = (disk, path) not in self.losers
+        else:
+            is_told = disk == HOME or not (self.heads[path].is_private or self.home.excludes(path))
+        if is_told:
             self.tasks[disk][path] = Task(
                 number, min(since or number, old.since if old else number)
             )
@@ -203,7 +218,8 @@ class Broker:
         # A host that changes a path again has given up its own earlier version.
         if not change.is_unannounced:
             self._drop_loser(disk, path)
-        outcome = decide(head, change, self._ranks)
+        is_excluded = disk != HOME and self.home.excludes(path)
+        outcome = (decide_excluded if is_excluded else decide)(head, change, self._ranks)
         if outcome is Outcome.LOSES:
             # Only this disk has left the head, so only it must get the head back.
             self.lose(change)
@@ -248,6 +264,8 @@ class Broker:
         has_folder = any(move.is_folder for _, move in fresh.values())
         for path in filter(tasks.__contains__, list(tasks if has_folder else fresh)):
             head, task = self.heads[path], tasks[path]
+            if disk != HOME and self.home.excludes(path):
+                continue  # This version is not on its way to that disk.
             if (move := self._move_after(head)) and fresh.get(move.source) == (disk, move):
                 if move.target and path not in self.tasks[HOME]:
                     # The bytes are at home, so both names change in one cycle of the mover's flow.

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from arignote.ssh.disk import ignore
 from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, Move, Report
 from arignote.ssh.disk.journal import ABSENT, UNKNOWN, Journal
 from arignote.ssh.disk.lazy import is_lazy
@@ -113,6 +114,24 @@ class Endpoint:
         if self.watch.may_concern(path) or path in self.unfinished or path in self.lazy:
             self.refresh([path] if self.watch.why_unwatched else [])
         return self.version_at(path)
+
+    def excludes(self, path: str) -> bool:
+        """Return whether `.arignoteignore` excludes a path. Always False on a remote host."""
+        return ignore.is_active() and ignore.excludes(self.root / path)
+
+    def discover(self, path: str) -> None:
+        """If a path is excluded, learn what is there now, and start watching its directory."""
+        if not self.excludes(path):
+            return
+        with self.lock:
+            unknown = (folder for folder in ancestors(path) if not self.scanner.get(folder))
+            paths = [path, *filter(self.excludes, unknown)]
+            for found, entry in self.scanner.discover(paths).items():
+                # An old file is no change. It is treated as if the first scan had found it.
+                is_old = entry.ctime_ns < self.clock.begun_ns or entry.type == Type.FOLDER
+                if is_old and found not in self._versions and self.excludes(found):
+                    self.scanner.set(found, entry)
+            self.refresh(paths)
 
     def accepts(self, change: Change) -> bool:
         """Return whether another host may make a change in a folder outside the working folder."""

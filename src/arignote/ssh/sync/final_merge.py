@@ -51,6 +51,10 @@ class _Reason(Enum):
         "the run overwrote {} and may have started from scratch instead of resuming. The previous "
         "version was saved in {} as a backup."
     )
+    EXCLUDED = (
+        "the run overwrote or deleted {}, which remote hosts cannot see because of "
+        ".arignoteignore. The previous version was saved in {} as a backup."
+    )
     SYMLINK = (
         "the symlink {} from another host points outside the synced directory, so it was moved to "
         "{}"
@@ -210,6 +214,12 @@ class FinalMerge:
 
     def _keep(self, file: Path, version: Change) -> None:
         assert version.entry is not None
+        # `_differs` cannot compare an excluded file, because not even its hash may be read.
+        with suppress(OSError):
+            ours = self._session.root / version.path
+            if self._broker.home.excludes(version.path) and _are_equal(file, ours):
+                file.unlink()
+                return
         kind = _Reason.ORPHAN if self._broker.is_orphan(version) else _Reason.CONFLICT
         kind = _Reason.REFUSED if version.content_id in self._broker.refused else kind
         if version.is_file:
@@ -237,10 +247,13 @@ class FinalMerge:
         for key, (location, old) in list(self._service.contents.displaced.items()):
             if not os.path.lexists(location):
                 continue
-            if not os.path.lexists(root / old.path):
-                self._kept[_Reason.DELETED].add(old.path)
-            elif _are_equal(location, root / old.path):
+            exists = os.path.lexists(root / old.path)
+            if exists and _are_equal(location, root / old.path):
                 transition.delete_displaced(key)
+            elif self._broker.home.excludes(old.path) and transition.is_users(old):
+                self._kept[_Reason.EXCLUDED].add(old.path)
+            elif not exists:
+                self._kept[_Reason.DELETED].add(old.path)
             elif key.startswith(START) and has_succeeded and (has_missed or key in unseen):
                 self._kept[_Reason.MISSED].add(old.path)
             elif key.startswith(START) and has_succeeded:
@@ -267,11 +280,13 @@ class FinalMerge:
         broker, names = self._broker, self._session.names
         lagging = {v.path: (names[v.disk], int(1e9 * v.time)) for v in versions if v.is_file}
         # We may not even have heard of a lost host's last save.
-        for path, before_ns in broker.home.overwritten.items() if self._unheard else ():
+        for path, before_ns in list(broker.home.overwritten.items()) if self._unheard else ():
             new = broker.home.version_at(path)
             for disk in self._unheard - {new.disk}:
                 ranks = self._session.ranks[names[new.disk]], self._session.ranks[names[disk]]
-                for old in map(broker.home.version_at, shards.of_other_ranks(path, *ranks)):
+                for other in shards.of_other_ranks(path, *ranks):
+                    broker.home.discover(other)
+                    old = broker.home.version_at(other)
                     if not (old.entry and new.entry):
                         continue
                     # Of an earlier run's files, we only know that shards are saved together.

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 
-from arignote.ssh.disk.changes import HOME, Change, Problem, Why
+from arignote.ssh.disk.changes import FOLDER, HOME, Change, Problem, Why
 from arignote.ssh.disk.lazy import LARGE_BYTES
 from arignote.ssh.disk.staging import Piece
 from arignote.ssh.files.pieces import Carrier
@@ -150,7 +150,10 @@ class Flow:
 
     def _is_lazy(self, head: Change) -> bool:
         is_deferred = self._broker.unknown.is_deferred(self._to, head.path)
-        return self._to != HOME and (head.is_lazy or is_deferred)
+        return self._to != HOME and (head.is_lazy or is_deferred or self._is_excluded(head))
+
+    def _is_excluded(self, head: Change) -> bool:
+        return head.content_id != FOLDER and self._broker.home.excludes(head.path)
 
     def _cycle(self, batch: _Batch) -> None:
         heads = [head for head, _ in batch.values()]
@@ -202,6 +205,9 @@ class Flow:
     def _as_at_home(self, head: Change) -> Change:
         """A mirror notes the entry of the user's folder, which the next start compares."""
         home = self._broker.home
+        if head.entry and self._is_excluded(head):
+            # The mirror cannot get this version, and its workers must not read the previous one.
+            return Change(head.path, disk=head.disk, barriers=head.barriers)
         if self._broker.unknown.is_deferred(self._to, head.path):
             head = head._replace(is_lazy=True, is_deferred=True)
         is_there = head.is_file and home.version_at(head.path).content_id == head.content_id

@@ -10,9 +10,18 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 
+from arignote.ssh.disk import ignore
 from arignote.ssh.disk.changes import FOLDER, HOME, Change
 from arignote.ssh.disk.lazy import LARGE_BYTES
-from arignote.ssh.disk.listing import Type, ancestors, entry_at, is_cache, is_log, is_plain
+from arignote.ssh.disk.listing import (
+    Type,
+    ancestors,
+    entry_at,
+    files_at,
+    is_cache,
+    is_log,
+    is_plain,
+)
 from arignote.ssh.disk.tree import Tree, names_in
 from arignote.ssh.protocol.disk import Claim
 from arignote.ssh.sync.listing_order import in_order
@@ -158,6 +167,7 @@ class ForWorkers(FolderRequests):
         endpoint, keeps = self._endpoint, "w" not in mode and "x" not in mode
         with endpoint.lock:
             self._withdraw(path)
+            endpoint.discover(path)
             old, is_unsent = endpoint.current(path), path in endpoint.unsent
         if keeps and path in endpoint.unsettled:
             # The few new bytes must not replace the whole file in the user's folder.
@@ -197,7 +207,12 @@ class ForWorkers(FolderRequests):
         if target:
             self._claim(target, Claim.NONE if self._is_users_sibling(path) else Claim.WRITES)
             self._spare(target)
+            self._fetch_if_excluded(path, target)
+        elif target is None:
+            self._spare_excluded(path)
         with endpoint.lock:
+            for name in filter(None, (path, target)):
+                endpoint.discover(name)
             # A host that saves under a temporary name and then renames the file pays nothing.
             is_temporary = endpoint.modes.pop(path, "")[:1] in ("w", "x") and target
             is_known = is_temporary and path not in endpoint.lazy
@@ -261,6 +276,20 @@ class ForWorkers(FolderRequests):
     def _spare(self, path: str) -> None:
         if self._has_missed and self._has_missed.is_set() and is_plain(path) and not is_log(path):
             self._service.transition.spare(path)
+
+    def _spare_excluded(self, path: str) -> None:
+        """Back up the old excluded files that a local worker is about to delete."""
+        if ignore.is_active() and self._has_missed and self._has_missed.is_set():
+            for file in filter(self._endpoint.excludes, files_at(self._endpoint.root, path)):
+                self._spare(file)
+
+    def _fetch_if_excluded(self, source: str, target: str) -> None:
+        """Download the checkpoints that a rename moves to excluded paths, while that is allowed."""
+        with self._endpoint.lock:
+            moved = [lazy for lazy in self._endpoint.lazy if f"{lazy}/".startswith(f"{source}/")]
+        by_new_path = {target + lazy.removeprefix(source): lazy for lazy in moved}
+        for path in self._launcher.excluded(list(by_new_path)) if moved else ():
+            self.fetch(by_new_path[path], waits=True)
 
     def _is_unclaimed(self, path: str) -> bool:
         is_sibling = bool(self._scope.sibling_of(path))

@@ -95,6 +95,7 @@ class InterruptedRuns:
     def _check_shards(self, note: RunNote, mirror: Noted) -> None:
         original = self._original(mirror)
         scan = scan_of(original)
+        scan.skips_excluded = False  # An excluded checkpoint can have mixed shards too.
         found = shards.in_tree(self._hosts.beside(lambda: dict(scan.folders()))[0])
         others = set(range(note.workers)).difference(mirror.ranks)
         for path in sorted(found):

@@ -7,7 +7,7 @@ import time
 from collections import deque
 from pathlib import Path
 
-from arignote.ssh.disk.changes import HOME, Change, Lines
+from arignote.ssh.disk.changes import HOME, START, Change, Lines
 from arignote.ssh.disk.listing import entry_at
 from arignote.ssh.disk.writers import has_writer_without_append
 from arignote.ssh.sync.broker import Broker
@@ -66,9 +66,14 @@ class Logs:
             self._broker.refused.add(version.content_id)
             return False
         head = home.version_at(path)
-        if head.entry and (not head.is_file or (head.is_private and head.disk == HOME)):
+        is_excluded = home.excludes(path)
+        is_secret = head.is_private and head.disk == HOME and not is_excluded
+        if head.entry and (not head.is_file or is_secret):
             return False
         was_equal = version.base == head.content_id and path not in home.unfinished
+        # A remote host never has an excluded log of an earlier run, but may still replace it.
+        if is_excluded and lines.starts_anew and head.content_id.startswith(START):
+            was_equal = path not in home.unfinished
         try:
             # Workers that all empty one log at their start must not erase each other's lines.
             if lines.starts_anew and was_equal and is_later(version, head):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from arignote.base.errors import shorten
 from arignote.ssh.connection import with_advice
+from arignote.ssh.disk import ignore
 from arignote.ssh.disk.changes import HOME, Change
 from arignote.ssh.disk.watch import MOUNTED
 
@@ -90,6 +91,15 @@ class Notices:
             disk,
             f"{self.prefix}{path} is not copied to {self._names[disk]} "
             f"({why}){advice and f'. {advice}'}",
+        )
+
+    def excluded(self, disk: int, paths: Sequence[str]) -> None:
+        """Warn, once per directory, that a remote worker has looked for excluded paths."""
+        self._once(
+            (disk, ignore.FILE, paths[0].rpartition("/")[0] or paths[0]),
+            f"a worker on {self._names[disk]} cannot see "
+            f"{shorten([self.prefix + path for path in paths])} ({ignore.EXCLUDED}). If your "
+            "script loads data or resumes from there, remove the pattern.",
         )
 
     def name_of(self, disk: int) -> str:

@@ -60,6 +60,20 @@ def decide(head: Change, change: Change, ranks: Sequence[int]) -> Outcome:
     return Outcome.WINS if priority(change) <= priority(head) else Outcome.LOSES
 
 
+def decide_excluded(head: Change, change: Change, ranks: Sequence[int]) -> Outcome:
+    """Like `decide`, for a remote change to a path that `.arignoteignore` excludes.
+
+    The remote host never had the head, but a complete new file still replaces it, as it would on
+    one disk. Otherwise a checkpoint would mix old shards with new ones.
+    """
+    if not (head.entry and change.entry) or FOLDER in (head.content_id, change.content_id):
+        return decide(head, change, ranks)
+    if change.has_read_base and change.base != head.content_id:
+        # The worker has appended to a file that it could not see, so it only has the new part.
+        return Outcome.LOSES
+    return decide(head._replace(is_private=False), change._replace(base=head.content_id), ranks)
+
+
 def is_later(change: Change, head: Change) -> bool:
     """Return whether a write over the head is a later one, and no part of the same save.
 

@@ -12,7 +12,7 @@ from arignote.ssh.connection import AgentConnection
 from arignote.ssh.console import Console
 from arignote.ssh.disk.changes import Change, Report
 from arignote.ssh.disk.journal import ABSENT
-from arignote.ssh.disk.listing import is_same
+from arignote.ssh.disk.listing import is_log, is_same
 from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.tree import Scan
 from arignote.ssh.disk.watch import Writes
@@ -85,6 +85,11 @@ def _submit(
         paths.append(session.original.prefix + version.path)
         # The user may have edited the file since, or have deleted its folder to begin anew.
         is_unchanged = any(is_same(now.entry or ABSENT, base) for base in bases)
+        if broker.home.excludes(version.path):
+            # The mirror never had the local file, so only its time shows whether it is older.
+            is_older = now.entry is not None and now.entry.ctime_ns < 1e9 * version.time
+            is_unchanged |= is_older and not is_log(version.path)
+            broker.home.discover(folder)
         has_folder = not folder or broker.home.version_at(folder).entry
         if state is WriteState.OPEN or (state is WriteState.UNKNOWN and now.entry):
             # A file that may be cut off must not replace a whole one. If we cannot tell, and its

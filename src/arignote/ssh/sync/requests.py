@@ -13,11 +13,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from arignote.ssh.connection import with_advice
+from arignote.ssh.disk import ignore
 from arignote.ssh.disk.changes import HOME, Change, Lines, Problem, Report, Why
 from arignote.ssh.disk.journal import ABSENT
 from arignote.ssh.disk.listing import is_log, is_of_each_host, is_plain, parent_of
 from arignote.ssh.disk.privacy import why_it_stays
 from arignote.ssh.protocol.disk import Claim, Disk, Launcher
+from arignote.ssh.sync import excluded
 from arignote.ssh.sync.broker import Broker
 from arignote.ssh.sync.contents import Contents
 from arignote.ssh.sync.flow import Flow
@@ -146,6 +148,10 @@ class Requests(Launcher):
         shown = siblings.answer(disk, path, access) if disk != HOME else set()
         if not (broker.home.scanner.scope.reaches(path) or siblings.may_arrive(path)):
             return False
+        if disk != HOME and (hidden := excluded.look_up(broker, disk, path, access)):
+            # The script may now start from scratch, and overwrite its checkpoint on the local host.
+            self._cycle.run.has_missed.set()
+            self._notices.excluded(disk, hidden)
 
         def look(other: Disk) -> bool:
             with suppress(OSError):
@@ -164,7 +170,7 @@ class Requests(Launcher):
             answers = pool.map(look, rest)
             exists = any([look(first), *answers])
         has_waited = self._wait([disk], matters)
-        if exists and access is Access.READ:
+        if exists and access is Access.READ and not broker.home.excludes(path):
             with broker.changed:
                 head = broker.head(path) if is_plain(path) else Change(path)
                 is_secret = disk != HOME and why_it_stays(
@@ -203,6 +209,8 @@ class Requests(Launcher):
                 version, seen = broker.home.version_at(path), broker.seen[disk]
             if not version.is_file:
                 break
+            if broker.home.excludes(path):
+                return f"the path is {ignore.EXCLUDED}"
             with self._fetching[path], self._cycle.waits.waiting():
                 problem = self._deliver(version, seen)
             if not problem:
@@ -221,6 +229,9 @@ class Requests(Launcher):
                 )
             time.sleep(_RETRY_SECONDS)
         return ""
+
+    def excluded(self, paths: list[str]) -> list[str]:
+        return list(filter(self._broker.home.excludes, paths))
 
     def is_under_way(self, content_id: str) -> bool:
         return content_id in self._cycle.flows[self._disk, HOME].staged

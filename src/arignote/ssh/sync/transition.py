@@ -90,7 +90,7 @@ class Transition:
     def release(self, kept: Collection[str]) -> None:
         """Delete the displaced files that nobody needs anymore."""
         for key, (_, version) in list(self._contents.displaced.items()):
-            if key not in kept and not self._is_users(version):
+            if key not in kept and not self.is_users(version):
                 self.delete_displaced(key)
 
     def delete_displaced(self, content_id: str) -> None:
@@ -102,9 +102,10 @@ class Transition:
     def spare(self, path: str) -> None:
         """Copy a file from before the run aside, since a worker here is about to replace it."""
         with self._endpoint.lock:
+            self._endpoint.discover(path)
             old = self._endpoint.current(path)
         key = old.content_id
-        if old.is_file and key.startswith(START) and key not in self._contents.displaced:
+        if old.is_file and self._is_from_before(old) and key not in self._contents.displaced:
             copy = self._staging.new_path()
             try:
                 shutil.copy2(self._root / path, copy)
@@ -292,12 +293,24 @@ class Transition:
 
     def _hold(self, location: Path, old: Change, kept: Collection[str]) -> None:
         is_elsewhere = self._endpoint.holding.get(old.content_id, old.path) != old.path
-        if (old.content_id in kept or self._is_users(old)) and not is_elsewhere:
+        if (old.content_id in kept or self.is_users(old)) and not is_elsewhere:
             location = self.aside.keep(location, f"{self._label}/{old.path}")
             self._contents.displaced[old.content_id] = location, old
 
-    def _is_users(self, version: Change) -> bool:
-        must_stay = version.content_id.startswith(START) or version.content_id in self._spared
+    def _is_from_before(self, version: Change) -> bool:
+        """Return whether a version is older than the run. An excluded one may have a newer id."""
+        if version.content_id.startswith(START):
+            return True
+        endpoint, entry = self._endpoint, version.entry
+        is_old = entry is not None and entry.mtime_ns < endpoint.clock.begun_ns
+        return is_old and version.disk == HOME and endpoint.excludes(version.path)
+
+    def is_users(self, version: Change) -> bool:
+        """Return whether a version may hold the user's own data, and so needs a backup."""
+        must_stay = self._is_from_before(version) or version.content_id in self._spared
+        if version.disk == HOME and self._endpoint.excludes(version.path):
+            # A file that a worker has appended to still has the user's data.
+            must_stay |= version.has_read_base or not version.by_worker
         # Compiled code writes checkpoints without telling us, and they must not pile up aside.
         is_of_run = version.by_worker or version.is_lazy
         return self._endpoint.disk == HOME and (must_stay or not is_of_run)

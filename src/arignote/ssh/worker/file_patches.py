@@ -193,7 +193,7 @@ def _mkdir(paths: Paths, original: Function) -> Function:
                 # This host has the folder above under the user's name, but its mirror has not.
                 os.makedirs(os.path.dirname(paths.real(ours)), exist_ok=True)
             # Another host may have made the folder above, or have renamed this one.
-            if not paths.catch_up(ours, dir_fd, Access.LOOK):
+            if not paths.catch_up(ours, dir_fd, Access.WRITE):
                 raise
             is_made = False
         else:

@@ -143,7 +143,8 @@ class Paths:
             top = access is Access.LIST and self.outside.folders and self.outside.find(whole)
             if top and not self._must_not_ask(f"/{top[0]}/"):
                 self.agent.disk.catch_up(f"/{top[0]}/", access)
-            if access in (Access.LOOK, Access.READ) and dir_fd is None and not _exists(path):
+            is_lookup = access in (Access.LOOK, Access.READ, Access.WRITE)
+            if is_lookup and dir_fd is None and not _exists(path):
                 self.uses.note(MISSES, path)
             return False
         if self._must_not_ask(own):
@@ -194,7 +195,7 @@ class Paths:
         """A file is to be created in this folder, which another host may have made or removed."""
         if _is_folder(whole) or not (own := self.within(whole)):
             return
-        self.agent.disk.catch_up(own, Access.LOOK, insists=True)
+        self.agent.disk.catch_up(own, Access.WRITE, insists=True)
         if not _is_folder(whole) and self.has_raced(whole):
             os.makedirs(whole, exist_ok=True)
 

@@ -26,6 +26,8 @@ class Access(Enum):
     """It needs the names in the folder too."""
     MOVE = auto()
     """It needs all that lies below the path too."""
+    WRITE = auto()
+    """It needs the directory, or its parent, in order to create something there."""
 
 
 class Need(Enum):
