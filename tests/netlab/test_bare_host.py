@@ -107,8 +107,8 @@ def bare(lab):
         """
         lab(setup + lines, FACTS + script, has_compiler=True)
         text, facts = lab.log("run"), json.loads((lab.project / "facts.json").read_text())
-        assert text.count("starts again") == 1 and "Traceback" not in text, text
-        assert not re.search("the program reads|lacks", text), text
+        assert text.count("(restart ") == 1 and "Traceback" not in text, text
+        assert not re.search("your script reads|is missing", text), text
         assert (facts["user"], facts["rsync"]) == ("guest", None) and facts["certificates"] > 0
         assert facts["prefix"].startswith(f"{GUEST_HOME}/.cache/arignote/pythons/")
         assert facts["hello"].startswith(f"{GUEST_HOME}/.cache/arignote/")
@@ -136,8 +136,8 @@ def test_a_small_environment_trains_after_a_full_disk(lab, bare):
         note doctor python -m arignote doctor --hosts localhost,b
         note run $RUN train.py"""
     assert "Python environment" not in bare(prefix, lines, LOOP)
-    assert re.search("\narignote: error: b: its disk is full .*\n$", lab.log("full", 2))
-    assert re.search("Python environment to b, about.*nothing is wrong", lab.log("doctor"), re.S)
+    assert re.search("\narignote: error: b: the disk is full .*\n$", lab.log("full", 2))
+    assert re.search("Python environment to b, about.*no problems found", lab.log("doctor"), re.S)
 
 
 @pytest.mark.slow

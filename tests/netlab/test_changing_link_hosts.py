@@ -16,7 +16,9 @@ SCRIPT = str(Path(__file__).parents[1] / "support/worker_checks/changing_link.py
 # Ten times the rate is too little: a shorter delay uses up a part of it, and the sizes have steps,
 # so the right message may be less than four times as large.
 PHASES = ("30:20:0.15", "30:1:0.15", "50:20:0.15")
-LINE = re.compile(r"(?=.* in a step \((?:from step (\d+))?).* sends ([\d.]+) kB.* · trickle:one_in")
+LINE = re.compile(
+    r"(?=.* per step \((?:retuned at step (\d+))?).* sends ([\d.]+) kB.* \[trickle:one_in"
+)
 
 
 def over_mpi(_):

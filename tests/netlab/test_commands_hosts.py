@@ -19,7 +19,7 @@ def test_each_worker_gets_its_own_device(lab):
     (lab.project / "train.sh").write_text(SCRIPT)
     run = f"{sys.executable} -m arignote run --hosts localhost:2,b:2 --rule qsgd"
     lab(f"note run {run} train.sh")
-    assert "CUDA_VISIBLE_DEVICES=0,1 instead of the command's 0" in lab.log("run")
+    assert "CUDA_VISIBLE_DEVICES=0,1 instead of the value 0 from your command" in lab.log("run")
     for launcher, visible in (("torchrun", None), ("accelerate", "0,1")):
         files = (lab.project / f"{launcher}-{rank}.json" for rank in range(4))
         workers = [json.loads(file.read_text()) for file in files]

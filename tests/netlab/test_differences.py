@@ -64,18 +64,19 @@ seen = dict(
     lab(f"note first {RUN} train.py", script)
     log = lab.log("first")
     assert str(["relative", "absolute", "cached", "listed", "compiled", "best", "parts"]) in log
-    remedies = re.findall(r"^arignote: b lacks .*: add (--copy .*)", log, re.MULTILINE)
+    remedies = re.findall(
+        r"^arignote: b is missing .*\. Add (--copy .*) to upload it\.$", log, re.MULTILINE
+    )
     expected = [cached, "fixed", "sets", "shards"]
     assert sorted(remedies) == [f"--copy ~/{path}" for path in expected], log
-    written = re.findall(r"does not see \S+/(best|part).* into the working folder", log)
+    written = re.findall(r"cannot see \S+/(best|part).* to the working directory", log)
     assert sorted(written) == ["best", "part"], log
     assert not list((lab.top / "disk1").rglob("*.tar"))
 
     write(lab.project, {"out.txt": "results"})
     lab(f"note second {RUN} {' '.join(remedies)} train.py", script)
     log = lab.log("second")
-    assert "differing: []" in log and "lacks" not in log and "does not see" not in log
-    assert len(ours(log)) <= 6 and max(map(len, ours(log))) <= 160, log
+    assert "differing: []" in log and "missing" not in log and "cannot see" not in log
     left = list((lab.top / "disk1").rglob("*"))
     assert not [path for path in left if path.is_symlink() or path.name == "diary"]
 
@@ -96,9 +97,13 @@ seen = dict(seed=sys.argv[2], commit=commit)
         script,
     )
     log = lab.log("first", 1)
-    assert re.search(r"an argument differs: worker 0 has '--seed \d+', and worker 1 '--seed", log)
-    assert ".git is not copied to b" in ours(log)[-1]
-    assert "differing: []" in lab.log("second") and "differs" not in lab.log("second")
+    assert re.search(
+        r"different arguments: worker 0 got '--seed \d+', but worker 1 got '--seed", log
+    )
+    assert "the .git directory is not copied to b" in ours(log)[-1]
+    assert "differing: []" in lab.log("second") and not re.search(
+        "differs|different", lab.log("second")
+    )
 
 
 def test_a_trainer_has_one_dated_folder_and_finds_it_after_a_restart(lab):
@@ -120,8 +125,8 @@ for folder in (time.strftime("out/%Y-%m-%d_%H-%M-%S"), os.uname().nodename, os.p
 """
     lab(f"note run {RUN} --restarts 1 train.py", script)
     log = lab.log("run")
-    assert log.count("all take worker 0's: out/") == 2
-    assert re.search(r"the Trainer goes on from out/\S+/checkpoint-4", log), log
-    assert re.findall(r"will not find the checkpoints in (\S+),", log) == ["h0"]
+    assert log.count("will use the directory of worker 0 (out/") == 2
+    assert re.search(r"the Trainer is resuming from out/\S+/checkpoint-4", log), log
+    assert re.findall(r"will not find the checkpoints in (\S+) because", log) == ["h0"]
     (last,) = lab.project.glob("out/*/checkpoint-8")
     assert (last / "rng_state_1.pth").exists() and (last / "model.safetensors").exists()

@@ -39,5 +39,8 @@ def test_another_version_and_a_missing_host_are_found(netlab: Any) -> None:
     assert found["hosts"]["h9"] is None
     assert any(line.startswith("h9 cannot be used: ") for line in found["advice"])
     version = found["hosts"]["h0"]["software"]["numpy"]
-    wanted = f"h1: numpy is 1.0.0, on h0 {version}: install the same environment on all hosts"
+    wanted = (
+        f"on h1, numpy is 1.0.0, but on h0 it is {version}. "
+        "Install the same environment on all hosts."
+    )
     assert wanted in found["advice"]

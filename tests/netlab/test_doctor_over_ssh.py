@@ -41,7 +41,7 @@ def test_through_the_tunnel_without_mpi(doctor):
     found = doctor("--hosts localhost,ssh://guest@b:22 --json", rate="20mbit")
     there = found["hosts"]["ssh://guest@b:22"]
     assert (there["node"], there["user"], there["executable"]) == ("h1", "guest", sys.executable)
-    assert there["c_compiler"] == "unusable (there is neither gcc nor clang)"
+    assert there["c_compiler"] == "unusable (neither gcc nor clang is installed)"
     assert "ssh tunnel" in found["way"]
     [link] = found["links"]
     assert (link["first"], link["second"]) == ("localhost", "ssh://guest@b:22")
@@ -54,16 +54,16 @@ def test_through_the_tunnel_without_mpi(doctor):
 
 def test_an_mpi_behind_the_firewall_is_only_tried_here(doctor):
     lines = doctor("--hosts localhost:2,b", has_mpi=True).splitlines()
-    assert lines[-1] == "nothing is wrong"
+    assert lines[-1] == "no problems found"
     assert {"MPI job", "  login          guest on h1"} <= set(lines)
     assert sum(line.startswith("  worker ") for line in lines) == 3
-    for start in ("link localhost - b: ", "note: MPI was not tried between the hosts"):
+    for start in ("link localhost - b: ", "note: MPI was not tested between the hosts"):
         assert any(line.startswith(start) for line in lines)
 
 
 def test_through_one_open_port(doctor):
     found = doctor("--hosts localhost,b --master-port 4000 --json")
-    assert found["way"] == "directly; all their messages go through the master port"
+    assert found["way"] == "directly, with all traffic going through the master port"
     assert len(found["links"]) == 1
 
 
@@ -78,8 +78,13 @@ def test_directly_with_mpi(doctor):
 @pytest.mark.parametrize(
     ("options", "variables", "advice", "answers"),
     [
-        ("--set launch.python=/none", "", "b has no Python with Arignote at /none", False),
-        ("", "ARIGNOTE_CONNECT=direct", "b does not reach port", True),
+        (
+            "--set launch.python=/none",
+            "",
+            "b has no Python with Arignote installed at /none",
+            False,
+        ),
+        ("", "ARIGNOTE_CONNECT=direct", "b cannot reach port", True),
     ],
 )
 def test_what_stops_a_run_is_advice(doctor, options, variables, advice, answers):
@@ -93,8 +98,8 @@ def test_what_stops_a_run_is_advice(doctor, options, variables, advice, answers)
 def test_a_failed_login_is_named_beside_the_hosts_that_answer(doctor):
     lines = doctor("--hosts localhost,ssh://b:23", code=1, is_open=True).splitlines()
     assert lines[:2] == ["localhost", "  login          root on h0"]
-    assert lines[-2] == "ssh://b:23 cannot run"
-    assert lines[-1].startswith("advice: ssh cannot log in to ssh://b:23 (")
+    assert lines[-2] == "ssh://b:23 cannot run workers"
+    assert lines[-1].startswith("advice: ssh login to ssh://b:23 failed (")
 
 
 @pytest.mark.parametrize(
@@ -105,7 +110,7 @@ def test_a_failed_login_is_named_beside_the_hosts_that_answer(doctor):
             "h0:2,h1:2",
             {"is_open": True, "has_mpi": True, "rate": "1gbit"},
             "bsp/trickle",
-            ["directly", "MPI has not trained"],
+            ["directly", "training over MPI did not start"],
         ),
     ],
 )
@@ -122,4 +127,4 @@ def test_auto_trains_through_a_hand_over(doctor, netlab, hosts, setup, rule, not
     for note in notes:
         assert any(note in line for line in found["notes"])
     [report] = (netlab.folder / "disk0").glob("arignote-doctor-*")
-    assert f"auto hands DDP(Sequential) over to {rule}" in report.read_text()
+    assert f"switching DDP(Sequential) to {rule} (" in report.read_text()

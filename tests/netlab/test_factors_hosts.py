@@ -62,10 +62,13 @@ def test_a_resumed_run_keeps_the_stored_rate(netlab) -> None:
     (netlab.folder / "wide.py").write_text(MODEL)
     train = f"train wide.py:Wide {HOSTS}"
     first = lab(netlab, f"{train} --steps 6 --out whole", f"{train} --steps 3 --out parts")
-    assert "link 100 Mbit/s (measured and rounded) · 2 layers travel as factors" in first.out
+    assert (
+        "link 100 Mbit/s (measured and rounded) · 2 layers are sent as sufficient factors"
+        in first.out
+    )
     resume = f"{ARIGNOTE} {train} --steps 6 --out parts --resume"
     second = netlab("3", "10gbit", "--", *shlex.split(resume))
-    assert "link 100 Mbit/s (as when the run began)" in second.out
+    assert "link 100 Mbit/s (as at the start of the run)" in second.out
     whole, parts = (
         json.loads((netlab.folder / run / "summary.json").read_text()) for run in ("whole", "parts")
     )
@@ -81,7 +84,7 @@ def test_a_script_keeps_the_rate_that_it_has_saved(netlab) -> None:
     )
     whole, _, resumed = ended.out.split()
     assert whole == resumed
-    assert "link 10 Mbit/s (as when the run began) · 1 layer travels" in ended.err
+    assert "link 10 Mbit/s (as at the start of the run) · 1 layer is sent" in ended.err
 
 
 @pytest.mark.slow

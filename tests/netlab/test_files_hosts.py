@@ -43,6 +43,6 @@ def test_a_first_and_a_second_run_are_as_on_one_machine(lab):
         assert results(log) == results(lab.log(f"alone{seed}"))
         assert len(results(log)) == 2 * len(uses)
         assert names_in(lab.project / "out") == names_in(lab.top / "disk0/alone/out")
-        assert not re.search("will not see|not come back|not be fetched", log)
+        assert not re.search("will not see|not (be )?copied back|could not (copy|fetch)", log)
     first, second = results(lab.log("run0")), results(lab.log("run1"))
     assert [name for name in second if second[name] == first[name]] == []

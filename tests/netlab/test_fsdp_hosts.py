@@ -78,7 +78,8 @@ def test_four_bits_are_a_seventh_of_hybrid_shardings_bytes(netlab):
     # In its first steps, qsgd also measures the link once.
     hybrid, ours = (under_torchrun(netlab, "1gbit", rule, "train.py 8") for rule in rules)
     assert float(hybrid.out) / float(ours.out) >= 7, (hybrid.out, ours.out)
-    assert "in 4 bits: 2.1 MB in a step" in ours.err and "drift" not in ours.err
+    assert "to 4 bits (2.1 MB per step)" in ours.err
+    assert "diverging" not in ours.err and "out of sync" not in ours.err
 
 
 def test_qsgd_over_mpi(netlab):
@@ -92,5 +93,5 @@ def test_qsgd_over_mpi(netlab):
 def test_auto_notices_a_slow_link_by_itself(netlab):
     (netlab.folder / "train.py").write_text(BYTES.replace("assert torch.equal(own, first)", ""))
     said = under_torchrun(netlab, "20mbit", "ARIGNOTE_RULE=auto", "train.py 1").err
-    assert "auto hands FSDP(Sequential) over to bsp/trickle" in said
-    assert "takes over" not in said
+    assert "switching FSDP(Sequential) to bsp/trickle" in said
+    assert "to synchronize FSDP" not in said

@@ -34,9 +34,9 @@ def test_the_run_ends_with_the_advice_last(lab):
         LACKS_DATA,
     )
     text = lab.log("run", 1)
-    assert "there are no photos" in text and "starts again" not in text and "Traceback" not in text
+    assert "there are no photos" in text and "(restart " not in text and "Traceback" not in text
     last = text.splitlines()[-1]
-    assert "worker 1 on b has ended with the exit code 0 without joining" in last, text
+    assert "worker 1 on b exited with code 0 without joining" in last, text
     assert "--copy ~/photos" in last, text
 
 
@@ -50,6 +50,6 @@ def test_only_a_group_that_the_worker_has_not_joined_counts(lab):
         GROUPS,
     )
     assert "joining" not in lab.log("once") + lab.log("alone")
-    assert "worker 0 on localhost waits for it" in lab.log("shell", 1).splitlines()[-1]
+    assert "worker 0 on localhost is waiting for it" in lab.log("shell", 1).splitlines()[-1]
     # Within one process, the worker itself may be the first to notice.
     assert "init_process_group" in lab.log("twice", 1).splitlines()[-1]

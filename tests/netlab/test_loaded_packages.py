@@ -40,7 +40,7 @@ def loaded(lab, process):
 def test_the_launcher_and_the_workers_under_qsgd(lab):
     arignote = shlex.join([sys.executable, "-c", LAUNCHER])
     lab(f"note run {arignote} run --hosts localhost,b --rule qsgd:bits=4 train.py", WORKER)
-    assert "travel in 4 bits" in lab.log("run")
+    assert "quantizing gradients to 4 bits" in lab.log("run")
     folders, modules = loaded(lab, "launcher")
     assert folders == OF_LAUNCHER
     assert modules & {*FOR_NEITHER, "torch", "numpy", "numba"} == set()

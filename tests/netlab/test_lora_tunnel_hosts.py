@@ -53,10 +53,10 @@ def through_the_tunnel(netlab, rule):
     outs = on_hosts(netlab, folder, command, f"{firewall(22)}; {SSH}")
     assert [out.count("the backend is arignote") for out in outs] == [4, 4]
     if rule == "bsp":
-        assert outs[0].count("takes over the exchange of FSDP") == 2 * len(KINDS)
+        assert outs[0].count("to synchronize FSDP") == 2 * len(KINDS)
     else:
         # The resumed runs end within trickle's trial, so only the first ones print a choice.
-        assert outs[0].count("(chosen for steps of") == len(KINDS)
+        assert outs[0].count("(tuned for a step time of") == len(KINDS)
     first, resumed = adapters(folder, "first"), adapters(folder, "resumed")
     saved = load_file(folder / "FULL/resumed/adapter_model.safetensors")
     wanted = {name.replace(".default", ""): one for name, one in resumed["FULL"].items()}

@@ -66,14 +66,14 @@ def test_a_free_slot_or_fewer_workers_take_its_place(netlab: Any) -> None:
     lab, hosts = ("3", "1gbit", "--", sys.executable, "lose.py"), ("--hosts", "h0:1,h1:1,h2:1")
     overlap = "--rule=bsp:overlap=on"  # as larger models do by default
     spare = netlab(*lab, "kill", *hosts, overlap, "--spares", "1", "--out", "spare")
-    assert "the run went on from step" in spare.out
+    assert "training resumed from step" in spare.out
     assert workers(netlab.folder / "spare") == 2
     # The worker there lives, and the others notice only that it does not answer.
     fewer = netlab(*lab, "cut", *hosts, overlap, "-n", "3", "--min-workers", "2", "--out", "fewer")
     assert "2 workers instead of 3" in fewer.out
     assert workers(netlab.folder / "fewer") == 2
     ended = netlab(*lab, "kill", *hosts, "-n", "3", "--out", "ended", code=1)
-    assert "room for 2 of 3 workers: --min-workers lets a run go on with fewer" in ended.out
+    assert "room for only 2 of the 3 workers. Use --min-workers to let a run continue" in ended.out
 
 
 def test_logical_workers_keep_their_bits_without_it(netlab: Any) -> None:

@@ -91,12 +91,13 @@ def test_an_own_model_downloads_once_on_each_disk_and_outlives_a_kill(mpi_lab, m
     )
     lacking = mpi_lab.log("lacking", 2)
     assert (
-        "h1, which needs its own copy of each file, in /home/guest: no file 'train.py'" in lacking
+        "on host h1 (every host needs its own copy of the files; the working directory is "
+        "/home/guest): cannot find the model file 'train.py'" in lacking
     )
     straight, killed = mpi_lab.log("straight"), mpi_lab.log("killed")
     assert re.findall(r"worker (\d) downloads on (\w+)", straight) == [("0", "h0"), ("2", "h1")]
-    assert "differs" not in straight and "train.py on h1 differs from that on h0" in killed
-    assert "the run went on from step" in killed and "downloads" not in mpi_lab.log("resumed")
+    assert "differs" not in straight and "train.py on h1 differs from the copy on h0" in killed
+    assert "training resumed from step" in killed and "downloads" not in mpi_lab.log("resumed")
     runs = (summary(mpi_lab.project / name) for name in ("straight", "killed"))
     assert len({run["weights_sha256"] for run in runs}) == 1
 
@@ -129,9 +130,11 @@ def test_a_script_trains(mpi_lab, mpi, rule):
 def test_a_firewall_is_named_by_the_run_and_by_doctor(mpi_lab, mpi):
     doctor = f"{ARIGNOTE} doctor --hosts localhost,b --set launch.launcher=mpirun"
     mpi_lab(f"{BLOCKED}note doctor {doctor} & note run {SHORT}; wait", mpi=mpi)
-    cause = r"localhost cannot reach port \d+ of b at 10.77.0.2 \(enp3s0\): timed out; MPI needs"
+    cause = (
+        r"localhost cannot reach port \d+ on b at 10.77.0.2 \(enp3s0\): timed out\. MPI requires"
+    )
     assert re.search(
-        f"error: MPI has not connected the hosts, because {cause}", mpi_lab.log("run", 2)
+        f"error: MPI could not connect the hosts, because {cause}", mpi_lab.log("run", 2)
     )
     assert re.search(f"advice: {cause}", mpi_lab.log("doctor", 1))
 
@@ -165,7 +168,10 @@ def test_the_users_choice_stays_and_is_named_if_the_start_stalls(mpi_lab):
         (cd; {choice}); ssh b '{choice}'; note run {SHORT}"""
     )
     said = (mpi_lab.top / "stalled").read_text()
-    assert "OMPI_MCA_btl_tcp_if_include=docker0; without that, MPI takes eth0 and enp3s0" in said
+    assert (
+        "OMPI_MCA_btl_tcp_if_include=docker0. Without that setting, MPI would use eth0 and enp3s0"
+        in said
+    )
     assert "finished" in mpi_lab.log("run")
 
 
@@ -175,7 +181,7 @@ def test_a_launcher_without_workers_waits_for_a_long_download(mpi_lab):
     train = f"{ARIGNOTE} train train.py:Net --steps 2 --hosts b:2"
     mpi_lab(f"cp train.py $TOP; cd $TOP; umask 0; note run {train} --out run", slow)
     said = mpi_lab.log("run")
-    assert "waiting for worker 0" in said and "not connected" not in said
+    assert "waiting for worker 0" in said and "not connect" not in said
 
 
 @pytest.mark.slow

@@ -34,7 +34,7 @@ def test_a_public_address_of_ipv6_at_home_stays_unused(lab):
         note run {RUN} localhost,b train.py""",
         PLACES,
     )
-    assert "they connect directly\n" in lab.log("run")
+    assert "The workers connect directly.\n" in lab.log("run")
     assert places(lab) == {"10.77.0.1", "10.77.0.2"}
 
 
@@ -48,5 +48,5 @@ def test_the_network_of_the_named_address_wins(lab):
         note run {RUN} localhost,10.78.0.2 train.py""",
         PLACES,
     )
-    assert "they connect directly\n" in lab.log("run")
+    assert "The workers connect directly.\n" in lab.log("run")
     assert places(lab) == {"10.78.0.1", "10.78.0.2"}

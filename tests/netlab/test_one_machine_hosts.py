@@ -84,8 +84,8 @@ def test_a_script_with_its_own_address_and_exchange_trains(lab, options, habit, 
     lab("\n".join([firewall, command]), HABITS, has_mpi=True)
     said = lab.log("run")
     assert "trained with 2" in said and "together" not in said and "anyone" not in said
-    assert ("changes nothing so far" in said) == bool(options)
-    assert ("the run goes over ssh" in said) == ("auto" not in options)
+    assert ("has had no effect so far" in said) == bool(options)
+    assert ("over ssh instead of MPI" in said) == ("auto" not in options)
 
 
 def test_a_stranger_stays_out_while_a_host_behind_nat_trains(lab):
@@ -103,7 +103,8 @@ def test_a_stranger_stays_out_while_a_host_behind_nat_trains(lab):
         hosts=3,
     )
     said = lab.log("run")
-    assert "they connect directly\n" in said and said.count("starts again") == 1
+    assert "The workers connect directly.\n" in said and said.count("(restart ") == 1
     assert lab.log("member").count("admitted ") == lab.log("stranger").count("refused ") == 4
-    assert "refused 10.77.0.3," in said and "refused fd77::3," in said
+    assert "rejected a connection from 10.77.0.3," in said
+    assert "rejected a connection from fd77::3," in said
     assert len(list(lab.project.glob("saved/*.distcp"))) == 2

@@ -35,7 +35,7 @@ TRICKLE = "trickle:one_in=7,delay=2"
 TUNNEL = "export MASTER=localhost ARIGNOTE_CONNECT=tunnel;"
 ONE_PORT = "ARIGNOTE_CONNECT=one-port"
 ONLY_SSH = f"{firewall(22)}; {SSH}"
-FORWARDED = "arignote: all workers connect through the master port"
+FORWARDED = "arignote: routing all traffic between hosts through the master port"
 RELAYS = "grep -ls 'arignote.comm.rela[y]' /proc/[0-9]*/cmdline"
 _references = {}
 
@@ -176,7 +176,7 @@ def test_a_script_may_choose_its_own_port(netlab, launcher):
 @slow
 def test_a_missing_interface_is_not_bypassed(netlab):
     for out in on_hosts(netlab, f"GLOO_SOCKET_IFNAME=wg0 {WORKER} {SCRIPT}", code=2):
-        assert "no interface wg0" in out
+        assert "no network interface wg0" in out
 
 
 ONE_WAY = f"[ $N = 0 ] || {firewall()}"
@@ -198,8 +198,8 @@ def test_auto_takes_the_master_port_if_nccl_cannot_work(netlab, prefix, setup, c
     gpu = Path(__file__).parents[1] / "gpu"
     command = f"PYTHONPATH={gpu}/simulated:$PYTHONPATH {WORKER} {gpu}/programs/own_group.py plain"
     for out in on_hosts(netlab, f"{prefix} {command}", setup):
-        assert f"{FORWARDED}, because {cause}" in out
-        assert "gets NCCL_SOCKET_IFNAME" not in out
+        assert f"{FORWARDED} because {cause}" in out
+        assert "setting NCCL_SOCKET_IFNAME" not in out
         assert "ARIGNOTE_CONNECT" not in out
         assert 'RESULT {"plain": [0, []]}' in out
 
@@ -250,8 +250,10 @@ def test_the_children_of_workers_have_groups_of_their_own(netlab, prefix, setup)
     (netlab.folder / "children.py").write_text(CHILDREN)
     for host, out in enumerate(on_hosts(netlab, f"{prefix} {WORKER} ../children.py", setup)):
         assert "spawned 3\nforked 3\n" in out
-        assert re.search('nccl the child processes .* pass "gloo"', out)
-        assert re.search("swapped a child of worker .* rank" if prefix else "swapped 3", out)
+        assert re.search('nccl child processes .* Pass backend="gloo"', out)
+        assert re.search(
+            "swapped a child process of worker .* rank" if prefix else "swapped 3", out
+        )
         assert out.count(f"local {2 * host + 2}") == 2
 
 
@@ -303,8 +305,8 @@ def test_a_tunnel_listens_only_on_loopback(netlab, launcher, workers):
 def test_a_broken_tunnel_is_named(netlab):
     then = f"{once('training-2')}; kill -9 $(cat tunnel1); wait"
     first, second = on_hosts(netlab, f"{TUNNEL} {STATIC} {SCRIPT} endless", SSH, then=then, code=1)
-    assert re.search("arignote: the connection from h1 .* has broken: .* tunnel", first)
-    assert "arignote: the tunnel at localhost, port 29500, has broken" in second
+    assert re.search("arignote: the connection from h1 .* was lost[.] .* tunnel", first)
+    assert "arignote: the tunnel at localhost, port 29500, was lost" in second
 
 
 @slow
@@ -314,9 +316,9 @@ def test_a_broken_tunnel_is_named_after_a_restart(netlab):
     then += "until grep -q 'waiting for worker 1' out0 || grep -q ^exit out0; do sleep 0.1; done"
     command = f"{TUNNEL} {STATIC} --max-restarts=1 {SCRIPT} endless"
     first, second = on_hosts(netlab, command, SSH, then=f"{then}; exit", code=None)
-    assert re.search("waiting for worker 1 .* tunnel has probably broken", first)
+    assert re.search("waiting for worker 1 .* tunnel has probably been lost", first)
     assert "every host has Arignote" not in first
-    assert re.search("error: the tunnel at localhost, port 29500, has broken.*\nexit 1", second)
+    assert re.search("error: the tunnel at localhost, port 29500, was lost.*\nexit 1", second)
     assert "frame #" not in second
 
 
@@ -328,7 +330,7 @@ def test_a_finished_worker_names_a_host_that_vanishes_behind_a_tunnel(netlab):
     command = f"{TUNNEL} ARIGNOTE_OUT=run {WORKER} {SCRIPT} impatient saves-long"
     then = f"{once('saving')}; ssh h1 ip link set eth0 down; {once('nothing')}; exit"
     first, _ = on_hosts(netlab, command, SSH, then=then, code=None)
-    assert "the connection from h1 to the master port has been silent for 20 s" in first
+    assert "the connection from h1 to the master port has not responded for 20 s" in first
 
 
 @slow

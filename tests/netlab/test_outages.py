@@ -103,7 +103,8 @@ DIRECTLY = "for n in 0 1; do $ON h$n nft flush ruleset; done"
 def digest_of(lab):
     """Return the digest of the weights, after checking the run's end, its lines and its files."""
     text = lab.log("run")
-    assert "Traceback" not in text and "has not come back" not in text, text
+    assert "Traceback" not in text and "could not reconnect" not in text, text
+    assert not re.search("not (be )?copied back", text), text
     for rank in range(2):
         assert len(set(re.findall(f"step [0-9]+ of worker {rank}", text))) == 40, text
         assert (lab.project / f"note-{rank}.txt").read_text() == f"of {rank}"
@@ -117,14 +118,17 @@ def test_a_run_outlasts_a_short_outage_in_the_tunnel(lab):
     lab(
         f"""{LINK}
         start {RUN} {EXACT} train.py step
-        cut step drop; said 'b has been silent'; mend; finish""",
+        cut step drop; said 'b has not responded'; mend; finish""",
         SCRIPT,
     )
     first, second = digest_of(lab)
     assert first == second
-    assert re.findall("arignote: (.*(?:silent|is back|heard|hears).*?) [0-9]", lab.log("run")) == [
-        "b has been silent for",
-        "b is back after",
+    assert re.findall(
+        "arignote: (.*(?:respond|is back|received nothing|again receiving).*?) [0-9]",
+        lab.log("run"),
+    ) == [
+        "b has not responded for",
+        "b is responding again after",
     ]
 
 
@@ -179,10 +183,10 @@ def test_twenty_drawn_outages(tmp_path):
                     time.sleep(0.2)
             hits = re.findall(r"cut (\w+) after (\d+)", ended.result())
         sys.stdout.write(f"run {number}: {way}, {rule}, {outages}, {hits}\n")
-        assert len(hits) == len(outages) and f"they connect {way}" in lab.log("run")
+        assert len(hits) == len(outages) and f"The workers connect {way}" in lab.log("run")
         assert all(int(size) < FILE_BYTES for _, size in hits)
         long_ones = sum(seconds > 30 for _, _, seconds in outages)
-        assert lab.log("run").count("b is back after") >= long_ones, lab.log("run")
+        assert lab.log("run").count("b is responding again after") >= long_ones, lab.log("run")
         return digest_of(lab)
 
     with ThreadPoolExecutor(len(runs)) as pool:
@@ -215,7 +219,11 @@ def test_the_next_run_ends_the_agent_of_a_launcher_that_is_gone(lab, how):
     assert len(list(lab.top.glob("disk1/.cache/arignote/mirrors/*"))) == 1
     if how == "INT":
         said = lab.log("stopped", 130)
-        assert re.search("b is silent, so its workers may still run.*has not come back", said, re.S)
+        assert re.search(
+            "b is not responding, so its workers may still be running.*not be copied back",
+            said,
+            re.S,
+        )
 
 
 @slow
@@ -232,13 +240,13 @@ def test_a_rebooted_host_is_lost_at_once_and_trains_again(lab):
         kill -KILL $(for one in /proc/[0-9]*; do
             [ "$(readlink $one/ns/net)" = $net ] && ! grep -q ^sleep $one/comm && basename $one
         done)
-        said 'b has been silent'; $ON h1 N=1 sh $TOP/sshd.sh; mend; back=$(date +%s)
+        said 'b has not responded'; $ON h1 N=1 sh $TOP/sshd.sh; mend; back=$(date +%s)
         said 'step 11 of'; echo "it trains again after $(($(date +%s) - back)) s"; finish""",
         SCRIPT,
     )
     sys.stdout.write(printed)
     assert len(set(digest_of(lab))) == 1
-    assert re.search("are gone, as after a reboot; .* starts again", lab.log("run"))
+    assert re.search(r"are gone \(it may have rebooted\)\. .* \(restart ", lab.log("run"))
 
 
 @slow
@@ -252,8 +260,8 @@ def test_a_host_that_stays_away_costs_one_wait_and_keeps_no_process(lab):
         SCRIPT,
     )
     text = lab.log("run", 1)
-    assert re.search("b has been silent for 20 s; .* starts again", text), text
-    assert "waiting up to" not in text and "b has not come back within 20 s" in text, text
+    assert re.search(r"b has not responded for 20 s\. .* \(restart ", text), text
+    assert "waiting up to" not in text and "could not reconnect to b within 20 s" in text, text
 
 
 @slow
@@ -266,4 +274,4 @@ def test_a_changed_address_ends_the_connection_and_a_restart_ends_the_old_agent(
         SCRIPT,
     )
     assert len(set(digest_of(lab))) == 1
-    assert "although it answers a new login, as after a change of address" in lab.log("run")
+    assert "although it accepts new ssh logins (an IP address may have changed)" in lab.log("run")

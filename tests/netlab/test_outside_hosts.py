@@ -48,9 +48,11 @@ def test_data_and_a_model_come_along_and_the_last_advice_works(lab):
         SCRIPT,
     )
     first, last = lab.log("first", code=1), lab.log("last")
-    assert re.search("b uses its own .*/labels, whose files differ: 1 file with 5 bytes", first)
+    assert re.search(
+        "b will use its own version of .*/labels, which differs .*y is missing on that host", first
+    )
     assert re.search("copied .* the model example/gated.* to b", first), first
-    assert f"which this host has: add {remedy}\n" in first
+    assert f"which exists on the local host. Add {remedy} to upload it.\n" in first
     assert re.findall("arignote: copied (.*) to b", last) == ["~/unnamed files"], last
     assert "differ" not in last
     seen = (here / "last/1").read_text()
@@ -66,7 +68,9 @@ def test_the_advice_for_a_path_in_our_home_works_under_another_user_name(lab):
     # If we may copy, the advice is --copy.
     run = f"{RUN} --set launch.copy_gb=0 read.py"
     lab(f"cd $TOP/shared; note first {run}")
-    [(copy, as_root)] = re.findall("copy it with `(.*)`, after `(.*)`", lab.log("first", code=1))
+    [(copy, as_root)] = re.findall(
+        r"Run `(.*)` \(after running `(.*)` on b\) to copy it", lab.log("first", code=1)
+    )
     as_root = shlex.quote(f"USER={GUEST}; {as_root.replace('sudo ', '')}")
     # rsync cannot get past a login script that prints.
     lab(f"rm $TOP/disk1/.bashrc; $ON h1 {as_root}; {copy}; cd $TOP/shared; note last {run}")

@@ -64,7 +64,7 @@ def test_a_run_goes_on_from_the_disk_of_any_host(netlab, train):
     assert best[0] == best[1]
     again = f"{start} --hosts h0,h1 --epochs 3 --auto-resume"
     refused = on_own_disks(netlab, again, code=2, h0="c", h1="b")
-    assert "run already holds a run on host h1: resume it with a command on that" in refused.err
+    assert "run already contains a run on host h1. Resume the run from that host" in refused.err
     on_own_disks(netlab, again, h0="b", h1="a")
     assert not (netlab.folder / "a/run/summary.json").exists()
     straight = train(
@@ -80,7 +80,7 @@ def test_a_spare_host_replaces_a_lost_one(netlab):
     (netlab.folder / "lose.py").write_text(program)
     command = f"{sys.executable} lose.py kill --hosts h0,h1,h2 --spares 1 --out disk/run"
     ended = on_own_disks(netlab, command, h0="a", h1="b", h2="c")
-    assert re.search("the run went on from step [1-9]", ended.out)
+    assert re.search("training resumed from step [1-9]", ended.out)
     last = f"step-{summary(netlab.folder / 'a/run')['steps']:08d}"
     assert (netlab.folder / "c/run/checkpoints" / last).is_dir()
 
@@ -90,7 +90,7 @@ def test_worker_0_must_see_the_folder_of_the_launcher(netlab):
     command = f"{ARIGNOTE} train digits-mlp --hosts h1 --out disk/run"
     ended = on_own_disks(netlab, command, code=2, h0="a", h1="b")
     assert len(ended.err.splitlines()) == 1
-    assert re.search("h1 does not see the launcher's folder .*: run the command on the", ended.err)
+    assert re.search("h1 cannot access the run directory .* Run the command on the", ended.err)
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """What qsgd sends over the links of emulated hosts."""
 
 import json
+import re
 import shlex
 import sys
 
@@ -67,8 +68,8 @@ def test_the_bytes_cross_the_link_once_for_each_host(netlab, hosts, per_host, bi
 def test_a_slow_link_gets_four_bits_from_the_first_step_on(netlab):
     ended = under_torchrun(netlab, 2, 1, "3mbit", "ARIGNOTE_RULE=qsgd", 18)
     assert json.loads(ended.out)[1] < WEIGHTS * 0.6
-    assert "in 4 bits: 532 kB in a step, because the link" in ended.err
-    assert "waits for the link: use ARIGNOTE_RULE=auto" in ended.err
+    assert "to 4 bits (532 kB per step) because the network" in ended.err
+    assert re.search("Waiting for the network takes .* Use ARIGNOTE_RULE=auto", ended.err)
 
 
 STEADY = SCRIPT.replace("assert everyone == [own] * len(everyone)", "")
@@ -79,7 +80,7 @@ STEADY = SCRIPT.replace("assert everyone == [own] * len(everyone)", "")
 def test_auto_notices_a_slow_link_by_itself(netlab, way):
     variables = f"ARIGNOTE_RULE=auto ARIGNOTE_CONNECT={way}"
     ended = under_torchrun(netlab, 2, 1, "3mbit", variables, 12, STEADY)
-    assert "auto hands DDP(Linear) over to trickle after " in ended.err
+    assert re.search(r"switching DDP\(Linear\) to trickle .* after ", ended.err)
     assert json.loads(ended.out)[1] < WEIGHTS * 0.45
 
 
@@ -88,7 +89,7 @@ def test_auto_hands_over_over_mpi(netlab):
     run = sys.executable, "-m", "arignote", "run", "--hosts", "h0:2,h1:1", "--rule", "auto"
     run += "--set", "launch.launcher=mpirun"
     ended = netlab("2", "3mbit", "--", *run, "train.py", "12")
-    assert "over to bsp/trickle after " in ended.err
+    assert re.search("switching .* to bsp/trickle .* after ", ended.err)
 
 
 def test_our_launcher_starts_it_over_mpi(netlab):
@@ -97,7 +98,7 @@ def test_our_launcher_starts_it_over_mpi(netlab):
     run += "--set", "launch.launcher=mpirun"
     # On a faster link, its measurement would take more bytes than these steps.
     ended = netlab("2", "10mbit", "--", *run, "train.py", "40")
-    assert json.loads(ended.out)[1] < WEIGHTS * 0.6 and "in 4 bits" in ended.err
+    assert json.loads(ended.out)[1] < WEIGHTS * 0.6 and "to 4 bits" in ended.err
 
 
 BUSY = """
@@ -120,4 +121,4 @@ for _ in range(20):
 @pytest.mark.quiet
 def test_a_busy_thread_is_no_reason_to_round_on_a_fast_link(netlab):
     said = under_torchrun(netlab, 2, 1, "1gbit", "ARIGNOTE_RULE=qsgd", 0, BUSY).err
-    assert said.count("travel unchanged") == said.count("arignote") == 20, said
+    assert said.count(" uncompressed") == said.count("arignote") == 20, said

@@ -50,12 +50,12 @@ with open(f"result-{rank}.json", "w") as file:
 dist.destroy_process_group()
 """
 NEWS = (
-    r"(\[worker 1 on b\] )?(\[Gloo\] Rank|arignote: (copied|brought back|(send|fetch)ing \d"
-    r"|starting 2|they connect|this step waits for Numba|waiting for worker . to join"
-    r"|the gradients travel|the run was too short))"
+    r"(\[worker 1 on b\] )?(\[Gloo\] Rank|arignote: (copied|retrieved|(send|fetch)ing \d"
+    r"|starting 2|waiting for Numba|waiting for worker . to join"
+    r"|(sending|quantizing) gradients|training ended before auto finished tuning))"
 )
 """All that a good run may say: what travels, how the workers connect, and what `auto` finds."""
-CHOICE = "the gradients travel unchanged, because the link is fast enough"
+CHOICE = "sending gradients uncompressed .*because the network is fast enough"
 NO_FIREWALL = "for n in 0 1; do $ON h$n nft flush ruleset; done"
 
 
@@ -81,9 +81,9 @@ def test_it_trains(lab, way):
     shutil.copy(changed_functions.__file__, lab.project)
     with_patches = SCRIPT.replace("first=first", "**__import__('changed_functions').compare()")
     lab(f"{firewall}\nnote run {arignote()} {COMMAND} train.py", with_patches)
-    assert f"they connect {way}" in lab.log("run") and "Traceback" not in lab.log("run")
+    assert f"The workers connect {way}" in lab.log("run") and "Traceback" not in lab.log("run")
     assert [line for line in lab.log("run").splitlines() if not re.match(NEWS, line)] == []
-    assert lab.log("run").count(CHOICE) == 1
+    assert len(re.findall(CHOICE, lab.log("run"))) == 1
     assert "starting 2 workers: 1 on localhost (CPU), 1 on b (CPU)" in lab.log("run")
     assert "anyone" not in lab.log("run")
     here, there = results(lab)
@@ -139,7 +139,7 @@ def test_the_source_uses_no_name_that_another_python_lacks(python):
 def test_another_python_trains(lab, python):
     lab.installed.append(python.parents[1])
     lab(f"{NO_FIREWALL}\nnote run {arignote(python)} {COMMAND} train.py", SCRIPT)
-    assert "they connect directly" in lab.log("run") and "Warning" not in lab.log("run")
+    assert "The workers connect directly" in lab.log("run") and "Warning" not in lab.log("run")
     assert {one["python"] for one in results(lab)} == {str(python.parents[1])}
 
 

@@ -6,9 +6,10 @@ import pytest
 from recorded_pages import ROOT, SCENES, commands_in, play
 from supplied_timings import STEP_VARIABLE
 
-CHOICE = r"arignote: (the gradients travel|auto hands|the run was too short) "
+CHOICE = r"arignote: ((quantizing|sending) (the )?gradients|switching|training ended before auto) "
+TUNNEL = "The workers connect through an ssh tunnel"
 VARYING = (
-    rf"{CHOICE}|.*(of a step|'s speed:)|arignote: (brought back|sending|this step waits|waiting)"
+    rf"{CHOICE}|arignote: (retrieved|sending|(still )?waiting)"
     r"|  (torch|GPUs|C compiler) |real\s|the workers connect|step \d+ ·|[^a-zA-Z]*$"
 )
 """The lines that follow from the times or the machine of a recording, and those of a chart."""
@@ -17,8 +18,11 @@ MEASURED = r"\b[0-9a-f]{64}\b|(?<![=\d])(?<!point-)\d[\d.,e-]* ?([kMG]?(B|bit/s)
 
 
 def form(line):
-    """Return a line without its figures and its padding. A busy machine may take the tunnel."""
-    return re.sub(rf"; they connect .*|{MEASURED}|\s", "", line)
+    """Return a line without its figures, its padding and the parts that depend on timing.
+
+    A busy machine may use the tunnel, and the advice after a speedup depends on the step times.
+    """
+    return re.sub(rf"\. The workers connect .*|(?<=hosts is at most ).*|{MEASURED}|\s", "", line)
 
 
 def missing(shown, printed):
@@ -54,6 +58,7 @@ def test_a_page_shows_what_its_commands_print(netlab, page):
     for (command, shown), printed in zip(recorded, outputs, strict=True):
         assert missing(shown, printed) == [], f"{command}\n{printed}"
         assert re.search(CHOICE, printed) or not re.search(CHOICE, shown), printed
+        assert TUNNEL in printed or TUNNEL not in shown, printed
         # No epoch is repeated or lost, even if a worker is killed, and the digits are learned.
         theirs, ours = (re.findall(r"epoch (\d+): accuracy (\S+)%", x) for x in (shown, printed))
         assert [epoch for epoch, _ in ours] == [epoch for epoch, _ in theirs]

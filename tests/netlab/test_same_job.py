@@ -1,4 +1,4 @@
-"""A user follows the printed advice, and two hosts then make one machine's training."""
+"""With the settings that the messages point to, two hosts train exactly like one machine."""
 
 import re
 import shlex
@@ -93,8 +93,8 @@ def are_equal(weights, others):
 def test_the_advice_gives_one_machines_weights(train, script):
     _, alone = train(script, PYTHON, "alone")
     said, doubled = train(script, ON_TWO, "doubled")
-    assert "times as many samples per second" in said
-    name = re.search(r"half of one machine's (\w+), or else", said)[1]
+    assert "the estimated speedup on 2 hosts is at most" in said
+    name = re.search(r"the same as on one machine with (\w+)=16", said)[1]
     said, advised = train(script, ON_TWO, "advised", f"{name}=4")
     assert re.findall(rf"arignote: .*{name}=(\d+)", said) == ["8"]
     assert are_equal(advised, alone) and not are_equal(doubled, alone)
@@ -103,7 +103,7 @@ def test_the_advice_gives_one_machines_weights(train, script):
 def test_a_trainer_resumes_from_one_machine_on_two_and_back(train):
     def follow(launcher, name, before, now, *settings):
         said, unadvised = train(TRAINER, launcher, f"{name}-unadvised", *settings)
-        warning = f"global batch of {before}, and this run has {now}: to continue .*, set (.*)"
+        warning = rf"batch size of {before}, but this run uses {now}\. To resume .*, set (.*)"
         (advice,) = re.findall(warning, said)
         said, advised = train(TRAINER, launcher, name, *settings, advice)
         assert "may skip or repeat" not in said

@@ -42,8 +42,8 @@ for step in range(9):
 def test_the_line_appears_once(netlab, command, option):
     (netlab.folder / "loop.py").write_text(SCRIPT)
     ended = netlab("2", "5mbit", "--", "sh", "-c", f"{ARIGNOTE} {command} 2>&1")
-    (line,) = [line for line in ended.out.splitlines() if "wait for the link" in line]
-    assert f"times the speed of one machine: {option} " in line
+    (line,) = [line for line in ended.out.splitlines() if "time waiting for the network" in line]
+    assert f"times as fast as one machine. Consider using {option}, " in line
 
 
 @pytest.mark.slow
@@ -52,4 +52,4 @@ def test_without_a_rule_a_script_hears_what_it_sends(netlab):
     command = f"{ARIGNOTE} run {HOSTS} loop.py ddp"
     ended = netlab("2", "1gbit", "--", *shlex.split(command))
     assert ended.err.count("DDP averages 3 MB of gradients between the hosts") == 1
-    assert "for 24 ms or more at 1 Gbit/s" in ended.err and "add --rule auto" in ended.err
+    assert "at least 24 ms on a 1 Gbit/s network" in ended.err and "add --rule auto" in ended.err

@@ -92,7 +92,7 @@ def test_the_weights_are_those_of_two_torchruns_by_hand(lab):
         note hand {by_hand} --node-rank=0 train.py; kill $tunnel""")
     ours = lab.log("ours")
     assert digests(ours) == digests(lab.log("hand")) * 2 != []
-    assert "through an ssh tunnel" in ours and "of this folder to b" in ours
+    assert "through an ssh tunnel" in ours and "from the working directory to b" in ours
     places = set(re.findall(r"LISTEN +\d+ +\d+ +(\S+)", ours))
     assert {one for one in places if not one.startswith(("127.", "[::1]", "[::ffff:127."))} == {
         "0.0.0.0:22",
@@ -130,7 +130,8 @@ def test_a_public_address_gets_a_tunnel_even_without_a_firewall(lab):
 
 
 FROM_OUTSIDE = {
-    "cut": "$ON h1 ip link set eth0 down; until grep -q 'silent.*starts again' $TOP/run.log; do "
+    "cut": "$ON h1 ip link set eth0 down; "
+    "until grep -q 'not responded.*(restart ' $TOP/run.log; do "
     "sleep 0.1; done; $ON h1 ip link set eth0 up",
     # The lab has its own process ids, and its `sleep` holds the host's namespaces.
     "reboot": """net=$($ON h1 readlink /proc/self/ns/net)
@@ -142,8 +143,8 @@ FROM_OUTSIDE = {
 CAUSES = {
     "kill": "worker 1 on b was killed by SIGKILL",
     "save": "worker 0 on {first} was killed by SIGKILL",
-    "cut": "b has been silent for 40 s",
-    "reboot": "to b has broken",
+    "cut": "b has not responded for 40 s",
+    "reboot": "to b was lost",
 }
 _undisturbed = []
 
@@ -171,7 +172,7 @@ def test_the_trainer_goes_on_after_a_fault(lab, hosts, faults):
     text = lab.log("run")
     for fault in faults:
         assert text.count(CAUSES[fault].format(first=hosts.partition(",")[0])) == 1, text
-    assert text.count("starts again") == len(faults) and "Traceback" not in text, text
+    assert text.count("(restart ") == len(faults) and "Traceback" not in text, text
     assert text.count("begins at out/checkpoint-12") == 2 * len(faults), text
     assert text.count("checkpoint-18 half written") == 1, text
     assert os.listdir(lab.project / "out") == ["checkpoint-24"]  # noqa: PTH208
@@ -242,13 +243,13 @@ def test_each_mistake_takes_one_line(lab):
         $ON h1 mount -t tmpfs tmpfs {sys.prefix}
         note python {run} localhost,b --set launch.python={sys.executable} train.py""")
     for name, pattern in {
-        "name": "cannot log in to nobody .*check the name",
-        "down": "cannot log in to 10.77.0.99 .*ssh -v",
+        "name": "ssh login to nobody failed .*Check the host name",
+        "down": "ssh login to 10.77.0.99 failed .*ssh -v",
         "password": "password.*ssh-copy-id stranger@b",
         "version": "b has Arignote 0.4.0.*pip install",
         "huge": "more than 2 GB.*launch.copy_gb=0",
-        "disk": "b: its disk has .* MB free",
-        "full": "b: its disk ",
+        "disk": "b: not enough disk space .* MB free",
+        "full": "b: (the disk is full|not enough disk space) ",
         "python": "b has no Python with Arignote.*launch.python=copy",
     }.items():
         assert re.fullmatch(f"arignote: error: .*{pattern}.*\n", lab.log(name, 2))
@@ -257,7 +258,7 @@ def test_each_mistake_takes_one_line(lab):
 @pytest.mark.parametrize(
     ("option", "said"),
     [
-        ("GatewayPorts=yes", "opens our tunnel to everybody"),
+        ("GatewayPorts=yes", "would expose the ssh tunnel to the whole network"),
         ("AllowTcpForwarding=no", "needs Allow"),
     ],
 )

@@ -100,7 +100,7 @@ def test_a_host_with_a_usable_name_keeps_its_address(netlab):
 def test_a_named_loopback_stops_both_hosts(netlab):
     worker = f"{RULE} {DIRECT} {WORKER}"
     for out in on_hosts(netlab, worker, f"GLOO_SOCKET_IFNAME=lo {worker}"):
-        assert re.search("error: h1 .* loopback .*GLOO_SOCKET_IFNAME=eth0 on h1\nexit 2", out)
+        assert re.search("error: h1 .* loopback .*GLOO_SOCKET_IFNAME=eth0 on h1[.]\nexit 2", out)
 
 
 @slow
@@ -121,7 +121,7 @@ def test_a_blocked_port_of_torchrun(netlab, backend):
     command = TRAIN.replace("--master-addr=h0", f"--rdzv-backend={backend} --rdzv-endpoint=h0:2950")
     first, second = on_hosts(netlab, f"{RULE} {command}", setup=firewall(2950), until="arignote:")
     assert re.search("arignote: waiting for the other hosts .* firewall", first)
-    assert re.search("arignote: waiting for the first host at h0, port 2950: .* firewall", second)
+    assert re.search("arignote: waiting for the first host at h0, port 2950[.] .* firewall", second)
 
 
 @slow
@@ -129,7 +129,7 @@ def test_a_blocked_port_of_torchrun(netlab, backend):
 def test_blocked_ports_of_gloo(netlab):
     outs = on_hosts(netlab, f"{RULE} {DIRECT} {WORKER}", setup=firewall("!= 29500"))
     for out, other in zip(outs, ["h1 at 10.77.0.2", "h0 at 10.77.0.1"], strict=True):
-        assert f"arignote: waiting for gloo's connections to {other} (eth0): a firewall" in out
+        assert f"arignote: waiting for Gloo to connect to {other} (eth0). A firewall" in out
         assert re.search(f"arignote: error: .* cannot connect .* {other}.*\nexit 1", out)
         assert "Traceback" not in out
 
@@ -147,7 +147,7 @@ def test_doctor_measures_and_prints_the_variables(netlab):
     # Noise can hide that the second host is slower.
     rule = r"auto( ARIGNOTE_SHARES=\d+(,\d+){4})?"
     assert re.search(f"on h1: export ARIGNOTE_RULE={rule} GLOO_SOCKET_IFNAME=eth0\n", text)
-    assert text.endswith("nothing is wrong\nexit 0\n")
+    assert text.endswith("no problems found\nexit 0\n")
 
 
 @slow
@@ -157,8 +157,8 @@ def test_doctor_names_a_wrong_interface_and_a_variable(netlab):
     setup = DOCKER.replace("172.17", "10.1")
     for out in on_hosts(netlab, f"{DIRECT} {DOCTOR}", wrong, setup=setup):
         assert f"h1 has {RULE}, but worker 0 on h0 has no ARIGNOTE_RULE" in out
-        assert "h1 has no interface ib0, which NCCL_SOCKET_IFNAME names" in out
-        assert out.endswith("wrong interface, so set GLOO_SOCKET_IFNAME=eth0 on h1\nexit 1\n")
+        assert "NCCL cannot find a network interface ib0 with an IP address on h1" in out
+        assert out.endswith("the wrong one, so set GLOO_SOCKET_IFNAME=eth0 on h1\nexit 1\n")
 
 
 @slow
@@ -167,7 +167,7 @@ def test_doctor_names_the_host_with_the_firewall(netlab):
     for out in on_hosts(netlab, f"{DIRECT} {DOCTOR}", setup=firewall("!= 29500")):
         (advice,) = re.findall("advice: (.*)", out)
         assert re.match(
-            r"h1 cannot reach port \d+ of h0 at 10.77.0.1 .* a firewall .*=one-port", advice
+            r"h1 cannot reach port \d+ of h0 at 10.77.0.1 .* A firewall .*=one-port", advice
         )
 
 
@@ -176,7 +176,7 @@ def test_doctor_names_the_host_with_the_firewall(netlab):
 def test_doctor_names_a_blocked_master_port(netlab):
     for out in on_hosts(netlab, f"{DOCTOR} --timeout=5", setup=firewall(29500)):
         assert re.search(
-            "advice: .* port 29500 of h0.*ssh -ntt -L 29500:localhost:29500 h0.*\nexit 1", out
+            "advice: .* port 29500 on h0.*ssh -ntt -L 29500:localhost:29500 h0.*\nexit 1", out
         )
 
 
@@ -190,7 +190,7 @@ def test_nccl_gets_the_routed_interface_unless_the_user_has_chosen(netlab, card,
     command = f"{DIRECT} {command}" if named else command  # `auto` would forward.
     for out in on_hosts(netlab, command, setup=f"{UBUNTU}; {DOCKER.replace('docker0', card)}"):
         assert out.endswith("exit 0\n"), out
-        assert out.count("gets NCCL_SOCKET_IFNAME=eth0") == (not named)
+        assert out.count("setting NCCL_SOCKET_IFNAME=eth0") == (not named)
         found = json.loads(re.search("RESULT (.*)", out)[1])
         collectives, warnings = found["plain"]
         assert collectives == (not named)

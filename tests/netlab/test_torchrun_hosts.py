@@ -38,8 +38,8 @@ def digests(ended):
 
 
 def test_an_unchanged_script_ends_as_with_ddp(netlab):
-    assert "takes over" not in torchrun(netlab, "ddp", GPT).err
-    assert "takes over" in torchrun(netlab, "bsp", GPT, ARIGNOTE_RULE="bsp").err
+    assert "to synchronize DDP" not in torchrun(netlab, "ddp", GPT).err
+    assert "to synchronize DDP" in torchrun(netlab, "bsp", GPT, ARIGNOTE_RULE="bsp").err
     ours, theirs = (torch.load(netlab.folder / name / "h0/weights.pt") for name in ("bsp", "ddp"))
     torch.testing.assert_close(ours, theirs, rtol=0, atol=1e-5)
 

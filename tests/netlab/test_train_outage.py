@@ -60,9 +60,11 @@ def test_the_run_ends_with_the_undisturbed_weights(mpi_lab, mpi, outage):
     mpi_lab(lines, mpi=mpi)
     mpi_lab.log("calm")
     said = mpi_lab.log("disturbed")
-    assert "went on from" not in said
+    assert "resumed from" not in said
     if outage != "suspended command":
-        assert re.search(r"waiting for worker 1 .*\n(.*\n)*.* continues after \d+ s", said)
+        assert re.search(
+            r"waiting for worker 1 .*\n(.*\n)*.* is continuing after a wait of \d+ s", said
+        )
     calm, disturbed = (
         json.loads((mpi_lab.project / run / "summary.json").read_text())["weights_sha256"]
         for run in ("calm", "disturbed")

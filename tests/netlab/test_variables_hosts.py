@@ -24,9 +24,9 @@ def test_settings_and_the_rule_arrive_also_after_a_restart(netlab):
     asked = ["--set", 'launch.environment=["HF_TOKEN"]']
     run = [sys.executable, "-m", "arignote", "run", *options.split(), *asked, "-m", "show"]
     done = netlab("2", "1gbit", "--", *run, code=2)
-    assert "no DistributedDataParallel module has trained" in done.err
+    assert "the script never trained a DistributedDataParallel model" in done.err
     seen = ["diloco", "asa:fp16", "1", "asked", None, "2345"]
     lines = [json.loads(line) for line in done.out.splitlines() if line.startswith("[")]
     assert lines == [[False, *seen], [True, *seen]]
-    (line,) = (line for line in done.err.splitlines() if "looks secret" in line)
+    (line,) = (line for line in done.err.splitlines() if "look like secrets" in line)
     assert "WANDB_API_KEY" in line

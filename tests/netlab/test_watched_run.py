@@ -36,7 +36,7 @@ def watched(lab, options, rate="1gbit"):
     said, shown, _ = map(lab.log, ("run", "watch", "report"))
     (history,) = read_histories([lab.project / "runs/one"])
     assert history.status == "finished" and f"step {STEPS} " in shown
-    assert "replaces the curves" not in said and history.last["elapsed"] >= 0
+    assert "overwrites the metrics" not in said and history.last["elapsed"] >= 0
     return history, said, shown, (lab.project / "runs/one/report.html").read_text()
 
 
@@ -52,7 +52,9 @@ def test_qsgd_shows_its_steps_samples_bytes_and_hosts(lab):
 @pytest.mark.slow
 def test_the_steps_go_on_after_a_hand_over(lab):
     history, said, shown, _ = watched(lab, "--hosts localhost,b --rule auto", rate="4mbit")
-    assert "over to trickle after 4 steps" in said and "share of waiting" in shown
+    assert (
+        re.search("switching .* to trickle .* after 4 steps", said) and "share of waiting" in shown
+    )
     assert history.steps[0]["step"] == 1 and history.newest["samples_done"] == STEPS * 8
     sent = [event["sent"] for event in history.steps]
     assert sent == sorted(sent) and sent[-1] > 4 * WEIGHTS * 4.25 / 8
