@@ -47,7 +47,7 @@ def slow(*values):
 def test_workers_that_never_exchange(cli, before, after, warns):
     (cli.folder / "train.py").write_text(SCRIPT.format(before=before, after=after))
     printed = cli("run", "-n", "2", "train.py").err
-    assert len(re.findall("do not train together.*DistributedDataParallel", printed)) == warns
+    assert len(re.findall("are not training together.*DistributedDataParallel", printed)) == warns
 
 
 @pytest.mark.slow
@@ -55,7 +55,7 @@ def test_accelerate_on_cpus(cli):
     program = Path(__file__).parents[1] / "support/worker_checks/not_alone.py"
     printed = cli("run", "-n", "2", str(program))
     assert "all hold" in printed.out
-    assert "train together" not in printed.err
+    assert not re.search("train(ing)? together", printed.err)
 
 
 def test_spawn_refuses_what_accelerate_has_set_up_for_one_process():
@@ -63,5 +63,5 @@ def test_spawn_refuses_what_accelerate_has_set_up_for_one_process():
 
     state = object.__new__(PartialState)  # TrainingArguments and an Accelerator hold one.
     arguments = {"rate": 0.1, "state": state}
-    with pytest.raises(arignote.UserError, match="create that object inside the function, after"):
+    with pytest.raises(arignote.UserError, match="Create it inside the function, after"):
         arignote.spawn(lambda held: held["rate"] and held["state"].num_processes, arguments)

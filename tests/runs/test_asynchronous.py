@@ -71,7 +71,7 @@ def test_a_signal_saves_and_resumes(
     assert worker_processes() == []
     stopped = summary_of(cli.folder / "run")
     assert stopped["status"] == "stopped"
-    assert f"saved at step {stopped['steps']}; go on with: arignote" in err
+    assert f"saved at step {stopped['steps']}. To resume, run: arignote" in err
     assert stopped["samples"] == epochs_of(stopped["steps"])
     more = str(stopped["steps"] + 10)
     cli("train", "--resume", "run", "--steps", more)
@@ -141,7 +141,7 @@ def test_a_stopped_worker_or_server_is_named(
     err = finish(process)
     assert process.returncode == 1
     assert worker_processes() == []
-    wanted = rf"{peer['kind']} {victim} \(host \S+, pid {peer['pid']}\) (did not|has not released)"
+    wanted = rf"{peer['kind']} {victim} \(host \S+, pid {peer['pid']}\) (did not|has held)"
     assert re.search(f"{wanted} .* 500 s", err), err
 
 
@@ -160,7 +160,10 @@ def test_attached(cli: Any, rule: str, servers: str) -> None:
 def test_servers_for_a_rule_without_a_parameter_server(cli: Any, worker_processes: Any) -> None:
     ended = cli("run", "-n", "2", "--servers", "1", PROGRAM, "bsp", code=2)
     (line,) = ended.err.strip().splitlines()
-    assert line.startswith("arignote: error: 1 server, but bsp uses no server: use --servers 0, or")
+    assert line.startswith(
+        "arignote: error: the run has 1 server, but bsp does not use a parameter server. "
+        "Pass --servers 0, or"
+    )
     assert worker_processes() == []
 
 
@@ -168,4 +171,7 @@ def test_servers_for_a_rule_without_a_parameter_server(cli: Any, worker_processe
 def test_more_servers_than_elements(cli: Any) -> None:
     ended = cli("run", "-n", "2", "--servers", "2", PROGRAM, "easgd", "tiny", code=2)
     (line,) = ended.err.strip().splitlines()
-    assert line.startswith("arignote: error: 2 servers for a vector of 1 elements: use --servers 1")
+    assert line.startswith(
+        "arignote: error: cannot split a tensor of 1 elements across 2 parameter servers. "
+        "Pass --servers 1"
+    )

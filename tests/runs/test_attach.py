@@ -93,7 +93,7 @@ def test_a_resumed_script_ends_with_the_same_bits(cli: Any, workers: str) -> Non
     resumed = cli("run", "-n", workers, *threads, program, "go-on")
     assert len(whole.splitlines()) == len(resumed.out.splitlines()) == 3
     assert (resumed.out == whole) == (workers == "2")
-    assert ("was saved by 2 workers, now there are 1" in resumed.err) == (workers == "1")
+    assert ("was saved by 2 workers, but this run has 1" in resumed.err) == (workers == "1")
 
 
 def trains(cli: Any) -> bool:
@@ -151,7 +151,7 @@ def test_worker_0_reads_the_terminal_and_ctrl_c_reaches_all(mpi_cli: Any, wait_u
 def test_a_worker_that_leaves_its_loop_early_is_named(cli: Any, status: str, code: int) -> None:
     ended = cli(*RUN_ENDLESS[2:], "leaves", status, code=code)
     (line,) = ended.err.strip().splitlines()
-    assert "1 of 2 workers ended their loop while others are at step 12" in line
+    assert "1 of 2 workers left the training loop while the others are still at step 12" in line
 
 
 def test_rules_and_exchanges_that_are_refused() -> None:
@@ -161,7 +161,9 @@ def test_rules_and_exchanges_that_are_refused() -> None:
         arignote.attach(model, optimizer, rule="bps")
     with pytest.raises(arignote.UserError, match="unknown exchange 'alreduce'"):
         arignote.attach(model, optimizer, exchange="alreduce")
-    with pytest.raises(arignote.UserError, match=r"^bsp:delay=1 is for `arignote train`: "):
+    with pytest.raises(
+        arignote.UserError, match=r"^bsp:delay=1 is only supported by `arignote train`, "
+    ):
         arignote.attach(model, optimizer, rule="bsp:delay=1")
 
 

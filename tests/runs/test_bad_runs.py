@@ -49,8 +49,8 @@ def test_damaged_and_foreign_checkpoints(cli: Any) -> None:
     for path in (cli.folder / "run/checkpoints").glob("step-*/weights.safetensors"):
         path.write_bytes(b"nonsense")
     line = one_line(cli("train", "--resume", "run", "--epochs", "3", code=2))
-    assert "has no undamaged checkpoint to resume from" in line
-    assert "weights.safetensors has another SHA-256" in line
+    assert "cannot resume" in line and "has no valid checkpoint" in line
+    assert "weights.safetensors does not match its SHA-256" in line
 
 
 def test_an_error_in_the_users_model_is_reported_once_with_its_traceback(cli: Any) -> None:
@@ -78,7 +78,7 @@ def test_workers_that_never_join(cli: Any) -> None:
     fake.chmod(0o755)
     settings = ("--set", f"launch.mpirun={fake}", "--set", "launch.start_timeout_seconds=1.5")
     ended = cli(*DIGITS, "-n", "2", *settings, code=1)
-    assert "the 2 workers did not all start within 1.5 s" in one_line(ended)
+    assert "not all of the 2 workers started within 1.5 s" in one_line(ended)
 
 
 def test_full_shared_memory_is_reported_before_the_start(cli: Any) -> None:
@@ -98,7 +98,7 @@ def test_full_shared_memory_is_reported_before_the_start(cli: Any) -> None:
     )
     assert ended.returncode == 2
     (line,) = ended.stderr.strip().splitlines()
-    assert "/dev/shm has 64 KiB free, and MPI needs 16,384 there to connect the workers" in line
+    assert "/dev/shm has only 64 KiB free, but MPI needs 16,384 KiB to connect the workers" in line
     assert not (cli.folder / "run").exists()
 
 
@@ -131,7 +131,10 @@ def test_a_worker_that_dies_while_the_disk_is_full(cli: Any) -> None:
         pytest.skip("only root can make a small disk")
     assert ended.returncode == 1
     last = ended.stderr.splitlines()[-1]
-    assert "was killed by SIGKILL; the run cannot go on: run folder run cannot be written" in last
+    assert (
+        "was killed by SIGKILL. The run cannot continue: cannot write to the run directory run"
+        in last
+    )
 
 
 @pytest.mark.slow
@@ -147,7 +150,7 @@ def test_a_model_file_that_starts_a_run(cli: Any) -> None:
         "rule.init(devices=['cpu0'], modelfile='loop.py', modelclass='Net')\n"
     )
     line = one_line(cli("train", "loop.py:Net", "--out", "run", code=2))
-    assert "a worker's own file starts another run: put the lines with init() and wait()" in line
+    assert "tried to start another run when a worker imported it. Put the init() and wait()" in line
 
 
 @pytest.mark.slow
@@ -158,7 +161,7 @@ def test_a_resume_that_fails_leaves_a_finished_run_as_it_was(cli: Any) -> None:
     before = {path: path.read_bytes() for path in run.rglob("*") if path.is_file()}
     other = ("--data", "synthetic:1x9x9,10,train=96,validation=8", "--epochs", "2")
     line = one_line(cli("train", "--resume", "run", "-n", "2", *other, code=2))
-    assert "is of another model" in line
+    assert "belongs to a different model" in line
     assert {path: path.read_bytes() for path in run.rglob("*") if path.is_file()} == before
 
 
@@ -169,9 +172,9 @@ def test_a_run_that_cannot_be_saved_fails(cli: Any) -> None:
     small = ("--data", "synthetic:1x8x8,10,train=96,validation=8", "--epochs", "1")
     last = cli(*DIGITS, *small, code=1).err.splitlines()[-1]
     assert last.startswith(
-        "arignote: error: finished, but the last checkpoint could not be written"
+        "arignote: error: training finished, but the final checkpoint could not be written"
     )
-    assert last.endswith("there is none on disk")
+    assert last.endswith("There is no earlier checkpoint on disk.")
 
 
 @pytest.mark.slow
@@ -186,4 +189,4 @@ def test_a_run_folder_deleted_during_the_run(cli: Any) -> None:
         "        return super().loss(batch)\n"
     )
     line = one_line(cli("train", "tidy.py:Tidy", "-n", "2", "--out", "run", code=1))
-    assert "run is gone, so step 2 cannot be saved and the run ends" in line
+    assert "run no longer exists, so step 2 cannot be saved and the run is stopping" in line

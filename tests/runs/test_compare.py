@@ -52,6 +52,9 @@ def test_an_interrupted_comparison_with_ddp(
     assert "finished: 4 steps, 130 samples" in cli("train", "digits-mlp", *DDP, *odd).out
     (cli.folder / "net.py").write_text(MODEL)
     assert (
-        "a model whose loss calls self.module(...)" in cli("train", "net.py:Net", *DDP, code=2).err
+        "a model whose loss method calls self.module(...)"
+        in cli("train", "net.py:Net", *DDP, code=2).err
     )
-    assert "only for an arignote.Model on CPUs" in cli("train", "lsgan-digits", *DDP, code=2).err
+    assert (
+        "only supports an arignote.Model on CPUs" in cli("train", "lsgan-digits", *DDP, code=2).err
+    )

@@ -23,13 +23,13 @@ def test_every_route_for_cpus_is_right(mpi_cli):
     results = dict(map(str.strip, line.split("|")[1:3]) for line in lines[4:12])
     right = dict.fromkeys(("auto", "shm", "asa", "ring", "hier", "allreduce"), "right")
     assert results == right | dict.fromkeys(("ipc", "nccl"), "not available")
-    assert lines[-1] == "nothing is wrong"
+    assert lines[-1] == "no problems found"
     runs = dict(map(str.strip, line.split("|")[1:3]) for line in lines[-11:-2])
     with_mpi = ("trickle", "train", "train with a restart", "a DDP script", "an FSDP script")
     assert runs == dict.fromkeys((*WITHOUT_MPI, *with_mpi), "right")
     [report] = mpi_cli.folder.iterdir()
     assert "\n".join(lines) in report.read_text()
-    assert "was killed by SIGKILL; the run went on from step 1" in report.read_text()
+    assert "was killed by SIGKILL; training resumed from step 1" in report.read_text()
 
 
 @pytest.mark.slow
@@ -37,7 +37,7 @@ def test_one_machine_hands_over_without_mpi(cli):
     lines = cli("doctor", "--train", "--set", "launch.mpirun=none").out.splitlines()
     runs = dict(map(str.strip, line.split("|")[1:3]) for line in lines[4:8])
     assert runs == dict.fromkeys(WITHOUT_MPI, "right")
-    assert lines[-1] == "nothing is wrong"
+    assert lines[-1] == "no problems found"
 
 
 def test_wrong_and_failed_routes_stand_out():
@@ -64,10 +64,10 @@ def test_every_whole_run_is_tried_and_judged(monkeypatch, tmp_path):
     monkeypatch.setattr(whole_runs, "try_script", lambda *_: None)
     trial, details = self_test.try_training(Launch())
     assert trial.problems == [
-        "train has failed: worker 1 was killed by SIGSEGV",
-        "train with a restart does not give the right weights",
-        "a DDP script has failed: it has no result",
-        "an FSDP script has failed: it has no result",
+        "train failed: worker 1 was killed by SIGSEGV",
+        "train with a restart produced incorrect weights",
+        "a DDP script failed: it produced no result",
+        "an FSDP script failed: it produced no result",
     ]
     assert "| train with a restart | WRONG | nan |" in " ".join(trial.text().split())
     assert details["Output of train"] == "NCCL WARN no route\nworker 1 was killed by SIGSEGV"
@@ -76,8 +76,8 @@ def test_every_whole_run_is_tried_and_judged(monkeypatch, tmp_path):
 @pytest.mark.parametrize(
     ("kills", "code", "message"),
     [
-        (False, 0, "it needed a restart: a crash"),
-        (True, 0, "no worker was killed"),
+        (False, 0, "the run restarted unexpectedly: a crash"),
+        (True, 0, "the test did not kill a worker, so restarting was not tested"),
         (False, 1, "exit code 1"),
     ],
 )
@@ -97,7 +97,7 @@ def test_the_report_has_no_secrets(monkeypatch, tmp_path):
     for name, value in (variables | {"MY_PLANS": "private", "HOME": "/home/ada"}).items():
         monkeypatch.setenv(name, value)
     output = "401 for hf_made_up at https://ada:word@example.org in /home/ada/train.py"
-    text = write_report("nothing is wrong", {"Output": output}).read_text()
+    text = write_report("no problems found", {"Output": output}).read_text()
     assert "401 for *** at https://***@example.org in ~/train.py" in text
     assert "NCCL_DEBUG=WARN" in text
     assert not any(word in text for word in ("NCCL_AUTH_KEY", "HF_TOKEN", "private"))
@@ -122,9 +122,9 @@ def test_a_report_that_cannot_be_written(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path / "gone")
     (tmp_path / "gone").rmdir()
     with pytest.raises(UserError, match=r"cannot write arignote-doctor-.*\.md \(No such file"):
-        write_report("nothing is wrong", {})
+        write_report("no problems found", {})
 
 
 def test_the_verdict_does_not_hide_missing_kernels():
     trial = Trial(runs={"kernels": {"refused": "no Triton"}})
-    assert trial.text().endswith("see what is not available above")
+    assert trial.text().endswith("but some features above are not available")

@@ -17,7 +17,7 @@ from unchanged_runs import DRIVER, FRAMEWORKS, PLAIN, RULES, check_against_torch
 TESTS = Path(__file__).parents[1]
 LOOP = TESTS / "support/worker_checks/launched.py"
 SCRIPTS = TESTS / "unchanged/ddp/user_scripts"
-TAKEN_OVER = "takes over the exchange of DDP"
+TAKEN_OVER = "to synchronize DDP"
 WORKER_1 = r"worker 1 \(host \S+, pid \d+\)"
 
 
@@ -46,22 +46,22 @@ def test_errors_name_their_cause(cli):
     with started_workers(cli, 2, TESTS / "support/worker_checks/without_mpi.py") as waits:
         first, second = (wait() for wait in waits)
     assert (first.returncode, second.returncode) == (3, -signal.SIGKILL), first.stderr
-    no_mpi = "needs MPI, but the 2 workers were started without it, .*`arignote run -n 2 SCRIPT`"
+    no_mpi = "requires MPI, but the 2 workers were started without it .*`arignote run -n 2 SCRIPT`"
     expected = [
         f"UserError: the asynchronous rule easgd {no_mpi}",
         f'UserError: the backend "arignote" {no_mpi}',
         f"UserError: hvd.init {no_mpi}",
-        "UserError: worker 0 is at step 3, worker 1 is at the records: all workers must make",
-        rf"LostWorkerError: {WORKER_1} did not reach step 4 within 1 s \(waiting there: 0\)",
+        "UserError: worker 0 is at step 3, worker 1 is at the records[.] All workers must make",
+        rf"LostWorkerError: {WORKER_1} did not reach step 4 within 1 s \(ranks waiting there: 0\)",
         f"LostWorkerError: {WORKER_1} did not finish step 5 within 1 s",
-        f"LostWorkerError: {WORKER_1} has ended or lost its connection, while .* at step 6",
-        f"LostWorkerError: {WORKER_1} has ended or lost its connection, while .* at step 7",
+        f"LostWorkerError: {WORKER_1} exited or lost its connection while .* at step 6",
+        f"LostWorkerError: {WORKER_1} exited or lost its connection while .* at step 7",
     ]
     # In older versions of torch, gloo says that it has connected.
     lines = [line for line in first.stdout.splitlines() if not line.startswith("[Gloo]")]
     for pattern, line in zip(expected, lines, strict=True):
         assert re.match(pattern, line), line
-    assert re.fullmatch(f".* waiting for {WORKER_1} at step 4 since .*\n", first.stderr)
+    assert re.fullmatch(f".* waiting for {WORKER_1} at step 4 [(]since .*\n", first.stderr)
 
 
 @pytest.mark.slow
@@ -155,7 +155,7 @@ assert module.weight == -3
 def test_ddp_scripts_that_start_their_workers(cli, script):
     (cli.folder / "train.py").write_text(script)
     ended = run_launcher(cli, sys.executable, "train.py", ARIGNOTE_RULE="bsp")
-    assert re.search(f"{TAKEN_OVER}.* 2 workers, shm:fp32", ended.stderr)
+    assert re.search(f"{TAKEN_OVER}.* 2 workers [(]shm:fp32", ended.stderr)
     assert "Traceback" not in ended.stderr
 
 
@@ -174,7 +174,7 @@ def test_the_place_of_a_worker_in_the_url(cli):
     ended = run_workers(cli, 2, "-c", code, "?rank={}&world_size={}", ARIGNOTE_RULE="bsp")
     assert [one.stdout for one in ended] == ["0 2\n", "1 2\n"]
     (ended,) = run_workers(cli, 1, "-c", code, "", code=2, ARIGNOTE_RULE="bsp")
-    assert re.fullmatch(r".* uses tcp://\S+ without a world_size: pass rank .*\n", ended.stderr)
+    assert re.fullmatch(r".* uses tcp://\S+ without a world_size\. Pass rank .*\n", ended.stderr)
 
 
 @pytest.mark.slow
@@ -197,7 +197,7 @@ def test_a_rule_without_ddp_is_reported(cli):
 @pytest.mark.slow
 def test_hosts_with_different_rules_are_refused(cli):
     options = {"prefixes": {1: ("env", "ARIGNOTE_RULE=diloco")}, "ARIGNOTE_RULE": "bsp"}
-    line = f"arignote: error: {WORKER_1} has ARIGNOTE_RULE=diloco .* the same on all hosts\n"
+    line = f"arignote: error: {WORKER_1} has ARIGNOTE_RULE=diloco .* settings on all hosts[.]\n"
     for ended in run_workers(cli, 2, SCRIPTS / "gpt.py", code=2, **options):
         assert re.fullmatch(line, ended.stderr)
 
@@ -212,7 +212,7 @@ def test_a_worker_that_has_joined_alone_is_refused(cli):
         "arignote.attach(torch.nn.Linear(1, 1))\n"
     )
     for ended in run_workers(cli, 2, "early.py", code=2):
-        assert "call init_process_group before any function of arignote" in ended.stderr
+        assert "Call init_process_group before you call any Arignote function" in ended.stderr
 
 
 @pytest.mark.slow

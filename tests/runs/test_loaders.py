@@ -70,7 +70,9 @@ def test_a_killed_loader_changes_nothing(
     alone, run = (summary_of(cli.folder / name) for name in ("alone", "run"))
     assert run["weights_sha256"] == alone["weights_sha256"]
     assert run["loading"]["restarts"] == len(victims) == 2
-    assert f"(pid {victims[0].pid}) was killed by signal 9: a new loader replaces it" in out + err
+    assert (
+        f"(pid {victims[0].pid}) was killed by signal 9, so a new one is being started" in out + err
+    )
 
 
 @pytest.mark.slow
@@ -101,5 +103,5 @@ def test_a_bad_picture_is_named(cli: Any, pictures: str) -> None:
     (folder / "train/dog/7.jpg").write_bytes(b"none")
     ended = cli("train", "cifar10-cnn", "--data", pictures, "--epochs", "1", code=2)
     assert "arignote: error: " in ended.err
-    assert "train/dog/7.jpg is no image that Pillow can read" in ended.err
+    assert "train/dog/7.jpg is not an image that Pillow can read" in ended.err
     assert "Traceback" not in ended.err

@@ -20,7 +20,7 @@ def test_a_run_of_four_processes_is_replayed_by_one(cli):
     assert results(cli, "Weighted", "one", "--logical-workers=6") == first
     refused = cli("train", "--resume=one", "--trust", "--logical-workers=8", code=2)
     assert refused.err.count("\n") == 1
-    assert "has 6 logical workers" in refused.err
+    assert "was started with 6 logical workers" in refused.err
 
 
 @pytest.mark.slow
@@ -35,5 +35,5 @@ def test_dropout_and_loaders_are_those_of_plain_workers(cli):
 def test_processes_leave_for_good_and_join(cli):
     kinds = "--kind=leave", "--kind=join", "--kills=4", "--runs=2"
     done = cli("chaos", f"{MODELS}:Noisy", "--logical-workers=6", "-n3", "--epochs=12", *kinds)
-    assert "2 like the undisturbed one" in done.out
+    assert "2 matched the fault-free run" in done.out
     assert "3 -> 2 workers" in done.out

@@ -21,6 +21,6 @@ def test_under_accelerate_each_worker_learns_from_the_other(cli):
     (job,) = names([TRICKLE], ["accelerate-disjoint"])
     options = "--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={free_port()}"
     ended = run_launcher(cli, *TORCHRUN, *options, DRIVER, job, ARIGNOTE_RULE=TRICKLE)
-    assert f"(as set) · {TRICKLE}" in ended.stderr
+    assert f"(as configured) [{TRICKLE}" in ended.stderr
     for rank in range(2):
         assert torch.load(cli.folder / job / f"unexplained-{rank}.pt") < 0.05

@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 LOOPS = str(ROOT / "tests/support/worker_checks/old_loops.py")
 THEN = json.loads((ROOT / "tests/support/worker_checks/old_loops.json").read_text())
 """What the first release printed; `test_the_first_release` holds that true."""
-MISSED = "backward has averaged the gradients and buffers before the first replica.step"
+MISSED = "backward() averaged the gradients and buffers before the first replica.step"
 
 
 def results(printed: str) -> dict[str, object]:
@@ -73,8 +73,8 @@ arignote.print(train([2, 2], [0.0, float("nan")][arignote.rank()]))
     modern, equal, unequal, announced, nan = ended.out.splitlines()
     assert (modern, equal, announced) == ("-3.0", "-6.0", "-8.0")
     assert ended.err.count(MISSED) == 1  # for the equal samples, in their first step
-    assert unequal.endswith("call replica.zero_grad() after attach")
-    assert nan.startswith("the loss of worker 1 is not finite in step 1")
+    assert unequal.endswith("Call replica.zero_grad() after attach().")
+    assert nan.startswith("the loss on worker 1 is NaN or infinite at step 1")
 
 
 @pytest.mark.slow

@@ -22,6 +22,6 @@ def test_hosts_swap_and_are_replaced(cli):
     (cli.folder / "mine.py").write_text(SCRIPT)
     cli.environment["TORCHELASTIC_RESTART_COUNT"] = "1"
     said = cli("run", "-n", "2", "mine.py").err
-    assert said.count("no host has a state in saved, so training starts from step 0") == 1
+    assert said.count("no host has a saved state in saved, so training starts from step 0") == 1
     assert said.count("so it was copied from host") == 2
     assert [path.name for path in cli.folder.glob("d/saved/checkpoints/*")] == ["step-00000003"]

@@ -41,7 +41,10 @@ def test_it_trains_and_resumes_only_from_a_trusted_file(cli: Any, summary_of: An
     config = cli.folder / "run/config.toml"
     config.write_text(config.read_text().replace(rule, f"run/{rule}"))
     ended = cli("train", "--resume", "run", "--epochs", "5", "--dry-run", code=2)
-    assert "run/pair_mean.py, which is in its own folder and may be somebody else's" in ended.err
+    assert (
+        "run/pair_mean.py, which is inside the run directory and may contain someone else's"
+        in ended.err
+    )
     cli("train", "--resume", "run", "--epochs", "5", "--dry-run", "--trust")
 
 

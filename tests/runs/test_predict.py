@@ -25,7 +25,7 @@ def test_it_measures_the_bytes_of_each_codec_and_reads_a_run(cli: Any) -> None:
     costs = json.loads(ended.out)["costs"]
     sizes = {name: codec["wire_bytes"] / 21546 for name, codec in costs["codecs"].items()}
     assert sizes == pytest.approx({"fp32": 4, "bf16": 2, "topk,k=0.1": 0.8}, rel=0.01)
-    assert "impossible: asa:powersgd,rank=999 makes none" in ended.err
+    assert "impossible: asa:powersgd,rank=999 cannot compress any" in ended.err
     assert "arignote: run " not in ended.err
     assert "is not an arignote.Model" in cli("predict", "lsgan-digits", code=2).err
-    assert "use --batch-size 718" in cli("predict", "digits-mlp", "--batch-size=999", code=2).err
+    assert "Pass --batch-size 718" in cli("predict", "digits-mlp", "--batch-size=999", code=2).err

@@ -44,13 +44,13 @@ def test_a_script_that_is_restarted_has_each_epoch_once(cli: Any) -> None:
     watched = " ".join(cli("watch").out.split())
     assert ": finished" in watched
     assert "epoch 4 · step 12" in watched
-    assert "went on from step 6" in watched
+    assert "resumed from step 6" in watched
     cli("report")
     cli("plot")
 
 
 def test_a_script_that_records_nothing_and_a_folder_that_is_taken(cli: Any) -> None:
     (cli.folder / "mine.py").write_text("")
-    assert "no step was recorded" in cli("run", "--out", "run", "mine.py").err
+    assert "no training steps were recorded" in cli("run", "--out", "run", "mine.py").err
     (cli.folder / "run/config.toml").touch()
-    assert "choose another --out" in cli("run", "--out", "run", "mine.py", code=2).err
+    assert "different directory to the --out" in cli("run", "--out", "run", "mine.py", code=2).err

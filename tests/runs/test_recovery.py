@@ -49,7 +49,7 @@ def test_faults_of_all_quick_kinds_in_one_run(cli: Any, worker_processes: Any) -
     chosen = [word for kind in kinds for word in ("--kind", kind)]
     # With this seed each happens once, one of them during a restart.
     out = survive(cli, "digits-mlp", "-n", "2", *SHORT, *chosen, faults=len(kinds), seed=35)
-    assert "did not happen" not in out
+    assert "fault not triggered" not in out
     assert re.search(r"worker \d \(host \S+, pid \d+\) was killed by SIGSEGV", out), out
     assert "MemoryError" in out
     assert worker_processes() == []
@@ -68,7 +68,9 @@ def test_a_script_starts_again_and_loads(cli: Any) -> None:
     undisturbed = cli("run", "-n", "2", "mine.py")
     (cli.folder / "saved").rename(cli.folder / "before")
     killed = cli("run", "-n", "2", "--restarts", "1", "mine.py", "kill")
-    assert re.search("worker 1 exited during the run .*; the script starts again", killed.err)
+    assert re.search(
+        "worker 1 exited in the middle of the run .* Restarting the script", killed.err
+    )
     assert killed.out == undisturbed.out != ""
 
 
@@ -76,7 +78,7 @@ def test_a_script_starts_again_and_loads(cli: Any) -> None:
 def test_a_script_without_our_load_starts_again_and_is_told_what_that_means(cli: Any) -> None:
     (cli.folder / "mine.py").write_text(SCRIPT.format(load="if False else 0"))
     killed = cli("run", "-n", "2", "--restarts", "1", "mine.py", "kill")
-    assert "starts again from its first line, and must load its own checkpoint" in killed.err
+    assert "the script from the beginning, so it must load its own checkpoint" in killed.err
 
 
 def test_a_single_worker_starts_again_too(cli: Any) -> None:

@@ -135,7 +135,7 @@ def test_a_worker_killed_after_it_joined(cli: Any, start: Any, worker_processes:
     assert process.returncode == 1
     wanted = f"worker 1 (host {victim['host']}, pid {victim['pid']}) was killed by SIGKILL"
     assert wanted in err.strip().splitlines()[-1]
-    assert "go on with: arignote train --resume run" in err
+    assert "To resume, run: arignote train --resume run" in err
     assert worker_processes() == []
 
 
@@ -144,11 +144,12 @@ def test_a_start_that_fails_and_a_stop_meanwhile(
     cli: Any, start: Any, wait_until: Any, worker_processes: Any
 ) -> None:
     process = start("-n", "1")
-    assert "was not resized: it has 1 worker already" in resize(cli, 1, code=2).err
+    assert "was not resized: the run already has 1 worker" in resize(cli, 1, code=2).err
     (cli.folder / "not-with-2").touch()
     why = "2 workers failed to start: RuntimeError: too many"
     said = resize(cli, 2, code=1).err
-    assert f"run was not resized: {why}; it continues with 1 worker, paused for " in said
+    assert f"run was not resized: {why}. The run paused for " in said
+    assert "and continues with 1 worker" in said
     assert [e["problem"] for e in of_kind(cli.folder, "resize")] == ["", why]
     resizing = cli.start("resize", "run", "-n", "3")
     wait_until((cli.folder / "run" / REQUEST).exists, "the request")
@@ -156,7 +157,7 @@ def test_a_start_that_fails_and_a_stop_meanwhile(
     out, err = process.communicate()
     assert process.returncode == 128 + signal.SIGTERM
     assert "stopped by SIGTERM" in err
-    assert f"resize: {why}; back to 1 worker" in out
-    assert "run was not resized: the run has ended" in resizing.communicate()[1]
+    assert f"resize: {why}. Reverting to 1 worker" in out
+    assert "run was not resized, because the run has ended" in resizing.communicate()[1]
     assert resizing.returncode == 1
     assert worker_processes() == []

@@ -61,7 +61,8 @@ def check(cli, wait_until, end, *options):
             _, err = run.communicate()
         finally:
             run.kill()
-    assert "resource_tracker" not in err and ("cannot take over" in err) == (end == "refusal")
+    assert "resource_tracker" not in err
+    assert ("does not support scripts that spawn" in err) == (end == "refusal")
     if end == "lost launcher":
         wait_until(lambda: not any(map(Path.exists, files)), f"{files} are removed: {err}")
     assert not any(map(Path.exists, files)), err

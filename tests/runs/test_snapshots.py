@@ -126,12 +126,12 @@ def test_it_says_when_a_limit_applies(cli):
     (cli.folder / "limits.py").write_text(LIMITS)
     said = cli("run", "--restarts=1", "limits.py", code=2).err
     for text in (
-        "a stream",
+        "a streaming dataset",
         "augmentation",
         "no sharded loader",
-        "within steps",
-        "read ahead",
-        "its own folder",
-        "in turns",
+        "in the middle of a training step",
+        "appears to prefetch batches",
+        "a separate directory",
+        "called alternately",
     ):
         assert said.count(text) == 1, said

@@ -172,9 +172,9 @@ def test_the_workers_end_with_the_caller(caller: Any, number: int, wait_until: A
 @pytest.mark.parametrize(
     ("arguments", "workers", "message"),
     [
-        ((None,), 2, "got a NoneType, expected a function: write spawn"),
-        *(((print,), n, "give a whole number of at least 1") for n in (0, -1, 2.0, "2", True)),
-        ((print, threading.Lock()), 2, r"cannot be pickled \(TypeError: .*lock.*\): create that"),
+        ((None,), 2, "expected a function, but got an object of type NoneType. Write spawn"),
+        *(((print,), n, "must be an integer of at least 1") for n in (0, -1, 2.0, "2", True)),
+        ((print, threading.Lock()), 2, r"cannot be pickled \(TypeError: .*lock.*\)\. Create that"),
         ((lambda lock=threading.Lock(): 0,), 2, "cannot be pickled"),  # noqa: B008
         ((print,), 10**6, "spawn.*workers.*65536"),
     ],
@@ -188,7 +188,7 @@ def test_bad_input(arguments: tuple[Any, ...], workers: Any, message: str) -> No
 @pytest.mark.parametrize("name", ["ARIGNOTE_WORKERS", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE"])
 def test_a_worker_cannot_spawn(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(name, "2")
-    with pytest.raises(arignote.UserError, match="is a worker already: call the function directly"):
+    with pytest.raises(arignote.UserError, match=r"is already a worker\. Call the function"):
         arignote.spawn(print)
 
 
@@ -210,12 +210,15 @@ def kill_last():
     arignote.barrier()
 """
 FAILURES = {
-    "killed": ("kill_last", "ArignoteError worker 1 was killed by SIGKILL; .*"),
-    "killed alone": ("kill_last, 1", "ArignoteError .*worker.* was killed by SIGKILL; .*"),
-    "exit": ("lambda: sys.exit(3), 1", r"UserError .* called sys.exit\(3\): let it return .*"),
-    "nested": ("lambda: arignote.spawn(print), 1", "UserError .* is a worker already: .*"),
+    "killed": ("kill_last", "ArignoteError worker 1 was killed by SIGKILL[.] .*"),
+    "killed alone": ("kill_last, 1", "ArignoteError .*worker.* was killed by SIGKILL[.] .*"),
+    "exit": ("lambda: sys.exit(3), 1", r"UserError .* called sys.exit\(3\)\. Return a result .*"),
+    "nested": ("lambda: arignote.spawn(print), 1", "UserError .* is already a worker[.] .*"),
     "result": ("threading.Lock, 1", "UserError .* result of worker 0 cannot be pickled .*"),
-    "unreadable result": ("lambda: Odd(1, 2), 1", "UserError .* cannot be unpickled here .*"),
+    "unreadable result": (
+        "lambda: Odd(1, 2), 1",
+        "UserError .* cannot be unpickled in the calling process .*",
+    ),
     "odd error": ("lambda: throw(Odd(1, 2)), 1", "(?s)WorkerError worker 0 on .*Odd: 1"),
     "error with a lock": (
         "lambda: throw(KeyError(threading.Lock())), 1",
@@ -223,7 +226,7 @@ FAILURES = {
     ),
     "launcher ended": (
         "lambda: (os.kill(os.getppid(), signal.SIGTERM), time.sleep(3600)), 1",
-        "ArignoteError spawn: the workers were ended from outside, .*",
+        "ArignoteError spawn: the workers were killed or exited early .*",
     ),
 }
 

@@ -31,7 +31,7 @@ def test_ctrl_c_saves_and_resume_gives_the_same_bits(
     assert process.returncode == 128 + signal.SIGINT
     stopped = summary_of(cli.folder / "run")
     assert stopped["status"] == "stopped"
-    assert f"stopped by SIGINT, saved at step {stopped['steps']}; go on with: arignote" in err
+    assert f"stopped by SIGINT, saved at step {stopped['steps']}. To resume, run: arignote" in err
     length = ("--epochs", "50", "--steps", str(stopped["steps"] + 10))
     cli("train", "--resume", "run", *length)
     cli("train", "cifar10-cnn", "-n", str(workers), *LONG, *length, "--out", "straight")
@@ -81,7 +81,7 @@ def test_a_killed_worker_is_named_and_ends_the_run(
     lines = err.strip().splitlines()
     wanted = f"worker {victim} (host {peer['host']}, pid {peer['pid']}) was killed by SIGKILL"
     assert wanted in lines[-1]
-    assert "go on with: arignote train --resume run" in lines[-1]
+    assert "To resume, run: arignote train --resume run" in lines[-1]
 
 
 def segments(launcher: int) -> set[Path]:
@@ -123,7 +123,7 @@ def test_a_worker_in_an_endless_loop_is_named_soon(cli: Any, rule: str) -> None:
         (cli.folder / "go").touch()
         err = process.communicate()[1]
     peer = peers(cli.folder / "run")[1]
-    wanted = rf"waiting for worker 1 \(host {peer['host']}, pid {peer['pid']}\) at .+ since \d\d:"
+    wanted = rf"waiting for worker 1 \(host {peer['host']}, pid {peer['pid']}\) at .+ \(since \d\d:"
     assert re.search(wanted, line), line + err
     assert process.returncode == 0
 

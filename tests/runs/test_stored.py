@@ -51,7 +51,7 @@ def test_a_resume_that_fails_in_the_workers_leaves_every_byte(cli):
     before = stored.contents(run)
     other = ("--set", "optimizer.name=rmsprop")
     ended = cli("train", "--resume", "stopped/prepared", *ONE_THREAD, *other, code=2)
-    assert "the checkpoint's optimizer is SGD" in ended.err
+    assert "the checkpoint was saved with the optimizer SGD" in ended.err
     assert stored.contents(run) == before
 
 

@@ -17,7 +17,7 @@ TRICKLE = "trickle:one_in=7,delay=2"
 def test_a_ddp_script_trains_and_resumes_as_in_the_release(cli):
     rules = (*SAME_WEIGHTS, TRICKLE)
     first, _ = run_workers(cli, 2, FOLDER / "train.py", *rules, ARIGNOTE_RULE="bsp")
-    assert first.stderr.count("takes over the exchange") == 2 * len(rules)
+    assert first.stderr.count("to synchronize DDP") == 2 * len(rules)
     now = torch.load(cli.folder / "computed.pt", weights_only=True)
     then = torch.load(FOLDER / "released.pt", weights_only=True)
     for run in ("whole", "resumed"):
