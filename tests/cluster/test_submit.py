@@ -29,7 +29,9 @@ def test_a_time_limit_does_not_change_a_bit(user: Any, undisturbed: Any) -> None
         *("--time", "4", "--save-before", "15"),
     )  # fmt: skip
     said = user.wait_for_job(job, 1200)
-    assert re.search(r"arignote: stopped by SIGUSR1, saved at step \d+; go on with: ", said), said
+    assert re.search(r"arignote: stopped by SIGUSR1, saved at step \d+\. To resume, run: ", said), (
+        said
+    )
     assert len(user.starts("run")) >= 2
     assert {tuple(hosts) for hosts in user.starts("run")} == {("h1", "h2")}
     summary = user.summary("run")

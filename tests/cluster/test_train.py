@@ -63,7 +63,7 @@ def test_a_server_takes_one_of_the_tasks(user: Any, by: tuple[str, ...]) -> None
 def test_a_heterogeneous_job_is_refused(user: Any) -> None:
     said = user.arignote(*TRAIN, within="-n 1 : -n 2", code=2)
     assert re.search(
-        r"error: Slurm job \d+ is heterogeneous \(2 parts\), and a run takes one", said
+        r"error: Slurm job \d+ is a heterogeneous job with 2 components, but a run can only", said
     )
     assert not (user.folder / "run").exists()
 
@@ -91,7 +91,7 @@ def test_a_killed_worker_is_replaced_from_memory(
     said = user.arignote(*TRAIN, *by, within=f"{TWO} --gpus-per-task=1")
     assert user.starts("run")[0] == ["h1", "h2"]
     # There is no checkpoint yet.
-    assert re.search(r"killed by SIGKILL; the run went on from step [1-4] after", said), said
+    assert re.search(r"killed by SIGKILL; training resumed from step [1-4] after", said), said
     assert user.summary("run")["weights_sha256"] == undisturbed(2, STEPS)
 
 
@@ -114,14 +114,17 @@ def test_one_worker_runs_on_the_node_not_on_the_login_host(user: Any) -> None:
 
 def test_more_workers_than_tasks_are_refused(user: Any) -> None:
     said = user.arignote(*TRAIN, "-n", "3", within=TWO, code=2)
-    assert "arignote: error: 3 workers but Slurm job " in said
-    assert "has 2 slots: use -n 2, or ask Slurm for more tasks\n" in said
+    assert "arignote: error: requested 3 workers, but Slurm job " in said
+    assert "has only 2 slots. Use -n 2, or request more tasks from Slurm.\n" in said
     assert not (user.folder / "run").exists()
 
 
 def test_several_launchers_by_srun_are_refused(user: Any) -> None:
     said = user.run("srun", "-n", "2", sys.executable, "-m", "arignote", *TRAIN, code=2)
-    assert said.count("arignote: error: srun has started this command 2 times: leave out srun") == 2
+    assert (
+        said.count("arignote: error: srun started 2 copies of this command. Run it without srun")
+        == 2
+    )
     assert not (user.folder / "run").exists()
 
 
