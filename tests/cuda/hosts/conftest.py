@@ -40,14 +40,21 @@ class Hosts:
     def run(self, words, *, names="localhost,b", way="directly", **machines):
         """Return the output of `arignote run` on both hosts."""
         output = self.python(f"-m arignote run --hosts {names} {words}", way=way, **machines)
-        assert f"they connect {way}" in output, output
+        assert f"The workers connect {way}" in output, output
         return output
 
     def train(self, options, cases, *, program="cases.py", gpus=1, **machines):
         """Return the output, and for each case of the program the results by worker."""
         (self.project / "ours.json").write_text(json.dumps(cases))
         output = self.run(f"{options} {program} ours", gpus=gpus, **machines)
-        for sign in ("Traceback", "result is wrong", "drift", "reducer ignores", "fail or hang"):
+        for sign in (
+            "Traceback",
+            "result is wrong",
+            "out of sync",
+            "diverging",
+            "ignores the call",
+            "fail or hang",
+        ):
             assert sign not in output, output
         return output, self._results("ours", 2 * gpus)
 

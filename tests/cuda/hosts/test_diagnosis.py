@@ -73,7 +73,7 @@ for step in range(1000):
 ENDS = {
     "KeyError: 3": "{}[3]",
     "worker 1 on b was killed by SIGKILL": "os.kill(os.getpid(), signal.SIGKILL)",
-    "worker 1 on b has ended with the exit code 3": "os._exit(3)",
+    "worker 1 on b exited with code 3": "os._exit(3)",
 }
 
 
@@ -89,7 +89,7 @@ def test_the_cause_on_b_is_the_only_error(hosts, cause, rule):
 def test_a_collective_after_the_end_of_b_gets_no_advice_to_restart(hosts):
     (hosts.project / "ends.py").write_text(ENDS_ON_B)
     last = hosts.run("ends.py 'os._exit(0)'", code=1).splitlines()[-1]
-    assert "after worker 1 had ended" in last and "--restarts" not in last
+    assert "after worker 1 had exited" in last and "--restarts" not in last
 
 
 STOPS_ALONE = """
@@ -106,7 +106,7 @@ dist.destroy_process_group()
 def test_an_early_stop_of_one_worker_is_named_after_the_error_of_nccl(hosts):
     (hosts.project / "stops.py").write_text(STOPS_ALONE)
     output = hosts.run("--rule qsgd:bits=8 stops.py", code=1)
-    assert "one has probably left its loop" in output.splitlines()[-1], output
+    assert "One of them has probably left its training loop" in output.splitlines()[-1], output
 
 
 PRINTS_TIMEOUTS = """

@@ -9,11 +9,11 @@ from gain_lines import ABOUT_GAIN
 pytestmark = pytest.mark.cold
 
 NEWS = [
-    "copied |brought back |sending |fetching ",
-    "starting 4 workers|they connect|waiting for the |waiting for worker . to join",
+    "copied |retrieved |sending (?!.*gradients)|fetching ",
+    "starting 4 workers|waiting for the |waiting for worker . to join",
     ABOUT_GAIN,
-    "auto hands ",
-    "worker 3 on b was killed|the Trainer goes on",
+    "switching ",
+    "worker 3 on b was killed|the Trainer is resuming",
 ]
 """How the lines begin that only say what the run does."""
 HIDDEN_TRITON = r"\w+ cannot use its Triton .*import of triton halted"
@@ -37,7 +37,7 @@ def test_32_bits_end_with_the_bits_of_plain_ddp_over_nccl(hosts):
     plain = hosts.train_without_us(cases)
     late = [case | {"delay_ms": 1} for case in [*cases, {"loop": "fsdp_overlapping"}]]
     output, (*ours, sharded) = hosts.train("--rule qsgd:bits=32", late)
-    assert "the gradients of DDP(Net) travel unchanged" in output
+    assert "sending the gradients of DDP(Net) uncompressed" in output
     assert ours == plain
     for result in (*ours[0], *sharded):
         assert result["backend"] == "nccl" and result["distance"] < 1e-5
@@ -45,7 +45,7 @@ def test_32_bits_end_with_the_bits_of_plain_ddp_over_nccl(hosts):
 
 def test_a_trainer_in_bf16_hands_over_and_recovers_from_a_kill(hosts):
     output = hosts.run("--rule auto --restarts 1 language_model.py", gpus=2, rate="4mbit")
-    hand_over = r"auto hands DDP\(LlamaForCausalLM\) over to bsp/trickle"
+    hand_over = r"switching DDP\(LlamaForCausalLM\) to bsp/trickle"
     story = f"{hand_over}.*worker 3 on b was killed by SIGKILL.*checkpoint-14.*{hand_over}"
     assert re.search(story, output, re.DOTALL), output
     for rank in range(4):

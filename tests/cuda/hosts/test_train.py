@@ -17,4 +17,4 @@ def test_nccl_gets_an_interface_that_joins_the_hosts(hosts):
         has_mpi=True,
     )
     said = (lab.top / "run.log").read_text()
-    assert said.endswith("exit 0\n") and "h0 gets NCCL_SOCKET_IFNAME=eth0" in said, said
+    assert said.endswith("exit 0\n") and "setting NCCL_SOCKET_IFNAME=eth0 on h0" in said, said
