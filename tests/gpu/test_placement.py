@@ -57,7 +57,7 @@ def test_out_of_memory_is_explained() -> None:
         torch.empty(2 * total, dtype=torch.uint8, device=device)
     error = explain_out_of_memory(caught.value, [own], 0)
     assert isinstance(error, UserError)
-    assert f"has no room for {2 * total / 2**30:.2f} GiB more (" in str(error)
+    assert f"ran out of memory while allocating {2 * total / 2**30:.2f} GiB (" in str(error)
 
 
 @pytest.mark.slow
@@ -78,4 +78,4 @@ def test_a_gpu_that_does_not_exist(real: Any) -> None:
     many = real.count
     ended = real.arignote("train", "digits-mlp", "--devices", f"cuda:{many}")
     assert ended.returncode == 2
-    assert f"device cuda:{many} does not exist: torch sees {many} GPU" in ended.stderr
+    assert f"device cuda:{many} does not exist, because torch sees only {many} GPU" in ended.stderr

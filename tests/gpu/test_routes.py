@@ -16,7 +16,7 @@ HALF = ("asa:fp16", "asa:bf16")
 def test_results_are_those_of_a_cpu(real, workers, way):
     found = real.job(workers, "routes.py")[way]
     if way == "nccl:fp32" and real.count < workers:
-        assert "two workers on one GPU" in found["refused"]
+        assert "two workers on the same GPU" in found["refused"]
         return
     assert "refused" not in found, found
     assert found["same"]
@@ -32,8 +32,8 @@ def test_asa_has_the_same_bits_on_the_device(real, count, way):
         pytest.skip("only on the stand-in can one MPI be CUDA-aware or not")
     found = real.job(count, "routes.py")
     there = found[f"{way}, CUDA-aware"]
-    assert "directly: MPI is CUDA-aware" in there["memory"]
-    assert "through pinned host memory: MPI is not CUDA-aware" in found[way]["memory"]
+    assert "directly because MPI is CUDA-aware" in there["memory"]
+    assert "through pinned host memory because MPI is not CUDA-aware" in found[way]["memory"]
     assert there["digests"] == found[way]["digests"]
 
 

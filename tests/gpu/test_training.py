@@ -123,7 +123,7 @@ def test_other_numbers_of_workers(real, workers):
 def test_the_defaults(gpus):
     found = result(gpus, "two buckets")
     assert (found["exchange"], found["fused"]) == ("nccl:fp32", True)
-    assert found["update"].startswith("gradients are exchanged during backward")
+    assert found["update"].startswith("gradients are exchanged during the backward pass")
     assert found["validation_batch_size"] == 8
     assert found["phases"]["calc"] > 0
 
@@ -139,7 +139,7 @@ def test_recurrent_layers_stay_in_fp32_and_draw_their_dropout_from_the_generator
 @pytest.mark.slow
 def test_recurrent_layers_in_bf16_get_a_warning(gpus):
     [warning] = result(gpus, "recurrent, bf16")["warnings"]
-    assert "in float16 without a loss scale" in warning
+    assert "in float16 without loss scaling" in warning
 
 
 # One wait reads the loss. Each further one precedes a call of MPI.
@@ -190,8 +190,8 @@ def test_if_nccl_fails_auto_goes_on_and_says_why(simulated):
     found = result(simulated, "nccl fails")
     assert (found["exchange"], found["resumes"]) == ("ipc:fp32", True)
     for text in (found["refused"]["nccl"], result(simulated, "only nccl, and it fails")["error"]):
-        assert text.startswith("nccl cannot start on worker 0 ")
-        assert "unhandled system error Last error: no route to host; NCCL_DEBUG" in text
+        assert text.startswith("NCCL failed to initialize on worker 0 ")
+        assert "unhandled system error Last error: no route to host. Set NCCL_DEBUG" in text
 
 
 @pytest.mark.simulated_gpu
@@ -238,7 +238,7 @@ def test_the_doctor_trains_over_every_route_and_with_the_defaults(real):
     found = json.loads(done.stdout)
     routes, runs = found["routes"], found["runs"]
     assert found["machines"]["precision"] == "bf16" or not real.are_cpus
-    assert "during backward" in runs["train"]["how"]
+    assert "during the backward pass" in runs["train"]["how"]
     assert runs["train with a restart"]["how"] == "from the copy in memory"
     assert runs["trickle"]["difference"] < 1e-2 and "fused AdamW" in runs["trickle"]["how"]
     assert runs["a DDP script"]["difference"] < 1e-2

@@ -19,7 +19,7 @@ noticed = threading.Event()
 
 def say(line, original=waiting.say):
     original(line)
-    if "waits for NCCL" in line:
+    if "is waiting for NCCL" in line:
         noticed.set()
 
 
