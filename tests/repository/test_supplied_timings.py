@@ -25,8 +25,11 @@ print([float(weight.detach().double().sum()) for weight in model.parameters()])
 @pytest.mark.parametrize(
     ("rule", "line"),
     [
-        ("auto", "auto keeps DDP(Linear) with qsgd:bits=32"),
-        ("trickle", "chosen for steps of 250 ms, about 10,000 Mbit/s and 0 ms of latency"),
+        ("auto", "because the network is fast enough [qsgd:bits=32]"),
+        (
+            "trickle",
+            "a step time of 250 ms, a bandwidth of about 10,000 Mbit/s and a latency of 0 ms",
+        ),
     ],
 )
 def test_a_worker_that_stalls_changes_no_line_and_no_weight(cli, rule, line):
@@ -38,4 +41,4 @@ def test_a_worker_that_stalls_changes_no_line_and_no_weight(cli, rule, line):
     )
     lines = [re.findall("arignote: .*", ended.stderr) for ended in (idle, busy)]
     assert (lines[0], idle.stdout) == (lines[1], busy.stdout)
-    assert line in idle.stderr and "2 hosts train on 2.0 times as many" in idle.stderr
+    assert line in idle.stderr and "speedup on 2 hosts is at most 2.0x" in idle.stderr
