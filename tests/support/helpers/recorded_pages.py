@@ -20,9 +20,9 @@ COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n", re.MULTILINE)
 _FILE = re.compile(r"<!-- file: (\S+) -->\n```\w+\n(.*?)```", re.DOTALL)
 _OWN_LINES = r"(\[worker .*?\] )?(arignote: |FileNotFound)|epoch \d|accuracy |\{'train_runtime'"
 """Our lines and the example's, but not those of other libraries."""
-_CHOICE = "gradients travel|auto hands|too short to choose"
-_BATCH = "the global batch is|of one machine's"
-_WITHOUT_GAIN = rf"(?!.*({_CHOICE}|hosts train on|of a step|{_BATCH}))({_OWN_LINES})"
+_CHOICE = "arignote: ((quantizing|sending) (the )?gradients|switching|training ended before auto) "
+_BATCH = "the global batch size is"
+_WITHOUT_GAIN = rf"(?!.*({_CHOICE}|the estimated speedup|{_BATCH}))({_OWN_LINES})"
 """For a page that is not about speed."""
 
 DDP, TRAINER, ACCELERATE, LIGHTNING = (
@@ -107,7 +107,7 @@ SCENES = {
         files={"fixed.py": _NAMES_ITS_TEXT}, before=_TEXT_OUTSIDE, shown=_WITHOUT_GAIN
     ),
     "docs/recipes/sooner.md": Scene(
-        **_FAR_ABOVE, shown=rf"arignote: (2 hosts|.*({_BATCH}))|\{{'train_runtime'"
+        **_FAR_ABOVE, shown=rf"arignote: (the estimated speedup|{_BATCH})|\{{'train_runtime'"
     ),
     "docs/recipes/restart.md": Scene(_DIES + TRAINER, shown=_WITHOUT_GAIN),
     "docs/recipes/unlike-gpus.md": Scene(

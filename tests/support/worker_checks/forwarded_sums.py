@@ -78,5 +78,5 @@ different_calls_are_named(dist.barrier, "barrier.*all_to_all")
 different_calls_are_named(lambda group: swap_thrice(group, 6000), "6000.*5000")
 dist.barrier()
 if rank:
-    with pytest.raises(LostWorkerError, match="has ended or lost its connection"):
+    with pytest.raises(LostWorkerError, match="exited or lost its connection"):
         swap_thrice(ours, 5000)

@@ -264,27 +264,27 @@ def check_several_tensors_of_a_worker():
 def check_refusals_name_the_mistake():
     group, sparse = dist.group.WORLD, own().to_sparse()
     for message, call in {
-        "expected a dense one": lambda: dist.broadcast(sparse, 0),
-        "for a sparse tensor, expected SUM": lambda: dist.all_reduce(sparse, ReduceOp.MAX),
+        "expected a dense tensor": lambda: dist.broadcast(sparse, 0),
+        "sparse tensors support only ReduceOp.SUM": lambda: dist.all_reduce(sparse, ReduceOp.MAX),
         "Cannot use ReduceOp.BAND with torch.float32": lambda: dist.all_reduce(
             own(), ReduceOp.BAND
         ),
         "cannot average torch.bool": lambda: dist.all_reduce(own().bool(), ReduceOp.AVG),
-        "of one dtype and shape": lambda: group.allreduce([own(1), own(2)]),
-        "a list of 2 tensors, expected one": lambda: group.send([own(), own()], RIGHT, 0),
-        "got the tag -1": lambda: dist.isend(own(), RIGHT, tag=-1),
+        "the same dtype and shape": lambda: group.allreduce([own(1), own(2)]),
+        "a single tensor, but got a list of 2": lambda: group.send([own(), own()], RIGHT, 0),
+        "tag -1 is out of range": lambda: dist.isend(own(), RIGHT, tag=-1),
         "does not divide equally": lambda: dist.all_to_all_single(own(SIZE), own(SIZE + 1)),
-        "add up to its first": lambda: dist.all_to_all_single(own(), own(), [9] * SIZE, [9] * SIZE),
-        "as many as this worker": lambda: group.allgather_coalesced([[]] * SIZE, [own()]),
-        "expected some of 0 to": lambda: group.split_group([SIZE]),
+        "sum to the first": lambda: dist.all_to_all_single(own(), own(), [9] * SIZE, [9] * SIZE),
+        "one for each input": lambda: group.allgather_coalesced([[]] * SIZE, [own()]),
+        "expected distinct ranks from 0 to": lambda: group.split_group([SIZE]),
         "which expects 2": lambda: dist.all_to_all(
             [own(1 + (rank != RANK)) for rank in EVERYONE], [own(1)] * SIZE
         ),
     }.items():
         assert message in error_of(call), message
     sending = dist.isend(own(3), RIGHT), dist.isend(own(1), RIGHT)
-    assert "bytes, but the tensor here has 8" in error_of(dist.recv, own(), LEFT)
-    assert "sent 4 bytes, but the tensor here has 8" in error_of(dist.recv, own(), LEFT)
+    assert "bytes, but the receiving tensor has 8" in error_of(dist.recv, own(), LEFT)
+    assert "sent 4 bytes, but the receiving tensor has 8" in error_of(dist.recv, own(), LEFT)
     assert all(work.wait() for work in sending)
 
 

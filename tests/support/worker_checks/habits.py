@@ -118,7 +118,7 @@ def step_inside_no_sync() -> None:
     with replica.no_sync():
         model(INPUTS).sum().backward()
     if SIZE > 1:
-        refused("run the last backward pass of a step outside it", optimizer.step)
+        refused("Run the last backward pass of each step outside", optimizer.step)
 
 
 def layers_unfrozen_and_replaced() -> None:
@@ -184,7 +184,7 @@ def new_head_on_a_frozen_body() -> None:
     model.requires_grad_(True)
     loss_of(model, INPUTS, TARGETS).backward()
     if SIZE > 1:
-        refused("unfrozen or replaced after arignote.attach", optimizer.step)
+        refused("unfrozen or replaced after the model was passed", optimizer.step)
 
 
 def updates_that_no_hook_sees() -> None:
@@ -206,7 +206,7 @@ def updates_that_no_hook_sees() -> None:
     if SIZE == 2:
         refused("call replica.average_gradients()", lambda: descend(model, replica, averaged=False))
         batches = arignote.attach(model, sgd(model), rule="local-sgd").shard(loader(2))
-        refused("no attached optimizer makes a step", lambda: train(model, sgd(model), batches))
+        refused("no attached optimizer is taking", lambda: train(model, sgd(model), batches))
 
 
 def a_layer_that_two_attached_modules_share() -> None:
@@ -539,12 +539,15 @@ def two_optimizers() -> None:
 
 def what_cannot_be_attached() -> None:
     refused("not a parameter of the module", lambda: arignote.attach(network(), sgd(network())))
-    refused("pass the optimizer to attach", lambda: arignote.attach(network(), rule="local-sgd"))
+    refused(
+        "Pass the optimizer to arignote.attach",
+        lambda: arignote.attach(network(), rule="local-sgd"),
+    )
     if SIZE > 1:
         odd = network()
         odd[2] = nn.Linear(8, 8 + RANK)
         refused(
-            "worker 0 has 2.weight of shape (8, 8) in float64, worker 1 has 2.weight of",
+            "worker 0 has 2.weight of shape (8, 8) in float64, but worker 1 has 2.weight of",
             lambda: arignote.attach(odd, sgd(odd)),
         )
 
@@ -565,7 +568,7 @@ def collectives() -> None:
         item = arignote.broadcast_object(None)
     assert item == "from another line"
     assert arignote.allgather_object("x" * RANK) == ["x" * rank for rank in range(SIZE)]
-    refused("expected mean, sum, min or max", lambda: arignote.allreduce(1, "avg"))
+    refused("must be mean, sum, min or max", lambda: arignote.allreduce(1, "avg"))
     if SIZE > 1:
         refused("different tensors", lambda: arignote.allreduce(torch.zeros(2 + RANK)))
     arignote.barrier()

@@ -86,18 +86,18 @@ def check_resume_changes_no_bit():
 def check_foreign_states_are_refused():
     train(build(state := CodecState("onebit")), 2)
     saved, load = state.state_dict(), state.load_state_dict
-    assert "not what CodecState.state_dict" in error_of(load, {})
-    assert "the codec 'int8', not 'onebit'" in error_of(load, {**saved, "codec": "int8"})
+    assert "not created by CodecState.state_dict" in error_of(load, {})
+    assert "'int8', but the current codec is 'onebit'" in error_of(load, {**saved, "codec": "int8"})
     assert "must save and load its own" in error_of(load, {**saved, "rank": SIZE})
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         load({**saved, "size": SIZE + 1})
-    assert "starts from zero" in str(caught[0].message)
+    assert "is reset to zero" in str(caught[0].message)
     assert state.state_dict()["buckets"] == []
     other = DistributedDataParallel(nn.Linear(2000, 1))
     other.register_comm_hook(state := CodecState("onebit"), codec_hook)
     state.load_state_dict(saved)
-    assert "saved with other parameters" in error_of(train, other, 1)
+    assert "saved with different parameters" in error_of(train, other, 1)
 
 
 def check_a_state_that_serves_several_models():
@@ -126,8 +126,8 @@ def check_a_state_that_serves_several_models():
 def check_what_cannot_work_is_refused():
     error = error_of(CodecState, "int8" if RANK else "fp16")
     assert "worker 0: CodecState(fp16); worker 1: CodecState(int8)" in error, error
-    assert "use powerSGD_hook" in error_of(CodecState, "powersgd")
-    assert "has gloo" in error_of(CodecState, "int8", dist.new_group(backend="gloo"))
+    assert "Use powerSGD_hook" in error_of(CodecState, "powersgd")
+    assert "uses gloo" in error_of(CodecState, "int8", dist.new_group(backend="gloo"))
     model = DistributedDataParallel(nn.Embedding(4, 2, sparse=True))
     model.register_comm_hook(CodecState("int8"), codec_hook)
     assert "got a sparse gradient" in error_of(model(torch.tensor([0])).sum().backward)
@@ -136,7 +136,7 @@ def check_what_cannot_work_is_refused():
 def check_a_missing_worker_is_named():
     model = build(CodecState("int8", timeout_seconds=0.5))
     if RANK == 0:
-        assert "the timeout_seconds of CodecState" in error_of(train, model, 1)
+        assert "timeout_seconds argument of CodecState" in error_of(train, model, 1)
     arignote.barrier()
 
 

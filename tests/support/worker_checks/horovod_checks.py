@@ -155,7 +155,7 @@ def test_errors() -> None:
     if rank == 0:
         raises(
             RuntimeError,
-            "submitted it for 0 s, but barrier.noname",
+            "this operation but submitted barrier.noname",
             hvd.allreduce,
             wrong,
             None,
@@ -168,9 +168,9 @@ def test_errors() -> None:
 def test_wrong_arguments_leave_later_operations_alone() -> None:
     x, rows = torch.ones(2), torch.ones(2 * size)
     for kind, text, call in (
-        (TypeError, "got float, expected a tensor", lambda: hvd.allreduce(1.0)),
-        (TypeError, "got list, expected a tensor", lambda: hvd.broadcast([1], 0)),
-        (TypeError, "got the name 3", lambda: hvd.allgather(x, name=3)),
+        (TypeError, "expected a tensor, but got float", lambda: hvd.allreduce(1.0)),
+        (TypeError, "expected a tensor, but got list", lambda: hvd.broadcast([1], 0)),
+        (TypeError, "or None, but got 3", lambda: hvd.allgather(x, name=3)),
         (TypeError, "scale factor '2'", lambda: hvd.allreduce(x, prescale_factor="2")),
         (TypeError, "integer", lambda: hvd.broadcast(x, 0.0)),
         (ValueError, "is not supported", lambda: hvd.allreduce(x.to_sparse())),
@@ -181,9 +181,9 @@ def test_wrong_arguments_leave_later_operations_alone() -> None:
         (hvd.HorovodInternalError, "rank-zero tensor", lambda: hvd.reducescatter(x[0])),
         (ValueError, "rank-zero tensor", lambda: hvd.allgather(x[0])),
         (ValueError, "root rank -1", lambda: hvd.broadcast(x, -1)),
-        (ValueError, "vector of integers", lambda: hvd.alltoall(rows, torch.ones(size) * 2)),
-        (ValueError, "vector of integers", lambda: hvd.alltoall(rows, [[2] * size])),
-        (ValueError, "a sum of at most", lambda: hvd.alltoall(rows, [3] * size)),
+        (ValueError, "sequence of integers", lambda: hvd.alltoall(rows, torch.ones(size) * 2)),
+        (ValueError, "sequence of integers", lambda: hvd.alltoall(rows, [[2] * size])),
+        (ValueError, "sum to at most", lambda: hvd.alltoall(rows, [3] * size)),
         (ValueError, "handle of an asynchronous", lambda: hvd.poll(7)),
         (ValueError, "invalid params", lambda: hvd.broadcast_parameters(nn.Linear(1, 1), 0)),
         (ValueError, "list of ranks", lambda: hvd.ProcessSet(["0"])),
@@ -349,7 +349,7 @@ for command in sys.argv[1:]:
     sys.argv = command.split()
     runpy.run_path(str(Path(__file__).parents[2] / "compat/horovod/user_scripts" / sys.argv[0]))
 if rank == 0 and size > 1:
-    message = "allreduce.last: Horovod has been shut down: workers ["
+    message = "allreduce.last: Horovod has been shut down because workers ["
     raises(hvd.HorovodInternalError, message, hvd.allreduce, torch.ones(1), None, "last")
 hvd.shutdown()
 assert not hvd.is_initialized()

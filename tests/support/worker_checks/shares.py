@@ -190,20 +190,20 @@ def with_shares(text, size=2):
 
 def check_refusals():
     scripts = [
-        ("draws its own batches", lambda model: train(model, DataLoader(data, 6))),
-        ("draws its own batches", lambda model: train(model, [data[:6]])),
-        (r"inputs of shape \(6, 5\) where its batch has [84] samples", peek_and_draw),
-        (r"all_gather \(shares.py:\d+\) got shapes \(8, 1\) and \(4, 1\)", gather_rows),
+        ("without a supported DataLoader", lambda model: train(model, DataLoader(data, 6))),
+        ("without a supported DataLoader", lambda model: train(model, [data[:6]])),
+        (r"inputs of shape \(6, 5\) to the model when the batch has [84] samples", peek_and_draw),
+        (r"all_gather \(shares.py:\d+\) was called with shapes \(8, 1\) and \(4, 1\)", gather_rows),
         (r"shape \(16, 5\) on all workers", lambda model: peek_and_draw(model, 16)),
-        ("draws its own batches", validate_and_draw),
+        ("without a supported DataLoader", validate_and_draw),
         ("a new training loop in eval mode", restart_in_eval_mode),
-        ("a loader that is not divided", add_undivided_loader),
-        ("a loader that is not divided", go_on_with_undivided_loader),
-        ("two loaders whose batches divide differently", zip_loaders),
-        ("unlike loaders", lambda model: train(model, loader_of(6 + rank))),
-        ("reads batches ahead", lambda m: train(m, [(x[None], y[None]) for x, y in loader_of(6)])),
-        ("leaves worker 1 none of the 4 samples", lambda _: with_shares("9,1")),
-        ("does not fit the number of workers, which is 2", lambda _: with_shares("1,1,1")),
+        ("a data loader that is not split", add_undivided_loader),
+        ("a data loader that is not split", go_on_with_undivided_loader),
+        ("two data loaders whose batches are split differently", zip_loaders),
+        ("different data loader settings", lambda model: train(model, loader_of(6 + rank))),
+        ("prefetches batches", lambda m: train(m, [(x[None], y[None]) for x, y in loader_of(6)])),
+        ("gives worker 1 none of the 4 samples", lambda _: with_shares("9,1")),
+        (r"does not match the number of workers \(2\)", lambda _: with_shares("1,1,1")),
         ("='', but worker 0 has '2,1'", lambda _: with_shares(("2,1", "")[rank])),
     ]
     for line, script in scripts:

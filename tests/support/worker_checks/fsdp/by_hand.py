@@ -51,7 +51,7 @@ def use_by_others():
     if RANK:
         with patch("arignote.unchanged.fsdp.answers._LINE_SECONDS", 0.1):
             weight.to_local()
-    assert sum("hosts has all shards" in line for some in _of_all(lines) for line in some) == 1
+    assert sum("hosts holds a full set" in line for some in _of_all(lines) for line in some) == 1
 
 
 def first_use():
@@ -77,7 +77,7 @@ def first_use():
         use(weight)
         uses["to_local"](weight)
         (line,) = lines_of_own_use()
-        assert line.startswith(f"{name} (by_hand.py:{use.__code__.co_firstlineno}) reads "), line
+        assert line.startswith(f"{name} (by_hand.py:{use.__code__.co_firstlineno}) accesses "), line
 
 
 def _even_model():
@@ -150,7 +150,7 @@ def wrong_checkpoints():
         functools.partial(torch.save, {"teacher": teacher, "student": gathered}, file),
         functools.partial(torch.save, moments, file),
     ):
-        with pytest.raises(UserError, match=r"store 0.weight with the shape \(32, 3\) instead of"):
+        with pytest.raises(UserError, match=r"save 0.weight with shape \(32, 3\) instead of"):
             wrong()
     torch.save([expected, shards, model.state_dict(), {"rows": torch.ones(32, 3)}], file)
     torch.save({"teacher": teacher, "student": expected}, file)
@@ -174,7 +174,9 @@ def other_meshes():
         except UserError as error:
             errors.append(str(error))
     # On each host, the later worker sees the difference.
-    assert sum("not clear for which mesh" in one for some in _of_all(errors) for one in some) == 2
+    assert (
+        sum("cannot tell which device mesh" in one for some in _of_all(errors) for one in some) == 2
+    )
 
 
 def one_dimension():
@@ -189,10 +191,10 @@ def one_dimension():
     ones = torch.distributed.tensor.ones(9, 6, device_mesh=mesh, placements=[Shard(0)])
     assert_close((weight + ones).full_tensor(), expected + 1, 0)
     assert (mesh.size(), mesh.get_local_rank(1)) == (SIZE, LOCAL_RANK)
-    assert_said("names no dimension", 0)
+    assert_said("does not specify a mesh dimension", 0)
     assert mesh.get_local_rank() == LOCAL_RANK
     assert mesh.get_group() is mesh.get_group(1)
-    (line,) = (one for one in _of_all(lines)[0] if "names no dimension" in one)
+    (line,) = (one for one in _of_all(lines)[0] if "does not specify a mesh dimension" in one)
     assert line.startswith("get_local_rank (by_hand.py:"), line
     assert "size(1), placements[1]" in line
 
@@ -281,7 +283,7 @@ def spmd():
             assert_close(ours, script("plain", mesh, dims, seed)[0])
     assert weight.device_mesh == mesh
     assert not lines_of_own_use()
-    with pytest.raises(UserError, match="FSDP over 2 of 4 workers"):
+    with pytest.raises(UserError, match="FSDP on only 2 of the 4 workers"):
         script("bsp", mesh_of(data=2, tp=2), Dims("data"))
     sharding.obstacle = None
 
@@ -331,7 +333,7 @@ def annotated():
     mesh = mesh_of(dp=SIZE)
     mixed = nn.Sequential(annotate(nn.Linear(6, 2), mesh), distribute_module(nn.Linear(2, 2), mesh))
     sharding.meshes.clear()
-    with pytest.raises(UserError, match="both DTensors and annotations of spmd_types"):
+    with pytest.raises(UserError, match="both DTensors and spmd_types annotations"):
         adam(sharder("bsp", mesh)(mixed, dp_mesh_dims=Dims("dp"))).step()
     sharding.obstacle = None
 
@@ -377,8 +379,8 @@ def late_adapters():
     model = sharder(TRICKLE)(network()).requires_grad_(False)
     model.append(nn.Linear(1, 1))
     train(model, 6, adam(model[-1]))
-    assert_said("leave out distributed_config, and give the Trainer fsdp=True")
-    assert not [line for line in lines if "takes over" in line]
+    assert_said("remove distributed_config and pass fsdp=True to the Trainer")
+    assert not [line for line in lines if "to synchronize FSDP" in line]
 
 
 run(globals())

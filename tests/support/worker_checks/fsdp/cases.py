@@ -55,7 +55,7 @@ def start():
     sharder(TRICKLE)(model)
     assert_said("must fit", 0)
     text = failure.describe(torch.OutOfMemoryError(), RANK).text()
-    assert "must fit on one host: a worker holds 1/2 of" in text
+    assert "must fit on one host. Each worker holds 1/2 of" in text
     assert f"takes {len(HOSTS)} times as much memory" in text
     assert "must fit" not in failure.describe(ValueError(), RANK).text()
     first = of_worker_0(whole(model))
@@ -64,8 +64,8 @@ def start():
     with torch.no_grad():
         model.predict(torch.ones(1, 6))
     assert_close(whole(model), first, 0)
-    assert_said("copies still differ")
-    assert_said("s here: to avoid that, let every host load")
+    assert_said("or master weights, still differ")
+    assert_said("s. To avoid this, have every host load")
 
 
 @like_plain
@@ -222,7 +222,7 @@ def ignored(side):
     model = network()
     sharder(side)(model, ignored_params={model[2].bias})
     train(model)
-    assert_said("fully_shard does not manage")
+    assert_said("not managed by fully_shard")
     return model
 
 
@@ -372,7 +372,7 @@ def scattered_in_every_step():
         train(model, 1, optimizer)
         weight = model[0].weight.detach()
         distribute_tensor(weight.full_tensor(), weight.device_mesh, weight.placements)
-    assert_said("pass src_data_rank=None")
+    assert_said("Pass src_data_rank=None")
 
 
 @contextmanager
@@ -391,9 +391,9 @@ def refused():
     from torch.distributed.tensor.experimental import context_parallel
     from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
-    with refusal("FSDP over 2 of 4 workers, as with tensor"):
+    with refusal("FSDP on only 2 of the 4 workers (as in tensor"):
         adam(build("bsp", mesh_of(dp=2, tp=2)["dp"]))
-    with refusal("tensor or expert parallelism"):
+    with refusal("tensor parallelism, expert parallelism"):
         adam(parallelize_module(nn.Linear(4, 4), mesh_of(tp=4), ColwiseParallel()))
     with refusal("context parallelism"):
         adam(build("bsp", mesh_of(dp=2, cp=2)._flatten("both")))
@@ -402,10 +402,10 @@ def refused():
         context_parallel(mesh_of(dp=SIZE))
         optimizer.step()
     os.environ["ARIGNOTE_SHARES"] = "2,2,1,1"
-    with refusal("FSDP with shares"):
+    with refusal("FSDP together with --shares"):
         adam(build("bsp"))
     del os.environ["ARIGNOTE_SHARES"]
-    with refusal("steps within backward"):
+    with refusal("steps inside the backward pass"):
         _step_in_backward(TRICKLE)
 
 
@@ -426,7 +426,7 @@ def one_host():
     expected = build("plain")
     train(expected)
     assert_close(whole(model), whole(expected), 0)
-    assert_said("on one host, this is plain FSDP")
+    assert_said("using plain FSDP because all workers are on one host")
 
 
 def drawn():

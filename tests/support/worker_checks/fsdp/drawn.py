@@ -287,8 +287,8 @@ def assert_no_false_alarm():
         "overwrit",
         "no effect",
         "in every step",
-        "does not manage",
-        "drift apart",
+        "not managed by",
+        "keep diverging",
     )
     assert not [line for line in lines if any(words in line for words in false_alarms)]
 

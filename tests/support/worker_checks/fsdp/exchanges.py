@@ -96,7 +96,7 @@ def pass_for_each_unit():
         return model
 
     model = script("bsp")
-    assert_said(f"worker 0 sends {size_text(assert_sent(4))} in a step")
+    assert_said(f"worker 0 sends {size_text(assert_sent(4))} per step")
     assert_close(whole(model), whole(script("plain")))
 
 
@@ -123,7 +123,9 @@ def other_units_on_each_host():
         loss = (model.head(hidden) if HOST else hidden).square().mean()
         if is_reset:
             model.zero_grad()
-            with pytest.raises(UserError, match=r"head\.weight has a gradient on only some hosts"):
+            with pytest.raises(
+                UserError, match=r"head\.weight received a gradient on some hosts but not"
+            ):
                 loss.backward()
         else:
             loss.backward()
@@ -177,21 +179,21 @@ def stochastic_rounding():
         weights = [one.float() for one in whole(model).values()]
         assert_near(weights, of_worker_0(weights), 0.015)
     assert 2 < len(mended) <= 4, mended
-    assert_said("the hosts' shards drift apart, so they take the first host's")
+    assert_said("Each time, Arignote copies the first host's shards")
 
 
 def drift_of_last_worker():
     """It must come before any other drift. Other learning rates remain an error."""
     model = build("bsp")
     optimizer = train(model, 2)
-    assert_said("drift apart", 0)
+    assert_said("keep diverging", 0)
     if HOSTS[-1][-1] == RANK:
         model[0].bias.detach().to_local().add_(1)
     train(model, 3, optimizer)
-    assert_said("drift apart")
+    assert_said("keep diverging")
     assert_close(whole(model), of_worker_0(whole(model)), 0)
     optimizer.param_groups[0]["lr"] *= 1 + HOST
-    with pytest.raises(UserError, match="lr of parameter group 0"):
+    with pytest.raises(UserError, match="lr in parameter group 0"):
         train(model, 2, optimizer)
 
 

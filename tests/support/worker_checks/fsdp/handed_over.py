@@ -1,6 +1,7 @@
 """FSDP scripts under auto, on a link that seems slow. The arguments name the cases."""
 
 import gc
+import re
 from contextlib import contextmanager
 from unittest.mock import patch
 
@@ -9,7 +10,7 @@ import torch
 from scripts import adam, assert_one_model, backward, build, run, train
 from sides import HOST, RANK, of_worker_0
 
-from arignote.base import rule_names
+from arignote.base import rule_names, wording
 from arignote.base.internals.fsdp import local_tensor
 from arignote.session.process import process
 from arignote.unchanged.auto import trial
@@ -21,7 +22,7 @@ from arignote.unchanged.tracking import collectives
 
 
 @contextmanager
-def decision(*words, share=0.9):
+def decision(*words, share=0.9, switches=False):
     """Let the block be a script of its own, whose one decision has these words."""
     Timer.agree = lambda *_, **__: Timing(share, 1.0)
     trial.measure_link = lambda: MeasuredLink(1.0, 1.0)
@@ -38,11 +39,12 @@ def decision(*words, share=0.9):
     assert len(lines) == (RANK == 0), lines
     (line,) = of_worker_0(lines)
     assert all(one in line for one in words), line
-    assert rule_names.is_auto(rule_names.running_rule()) == ("auto keeps" in line)
+    assert bool(re.search(wording.KEEPS_QSGD, line)) != switches, line
+    assert rule_names.is_auto(rule_names.running_rule()) != switches
 
 
 def fast_link():
-    with decision("auto keeps FSDP(Sequential) with qsgd", share=0.01):
+    with decision(share=0.01):
         train(model := build("auto"), 8)
     assert_one_model(model)
 
@@ -51,14 +53,14 @@ def unknown_optimizer():
     class Own(torch.optim.SGD):
         pass
 
-    with decision("auto keeps", "optimizer Own"):
+    with decision(".Own is not known to work with trickle"):
         model = build("auto")
         train(model, 8, Own(model.parameters(), 0.1))
     assert_one_model(model)
 
 
 def all_reduce_hook():
-    with decision("auto keeps", "hooks that expect the mean"):
+    with decision("hooks that expect gradients averaged"):
         model = build("auto")
         model[0].set_all_reduce_hook(torch.relu_)
         train(model, 8)
@@ -66,7 +68,7 @@ def all_reduce_hook():
 
 
 def turns_of_layers():
-    with decision("auto keeps", "freezes"):
+    with decision("freezes"):
         model = build("auto")
         optimizer = adam(model)
         for step in range(8):
@@ -75,7 +77,7 @@ def turns_of_layers():
 
 
 def two_models():
-    with decision("auto keeps"):
+    with decision():
         models = build("auto"), build("auto", seed=1)
         optimizers = [*map(adam, models)]
         for step in range(8):
@@ -84,7 +86,7 @@ def two_models():
 
 def drifting_shards():
     """A process remembers a drift, so this must be the last case."""
-    with decision("auto keeps", "drift apart"):
+    with decision("keep diverging"):
         model = build("auto")
         optimizer = adam(model)
         optimizer.register_step_post_hook(
@@ -98,7 +100,7 @@ def drifting_shards():
 def drawn_scripts():
     """Each host has features of its own, which the first must learn after the hand-over."""
     for _, habits in zip(range(5), drawn.scripts(0), strict=False):
-        with decision("auto hands FSDP(", "trickle"):
+        with decision("switching FSDP(", "trickle", switches=True):
             drawn.disjoint(habits, "auto")
     drawn.assert_no_false_alarm()
 

@@ -197,11 +197,11 @@ def drift():
     """It must come before any other drift."""
     model = build(FOUR)
     optimizer = train(model, 2)
-    assert_said("drift apart", 0)
+    assert_said("keep diverging", 0)
     if HOSTS[-1][-1] == RANK:
         local_tensor(model[0].bias).detach().add_(1)
     train(model, 3, optimizer)
-    assert_said("drift apart")
+    assert_said("keep diverging")
     assert_one_model(model)
 
 
@@ -221,7 +221,7 @@ def unlike_rates():
     model = build(FOUR)
     optimizer = adam(model)
     optimizer.param_groups[0]["lr"] *= 1 + HOST
-    with pytest.raises(UserError, match="lr of parameter group 0 of AdamW"):
+    with pytest.raises(UserError, match="lr in parameter group 0 of AdamW"):
         train(model, 2, optimizer)
 
 
@@ -231,7 +231,7 @@ def skipped_on_one_host():
     backward(model)
     if HOST:
         optimizer.step()
-    with pytest.raises(UserError, match="optimizer steps, but another has not"):
+    with pytest.raises(UserError, match="optimizer steps, but another host has taken a different"):
         backward(model)
 
 
@@ -240,7 +240,7 @@ def other_layers_on_each_host():
     model = nn.Sequential(nn.Linear(6, 1), nn.Linear(6, 1))
     model.forward = lambda x: model[HOST % 2](x)
     sharder(FOUR)(model)
-    with pytest.raises(UserError, match="had a gradient on only some hosts"):
+    with pytest.raises(UserError, match="a parameter received a gradient on some hosts but not"):
         train(model, 2)
 
 

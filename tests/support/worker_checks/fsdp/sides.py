@@ -75,7 +75,7 @@ def forget_own_use():
 
 
 def lines_of_own_use():
-    return of_worker_0([line for line in lines if "hosts has all shards" in line])
+    return of_worker_0([line for line in lines if "hosts holds a full set" in line])
 
 
 def whole(model):

@@ -115,7 +115,9 @@ def sparse():
 
 
 REFUSED = {
-    "pipelines": lambda: engine_for(PipelineModule(list(network()), num_stages=1), config_for(0)),
+    "pipeline parallelism": lambda: engine_for(
+        PipelineModule(list(network()), num_stages=1), config_for(0)
+    ),
     "experts": lambda: engine_for(MoE(4, torch.nn.Linear(4, 4), 2), config_for(0)),
     "tensor parallelism": with_settings(tensor_parallel={"autotp_size": 2}),
     "sequence parallelism": with_settings(sequence_parallel_size=2),
@@ -136,10 +138,10 @@ REFUSED = {
     "torch_autocast in fp16": lambda: with_settings(
         torch_autocast={"enabled": True, "dtype": "float16"}
     )().step(),
-    "zero.Init with a group": own_group,
+    "zero.Init with a custom process group": own_group,
     "sparse gradients": sparse,
-    "0.16.9, which is older than 0.17": other_version("0.16.9"),
-    "9.0, which lacks DeepSpeedEngine.gone": other_version("9.0", "DeepSpeedEngine.gone"),
+    "0.16.9 (the oldest supported version is 0.17": other_version("0.16.9"),
+    "9.0, which does not have DeepSpeedEngine.gone": other_version("9.0", "DeepSpeedEngine.gone"),
 }
 
 
