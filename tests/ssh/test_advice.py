@@ -14,7 +14,7 @@ import pytest
 from limits import WAIT_SECONDS
 
 READS = "print('read', rank, (Path.home() / 'corpus/a').read_text())"
-QUESTION = "me@b is missing ~/corpus (6 B). Copy it and restart? [y/N] "
+QUESTION = "me@b is missing ~/corpus (1 file, 6 B). Copy it and restart? [y/N] "
 
 
 @contextmanager
@@ -159,7 +159,9 @@ if not (Path.home() / ".cache/huggingface/hub/models--a--large").exists():
         "me@b could not download the model a/large. Add --set launch.copy_gb=1 to upload your "
         "local copy."
     )
-    assert "(20.0 kB). Add --set launch.copy_gb=1 and" in question and run.returncode == 0, rest
+    assert (
+        "(2 files, 20.0 kB). Add --set launch.copy_gb=1 and" in question and run.returncode == 0
+    ), rest
 
 
 @pytest.mark.parametrize("looks", [True, False])

@@ -17,6 +17,7 @@ from arignote.ssh.differences import Differences, measure_path
 from arignote.ssh.disk import hub_cache
 from arignote.ssh.disk.amount import Amount
 from arignote.ssh.files import missing
+from arignote.ssh.files.argument_paths import real_path
 from arignote.ssh.files.outside_roots import COUNT_SECONDS
 from arignote.ssh.folders import Folders
 from arignote.ssh.hosts import Hosts
@@ -55,6 +56,10 @@ class Advice:
                 "secrets are not synced. Have each host write its own copy, or use a different "
                 "name."
             )
+        # These files may be private, so they never become part of the prompt's `Lack`.
+        if host in self._hosts.answering and (withheld := self._folders.withheld(host)):
+            what = f"changed during the run, but {host} did not receive the changes"
+            lines.append(missing.about_siblings(host, withheld, what))
         return lines
 
     def last_lines(self, cause: Failure, error: str) -> tuple[list[str], Lack | None]:
@@ -93,30 +98,49 @@ class Advice:
     ) -> Lack | None:
         settings, missed = self._job.settings, self._differences.missed[host]
         copies = {*self._differences.advised[host], *self._paths_in(host, variables)}
+        too_large = {
+            path
+            for path in self._folders.too_large
+            if str(path) in error or any(one.is_relative_to(path) for one in missed)
+        }
+        for path in self._arguments(host, error, has_missed=bool(copies or too_large)):
+            if (real := real_path(path, self._folders.root)) in self._folders.too_large:
+                too_large.add(real)
+            elif real not in self._folders.remarked:
+                copies.add(path)
         # A higher limit brings the model by itself.
         hub = hub_cache.folders(os.environ)["hub"]
         copies = {path for path in copies if not (models and path.resolve().is_relative_to(hub))}
         copies = {path for path in copies if copies.isdisjoint(path.parents)} - {*self._job.copies}
-        too_large = [
-            path
-            for path in self._folders.too_large
-            if str(path) in error or any(one.is_relative_to(path) for one in missed)
-        ]
         things, most_gb = list(variables), 0.0
-        for path in (*sorted(copies), *too_large):
+        for path in (*sorted(copies), *sorted(too_large)):
             amount, tree, _ = self._hosts.beside(
                 partial(measure_path, path, self._job, COUNT_SECONDS)
             )[0]
             most_gb = max(most_gb, amount.enough_gb() if tree is None else 0)
             most_gb = max(most_gb, self._folders.too_large.get(path, 0))
-            more = "" if amount.is_whole else "more than "
-            things.append(f"{with_tilde(path)} ({more}{size_text(amount.size)})")
+            things.append(_with_amount(with_tilde(path), amount))
         for title, amount in models.items():
             most_gb = max(most_gb, amount.enough_gb())
-            things.append(f"{title} ({size_text(amount.size)})")
+            things.append(_with_amount(title, amount))
         environment = [*settings.environment, *variables] if variables else []
         remedy = Remedy(sorted(copies), environment, most_gb)
         return Lack(host, things, remedy) if remedy else None
+
+    def _arguments(self, host: str, error: str, *, has_missed: bool) -> list[Path]:
+        """Return the missing paths in the failed program's arguments, if it failed on a path."""
+        found: dict[Path, str] = {}
+        programs = list(self.programs[host]) if self._job.settings.copy_gb else []
+        with suppress(ArignoteError):
+            # A shell script may have gone on to other programs, so the error decides if it can.
+            for age, program in enumerate(reversed(programs)):
+                paths = self._folders.host_paths.missing_arguments(host, program)
+                paths = {p: t for p, t in paths.items() if not self._differences.is_too_broad(p)}
+                # The error may have the path in its absolute form.
+                if any(f"/{text.lstrip('~./')}" in _end_of(error) for text in paths.values()):
+                    return list(paths)
+                found = paths if has_missed and not age else found
+        return list(found)
 
     def _variables(self, host: str) -> list[str]:
         missed = self._hosts.misses.by_host[host]
@@ -140,11 +164,19 @@ class Advice:
         """Return the advice for a worker whose error names what we never copy."""
         folders = self._folders
         # Many programs ask git at their start, and go on without its answer.
-        last_lines = "\n".join(error.splitlines()[-_LAST_LINES:])
-        advice = host in folders.mirrored and missing.about_git(host, last_lines, folders.root)
+        advice = host in folders.mirrored and missing.about_git(host, _end_of(error), folders.root)
         return (
             advice
             or missing.about_token(host, error)
             or missing.about_datasets(host, error, folders.host_paths.names()[host])
             or missing.about_kernels(host, error)
         )
+
+
+def _end_of(error: str) -> str:
+    return "\n".join(error.splitlines()[-_LAST_LINES:])
+
+
+def _with_amount(name: str, amount: Amount) -> str:
+    files = f"{amount.files:,} file{'' if amount.files == 1 else 's'}"
+    return f"{name} ({'' if amount.is_whole else 'more than '}{files}, {size_text(amount.size)})"

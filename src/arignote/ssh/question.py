@@ -24,7 +24,7 @@ class Lack(NamedTuple):
 
     host: str
     things: list[str]
-    """The paths and the models, each with its size, and the variables."""
+    """The paths and the models, each with its file count and size, and the variables."""
     remedy: Remedy
 
     def question(self) -> str:

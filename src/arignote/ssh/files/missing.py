@@ -11,12 +11,15 @@ from pathlib import Path
 
 from arignote.base.errors import shorten
 from arignote.ssh.connection import AgentConnection
+from arignote.ssh.console import with_tilde
 from arignote.ssh.disk import hub_cache
 from arignote.ssh.files import refusals
 from arignote.ssh.files.argument_paths import paths_in
 from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.hosts import Hosts
+from arignote.ssh.remedy import Remedy
 
+_MOST_SIBLINGS = 20
 _NO_GIT = re.compile(
     r"[Nn]ot a git repository|InvalidGitRepository|Command '(\['|)git\b|['/]\.git\b"
 )
@@ -55,6 +58,17 @@ def about_arguments(
 
 def _exists(path: str, connection: AgentConnection) -> bool:
     return connection.agent.host.exists(path)
+
+
+def about_siblings(host: str, paths: Sequence[Path], what: str) -> str:
+    """Return the advice for files whose names extend a named path; `what` says what happened."""
+    shown, more = paths[:_MOST_SIBLINGS], len(paths) - _MOST_SIBLINGS
+    return (
+        f"{shorten([with_tilde(path) for path in paths])} {what}. Files next to a path that you "
+        f"passed are only sent to {host} when Python code uses them, so shell commands and native "
+        f"libraries cannot see them there. If your script needs them, add {Remedy(shown)}"
+        f"{f' (and likewise for {more:,} more)' if more > 0 else ''} to send them."
+    )
 
 
 def about_git(host: str, error: str, root: Path) -> str:

@@ -94,6 +94,8 @@ class OutsidePaths:
             self._has_chosen = True
             self.named.add_symlinks(symlinks)
             self._choose()
+            for copies in () if self.allows_lazy else self.copies:
+                self.remarks.siblings(copies.outside, copies.names)
         else:
             for copies in self.copies:
                 copies.prepare(self._folders)
@@ -296,6 +298,9 @@ class OutsidePaths:
             self.copies.append(copies)
             self._absent -= outside.paths.keys()
             for name in lacking:
+                for path in sorted(self._outputs & outside.paths.keys() & {*self.own[name].real}):
+                    if not (has_files([str(path)]) or self.own[name].has_files([path])):
+                        self.remarks.shared_output(path, name)
                 self.own[name].give_way(outside.paths)
             return
         copies.close()

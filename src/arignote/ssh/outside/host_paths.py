@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from arignote.ssh.disk.privacy import why_never
 from arignote.ssh.files.argument_paths import Named, is_folder, paths_in, rewritten
+from arignote.ssh.files.fingerprint import has_files
 from arignote.ssh.files.outside_roots import OutsideRoot
 from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import moved
 from arignote.ssh.outside.choice import OutsidePaths
 from arignote.ssh.worker.protocol import WORKING
+from arignote.ssh.worker.reports import Program
+
+_MOST_MATCHES = 10
 
 
 class HostPaths:
@@ -67,6 +72,29 @@ class HostPaths:
         is_named = any(path.is_relative_to(named) for named in self._outside.why_never)
         return self._outside.in_copy(name, path) if is_named and not why_never(path) else None
 
+    def missing_arguments(self, name: str, program: Program) -> dict[Path, str]:
+        """Return the local paths in a program's arguments that a host lacks, with their text."""
+        names, connection, found = self._names_on(name), self._hosts.by_name[name], {}
+        agent = connection.agent.outside
+        for word in program.words:
+            for argument in paths_in(word, names.here(program.folder)):
+                text = word[argument.start : argument.end]
+                whole = connection.facts.home + text[1:] if text.startswith("~/") else text
+                there = os.path.normpath(Path(program.folder, whole))
+                path = names.here(there)
+                real = Path(os.path.realpath(path))
+                is_inside = path.is_relative_to(self._root) or real.is_relative_to(self._root)
+                if is_inside or self._outside.in_copy(name, real) or not os.access(path, os.R_OK):
+                    continue
+                (own,) = agent.real_paths([there])
+                if own and (agent.has_files([own]) or not has_files([str(real)])):
+                    continue
+                # A pattern stands for its matches, since their directory may have private files.
+                paths = [path / match.name for match in argument.matches] or [path]
+                if len(paths) <= _MOST_MATCHES:
+                    found |= dict.fromkeys(filter(os.path.exists, paths), text)
+        return found
+
     def redirects(self, name: str) -> dict[str, str]:
         """Return where a host has each path of `--copy`, by all its usual names there."""
         if name not in self._outside.own:
@@ -77,6 +105,13 @@ class HostPaths:
             if real.is_relative_to(self._root):
                 # A link leads into the working folder, which the host has anyway.
                 usual, there = names.usual(path), str(names.folder / real.relative_to(self._root))
+            # A script that adds a suffix to another named path looks in that path's mirror.
+            usual += [
+                str(Path(other.paths[name], sibling))
+                for other in self._outside.copies
+                for sibling in other.outside.scope.excluded
+                if name in other.names and other.root / sibling == real
+            ]
             for text in usual:
                 is_inside = any(map(Path(text).is_relative_to, (names.folder, self._root)))
                 # A name beside the mirror must not hide the mirror itself.

@@ -9,7 +9,7 @@ from arignote.base.errors import shorten
 from arignote.ssh.console import Console, with_tilde
 from arignote.ssh.disk import privacy
 from arignote.ssh.files import missing
-from arignote.ssh.files.outside_roots import OutsideRoot
+from arignote.ssh.files.outside_roots import OutsideRoot, siblings_in
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.outside.own_paths import Compared
 from arignote.ssh.remedy import Remedy
@@ -87,6 +87,19 @@ class OutsideRemarks:
             f"--copy {with_tilde(path)} does not exist yet. Files that the run writes there will "
             "be synced between the hosts."
         )
+
+    def shared_output(self, path: Path, name: str) -> None:
+        """Say that a host does not use its own empty directory, which may be meant for a cache."""
+        self._remark(
+            f"the empty output directory {with_tilde(path)} will be shared with {name}, so all "
+            "workers see the same files in it. If each host needs its own files there, name them "
+            "by RANK instead of LOCAL_RANK."
+        )
+
+    def siblings(self, outside: OutsideRoot, names: Sequence[str]) -> None:
+        """Name the existing files next to a path, which a shell script would silently miss."""
+        if paths := [outside.root / path for path in siblings_in(outside.root, outside.scope)]:
+            self._remark(missing.about_siblings(shorten(names), paths, "will not be copied"))
 
     def _rsync(self, path: Path, lacking: Sequence[str]) -> str:
         return (
