@@ -63,7 +63,8 @@ def verify(folder: Path) -> None:
     if found:
         raise DataError(
             f"{len(found):,} of {len(checksums):,} files in {folder} are corrupted. Copy them "
-            "again, or recreate the dataset with `arignote prepare --force`."
+            "again from the original dataset, or recreate the dataset with `arignote prepare "
+            "--force`."
         )
     click.echo(f"{folder}: all {len(checksums):,} files match their checksums")
 

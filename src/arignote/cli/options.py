@@ -46,7 +46,8 @@ shares_option = click.option(
 trust_option = click.option(
     "--trust",
     is_flag=True,
-    help="Allow running the code and programs that the run directory refers to.",
+    help="Trust the run directory, and allow Arignote to execute the code and programs listed in "
+    "its settings.",
 )
 
 _workers_option = click.option("-n", "-np", "--workers", type=int, help="Number of workers.")

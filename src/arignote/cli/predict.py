@@ -60,12 +60,13 @@ _NOISY = 0.2
     "--straggler",
     type=click.FloatRange(1, 1000),
     default=1.0,
-    help="Assume that one worker takes this many times as long as the others.",
+    help="Simulate a straggler: one worker whose steps are slower than the other workers' steps by "
+    "this factor.",
 )
 @click.option(
     "--speeds",
     metavar="A,B,...",
-    help="Relative speed of each host. The fastest host is assumed to match this machine.",
+    help="Relative speed of each host. The fastest host is assumed to be as fast as this machine.",
 )
 @click.option(
     "--rules",
@@ -80,7 +81,9 @@ _NOISY = 0.2
     help="Exchanges to include, in the format of --exchange.  [default: all codecs]",
 )
 @click.option(
-    "--calibrate", metavar="RUN", help="Use the compute time that was measured in this run."
+    "--calibrate",
+    metavar="RUN",
+    help="Base the prediction on the compute time that was measured in this earlier run.",
 )
 @click.option(
     "--data",
@@ -177,8 +180,8 @@ def _paces(
     has_other_size = source is not click.core.ParameterSource.DEFAULT and sizes != [workers]
     if has_other_size or straggler != 1 or workers > _MOST_WORKERS:
         raise UserError(
-            f"--speeds {text} already describes all {workers} workers (the maximum is "
-            f"{_MOST_WORKERS}), so it cannot be combined with -n or --straggler"
+            f"--speeds {text} already describes all {workers} workers, so it cannot be combined "
+            f"with -n or --straggler. It can list at most {_MOST_WORKERS} workers."
         )
     return tuple(max(speeds) / speed for speed in speeds for _ in range(per_host))
 

@@ -101,9 +101,10 @@ def prepare(
         remove_prepared(Path(out))
     if is_done_in_format_1(source, Path(out), size):
         click.echo(
-            f"{out} was prepared by an earlier version of Arignote and was left unchanged, "
-            "because its image size, classes and number of images match. If SRC contains "
-            "different images, add --force."
+            f"the dataset in {out} was prepared by an earlier version of Arignote. It already has "
+            "the requested image size and the same classes and number of images as the source, so "
+            "it was left unchanged. If the source images have changed, add --force to prepare it "
+            "again."
         )
         return
     click.echo(source.describe())

@@ -301,8 +301,8 @@ def _checked_words(script: str, arguments: tuple[str, ...], *, module: bool) -> 
         )
     if "=" in first:
         raise UserError(
-            f"cannot find the command {first!r}. To set an environment variable, put `env` before "
-            "the assignment."
+            f"cannot find the command {first!r}. If you meant to set an environment variable, put "
+            "`env` before the assignment, as in `env NAME=VALUE COMMAND`."
         )
     if "/" in first or Path(first).suffix:
         raise UserError(f"cannot find the script {first!r}. Check the path.")

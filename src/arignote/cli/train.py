@@ -252,15 +252,17 @@ def _without_programs(
     lost = [f"launch.{key}={value!r}" for key, value in left_out.items() if key not in again]
     if lost:
         click.echo(
-            f"arignote: ignoring {', '.join(lost)} from {resumed}, because a run directory is not "
-            "trusted to choose which programs to execute. Pass the setting again with --set, or "
-            "add --trust.",
+            f"arignote: ignoring {', '.join(lost)} from {resumed}, because settings that are "
+            "loaded from a run directory could execute someone else's programs. Pass the setting "
+            "again with --set, or add --trust.",
             err=True,
         )
     return saved
 
 
-@click.command(short_help="Change the workers of a run while it is training.")
+@click.command(
+    short_help="Change the number of workers or the hosts of a run while it is training."
+)
 @click.argument("run", required=False)
 @where_options
 @devices_option

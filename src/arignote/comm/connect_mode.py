@@ -67,8 +67,8 @@ def advice_after_restart() -> str:
     way = "tunnel" if mode() == TUNNEL else "connection to the master port"
     return (
         f"The {way} has probably been lost on that host, or torchrun has exited there. Restarting "
-        "the workers fixes neither problem, so check both and then start torchrun again on all "
-        "hosts."
+        "only the workers will not help. Check the connection and torchrun on that host, and then "
+        "start torchrun again on all hosts."
     )
 
 

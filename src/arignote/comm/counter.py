@@ -150,9 +150,9 @@ class RemoteCounter(BatchCounter):
     def __init__(self, comm: Communicator, *, prefetch: bool = False) -> None:
         if not comm.thread_multiple:
             raise UserError(
-                f"{comm.library} supports only one thread, but a multi-host run needs a second "
-                "thread to distribute batches among the workers. Use a synchronous rule such as "
-                "diloco."
+                f"{comm.library} supports only one thread, but asynchronous rules need a second "
+                "thread to distribute batches across multiple hosts. Use a synchronous rule such "
+                "as diloco, which does not need that thread."
             )
         super().__init__(prefetch=prefetch)
         self._request: PeerMessage | None = None

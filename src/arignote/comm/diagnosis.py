@@ -108,8 +108,9 @@ class Diagnosing(Communicator):
         """The error for workers that have called different collectives."""
         return UserError(
             f"{self._places(self._here(what))}. All workers must make the same calls in the same "
-            "order. Look for a call that only some workers make, such as one under `if rank == 0`, "
-            "one in a loop that runs longer on some workers, or backward() on a constant loss."
+            "order. Look for a call that only some workers make. Common causes are a call under "
+            "`if rank == 0`, a loop that runs longer on some workers, and calling backward() on a "
+            "constant loss."
         )
 
     def _name_missing(self, what: str) -> NoReturn:

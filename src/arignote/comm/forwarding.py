@@ -134,8 +134,8 @@ def _obstacles(members: Members, relay: master_port.RelayAddress | None) -> list
         own = (
             f"{setting} needs a relay on the master port, but {members.peers[0].host} has not "
             "started one. Set this environment variable on all hosts before you start the "
-            "launcher, and call init_process_group with env:// or tcp:// instead of a file or a "
-            "custom store."
+            "launcher. The script must also call init_process_group with env:// or tcp:// instead "
+            "of a file or a custom store."
         )
     elif not internals.works(gloo.ADDRESSES):
         own = (

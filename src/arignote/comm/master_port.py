@@ -351,8 +351,8 @@ def _checking_store(original: Callable[[Any], Any]) -> Callable[[Any], Any]:
             # torch would print a C++ traceback at the store's next use.
             waiting.say(
                 f"error: {way_to(handler.master_addr, handler.master_port)} was lost, or torchrun "
-                "has exited on the first host. Restarting the workers fixes neither problem, so "
-                "check both and then start torchrun again on all hosts."
+                "has exited on the first host. Restarting only the workers will not help. Check "
+                "the connection and the first host, and then start torchrun again on all hosts."
             )
             raise SystemExit(1)
         return original(handler)

@@ -256,15 +256,15 @@ def _advice_for_absence(size: int) -> str:
     if os.environ.get(CONTROL_VARIABLE):
         # Our launcher has started all workers with equal variables, and notices a lost host.
         return (
-            "A host may still be starting up or loading. If not, check that every worker reaches "
-            "init_process_group or its first arignote call."
+            "A host may still be starting up or loading data. Otherwise, check that every worker "
+            "reaches init_process_group or its first arignote call."
         )
     if advice := advice_after_restart():
         return advice
     if rule := _rule_setting():
         return (
-            f"Check that every host has Arignote {arignote.__version__} and sets {rule}, and that "
-            f"all {size} workers were started and reach init_process_group."
+            f"Check that every host has Arignote {arignote.__version__} and sets {rule}. Also "
+            f"check that all {size} workers were started and reach init_process_group."
         )
     return (
         f"Check that all {size} workers were started with the same script and environment "

@@ -39,7 +39,7 @@ from arignote.session.process import process
 
 _NEW_LOOP = (
     "use replica.shard(loader), optimizer.zero_grad() and optimizer.step() instead of the "
-    "replica's batches, begin, zero_grad and step methods, and replace all four at the same time"
+    "replica's batches, begin, zero_grad and step methods (the old and new calls cannot be mixed)"
 )
 
 
@@ -196,14 +196,15 @@ class Attached(today.AttachedReplica):
             raise UserError(
                 "the workers passed different sample counts to replica.step(), but backward() has "
                 "already averaged the gradients with equal weights. Call replica.zero_grad() after "
-                "attach()."
+                "attach(), so that the gradients are averaged in replica.step() instead."
             )
         if late and self.rank == 0:
             # We cannot see what the script has read or changed since, and mostly that is nothing.
             logger.warning(
                 "backward() averaged the gradients and buffers before the first replica.step(). If "
                 "your loop clips or reads gradients, it saw averaged instead of local gradients in "
-                "this step. Call replica.zero_grad() after attach()."
+                "this step. Call replica.zero_grad() after attach(), so that the gradients are "
+                "averaged in replica.step() instead."
             )
         for gradient in (p.grad.detach() for p in self.module.parameters() if p.grad is not None):
             if not samples:

@@ -133,8 +133,9 @@ class ExchangeSpec(TextSpec):
         if self.route != AUTO and carries == "weights" and not self.codec_type.carries_weights:
             raise UserError(
                 f"{rule} exchanges weights, but the codec {self.codec} only works for gradients, "
-                f"where error feedback corrects the compression error. Use {self.route}:fp16, or "
-                "a rule that exchanges gradients or weight updates, such as bsp or diloco."
+                "because it relies on error feedback to correct its compression error. Use "
+                f"{self.route}:fp16, or a rule that exchanges gradients or weight updates, such as "
+                "bsp or diloco."
             )
 
 

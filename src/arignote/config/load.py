@@ -203,8 +203,8 @@ def read_config(run_folder: Path) -> Layer:
     if not path.is_file():
         raise UserError(
             f"{run_folder} is not a run directory, because it has no {CONFIG_FILE}. Pass a "
-            "directory that was created by `arignote train`. To resume your own script, call "
-            "arignote.load in it and run it again."
+            "directory that was created by `arignote train`. If you are resuming your own training "
+            "script, call arignote.load in the script and run it again instead."
         )
     layer = read_toml(path)
     if layer.get(stored_settings.SECTION):

@@ -31,20 +31,20 @@ def check_logical(settings: Settings) -> None:
             f"--logical-workers requires an arignote.Model, but {run.model} loads its own data "
             "and updates its own weights. Remove the option."
         )
-    prefix = "--logical-workers guarantees bitwise identical results for any number of processes"
+    guarantee = "--logical-workers guarantees bitwise identical results for any number of processes"
     if run.rule.name != "bsp":
         raise UserError(
-            f"{prefix}, which is not possible with the rule {run.rule}. Use bsp instead."
+            f"{guarantee}, which is not possible with the rule {run.rule}. Use bsp instead."
         )
     for name, value in _OPTIONS.items():
         if getattr(run.rule.options, name) == value:
             raise UserError(
-                f"{prefix}, which is not possible with bsp:{name}={value}. Remove the {name} "
+                f"{guarantee}, which is not possible with bsp:{name}={value}. Remove the {name} "
                 "option."
             )
     if run.exchange.name not in _EXCHANGES:
         raise UserError(
-            f"{prefix}, which is not possible with the exchange {run.exchange.name}. Set "
+            f"{guarantee}, which is not possible with the exchange {run.exchange.name}. Set "
             "--exchange to auto, shm or asa."
         )
     if settings.train.batch_norm == "synchronized":

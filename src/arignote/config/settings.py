@@ -272,8 +272,8 @@ class Optimizer(Section):
             )
         if self.fused and self.name in ("rmsprop", "muon"):
             raise ValueError(
-                f"there is no fused {self.name} in PyTorch. Remove the fused setting, "
-                "or use a different optimizer."
+                f"there is no fused {self.name} optimizer in PyTorch. Remove the fused setting, or "
+                "use a different optimizer."
             )
         if self.betas != [0.9, 0.999] and self.name not in ("adam", "adamw", "muon"):
             raise ValueError(

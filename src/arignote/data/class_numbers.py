@@ -46,7 +46,8 @@ def renumbering(
     if getattr(validation, "target_transform", None) is not None:
         return _keep(
             "The target_transform of the validation set must map its labels to the class indices "
-            "of the training set. If it already does, give both datasets the same class_to_idx."
+            "of the training set. If it already does, give both datasets the same class_to_idx "
+            "attribute."
         )
     if not (is_stated or _are_in_order(theirs, ours)):
         return _keep(_REMEDY)
@@ -78,14 +79,14 @@ def renumbering(
         )
     if are_names or not labels <= {*theirs.values()}:
         return _keep(
-            "The validation labels do not match that dataset's own class list, so give both "
-            "datasets the same class_to_idx."
+            "The validation labels do not match that dataset's own class list, so they cannot be "
+            "remapped. Give both datasets the same class_to_idx attribute."
         )
     name = next(name for name, own in theirs.items() if own in changes)
     logger.warning(
         "TorchData remapped the validation labels by class name to match the training set, so "
         f"{name} is now {ours[name]} instead of {theirs[name]}. If the labels already use the "
-        "class indices of the training set, give both datasets the same class_to_idx.",
+        "class indices of the training set, give both datasets the same class_to_idx attribute.",
         extra=ONCE,
     )
     return changes

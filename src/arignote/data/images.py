@@ -232,7 +232,7 @@ class ImageDataset(ArrayDataset):
         ):
             raise UserError(
                 f"augmentation {augment} requires images with 1 or 3 channels, but these images "
-                f"have {channels}. Use only crop and mirror."
+                f"have {channels}. Use only the crop and mirror augmentations."
             )
 
     @cached_property

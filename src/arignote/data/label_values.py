@@ -234,7 +234,8 @@ def _by_names(
         values.refuse(
             lambda value: key(value) not in numbers,
             f": the label {{}} is not one of the classes in the training set ({listed(names)}). "
-            "Correct it, or shuffle the samples if they are sorted by label.",
+            "Correct the label. If the samples are sorted by label, shuffle the samples so that "
+            "the training split contains every class.",
         )
     labels = {s: v.mapped(lambda value: numbers[key(value)]).values for s, v in splits.items()}
     merged = [f"{one} as {usual[key(one)]}" for one in counts if one != usual[key(one)]]

@@ -61,8 +61,9 @@ class Text(ArrayDataset):
         if self.train_size < 1 or self.validation_size < 1:
             raise DataError(
                 f"{path} has {cut:,} training tokens and {len(tokens) - cut:,} validation tokens, "
-                f"but a sequence length of {length} requires at least {2 * length:,} and "
-                f"{length + 1:,}, respectively. Use a longer text, or reduce the length option."
+                f"but a sequence length of {length} requires at least {2 * length:,} training "
+                f"tokens and {length + 1:,} validation tokens. Use a longer text, or reduce the "
+                "length option."
             )
 
     @classmethod

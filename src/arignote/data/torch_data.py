@@ -67,9 +67,9 @@ def outdated_samplers(dataset: Dataset, epoch: int) -> Iterator[str]:
     for split, (loader, subset) in selections(dataset).items():
         if selects_others(loader, subset, epoch):
             yield (
-                f"the sampler of the {split} set now selects different samples, but the run keeps "
-                f"using the {len(subset):,} samples that it selected at first. To use all samples, "
-                "pass the DataLoader's dataset to TorchData instead."
+                f"the sampler of the {split} set now selects different samples than before, but "
+                f"the run keeps using the {len(subset):,} samples that it selected at first. To "
+                "use all samples, pass the DataLoader's dataset to TorchData instead."
             )
 
 

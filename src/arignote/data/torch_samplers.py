@@ -52,10 +52,10 @@ def selected(split: str, loader: DataLoader[Any], size: int) -> list[int] | None
         indices = _fixed_subset(split, sampler, size)
     if indices is None:
         raise UserError(
-            f"TorchData: the DataLoader of the {split} set uses a {type(sampler).__name__}, but "
-            "Arignote uses the same samples in every epoch. Pass Subset(dataset, indices) with "
-            "indices drawn from a fixed seed (duplicates are allowed), or use class weights in the "
-            "model's loss."
+            f"TorchData: the DataLoader of the {split} set uses a {type(sampler).__name__}, which "
+            "is not supported because Arignote uses the same samples in every epoch. Pass "
+            "Subset(dataset, indices) with indices drawn from a fixed seed (duplicates are "
+            "allowed), or use class weights in the model's loss."
         )
     return None if indices == list(range(size)) else indices
 

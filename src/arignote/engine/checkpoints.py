@@ -376,16 +376,16 @@ class CheckpointStore:
         if not problem:
             _, problem = self._try(rename)
         hosts = ", ".join(dict.fromkeys(peers[other].host for other in lacking))
-        lack = f"{checkpoint} is missing or differs on host {hosts}"
+        missing_checkpoint = f"{checkpoint} is missing or differs on host {hosts}"
         if problem:
             if owners[rank]:
                 shutil.rmtree(hidden, ignore_errors=True)
             raise CheckpointError(
-                f"{lack}, and copying it from host {peers[source].host} failed ({problem}). Make "
-                "sure that the checkpoint directory is writable and has enough free space on all "
-                "hosts."
+                f"{missing_checkpoint}, and copying it from host {peers[source].host} failed "
+                f"({problem}). Make sure that the checkpoint directory is writable and has enough "
+                "free space on all hosts."
             )
-        return f"{lack}, so it was copied from host {peers[source].host}"
+        return f"{missing_checkpoint}, so it was copied from host {peers[source].host}"
 
     def load(self, name: str, part: str) -> Any:
         """Return the state in one file of a checkpoint.

@@ -78,7 +78,7 @@ def too_few_rounds(options: RuleOptions, steps: int) -> str:
     return (
         f"with {_chosen(options)}, this run of {steps:,} steps synchronizes in only {rounds}, so "
         f"the model may not learn any more than it would on a single worker. Set {values} in the "
-        "rule's options."
+        "rule's options to synchronize more often."
     )
 
 

@@ -358,9 +358,9 @@ class PowerSGDExchange(Exchange):
         self.load_state_dict(before)
         if not self._matrices:
             raise UserError(
-                f"{self.name} cannot compress any of the model's {sum(map(len, shapes))} tensors "
-                "at this rank. Use a lower rank, or a codec that suits small layers, such as "
-                "asa:fp16."
+                f"{self.name} cannot compress any of the model's {sum(map(len, shapes))} tensors, "
+                "because they are too small for this approximation rank. Use a lower rank, or a "
+                "codec that suits small layers, such as asa:fp16."
             )
 
     def mean_(

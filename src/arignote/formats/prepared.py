@@ -142,8 +142,9 @@ def allow_open_files(folder: Path, index: Index) -> None:
         return
     if hard != resource.RLIM_INFINITY and hard < needed:
         raise DataError(
-            f"{folder} has {shards} shards, but each process is limited to {hard} open files. "
-            f"Raise the limit to {needed} by running `ulimit -Hn` as root."
+            f"{folder} has {shards} shards, which must all be open at once, but each process is "
+            f"limited to {hard} open files. Raise the limit to {needed} by running `ulimit -Hn` as "
+            "root."
         )
     resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
 

@@ -311,7 +311,8 @@ class Resizer:
         count, now, samples = merged.launch.workers, self.settings.launch, begun["train_size"]
         if merged.launch == now:
             raise UserError(
-                f"the run already has {_workers(now)}, and no other setting would change"
+                f"the run already has {_workers(now)}, and no other setting would change, so there "
+                "is nothing to resize"
             )
         if count != now.workers and not begun["can_change_workers"]:
             raise UserError(

@@ -103,8 +103,9 @@ def _check_call(function: object, workers: Any) -> None:
     sizes = (os.environ.get(name, "1") for name in ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE"))
     if "ARIGNOTE_WORKERS" in os.environ or any(size != "1" for size in sizes):
         raise UserError(
-            "spawn: this process is already a worker. Call the function directly, or call spawn "
-            "from a notebook or from a script started with plain `python`."
+            "spawn: this process is already a worker, so it cannot start more workers. Call the "
+            "function directly, or call spawn from a notebook or from a script started with plain "
+            "`python`."
         )
 
 

@@ -47,7 +47,7 @@ def trained_parameters(
     if any(nn.parameter.is_lazy(tensor) for tensor in tensors):
         raise UserError(
             "the module has a lazy layer whose weights are not initialized yet. Run one batch "
-            "through the module first."
+            "through the module first to initialize them."
         )
     trained = [parameter for parameter in module.parameters() if parameter.requires_grad]
     if not trained:
@@ -294,8 +294,9 @@ class TorchReplica(BaseModuleReplica):
         has_frozen = not all(parameter.requires_grad for parameter in self.trained)
         if has_unfrozen or has_frozen:
             raise UserError(
-                "a layer was frozen or unfrozen in the middle of an epoch. Do this in build() or "
-                "on_epoch_end(), or use arignote.attach in your own training loop."
+                "a layer was frozen or unfrozen in the middle of an epoch, which is not supported. "
+                "Freeze or unfreeze layers in build() or on_epoch_end(), or use arignote.attach in "
+                "your own training loop."
             )
         self.flat_gradients.zero()
 
@@ -355,8 +356,8 @@ class TorchReplica(BaseModuleReplica):
         if not is_elementwise(self.optimizer):
             return (
                 f"{type(self.optimizer).__name__} is not known to update each element "
-                "independently (PyTorch's built-in optimizers do, except for the fused versions, "
-                "which round the last elements of a tensor differently)"
+                "independently (only PyTorch's built-in, non-fused optimizers qualify, because "
+                "fused optimizers round the last elements of a tensor differently)"
             )
         return ""
 

@@ -321,9 +321,9 @@ class Lifecycle:
             UserError: this rule has a state for every parameter, and cannot.
         """
         raise UserError(
-            "layers were added, unfrozen or replaced after the model was passed to "
-            "arignote.attach or wrapped in DDP, which only rule='bsp' supports. Attach or wrap "
-            "the model again after the change, or use bsp."
+            "layers were added, unfrozen or replaced after the model was passed to arignote.attach "
+            "or wrapped in DDP. Only rule='bsp' supports such changes. Attach or wrap the model "
+            "again after the change, or use bsp."
         )
 
     def link_changed(self, replica: Replica) -> None:

@@ -260,7 +260,7 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
         if key not in states:
             raise UserError(
                 f"arignote.load: the checkpoint in {folder} was saved with fewer attached modules "
-                "than there are now"
+                "than the script has attached now"
             )
         mine = states.pop(key)
         # A state that was equal on all workers is stored once, and not in each worker's file.

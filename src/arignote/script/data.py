@@ -296,8 +296,9 @@ class ShardedLoader:
 
     def _miscounted(self, more: str) -> UserError:
         return UserError(
-            f"{type(self._given).__name__} yields {more} batches than its sampler produces. Shard "
-            "it as a stream instead, by calling replica.shard(iter(loader)) in every epoch."
+            f"{type(self._given).__name__} yields {more} batches than its sampler produces, so it "
+            "cannot be sharded through the sampler. Shard it as a stream instead, by calling "
+            "replica.shard(iter(loader)) in every epoch."
         )
 
     def _streamed(
@@ -459,8 +460,8 @@ def _refuse_cycle(iterator: object) -> None:
     if any(type(user) is cycle for user in gc.get_referrers(iterator)):
         raise UserError(
             "itertools.cycle would replay the unevenly sized last batches of this epoch without "
-            "weighting them correctly. Use `while True: yield from loader` instead, or create the "
-            "loader with drop_last=True and do not use --shares."
+            "weighting them correctly. Use `while True: yield from loader` instead. Alternatively, "
+            "create the loader with drop_last=True and do not use --shares."
         )
 
 

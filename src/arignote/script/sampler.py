@@ -186,8 +186,8 @@ class ShardedBatchSampler:
             logger.warning(
                 f"the sampler of {self._name} produced a different order after resuming, so this "
                 "epoch will repeat some samples and skip others. Seed the sampler with the epoch "
-                "number, or have it use a global random number generator or a torch.Generator "
-                "stored in its `generator` attribute."
+                "number. Alternatively, have it use a global random number generator, or a "
+                "torch.Generator stored in its `generator` attribute."
             )
 
     def _note_full_step(self, group: list[Any]) -> None:

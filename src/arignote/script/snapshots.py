@@ -155,7 +155,7 @@ class Copies:
         if here.loops.is_open and not loaders:
             notes.append(
                 "no sharded loader was passed, so a restart would repeat the batches of this "
-                "epoch. Pass the loader returned by replica.shard as well."
+                "epoch. Pass the loader returned by replica.shard to arignote.snapshot as well."
             )
         if here.loops.reads_ahead:
             notes.append(

@@ -115,8 +115,8 @@ class Stepping(EntryPoint):
             raise UserError(
                 "optimizer.step() was called after a backward pass inside replica.no_sync(), so "
                 "the gradients were not averaged. Run the last backward pass of each step outside "
-                "no_sync(), on a loss that is not constant. If you set require_backward_grad_sync "
-                "yourself, set it to True for that pass."
+                "no_sync(), and make sure that its loss is not a constant. If you set "
+                "require_backward_grad_sync yourself, set it to True for that pass."
             )
         is_missing = averaging.exchanges == self._exchanges[optimizer]
         if not is_missing and averaging.exchanges == self._exchanges[None]:

@@ -188,9 +188,9 @@ class Averaging:
         if len(set(self.comm.allgather_object(own, "the gradients of an update"))) > 1:
             raise UserError(
                 f"in step {self._rule.steps + 1}, the loss on some workers did not depend on the "
-                "parameters, and the other workers have since modified the averaged gradients, "
-                "for example by clipping them. Use `0 * model(inputs).sum()` instead of a "
-                "constant loss."
+                "parameters, so those workers joined the gradient averaging late. By then, the "
+                "other workers had modified the averaged gradients, for example by clipping them. "
+                "Use `0 * model(inputs).sum()` instead of a constant loss."
             )
 
     def _warn_of_same_batches(self, result: StepResult) -> None:

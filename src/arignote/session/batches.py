@@ -225,10 +225,10 @@ class Loops:
         )
         if mixes or (self._unfinished and not loops):
             raise UserError(
-                "the training loop fetches more batches before it calls backward() on the "
-                "current batch, so the uneven last batches of an epoch cannot be weighted "
-                "correctly. Call backward() on each batch before you fetch the next, or create "
-                "the data loader with drop_last=True and do not use --shares."
+                "the training loop fetches more batches before it calls backward() on the current "
+                "batch, so the uneven last batches of an epoch cannot be weighted correctly. Call "
+                "backward() on each batch before you fetch the next. Alternatively, create the "
+                "data loader with drop_last=True and do not use --shares."
             )
 
 

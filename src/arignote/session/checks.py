@@ -66,8 +66,9 @@ def refuse_delay(rule: Rule) -> None:
     """Raise a UserError if the rule needs `flush`, for which a script has no place."""
     if isinstance(rule.options, BSPOptions) and rule.options.delay:
         raise UserError(
-            "bsp:delay=1 is only supported by `arignote train`, because a custom training loop "
-            "would end before the last gradient is applied. Remove the delay option."
+            "bsp:delay=1 is only supported by `arignote train`, because it applies each gradient "
+            "one step late, and a custom training loop would end before the last gradient is "
+            "applied. Remove the delay option."
         )
 
 

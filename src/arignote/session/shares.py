@@ -122,8 +122,8 @@ class Division:
         if self._ended is not None and not self._ended.trains:
             self.say(
                 f"{self.shares.option} split the batches of a loop that did not train the model. "
-                "Call model.eval() before validation, or run the whole validation loop under "
-                "torch.no_grad()."
+                "If this is a validation loop, Arignote needs to recognize it: call model.eval() "
+                "before validation, or run the whole validation loop under torch.no_grad()."
             )
         self._ended = None
 
@@ -144,7 +144,7 @@ class Division:
             return (
                 f"{self.shares.option} is ignored for this loop, because it would mix up the "
                 f"batches from the script's custom batch sampler ({epoch.own_sampler}). To use "
-                "it, pass batch_size to the DataLoader instead of a batch sampler."
+                "shares in this loop, pass batch_size to the DataLoader instead of a batch sampler."
             )
         return (
             f"{self.shares.option} is ignored for this loop until its next epoch. The loop looked "

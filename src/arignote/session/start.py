@@ -107,9 +107,9 @@ def _check_run(here: Process, rule: RuleSpec) -> None:
         require_mpi(groups.workers, f"the asynchronous rule {rule.name}", "use a synchronous rule")
     here.refuse_if_joined_too_early()
     if groups.servers and (not rule.options.has_servers or here.attached):
-        count = "1 server" if groups.servers == 1 else f"{groups.servers} servers"
+        servers_text = "1 server" if groups.servers == 1 else f"{groups.servers} servers"
         raise UserError(
-            f"the run has {count}, but {rule.name} does not use a parameter server. Pass "
+            f"the run has {servers_text}, but {rule.name} does not use a parameter server. Pass "
             "--servers 0, or attach a single module with rule='easgd' or rule='asgd'."
         )
 

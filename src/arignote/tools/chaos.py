@@ -70,9 +70,9 @@ def chaos(
         )
     if RESIZES.keys() & set(kinds) and not any("logical" in word for word in arguments):
         raise UserError(
-            "the fault kinds leave and join change the number of workers, which would change the "
-            "final weights. Add --logical-workers K to make the result independent of the number "
-            "of workers."
+            "the fault kinds 'leave' and 'join' change the number of workers, which would change "
+            "the final weights. Add --logical-workers K to make the result independent of the "
+            "number of workers."
         )
     kinds = kinds or (SCRIPT_KINDS if is_script else KINDS)
     points = SCRIPT_POINTS if is_script else POINTS

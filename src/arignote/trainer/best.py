@@ -60,9 +60,9 @@ class Ranking:
             return "loss"
         if self._higher is None:
             self._warn(
-                f"assuming that a lower {name!r} is better when choosing the best checkpoint. Set "
-                "higher_is_better = True next to best_by if higher is better, or False to silence "
-                "this warning."
+                f"assuming that a lower {name!r} is better when choosing the best checkpoint. If "
+                "higher is better, set higher_is_better = True next to best_by in your model. "
+                "Otherwise, set it to False to silence this warning."
             )
         return name
 

@@ -61,8 +61,8 @@ def open_on_all(
         leader_waits = turns.wait()
         if leader_waits and comm.rank == 1:
             logger.warning(
-                "data() is waiting for the other workers, so they will call data() now instead of "
-                "waiting for the first worker to finish"
+                "data() is waiting for the other workers, so they will call data() now. Normally, "
+                "they wait until the first worker has finished its call."
             )
         # A leader that waits inside `data()` would never hear of an error.
         with reading_own_files(comm, _WHAT, alone=leader_waits), turns.leading():
@@ -122,11 +122,11 @@ def _join_shards(dataset: Dataset, comm: Communicator) -> Iterator[str]:
 def _compare_sizes(dataset: Dataset, comm: Communicator) -> None:
     sizes = f"{dataset.train_size:,} training and {dataset.validation_size:,} validation samples"
     first, *others = comm.allgather_object(sizes, "the comparison of the data")
-    for peer, its in zip(comm.peers[1:], others, strict=True):
-        if its != first:
+    for peer, their_size in zip(comm.peers[1:], others, strict=True):
+        if their_size != first:
             raise UserError(
-                f"worker {peer.rank} on {peer.host} has {its}, but worker 0 has {first}. Give "
-                "every worker the full dataset, because Arignote shards it for you."
+                f"worker {peer.rank} on {peer.host} has {their_size}, but worker 0 has {first}. "
+                "Give every worker the full dataset, because Arignote shards it for you."
             )
 
 
@@ -142,12 +142,14 @@ def _other_classes(
     first, *others = comm.allgather_object(classes, "the comparison of the classes")
     pairs = zip(comm.peers[1:], others, strict=True)
     lines = [
-        f"worker {peer.rank} on {peer.host} has the classes {shorten(its)}, but worker 0 has "
+        f"worker {peer.rank} on {peer.host} has the classes {shorten(theirs)}, but worker 0 has "
         f"{shorten(first)}. Use the same sorted list of classes on every worker."
-        for peer, its in pairs
-        if its != first
+        for peer, theirs in pairs
+        if theirs != first
     ]
-    if lines and not (has_same_samples and all(sorted(its) == sorted(first) for its in others)):
+    if lines and not (
+        has_same_samples and all(sorted(theirs) == sorted(first) for theirs in others)
+    ):
         raise UserError(lines[0])
     yield from lines[:1]
 

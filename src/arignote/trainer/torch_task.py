@@ -559,7 +559,7 @@ class TorchTask(Task):
             raise UserError(
                 f"{type(self.model).__name__}.on_epoch_end added a parameter group, which would be "
                 "missing after a resume. To unfreeze parameters, only call requires_grad_() in "
-                "this hook. Arignote then calls optimizer() again."
+                "this hook. Arignote then calls optimizer() again to add them to the optimizer."
             )
         self.replica.take_replaced()
         return ends
@@ -573,7 +573,7 @@ class TorchTask(Task):
             raise UserError(
                 f"{type(self.model).__name__}.on_epoch_end read the metric {error} after epoch "
                 f"{epoch}, but no validation has run yet (see train.validate_every_epochs). Start "
-                "the method with `if not metrics: return`."
+                "the method with `if not metrics: return` to skip such epochs."
             ) from error
 
     def loading(self) -> dict[str, Any]:

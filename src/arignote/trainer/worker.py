@@ -241,8 +241,8 @@ def _refuse_muon_on_mixed_devices(settings: Settings, where: Sequence[Location])
     if settings.optimizer.name == "muon" and settings.run.rule.name == "bsp" and len(kinds) > 1:
         raise UserError(
             f"the muon optimizer rounds differently on {' and '.join(sorted(kinds))}, so the "
-            "workers' weights would drift apart under bsp. Use identical devices with a fixed "
-            "launch.threads, switch to adamw, or use the diloco rule."
+            "workers' weights would drift apart under bsp. Use identical devices and set "
+            "launch.threads to a fixed number, switch to adamw, or use the diloco rule."
         )
 
 

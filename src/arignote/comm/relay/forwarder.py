@@ -23,7 +23,10 @@ from arignote.comm.relay.streams import (
 )
 
 _DIAL_SECONDS = 60.0
-LOST_RELAY_ADVICE = "Check the connection and the first host, then start the run again."
+LOST_RELAY_ADVICE = (
+    "Check the network connection and make sure that the first host is up, then start the run "
+    "again."
+)
 _UNREACHABLE = errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT
 
 

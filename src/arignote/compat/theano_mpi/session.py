@@ -124,7 +124,8 @@ class _Session:
             )
         if self._process is not None:
             raise UserError(
-                "this rule is already running. Call wait() first, or create a new rule object."
+                "this rule is already running. Call wait() to let its training run finish first, "
+                "or create a new rule object."
             )
         run = {"run.rule": str(self._rule), "run.exchange": self._exchange}
         own = nest(_respelled({**run, "run.model": model_name(modelfile, modelclass)}), "")

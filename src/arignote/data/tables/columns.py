@@ -94,8 +94,8 @@ class Columns:
         if not (inputs and label) or inputs == label:
             raise DataError(
                 f"{self.path} needs an image or text column and a separate label column ({self}). "
-                "Select them with image= or text=, and label=. For numeric inputs, use an npy: "
-                "dataset instead."
+                "Select the input column with image=COLUMN or text=COLUMN, and the label column "
+                "with label=COLUMN. For numeric inputs, use an npy: dataset instead."
             )
         if self._kinds[label] in ("image", "other"):
             raise UserError(
@@ -175,8 +175,9 @@ class Columns:
             )
         if text and not self.options.text and self._is(_FILE_NAME, text):
             raise UserError(
-                f"{self.path}: column {text} contains names of files that are not images. Put the "
-                f"text itself in the table, or add text={text} to classify the file names."
+                f"{self.path}: column {text} contains names of files that are not images, and only "
+                "image files can be loaded from a table. Put the text itself in the table, or add "
+                f"text={text} to classify the file names."
             )
         if image and not text and self._kinds[image] not in ("image", "text", "integer"):
             raise UserError(f"{self.path}: column {image} does not contain images ({self})")

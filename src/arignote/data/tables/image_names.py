@@ -32,8 +32,8 @@ def named_images(rows: Rows, column: str) -> ImageFiles:
     folder, *others = folders_with(rows.table.folder, names[0]) or [rows.table.folder]
     if others:
         raise DataError(
-            f"{rows.place(0)}: {names[0]} exists in both {folder} and {others[0]}. Include the "
-            f"directory in the file names in column {column}."
+            f"{rows.place(0)}: {names[0]} exists in both {folder} and {others[0]}. To make the "
+            f"file names in column {column} unambiguous, include their directory."
         )
     paths = [_find_image(folder, name) for name in names]
     if not all(paths):

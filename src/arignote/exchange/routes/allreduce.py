@@ -21,7 +21,9 @@ class Allreduce(Route):
 
     name = "allreduce"
     codecs = ("fp32", "powersgd")
-    why_not = "MPI sums the encoded values directly and cannot do so in this format"
+    why_not = (
+        "MPI sums the values without decoding them, and it cannot sum values in this codec's format"
+    )
     device_reason = "MPI is not CUDA-aware"
 
     def __init__(self, comm: Communicator) -> None:

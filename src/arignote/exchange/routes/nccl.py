@@ -48,7 +48,10 @@ class NCCL(Route):
 
     name = "nccl"
     codecs = ("fp32", "fp16", "bf16", "powersgd")
-    why_not = "NCCL sums the encoded values directly and cannot do so in this format"
+    why_not = (
+        "NCCL sums the values without decoding them, and it cannot sum values in this codec's "
+        "format"
+    )
     devices = (ACCELERATOR,)
     device_reason = "every worker has its own GPU"
     shards = True

@@ -277,8 +277,8 @@ def _connect(groups: ProcessGroups, sizes: _Sizes) -> Communicator:
     least = min(elements for elements, _ in sizes)
     if groups.servers > least:
         raise UserError(
-            f"cannot split a tensor of {least} elements across {groups.servers} parameter "
-            f"servers. Pass --servers {least} or fewer."
+            f"cannot split a tensor of {least} elements across {groups.servers} parameter servers. "
+            f"Pass --servers {least} or a smaller number."
         )
     comm = groups.whole.split(0)
     comm.yield_when_idle = comm.oversubscribed

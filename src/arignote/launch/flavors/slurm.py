@@ -180,7 +180,8 @@ def start_beside(
     version = re.search(r"\d+\.\d+", _srun("srun", "--version"))
     if version is None or float(version[0]) < 22.05:
         raise UserError(
-            "in Slurm versions before 22.05, a second step would take GPUs away from the workers"
+            "in Slurm versions before 22.05, a second job step would take GPUs away from the "
+            "workers"
         )
     # With the same tasks as the job, and unbound, it has all cores and GPUs of the job.
     options = ["--overlap", "--mem=0", "--cpu-bind=none", "--gpu-bind=none", "--mpi=none"]

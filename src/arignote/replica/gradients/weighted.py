@@ -304,8 +304,9 @@ class WeightedSum:
         if self._others is None:
             raise UserError(
                 "backward() was called again after a backward pass that combined a weighted loss "
-                "with other loss terms. Run every backward pass of a step except the last inside "
-                "replica.no_sync(), or call backward() separately for the other terms."
+                "with other loss terms, so the gradients cannot be weighted correctly. Run every "
+                "backward pass of a step except the last inside replica.no_sync(), or call "
+                "backward() separately for the other terms."
             )
         for parameter in self._parameters:
             if parameter.grad is not None:

@@ -109,8 +109,8 @@ class BSP(Rule):
         codec = self.exchange.codec
         if not (self._shows_gradients or codec.carries_weights):
             raise UserError(
-                "this model does not expose its gradients, so bsp averages its weights, but the "
-                f"codec {codec} only supports gradients. Pass --exchange "
+                f"the codec {codec} only supports gradients, but bsp has to average the weights "
+                "because this model does not expose its gradients. Pass --exchange "
                 f"{self.exchange.route.name}:fp16 instead."
             )
         super().start(replica)

@@ -250,8 +250,8 @@ def report(rows: Iterable[Row], comm: Communicator, *, as_json: bool = False) ->
             text += f"{row.group}, {row.name}: {', '.join(sizes)}\n"
     facts = ", ".join(f"{key} {value}" for key, value in machine.items())
     return (
-        f"{text}\nA column named / PEER shows the time relative to that baseline. Values below 1 "
-        f"are faster.\n{facts}"
+        f"{text}\nColumns whose names start with / show the time divided by the time of the named "
+        f"baseline. Values below 1 are faster.\n{facts}"
     )
 
 

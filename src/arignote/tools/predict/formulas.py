@@ -210,9 +210,9 @@ def require_formula(rule: RuleSpec) -> None:
     """Raise a UserError if it is not known what the rule sends in a step."""
     if "post-local" in str(rule):
         raise UserError(
-            "predict does not support post-local, because its speed changes during training. "
-            "Predict local-sgd twice instead: with period=1 for the first phase, and with your "
-            "period for the second."
+            "predict does not support post-local, because its speed changes during training. Run "
+            "predict twice with the rule local-sgd instead: with period=1 for the first phase of "
+            "training, and with your period for the second."
         )
     if rule.name not in RULES:
         raise UserError(
