@@ -1,1 +1,1 @@
-"""Data sets, and the pure functions that share them out among the workers."""
+"""Dataset readers, augmentation and sharding of samples across workers, for `arignote train`."""

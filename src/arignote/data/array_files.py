@@ -1,4 +1,4 @@
-"""The arrays of a data set: .npy files in a folder, or the members of an .npz file."""
+"""Find and read the NumPy arrays of a dataset, stored as .npy files or in an .npz archive."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ _EXPECTED = "x_train.npy, y_train.npy, x_test.npy (or x_val.npy), y_test.npy (or
 
 
 class ArrayFiles:
-    """Finds and reads the samples (`x`) and the labels (`y`) of the splits.
+    """Locates and reads the sample (`x`) and label (`y`) arrays of each dataset split.
 
     Raises:
-        DataError: `path` is neither a folder nor an .npz file.
+        DataError: `path` is neither a directory nor an .npz file.
     """
 
     def __init__(self, path: Path, reader: int = 2) -> None:
@@ -45,15 +45,15 @@ class ArrayFiles:
                 self._names = archive.namelist()
 
     def find(self, split: Split) -> tuple[str, str]:
-        """Return the names of the samples and of the labels of a split.
+        """Return the file names of a split's sample array and label array.
 
         Raises:
-            DataError: one of them is missing, or several fit.
+            DataError: an array is missing, or several files match.
         """
         if self._reader == 1:
             word = "train" if split == "train" else "val" if "x_val.npy" in self._names else "test"
             return f"x_{word}.npy", f"y_{word}.npy"
-        # Some data sets have both val and test, and then test often has no labels.
+        # Some datasets have both val and test, and then test often has no labels.
         kinds = ("train",) if split == "train" else ("validation", "test")
         kind = next((kind for kind in kinds if self._fitting("x", kind)), kinds[-1])
         return self._only("x", kind), self._only("y", kind)
@@ -76,10 +76,10 @@ class ArrayFiles:
         return usual if usual in found else found[0]
 
     def read(self, name: str) -> npt.NDArray[Any]:
-        """Map an .npy file into memory, or load a member of the archive; never load pickles.
+        """Memory-map an .npy file, or load an array from the .npz archive, without unpickling.
 
         Raises:
-            DataError: it is no plain array, or has no samples.
+            DataError: the file is not a valid array, or the array is empty.
         """
         path = self.path / name
         try:
@@ -105,15 +105,15 @@ class ArrayFiles:
         return array
 
     def one_hot_width(self, name: str) -> int:
-        """Return the number of classes that one-hot labels have; 0 for other labels."""
+        """Return the number of classes if the label array `name` is one-hot, and 0 otherwise."""
         shape = self.read(name).shape
         return shape[1] if len(shape) == 2 and min(shape) > 1 else 0
 
     def read_labeled(self, names: tuple[str, str]) -> tuple[npt.NDArray[Any], npt.NDArray[Any]]:
-        """Return the samples (N, ...) and the labels (N,); one-hot rows become numbers.
+        """Return the samples (N, ...) and labels (N,), converting one-hot rows to indices.
 
         Raises:
-            DataError: an array is missing, or the two do not fit together.
+            DataError: an array is missing, or the labels are invalid or do not match the samples.
         """
         samples, labels = map(self.read, names)
         if labels.shape == (1, len(samples)):

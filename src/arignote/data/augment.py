@@ -1,23 +1,23 @@
-"""How training images are changed at random: crop, resized crop, mirror, and users' functions.
+"""Random augmentation of training images: crops, horizontal flips and user-defined functions.
 
-**crop** is a window of the sample's size at a random place of the image. If the image is no larger
-than the sample, an eighth of its side is added at each border first, by reflection (for the 32
-pixels of CIFAR-10 that is the usual padding by 4; He et al. 2015 pad with zeros).
+**crop** takes a window of the output size at a random position. If the image is no larger than the
+output, it is first reflection-padded by an eighth of its side. For CIFAR-10's 32 pixels, this is
+the usual padding by 4 (He et al. 2015 pad with zeros).
 
-**resized-crop** is a part of random area and aspect ratio, resized to the sample's size by
+**resized-crop** takes a region of random area and aspect ratio, and scales it to the output size by
 antialiased bilinear interpolation:
 
-    area   a uniform from `scale` to 1, of the image's
+    area   a uniform from `scale` to 1, as a fraction of the image area
     ratio  r log-uniform from 3/4 to 4/3, width by height
     part   round(sqrt(a W H r)) x round(sqrt(a W H / r)), anywhere inside the image
 
 (Szegedy et al. 2014, "Going Deeper with Convolutions", section 6, with the numbers of torchvision's
-RandomResizedCrop: the first of ten draws that fits, else the middle, as wide as the ratios allow.)
+RandomResizedCrop. The first of ten attempts that fits is used; the fallback is a center crop.)
 
-**mirror** exchanges left and right with probability 1/2.
+**mirror** flips the image horizontally with probability 1/2.
 
-Color jitter and RandAugment are in `data.transforms`. All of it is a function of the
-sample's 64 random bits: see `data.draws`.
+Color jitter and RandAugment are in `data.transforms`. Every augmentation is determined by the
+sample's 64-bit random seed (`bits`); see `data.draws`.
 """
 
 from __future__ import annotations
@@ -48,19 +48,20 @@ _TRIES = 10
 
 
 class Windows(NamedTuple):
-    """Which part of each of N images is its sample."""
+    """The crop offsets and horizontal-flip flags for a batch of N images."""
 
     y: Indices
-    """First row, (N,). Rows before the first and after the last of the image are reflections of
-    those inside, as with `numpy.pad(mode="reflect")`."""
+    """Top row of each crop, (N,). Rows outside the image are filled by reflection, as with
+    `numpy.pad(mode="reflect")`.
+    """
     x: Indices
-    """First column, (N,), likewise."""
+    """Left column of each crop, (N,)."""
     mirrored: npt.NDArray[np.bool_]
-    """Whether left and right change places, (N,)."""
+    """Whether each crop is flipped horizontally, (N,)."""
 
 
 def random_windows(augment: Augment, bits: Bits, size: Size, whole: Size) -> Windows:
-    """The windows of samples with `bits` (N,): of a crop at a random place, else in the middle."""
+    """Choose each image's crop (random or centered) and flip from its random seed in `bits`."""
     y, x = (
         np.full(len(bits), (full - part) // 2, np.int64)
         for part, full in zip(size, whole, strict=True)
@@ -77,22 +78,22 @@ def random_windows(augment: Augment, bits: Bits, size: Size, whole: Size) -> Win
 
 
 def is_mirrored(bits: Bits) -> npt.NDArray[np.bool_]:
-    """Which of the samples `mirror` flips, (N,)."""
+    """Return a boolean mask of the images to flip horizontally, given their random seeds."""
     # The top bit: the crop uses the lower 48.
     return (bits >> np.uint64(63)).astype(bool)
 
 
 def _below(bound: int, bits: Bits) -> Indices:
-    """Numbers in range(bound) from 24 random bits each, without the bias of a modulus."""
+    """Map 24-bit random values to integers in `range(bound)` by multiplying and shifting."""
     return ((bits * np.uint64(bound)) >> np.uint64(24)).astype(np.int64)
 
 
 def copy_windows(images: Images | Sequence[Images], windows: Windows, out: Images) -> None:
-    """Copy the window of each of `images` (N, each (H, W, C)) to `out` (N, height, width, C)."""
+    """Crop and flip N images (H, W, C) as `windows` specifies, and write them to `out`."""
     height, width, channels = out.shape[1:]
     y, x, mirrored = windows
     if (y.any() or x.any()) and images[0].shape[:2] == (height, width):
-        # There is no room to shift a window of this size: see `random_windows`.
+        # The crop is as large as the image, so shifting it needs padding; see `random_windows`.
         pads = height // 8, width // 8
         images = np.pad(images, ((0, 0), *((pad, pad) for pad in pads), (0, 0)), mode="reflect")
         y, x = y + pads[0], x + pads[1]
@@ -112,7 +113,7 @@ def copy_windows(images: Images | Sequence[Images], windows: Windows, out: Image
 
 
 def random_part(width: int, height: int, bits: int, scale: float = Augment().scale) -> Box:
-    """The part of an image of width x height pixels that `resized-crop` uses."""
+    """Return the crop box for a random resized crop of a `width` x `height` image."""
     draws = Draws(bits, "resized-crop")
     low, high = (math.log(ratio) for ratio in _RATIOS)
     for _ in range(_TRIES):
@@ -129,10 +130,10 @@ def random_part(width: int, height: int, bits: int, scale: float = Augment().sca
 
 
 def open_augment(text: str) -> Augment:
-    """The steps of `train.augment`, after a check that the files of functions exist.
+    """Parse the `train.augment` setting, and check that any user-defined functions can be found.
 
     Raises:
-        UserError: a step is unknown or does not fit the others, or a file is missing.
+        UserError: a step is unknown or conflicts with another step, or a file is missing.
     """
     augment = parse_augment(text)
     for name in augment.functions:
@@ -145,7 +146,7 @@ def load_function(name: str) -> Callable[[Images], Any]:
     """Import the function `FILE.py:NAME` or `package.module:NAME`.
 
     Raises:
-        UserError: it cannot be imported, or called.
+        UserError: the function cannot be imported or is not callable.
     """
     source = find_code(name, "augmentation")
     try:
@@ -159,13 +160,13 @@ def load_function(name: str) -> Callable[[Images], Any]:
 
 
 def apply_functions(functions: Iterable[str], images: Images, bits: Bits) -> None:
-    """Replace each of `images` (N, H, W, C) by what the user's functions return for it.
+    """Apply the user's augmentation functions in place to each image in `images` (N, H, W, C).
 
     A function takes and returns an image (H, W, C) uint8; it may also return a PIL image. The
-    global generators of `random`, NumPy and torch are seeded with the sample's bits before.
+    global generators of `random`, NumPy and torch are seeded separately for each sample.
 
     Raises:
-        UserError: a function cannot be imported, or returns no image of the same shape.
+        UserError: a function cannot be imported, or changes the shape or dtype of the image.
     """
     loaded = {name: load_function(name) for name in functions}
     with global_generators_restored():

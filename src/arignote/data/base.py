@@ -1,11 +1,11 @@
-"""The contract of a data set: sizes, class names, and a batch for given sample indices.
+"""The dataset interface of `arignote train`, and the types that represent a batch.
 
-A data set knows nothing of workers: which indices a worker asks for, and in which order, is
-decided by `data.sharding`. All randomness of a sample (its crop, say) is a function of
-(seed, epoch, index), so it depends neither on the worker nor on the batch.
+A dataset returns a batch for given sample indices and knows nothing about workers. `data.sharding`
+decides which indices each worker requests, and in which order. All randomness in a sample, such as
+its crop, is a function of (seed, epoch, index), so it depends on neither the worker nor the batch.
 
-`Dataset` is what users implement, with torch tensors. Ours are `ArrayDataset`s: they write their
-batches into NumPy arrays, so that loader processes need not import torch.
+Users implement `Dataset`, which returns torch tensors. The built-in datasets extend `ArrayDataset`
+and write their batches into NumPy arrays, so that loader processes do not need to import torch.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ Split: TypeAlias = Literal["train", "validation"]
 
 
 class ReaderOptions(Options):
-    """The option of the data sets whose files have been read in more than one way."""
+    """Adds the `reader` option, which selects the version of a dataset's file parsing logic."""
 
     reader: Annotated[int, Field(ge=1, le=2)] = 2
-    """1 reads the files as Arignote 0.1 did; runs that began so keep it."""
+    """Version 1 reads files as Arignote 0.1 did. Runs that started with it keep using it."""
 
 
 class Batch(NamedTuple):
-    """What a model's `loss` gets: N samples, the first axis of both tensors."""
+    """The inputs and targets of N samples, as passed to a model's `loss` method."""
 
     inputs: torch.Tensor
     """(N, *sample_shape): float32 numbers, or int64 tokens where there is a `vocabulary`. If the
@@ -56,16 +56,16 @@ class Batch(NamedTuple):
 
 
 class DictBatch(Batch):
-    """A batch of dicts, as Hugging Face models take it: `module(**batch)`."""
+    """A batch of named inputs that can be unpacked into a Hugging Face model: `module(**batch)`."""
 
     inputs: Any
 
     def keys(self) -> list[str]:
-        """The names of the inputs, and "labels" if there are any."""
+        """Return the input names, plus "labels" if the batch has labels."""
         return [*self.inputs, *["labels"] * (self.targets.shape[1:] != (0,))]
 
     def items(self) -> list[tuple[str, torch.Tensor]]:
-        """The tensors with their names."""
+        """Return the batch's (name, tensor) pairs."""
         return [(key, self[key]) for key in self.keys()]
 
     def __getitem__(self, key: Any) -> Any:
@@ -75,7 +75,7 @@ class DictBatch(Batch):
 
 
 def as_batch(batch: Any) -> Batch:
-    """Return what a data set has returned as a `Batch`; a dict without labels has empty targets."""
+    """Convert an (inputs, targets) pair or a dict to a `Batch`; missing labels become empty."""
     if not isinstance(batch, Mapping):
         inputs, targets = batch
         is_dict = isinstance(inputs, Mapping)
@@ -95,7 +95,7 @@ def tensors_in(inputs: Any) -> list[torch.Tensor]:
 
 
 def map_batch(function: Callable[..., torch.Tensor], *batches: Batch) -> Batch:
-    """Return the batch of `function` of the corresponding tensors of `batches`."""
+    """Apply `function` to the corresponding tensors of `batches`, and return a new batch."""
     inputs: list[Any] = [batch.inputs for batch in batches]
     targets = function(*(batch.targets for batch in batches))
     if isinstance(batches[0], DictBatch):
@@ -105,10 +105,10 @@ def map_batch(function: Callable[..., torch.Tensor], *batches: Batch) -> Batch:
 
 
 class Dataset(ABC):
-    """A training set and a validation set of labeled samples."""
+    """Base class for a dataset with a training split and a validation split of labeled samples."""
 
     sample_name: str = "images"
-    """What its samples are called when their speed is shown."""
+    """The noun for the samples in throughput figures, as in "images/s"."""
     reads_samples: bool = False
     """Whether each sample is read from storage when it is needed; loader processes read ahead."""
     classes: tuple[str, ...]
@@ -116,28 +116,29 @@ class Dataset(ABC):
     sample_shape: tuple[int, ...]
     """Shape of one sample without the batch axis: (C, H, W), channels first, or (T,) tokens."""
     vocabulary: tuple[str, ...] = ()
-    """What each token stands for; empty where inputs are numbers. The targets of a language model
-    are tokens too, so there `classes` is the same tuple."""
+    """The text of each token, or empty if the inputs are not tokens. For a language model, the
+    targets are tokens too, so `classes` is the same tuple.
+    """
     train_size: int
     """Samples in the training set."""
     validation_size: int
     """Samples in the validation set."""
     mean: tuple[float, ...] = ()
-    """Mean of each channel of images, in pixel values 0..255; empty: unknown."""
+    """Per-channel mean of the images, on a scale of 0 to 255, or empty if unknown."""
     deviation: tuple[float, ...] = ()
-    """Standard deviation of each channel, likewise."""
+    """Per-channel standard deviation, on the same scale as `mean`."""
     reading: Reading = Reading()
-    """Where the samples came from, for the line that every run prints about its data."""
+    """Details of how the data was read, for the dataset summary that every run prints."""
     open_seconds: float = 0.0
-    """How long `open_data` took. The loaders open the data set again, and get extra time for it."""
+    """How long `open_data` took. The loaders open the dataset again, and get extra time for it."""
 
     @classmethod
     def open(cls, spec: Spec, *, augment: str) -> Dataset:
-        """Open the data set that a spec such as `idx:DIR` names; `augment` is `train.augment`.
+        """Open the dataset described by `spec`, a parsed `--data` value such as `idx:DIR`.
 
         Raises:
-            DataError: it is missing, empty, damaged, or its labels or shapes do not fit.
-            UserError: the spec has an argument or option that this data set does not have.
+            DataError: the data is missing, empty or corrupted, or has invalid labels or shapes.
+            UserError: the spec has an argument or option that this dataset does not have.
         """
         raise NotImplementedError(
             f"{cls.__name__} must implement the class method open(spec, *, augment)"
@@ -145,40 +146,40 @@ class Dataset(ABC):
 
     @abstractmethod
     def train_batch(self, indices: Indices, *, seed: int, epoch: int) -> Batch:
-        """Training samples `indices` (N >= 1,), augmented as (seed, epoch, index) decides.
+        """Return the training samples at `indices`, augmented based on (seed, epoch, index).
 
-        The caller may change the tensors in place.
+        `indices` is never empty. The caller may modify the returned tensors in place.
         """
 
     @abstractmethod
     def validation_batch(self, indices: Indices) -> Batch:
-        """Validation samples `indices` (N >= 1,), never augmented."""
+        """Return the validation samples at `indices` (at least one), without augmentation."""
 
 
 class Arrays(NamedTuple):
-    """A batch of N samples, the first axis of both arrays."""
+    """The inputs and targets of a batch of N samples, as NumPy arrays."""
 
     inputs: npt.NDArray[Any]
-    """(N, *sample_shape), of the data set's `input_type`."""
+    """(N, *sample_shape), of the dataset's `input_type`."""
     targets: npt.NDArray[Any]
     """(N, *target_shape) int64, or (N, classes) float32 for mixed samples."""
 
 
 class ArrayDataset(Dataset):
-    """Base of Arignote's own data sets."""
+    """Base class for the built-in datasets, which load batches into NumPy arrays."""
 
     input_type: ClassVar[type[np.float32] | type[np.int64]] = np.float32
     """float32 numbers or int64 tokens."""
     target_shape: tuple[int, ...] = ()
     """Shape of a sample's target: () for a class, (T,) for T tokens."""
     form: ClassVar[str]
-    """How its spec is written, options in brackets: `text:FILE[,length=64]`."""
+    """The syntax of the `--data` value, with options in brackets: `text:FILE[,length=64]`."""
     options_type: ClassVar[type[Options]] = Options
-    """The options that its spec may have, with their ranges."""
+    """The class that defines and validates the dataset's options."""
 
     @classmethod
     def parse(cls, spec: Spec) -> tuple[tuple[str, ...], Any]:
-        """The arguments of the spec and its options, an `options_type`. Reads no files.
+        """Validate a `--data` specification and return its arguments and options. Reads no files.
 
         Raises:
             UserError: the number of arguments is wrong, or an option is unknown or out of range.
@@ -196,11 +197,11 @@ class ArrayDataset(Dataset):
 
     @classmethod
     def parse_folder(cls, spec: Spec) -> tuple[Path, Any]:
-        """Like `parse`, for specs whose only argument is a folder.
+        """Parse a `--data` specification whose only argument is an existing directory.
 
         Raises:
             UserError: as `parse`.
-            DataError: there is no such folder.
+            DataError: there is no such directory.
         """
         (argument,), options = cls.parse(spec)
         folder = Path(argument)
@@ -213,12 +214,13 @@ class ArrayDataset(Dataset):
 
     @classmethod
     def check(cls, spec: Spec, *, augment: str) -> str:
-        """Find mistakes in the spec and its files within a second, before any worker starts.
+        """Quickly validate the dataset's options and files before any worker starts.
 
-        Opens the data set. Where that may take long, a subclass only looks for the files.
+        By default, this opens the dataset. Subclasses that are slow to open only look for their
+        files.
 
         Returns:
-            Its `sample_name`; empty where only opening it would tell.
+            The dataset's `sample_name`, or "" if it is unknown until the dataset is opened.
 
         Raises:
             UserError: as `open`.
@@ -229,16 +231,16 @@ class ArrayDataset(Dataset):
     def load(
         self, split: Split, indices: Indices, out: Arrays, *, seed: int = 0, epoch: int = 0
     ) -> None:
-        """Write samples `indices` (N,) of `split` to `out`, whose arrays hold N samples.
+        """Load the samples of `split` at `indices` into the preallocated arrays `out`.
 
-        Only training samples are augmented, as (seed, epoch, index) decides.
+        Only training samples are augmented, with randomness seeded by (seed, epoch, index).
 
         Raises:
             DataError: a sample cannot be read.
         """
 
     def new_arrays(self, count: int, split: Split = "train") -> Arrays:
-        """Uninitialized arrays for `count` samples of `split`."""
+        """Allocate uninitialized input and target arrays for `count` samples of `split`."""
         return Arrays(
             np.empty((count, *self.sample_shape), self.input_type),
             np.empty((count, *self.target_shape), np.int64),
@@ -259,10 +261,10 @@ class ArrayDataset(Dataset):
 
 
 def refuse_augmentation(augment: str, name: str) -> None:
-    """Check that `augment` is none, for data sets called `name` that hold no images.
+    """Reject image augmentation for the dataset `name`, which does not contain images.
 
     Raises:
-        UserError: it is not.
+        UserError: `augment` is not `none`.
     """
     if augment != NONE:
         raise UserError(
@@ -272,19 +274,19 @@ def refuse_augmentation(augment: str, name: str) -> None:
 
 
 def data_of(settings: Settings) -> str:
-    """Return the spec that a run opens."""
+    """Return the run's dataset specification, with a `channels` default for user-defined models."""
     data = settings.run.data
-    # A model of the user's own may expect the axes of an array in the order in which it is stored.
+    # A user-defined model may expect the axes of an array in the order in which it is stored.
     is_own = data and settings.run.model not in MODELS
     return with_option(data, "channels", "stored") if is_own else data
 
 
 def open_data(text: str, augment: str) -> Dataset:
-    """Open the data set that a spec such as `idx:/data/mnist` names.
+    """Open the dataset described by a `--data` value such as `idx:/data/mnist`.
 
     Raises:
         UserError: the spec, its name or one of its options is not known.
-        DataError: the data is missing, empty, damaged, or its labels or shapes do not fit.
+        DataError: the data is missing, empty or corrupted, or has invalid labels or shapes.
     """
     spec, begun = parse_data_spec(text), time.monotonic()
     dataset: Dataset = DATA.load(spec.name).open(spec, augment=augment)

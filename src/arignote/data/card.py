@@ -1,4 +1,4 @@
-"""What a checkpoint stores about its data set, so that the model can be used without the data."""
+"""Dataset metadata stored in checkpoints, so that a model can be used without its training data."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from arignote.data.sharding import Indices
 
 @dataclass(frozen=True)
 class DataCard:
-    """Part of every checkpoint of a PyTorch model."""
+    """Dataset metadata (classes, input shape, normalization) saved with a PyTorch checkpoint."""
 
     classes: tuple[str, ...]
     sample_shape: tuple[int, ...]
@@ -22,18 +22,18 @@ class DataCard:
     dtype: str
     """The inputs' dtype, as torch names it: `float32`."""
     vocabulary: tuple[str, ...]
-    """What the tokens stand for; empty where inputs are numbers."""
+    """The text of each token, or empty if the inputs are not tokens."""
     mean: tuple[float, ...]
     """Mean of each channel, in pixel values 0..255; empty: unknown."""
     deviation: tuple[float, ...]
     pixel_levels: tuple[float, ...] = ()
-    """Black and white in image files with more than 256 levels; empty if there were none."""
+    """The black and white levels of high-bit-depth images, or empty if there were none."""
 
     @classmethod
     def of(cls, dataset: Dataset) -> DataCard:
-        """The card of `dataset`; looks at one of its samples.
+        """Collect the metadata of `dataset`, loading one sample to find the input shape and dtype.
 
-        What a user's own data set does not have (classes of a regression, say) is empty.
+        Attributes that a user-defined dataset does not have, such as `classes`, are left empty.
         """
         batch = as_batch(dataset.train_batch(np.zeros(1, np.int64), seed=0, epoch=0))
         sample = tensors_in(batch.inputs)[0]
@@ -49,17 +49,17 @@ class DataCard:
 
     @classmethod
     def load(cls, saved: dict[str, Any]) -> DataCard:
-        """The inverse of `as_dict`."""
+        """Create a `DataCard` from the dict that `as_dict` returned."""
         lists: dict[str, Any] = {k: tuple(v) for k, v in saved.items() if k != "dtype"}
         return cls(dtype=saved["dtype"], **lists)
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values, as a checkpoint takes them."""
+        """Return the metadata as a dict of plain values, for saving in a checkpoint."""
         return asdict(self)
 
     @property
     def is_language(self) -> bool:
-        """Whether targets are tokens too."""
+        """Whether the dataset is for language modeling, where the targets are tokens too."""
         return bool(self.vocabulary) and self.vocabulary == self.classes
 
     @property
@@ -70,7 +70,7 @@ class DataCard:
 
 
 class AbsentData(Dataset):
-    """Replaces the data set of a card when its model is built: the same attributes, no samples."""
+    """A placeholder dataset with only metadata, used to build a model from a checkpoint."""
 
     train_size = validation_size = 0
 

@@ -1,4 +1,4 @@
-"""A text file of any size as tokens. It is read block by block, when the tokens are needed."""
+"""Read a text file as character or byte tokens, loading blocks on demand, for `text:` datasets."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from arignote.base.files import marked_encoding, open_regular
 from arignote.data.decode import read_file
 
 BYTES = tuple(str(value) for value in range(256))
-"""The vocabulary of a text of bytes; any other is of characters."""
+"""The byte-level vocabulary. Any other vocabulary is character-level."""
 _BLOCK, _MARGIN = 1 << 13, 256
 _KEPT_BLOCKS = 2048
 _CODE_POINTS = 0x110000
@@ -25,12 +25,12 @@ _ADVICE = "Convert it to UTF-8, or add level=byte to read it as bytes."
 
 
 def cleaned(text: str) -> str:
-    """Return a text with one kind of line end, in Unicode's composed form."""
+    """Normalize the line endings of `text` to LF, and its Unicode to NFC."""
     return unicodedata.normalize("NFC", text.replace("\r\n", "\n").replace("\r", "\n"))
 
 
 class Tokens:
-    """The tokens of a file. Memory holds only where its blocks begin, and the last blocks used.
+    """Random access to the tokens of a text file, using a block index and an LRU cache of blocks.
 
     Args:
         is_cleaned: drop the byte order mark, and apply `cleaned`; only for characters.
@@ -57,8 +57,8 @@ class Tokens:
         return self._starts[-1]
 
     def _scan(self, size: int) -> tuple[str, ...]:
-        """Find the blocks, and return the characters of the file."""
-        # With a table of all possible characters: sorting a large text would take much longer.
+        """Index the file's blocks, and return the sorted distinct characters in the file."""
+        # A table of all code points is much faster than sorting a large text.
         is_there = np.zeros(_CODE_POINTS, bool)
         with open_regular(self._path) as file:
             encoding = marked_encoding(file.read(4096)) if self._is_cleaned else ""
@@ -107,7 +107,7 @@ class Tokens:
         return tokens if self._as_bytes else tokens.astype(self._type)
 
     def read(self, start: int, out: npt.NDArray[np.integer]) -> None:
-        """Fill `out` with the tokens from number `start` on."""
+        """Fill `out` with consecutive tokens, beginning at token index `start`."""
         block = bisect_right(self._starts, start) - 1
         skipped = start - self._starts[block]
         while len(out):
@@ -117,7 +117,7 @@ class Tokens:
 
 
 def _end_of_block(content: bytes) -> int:
-    """Return where to cut, so that the pieces are decoded and cleaned as the whole would be."""
+    """Return a block boundary that does not split a character, a combining sequence or a CRLF."""
     if len(content) < _BLOCK + _MARGIN:
         return len(content)
     start = _BLOCK

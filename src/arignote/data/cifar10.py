@@ -1,4 +1,4 @@
-"""CIFAR-10 in its original binary files, or as NumPy arrays; never Python pickles."""
+"""Load CIFAR-10 from its original binary files or from NumPy arrays. Pickles are not supported."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _CLASSES = (
 
 
 class Cifar10(ImageDataset):
-    """`cifar10:DIR`: samples (3, 32, 32), ten classes.
+    """The CIFAR-10 dataset (`cifar10:DIR`), with images of shape (3, 32, 32) in ten classes.
 
     DIR, or DIR/cifar-10-batches-bin, holds data_batch_1.bin to data_batch_5.bin and test_batch.bin.
     Otherwise DIR holds x_train.npy, y_train.npy, x_test.npy and y_test.npy.
@@ -57,7 +57,7 @@ class Cifar10(ImageDataset):
 
 
 def _map(folder: Path, split: Split) -> tuple[Images, Labels]:
-    """Images (N, 32, 32, 3) and labels from the arrays of a split."""
+    """Memory-map a split's .npy files, and return its images (N, 32, 32, 3) and labels."""
     name = "train" if split == "train" else "test"
     images, values = ArrayFiles(folder).read_labeled((f"x_{name}.npy", f"y_{name}.npy"))
     if values.dtype.kind not in "iuf" or (values % 1 != 0).any():
@@ -75,7 +75,7 @@ def _map(folder: Path, split: Split) -> tuple[Images, Labels]:
 
 
 def _read(path: Path) -> tuple[Images, Labels]:
-    """Images (N, 32, 32, 3) and labels from records: the label, then planes red, green, blue."""
+    """Read a CIFAR-10 binary batch file, and return its images (N, 32, 32, 3) and labels."""
     if not path.is_file():
         raise DataError(
             f"{path.parent} does not contain {path.name}. Extract cifar-10-binary.tar.gz into that "
@@ -87,6 +87,7 @@ def _read(path: Path) -> tuple[Images, Labels]:
             f"{path} is {size:,} bytes long, but its size should be a multiple of {_RECORD:,}. "
             "Download the file again."
         )
+    # Each record is a label byte, followed by the red, green and blue planes.
     records = np.fromfile(path, np.uint8).reshape(-1, _RECORD)
     LocatedLabels(records[:, 0], f"{path}, sample").check(
         len(_CLASSES), ". Download the dataset again."

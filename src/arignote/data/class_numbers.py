@@ -1,7 +1,8 @@
-"""Decide whether a user's validation set gives its classes other numbers than the training set.
+"""Remap a user's validation labels if their class indices differ from the training set's.
 
-A `class_to_idx` states a numbering. A list of `classes` does not, since it may only say which
-labels occur. So labels change only on evidence, and a line always says that they do.
+A `class_to_idx` attribute defines the class indices. A `classes` list does not, since it may only
+list the labels that occur. `TorchData` therefore remaps labels only when there is clear evidence of
+a mismatch, and always warns when it does.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _REMEDY = (
 
 
 def classes_of(dataset: Any) -> list[str]:
-    """Return the names of the classes. Some data sets have only their number under this name."""
+    """Return the class names of `dataset`, or [] if `classes` is missing or is just a count."""
     classes = getattr(dataset, "classes", ())
     return [*map(str, classes)] if isinstance(classes, Iterable) else []
 
@@ -28,7 +29,7 @@ def classes_of(dataset: Any) -> list[str]:
 def renumbering(
     train: Any, validation: Any, count: int, find_labels: Callable[[], set[int]]
 ) -> dict[int, int]:
-    """Return the training set's number for each label of the validation set that must change.
+    """Map validation labels to the training set's class indices, for the labels that differ.
 
     Args:
         count: the number of classes; a higher label marks something else, such as a mask's border.
@@ -93,7 +94,7 @@ def renumbering(
 
 
 def _are_in_order(some: dict[str, int], numbers: dict[str, int]) -> bool:
-    """Return whether `numbers` has all names of `some`, in the same order."""
+    """Return whether all class names in `some` also appear in `numbers`, in the same order."""
     names = sorted(some, key=some.__getitem__)
     return sorted(numbers.keys() & some, key=numbers.__getitem__) == names
 

@@ -1,4 +1,4 @@
-"""Image files to arrays (H, W, C) of bytes."""
+"""Read image files and decode them into uint8 arrays of shape (H, W, C) with Pillow."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ Size: TypeAlias = tuple[int, int]
 Box: TypeAlias = tuple[float, float, float, float]
 """A part of an image in pixels: left, top, right, bottom."""
 Part: TypeAlias = Callable[[int, int], Box]
-"""Which part is wanted of an image of the given width and height."""
+"""A function that returns the crop box for an image of the given width and height."""
 
 PATIENCE_SECONDS = 20.0
-"""How long reading is tried again where storage fails."""
+"""How long to keep retrying a read after a storage error."""
 _FIRST_PAUSE_SECONDS, _LONGEST_PAUSE_SECONDS = 0.1, 2.0
 _PERMANENT = (
     *(errno.ENOENT, errno.EACCES, errno.EPERM, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG),
     errno.EINVAL,
 )
-"""Errors that trying again does not help; those of a network file system may soon be gone."""
+"""Errors that are not worth retrying. Others may be transient, as on a network file system."""
 
 _SCALES = (8, 4, 2)
 """Factors by which libjpeg can reduce the sides of an image while it decodes it."""
@@ -47,15 +47,15 @@ _DAMAGED = (
     *(OSError, SyntaxError, ValueError, EOFError, LookupError, TypeError, ArithmeticError),
     *(struct.error, zlib.error, Image.DecompressionBombError),
 )
-"""All that Pillow is known to raise for damaged files."""
+"""The exceptions that Pillow is known to raise for corrupted files."""
 
 
 class BadImageError(DataError):
-    """A file could be read, but does not hold a whole image."""
+    """Raised when a file is readable but is not a valid, complete image."""
 
 
 def read_file(path: str, offset: int = 0, size: int = -1) -> bytes:
-    """Read a file, or `size` bytes of it. If its storage fails, try again for `PATIENCE_SECONDS`.
+    """Read a file or a byte range, retrying transient I/O errors for up to `PATIENCE_SECONDS`.
 
     Raises:
         DataError: it cannot be read.
@@ -82,7 +82,7 @@ def read_file(path: str, offset: int = 0, size: int = -1) -> bytes:
 
 
 def deep_image(content: bytes) -> Image.Image | None:
-    """Return the image in the bytes of a file if it is whole and has more than 256 levels."""
+    """Decode `content` if it is a valid high-bit-depth image, and return None otherwise."""
     with suppress(*_DAMAGED):
         image = Image.open(io.BytesIO(content))
         if image.mode in DEEP_MODES:
@@ -98,15 +98,15 @@ def decode(
     part: Part | None = None,
     pixels: Pixels = _AS_SHOWN,
 ) -> Images:
-    """The image in the bytes of a file, of any format that Pillow reads, as RGB: (*size, 3).
+    """Decode the bytes of an image file into an RGB array, cropped and resized to `size`.
 
     Args:
-        name: what errors call it.
-        size: by default, that of the image.
-        part: use this part, resized to `size`, instead of the largest one in the middle.
+        name: the file name for error messages.
+        size: the output height and width, or None to keep the original size.
+        part: returns the crop box. The default is the largest center crop.
 
     Raises:
-        BadImageError: the file is truncated, or no image.
+        BadImageError: the file is truncated, or is not an image.
     """
     try:
         with stage("decode"), Image.open(io.BytesIO(content)) as image:
@@ -126,19 +126,19 @@ def decode(
 def decode_like(
     path: str, sample_shape: tuple[int, int, int], pixels: Pixels = _AS_SHOWN
 ) -> Images:
-    """The image in a file as a validation image of `sample_shape` (C, H, W), C 1 or 3.
+    """Load an image file, center-cropped and resized to `sample_shape` (C, H, W) as in validation.
 
     Returns:
-        (1, H, W, C); if C is 1, colors become gray.
+        An array of shape (1, H, W, C), where C is 1 (grayscale) or 3 (RGB).
 
     Raises:
-        BadImageError: the file is truncated, or no image.
+        BadImageError: the file is truncated, or is not an image.
         DataError: the file cannot be read.
     """
     channels, height, width = sample_shape
     content = read_file(path)
     with warnings.catch_warnings():
-        # Pillow warns of large images, and of much that is odd in a file, but decodes them.
+        # Pillow warns about large images and unusual files, but still decodes them.
         warnings.simplefilter("ignore")
         image = decode(content, path, (height, width), pixels=pixels)
     # A copy, because Pillow's own memory is read-only.
@@ -147,12 +147,12 @@ def decode_like(
 
 
 def to_picture(image: Images) -> Image.Image:
-    """Convert an image (H, W, C), C 1 or 3, to one of Pillow's."""
+    """Convert a grayscale or RGB array of shape (H, W, C) to a PIL image."""
     return Image.fromarray(image[..., 0] if image.shape[-1] == 1 else image)
 
 
 def resize_part(image: Images, box: Box, size: Size) -> Images:
-    """`box` of an image (H, W, C), C 1 or 3, resized to `size`, antialiased."""
+    """Crop an image array (H, W, C) to `box`, and resize it to `size` with antialiasing."""
     return np.asarray(_resized(to_picture(image), box, (size[1], size[0]))).reshape(*size, -1)
 
 
@@ -161,10 +161,10 @@ def _resized(picture: Image.Image, box: Box, size: tuple[int, int]) -> Image.Ima
 
 
 def _middle(image: tuple[int, int], size: tuple[int, int]) -> Box:
-    """The largest middle part of an `image` with the aspect ratio of `size`, both (W, H)."""
+    """Return the largest center crop box with the aspect ratio of `size`. Both sizes are (W, H)."""
     width, height = image
     # Compared as whole numbers and divided last: a rounded ratio could make the part larger than
-    # the image by its last bit, which Pillow refuses.
+    # the image by its last bit, which Pillow rejects.
     wide, tall = width * size[1], height * size[0]
     if wide > tall:
         width_used, height_used = tall / size[1], float(height)
@@ -175,11 +175,11 @@ def _middle(image: tuple[int, int], size: tuple[int, int]) -> Box:
 
 
 def _reduce(image: Image.Image, box: Box, size: tuple[int, int]) -> Box:
-    """Choose the scale at which `image` is decoded for `size` (W, H); return `box` at that scale.
+    """Enable reduced-resolution JPEG decoding if possible, and return `box` scaled to match.
 
-    A JPEG is decoded at the smallest of libjpeg's scales at which `box` still has as many pixels
-    as `size`. A pixel at a smaller scale is the mean of a square, which libjpeg computes from fewer
-    coefficients: less is decoded and less is resized, for values that differ by 1 or 2 of 255.
+    A JPEG is decoded at the smallest libjpeg scale at which `box` is still at least `size` (W, H).
+    libjpeg then computes the mean of each square of pixels from fewer coefficients. This speeds up
+    both decoding and resizing, and changes pixel values by only 1 or 2 out of 255.
     """
     wide, tall = (box[2] - box[0]) / size[0], (box[3] - box[1]) / size[1]
     scale = next((scale for scale in _SCALES if min(wide, tall) >= scale), 1)

@@ -1,4 +1,4 @@
-"""scikit-learn's handwritten digits: 1,797 images of 8x8 pixels, embedded in that package."""
+"""The handwritten digits dataset that ships with scikit-learn: 1,797 images of 8x8 pixels."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _VALIDATION_EVERY = 5
 
 
 class Digits(ImageDataset):
-    """`digits`: samples (1, 8, 8), classes "0" to "9", 1,437 to train on and 360 to validate.
+    """The `digits` dataset: 1,437 training and 360 validation images (1, 8, 8) of digits 0 to 9.
 
     The split does not depend on the run's seed: in the order of their classes, every fifth sample
     is for validation.
@@ -46,12 +46,12 @@ class Digits(ImageDataset):
 
 
 def _read_table() -> npt.NDArray[np.float64]:
-    """64 pixels and the class of each sample, (samples, 65).
+    """Read scikit-learn's digits CSV file into an array with 64 pixels and a label in each row.
 
-    From scikit-learn's file, without its code, whose import is slow in every worker.
+    The file is read directly, because importing scikit-learn would slow down every worker.
 
     Raises:
-        UserError: it is not there.
+        UserError: scikit-learn is not installed.
     """
     package = importlib.util.find_spec("sklearn")
     folders = package.submodule_search_locations if package is not None else None

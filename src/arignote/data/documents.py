@@ -1,4 +1,4 @@
-"""Text files as editors and spreadsheets save them: their encodings and their compression."""
+"""Open a dataset's text files, with automatic decompression and encoding detection."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from arignote.base.files import marked_encoding, open_regular
 
 COMPRESSIONS: dict[str, Any] = {".gz": gzip, ".bz2": bz2, ".xz": lzma}
 WESTERN = "cp1252"
-"""What Windows writes in western Europe and America; it includes the letters of Latin-1."""
+"""The default Windows encoding in western Europe and the Americas."""
 _CHUNK = 1 << 20
 _NOT_WESTERN = re.compile(
     rb"[\x00\x81\x83\x86-\x89\x8d\x8f\x90\x9d\xa4\xa6\xa8\xac\xaf\xb8]"
@@ -49,10 +49,10 @@ Encoding = Annotated[str, AfterValidator(_known)]
 
 @contextmanager
 def open_bytes(path: Path) -> Iterator[IO[bytes]]:
-    """Open a file, and decompress it if its suffix says so.
+    """Open a file for binary reading, decompressing it if it ends in .gz, .bz2 or .xz.
 
     Raises:
-        DataError: it cannot be read, also while it is open.
+        DataError: the file cannot be opened, or a read inside the `with` block fails.
     """
     compression = COMPRESSIONS.get(path.suffix.lower())
     try:
@@ -64,10 +64,10 @@ def open_bytes(path: Path) -> Iterator[IO[bytes]]:
 
 
 def find_encoding(path: Path, advice: str) -> str:
-    """Return the encoding of a text file: a marked one, UTF-8, or `WESTERN` if it looks so.
+    """Detect a text file's encoding: check for a byte order mark, then try UTF-8, then cp1252.
 
     Raises:
-        DataError: it is none of these; `advice` ends the message.
+        DataError: the encoding cannot be detected. `advice` is appended to the message.
     """
     with open_bytes(path) as file:
         if marked := marked_encoding(file.read(4096)):
@@ -94,7 +94,7 @@ def find_encoding(path: Path, advice: str) -> str:
 
 @contextmanager
 def open_text(path: Path, encoding: str) -> Iterator[IO[str]]:
-    """Open a text file, whose line ends stay as they are.
+    """Open a text file with the given encoding, without translating its line endings.
 
     Raises:
         DataError: it cannot be read, or has another encoding.
@@ -111,7 +111,7 @@ def open_text(path: Path, encoding: str) -> Iterator[IO[str]]:
 
 
 def guess_note(path: Path) -> str:
-    """Return the note for a file that is read as `WESTERN` although it does not say so."""
+    """Return a message telling the user that the file's encoding was guessed to be cp1252."""
     return f"{path.name} is not UTF-8, so it is read with encoding={WESTERN}"
 
 

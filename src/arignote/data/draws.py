@@ -1,11 +1,11 @@
-"""Random numbers that belong to a sample, whatever batch it is in.
+"""Per-sample random numbers for augmentation, independent of the batch and the worker.
 
-They come from one 64-bit number, a hash of (seed, epoch, index) alone. So a sample looks the same
-whichever worker loads it, in whichever batch, also after a resume, and no generator state needs to
-be saved.
+All random numbers of a sample derive from one 64-bit seed (called `bits`), which is a hash of
+(seed, epoch, index). A sample therefore looks the same on any worker, in any batch and after a
+resume, and no generator state needs to be saved.
 
-The hash is that of SplitMix64 (Steele et al. 2014): its state advances by an odd constant (the bits
-of the golden ratio), and a finalizer of shifts and multiplications lets every bit of the state
+The hash function is SplitMix64 (Steele et al. 2014): its state advances by an odd constant (the
+golden ratio's bits), and a finalizer of shifts and multiplications lets every bit of the state
 affect every bit of the result. The seed is mixed in first, then the epoch, then the index, each
 followed by the finalizer, so that (seed, epoch) and (seed + 1, epoch - 1) have nothing in common.
 """
@@ -36,7 +36,7 @@ _ALL_BITS = 2**64 - 1
 
 
 def sample_bits(indices: Indices, *, seed: int, epoch: int) -> Bits:
-    """64 random bits for each of `indices` (N,), a pure function of (seed, epoch, index)."""
+    """Return a 64-bit random seed for each sample index, by hashing (seed, epoch, index)."""
     # Arrays of one element, because NumPy warns when scalars wrap around and not for arrays.
     state = _finalize(np.array([seed], np.uint64) + _GOLDEN)
     state = _finalize((state ^ np.array([epoch], np.uint64)) + _GOLDEN)
@@ -44,9 +44,9 @@ def sample_bits(indices: Indices, *, seed: int, epoch: int) -> Bits:
 
 
 class Draws:
-    """A sequence of random numbers for one sample and one purpose, such as `color-jitter`.
+    """A random number generator for one sample and one augmentation, such as `color-jitter`.
 
-    Each purpose has its own sequence, so adding a step changes nothing that other steps draw.
+    Each `purpose` has a separate stream, so adding an augmentation does not affect the others.
     """
 
     def __init__(self, bits: int, purpose: str) -> None:
@@ -78,7 +78,7 @@ def _key(purpose: str) -> int:
 
 
 def _finalize(state: _State) -> _State:
-    """SplitMix64's finalizer, for one number or an array of them."""
+    """Apply the SplitMix64 bit-mixing function to an integer or an array of integers."""
     mixed: Any = state
     mixed = (mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9 & _ALL_BITS
     mixed = (mixed ^ (mixed >> 27)) * 0x94D049BB133111EB & _ALL_BITS
@@ -88,9 +88,9 @@ def _finalize(state: _State) -> _State:
 
 @contextmanager
 def global_generators_restored() -> Iterator[None]:
-    """Restore the global generators afterwards, because the model draws from them too.
+    """Restore the global RNG states on exit, so that data loading does not affect the model's RNG.
 
-    These are those of `random`, of NumPy, and of torch on the CPU if torch has been imported.
+    This covers `random`, NumPy, and torch's CPU generator if torch has been imported.
     """
     torch = sys.modules.get("torch")
     states = random.getstate(), np.random.get_state(), torch and torch.default_generator.get_state()
@@ -104,7 +104,7 @@ def global_generators_restored() -> Iterator[None]:
 
 
 def seed_global_generators(bits: int) -> None:
-    """Seed them for a user's code that draws random numbers for the sample with these `bits`."""
+    """Seed the global Python, NumPy and torch CPU generators with the per-sample seed `bits`."""
     random.seed(bits)
     np.random.seed(bits % 2**32)
     if torch := sys.modules.get("torch"):

@@ -1,4 +1,4 @@
-"""Labeled image files, wherever they are stored: in folders, tars or tables."""
+"""Build an image dataset from encoded image files in directories, tar archives or tables."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ SUFFIXES = (
     *(".gif", ".jfif", ".jpe", ".pbm", ".pnm", ".avif"),
 )
 _PROBES = 16
-"""So many images show whether a data set has any with more than 256 levels."""
+"""The number of images to inspect when checking for high-bit-depth images."""
 
 
 def image_suffixes(reader: int) -> tuple[str, ...]:
-    """Return how the names of images end for a version of the reader."""
+    """Return the image file extensions that the given version of the dataset reader accepts."""
     return SUFFIXES if reader > 1 else SUFFIXES[:3]
 
 
 class ImageOptions(ReaderOptions):
-    """How images are decoded."""
+    """Dataset options that control how images are decoded and resized."""
 
     size: Count = 0
-    """Pixels a side: the shorter side is resized to it, the middle is kept; 0: as they are."""
+    """Resize and center-crop images to this side length; 0 keeps the original size."""
     white: NonNegative = 0.0
-    """The value that is white in images of 16 bits or of floats; 0: the training images tell."""
+    """The value of white in 16-bit or float images; 0 infers it from the training images."""
 
 
 @dataclass
@@ -50,13 +50,13 @@ class EncodedSplits:
     reading: Reading = Reading()  # noqa: RUF009 - it is frozen
 
     def describe(self) -> str:
-        """Return the line that says what was found."""
+        """Return a one-line summary of the dataset's sizes, sources and classes."""
         sizes = {f"{split}_size": len(files) for split, files in self.files.items()}
         facts = {"sample_name": "images", "classes": self.classes, "reading": self.reading}
         return str(describe(SimpleNamespace(**sizes, **facts))["message"])
 
     def find_pixels(self, reader: int, white: float = 0.0) -> Pixels:
-        """Choose one range for all images with more than 256 levels, to keep their brightness."""
+        """Return pixel conversion settings that rescale all high-bit-depth images alike."""
         if reader == 1 or white:
             return Pixels(reader, (0.0, white) if reader > 1 else ())
         files = self.files["train"]
@@ -70,11 +70,11 @@ class EncodedSplits:
         return Pixels(reader, find_levels(deep_images(STATISTICS_IMAGES)) if is_deep else ())
 
     def open(self, options: ImageOptions, *, augment: str, keep: bool = True) -> ImageDataset:
-        """The data set; see `EncodedImages` for `keep`.
+        """Create an `ImageDataset` from the files. `keep` allows caching decoded images in memory.
 
         Raises:
-            DataError: the first image is damaged.
-            UserError: `augment` is no augmentation.
+            DataError: the first image is corrupted.
+            UserError: `augment` is invalid.
         """
         # Resized crops are decoded from the files in every epoch.
         kept = {"train": parse_augment(augment).crop != "resized-crop", "validation": True}

@@ -1,4 +1,4 @@
-"""The data set as a worker receives it: mixed, or as bytes, if the settings say so."""
+"""Wrap an image dataset to apply mixup or cutmix, or to leave normalization to the device."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from arignote.data.stages import stage
 
 
 class FedImages(ArrayDataset):
-    """A view of a data set of images.
+    """A wrapper for an image dataset that applies mixup or cutmix, or returns raw uint8 images.
 
     Args:
         mix: how training samples are mixed; their targets are then probabilities (N, classes).
@@ -54,10 +54,10 @@ class FedImages(ArrayDataset):
 
 
 def fed_dataset(dataset: Dataset, settings: Settings) -> Dataset:
-    """Apply `train.mix` and `loading.normalize` to `dataset`.
+    """Wrap `dataset` if the settings enable mixup, cutmix or normalization on the device.
 
     Raises:
-        UserError: one of them is set, and the samples are not images that Arignote reads.
+        UserError: either setting is used with anything but a built-in image dataset.
     """
     mix, as_bytes = parse_mix(settings.train.mix), settings.loading.normalize == "device"
     if not mix and not as_bytes:

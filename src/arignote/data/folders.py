@@ -1,4 +1,4 @@
-"""Folders of samples, with one folder for each split and in it one for each class."""
+"""Find the samples of a dataset that uses the directory layout `SPLIT/CLASS/FILE`."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ SPLIT_NAMES = {
     "validation": ("val", "validation", "valid", "dev", "eval", "evaluation"),
     "test": ("test", "testing"),
 }
-"""What the splits are called. A test split often has no labels, so it comes last."""
+"""Common names for each split. A test split often has no labels, so it comes last."""
 VALIDATION_NAMES = (*SPLIT_NAMES["validation"], *SPLIT_NAMES["test"])
 FIRST_VALIDATION_NAMES = ("val", "validation", "test")
-"""Those of `reader=1`."""
+"""The validation split names that `reader=1` recognizes."""
 _LITTER = re.compile(
     r"\..*|__macosx|__pycache__|(eh)?thumbs\.db|desktop\.ini|icon\r|~\$.*|.*zone\.identifier"
     r"|\$recycle\.bin|system volume information|lost\+found|@eadir|@recycle|@recently-snapshot"
@@ -36,27 +36,27 @@ _LITTER = re.compile(
 
 
 def is_litter(name: str) -> bool:
-    """Whether an operating system, an editor or a file server left this file or folder behind."""
+    """Return whether `name` is a hidden or system file to ignore, such as Thumbs.db."""
     return _LITTER.fullmatch(name) is not None
 
 
 def name_words(name: str) -> list[str]:
-    """Return the words of a name in lower case: `X_train2` and `xTrain` both have x and train."""
+    """Split a file name into lowercase words: `X_train2` and `xTrain` both give x and train."""
     return re.findall("[a-z]+", re.sub("(?<=[a-z])(?=[A-Z])", " ", name).lower())
 
 
 def split_in(name: str) -> str:
-    """Return the key of `SPLIT_NAMES` that a name such as `seg_Train` mentions, if only one."""
+    """Return the split that a name like `seg_Train` refers to, or "" if it is unclear."""
     words = {word.removesuffix("set") for word in name_words(name)}
     found = [split for split, names in SPLIT_NAMES.items() if words & set(names)]
     return found[0] if len(found) == 1 else ""
 
 
 def pick_split(names: Iterable[str], split: Split, where: object) -> str:
-    """Return which of some folders holds a split, or an empty text.
+    """Return the entry of `names` that matches the given dataset split, or "" if none matches.
 
     Raises:
-        UserError: several fit equally well.
+        UserError: several names match equally well.
     """
     names = list(names)
     for kind in ("train",) if split == "train" else ("validation", "test"):
@@ -75,22 +75,22 @@ def pick_split(names: Iterable[str], split: Split, where: object) -> str:
 
 
 def share_of(text: str) -> float:
-    """Return the share that `0.1` or `10%` stands for; 0 for any other text."""
+    """Parse a fraction written as `0.1` or `10%`. Return 0 for any other string."""
     match = re.fullmatch(r"(0?\.[0-9]+)|([0-9][0-9]?)%", text)
     return (float(match[1]) if match[1] else int(match[2]) / 100) if match else 0.0
 
 
 class FolderOptions(ReaderOptions):
-    """Which folders hold the splits."""
+    """Dataset options that select the training and validation directories."""
 
     train: str = ""
-    """The folder to train on; empty: the one called train."""
+    """The training directory. If empty, it is found by name, such as `train`."""
     validation: str = ""
-    """The folder to validate on, or a share of each class such as 0.1; empty: val, or else test."""
+    """The validation directory, or a fraction to hold out per class. Default: val, else test."""
 
 
 class Listing(NamedTuple):
-    """The files and the labels of each split."""
+    """The files, labels and class names found by scanning a dataset directory."""
 
     files: dict[Split, list[str]]
     labels: dict[Split, Labels]
@@ -100,11 +100,11 @@ class Listing(NamedTuple):
 
 @dataclass(frozen=True)
 class Folders:
-    """Finds the samples in folders.
+    """Scans a dataset directory for its splits, classes and sample files.
 
     Attributes:
-        suffixes: how the names of the samples end.
-        ignored: names of folders that are not classes.
+        suffixes: the file extensions of the samples.
+        ignored: names of directories that are not classes.
     """
 
     suffixes: tuple[str, ...]
@@ -112,7 +112,7 @@ class Folders:
     ignored: tuple[str, ...] = ()
 
     def entries(self, folder: Path | str) -> list[os.DirEntry[str]]:
-        """Return what is in a folder, sorted by name, without litter.
+        """Return the entries of a directory, sorted by name, without hidden and system files.
 
         Raises:
             DataError: it cannot be listed.
@@ -129,11 +129,11 @@ class Folders:
         return sorted(visible, key=lambda entry: self._normal(entry.name))
 
     def _normal(self, name: str) -> str:
-        # macOS stores accents as characters of their own.
+        # macOS stores accents as separate combining characters.
         return unicodedata.normalize("NFC", name) if self.options.reader > 1 else name
 
     def walk(self, folder: Path | str, above: tuple[str, ...] = ()) -> Iterator[str]:
-        """Yield the paths of all files in a folder, and then of those in its subfolders."""
+        """Recursively yield the paths of all files in a directory, skipping symlink cycles."""
         real = os.path.realpath(folder)
         if real in above:
             return
@@ -145,21 +145,21 @@ class Folders:
             yield from self.walk(path, (*above, real))
 
     def samples(self, folder: Path, left_out: list[str]) -> list[str]:
-        """Return the samples in a folder, and add its other files to `left_out`."""
+        """Return the sample files under `folder`, and append all other files to `left_out`."""
         found: list[str] = []
         for path in self.walk(folder):
             (found if path.lower().endswith(self.suffixes) else left_out).append(path)
         return found
 
     def no_samples(self, folder: Path) -> DataError:
-        """Return the error for a folder that should hold samples."""
+        """Return the error to raise when a directory contains no sample files."""
         return DataError(
             f"{folder} contains no {listed(self.suffixes, 3)} files. Add some files, or remove the "
             "directory."
         )
 
     def class_folders(self, folder: Path) -> dict[str, Path]:
-        """Return the folder of each class of a split.
+        """Return a mapping from class name to subdirectory for a split's directory.
 
         Raises:
             DataError: there is none, or two have the same name.
@@ -186,11 +186,11 @@ class Folders:
         return found
 
     def subfolders(self, folder: Path) -> list[str]:
-        """Return the names of the folders in a folder."""
+        """Return the names of the subdirectories of `folder`."""
         return [entry.name for entry in self.entries(folder) if entry.is_dir()]
 
     def unwrapped(self, folder: Path, *, is_split: bool) -> Path:
-        """Skip the folders that unpacking an archive has put around the data."""
+        """Skip redundant wrapper directories, such as those left by extracting an archive."""
         while self.options.reader > 1 and len(names := self.subfolders(folder)) == 1:
             is_same = split_in(names[0]) == (split_in(folder.name) if is_split else "")
             if (
@@ -207,10 +207,10 @@ class Folders:
         return share_of(self.options.validation)
 
     def find_splits(self, folder: Path) -> dict[Split, Path]:
-        """Return the folders of the splits; none for validation if that is a share.
+        """Return each split's directory, omitting validation if it is held out from training.
 
         Raises:
-            UserError: a folder is missing, or several fit.
+            UserError: a directory is missing, or several directories match.
         """
         folder = folder if self.options.train else self.unwrapped(folder, is_split=False)
         names = self.subfolders(folder)
@@ -241,10 +241,10 @@ class Folders:
         return found
 
     def find_classes(self, folder: Path) -> dict[Split, dict[Path, str]]:
-        """Return the class of each folder of each split, without listing all files.
+        """Map each split's class directories to class names, without listing the sample files.
 
         Raises:
-            UserError: a folder is missing, unexpected, or cannot be listed.
+            UserError: a directory is missing, unexpected, or cannot be listed.
         """
         splits = {s: self.class_folders(path) for s, path in self.find_splits(folder).items()}
         classes = splits["train"]
@@ -260,10 +260,10 @@ class Folders:
         return found
 
     def list_labeled(self, folder: Path) -> Listing:
-        """List the samples of both splits, class by class, in the order of their names.
+        """List the files and labels of both splits, sorted by class and then by name.
 
         Raises:
-            UserError: as `find_classes`, or a split or a class of training has no samples.
+            UserError: as `find_classes`, or a split or a training class has no samples.
         """
         splits, places = self.find_classes(folder), self.find_splits(folder)
         numbers = {name: number for number, name in enumerate(splits["train"].values())}
@@ -293,7 +293,7 @@ class Folders:
         return listing
 
     def _set_aside(self, files: list[str], folder: Path) -> set[str]:
-        """Choose the share for validation by a hash of the names, and so alike on every host."""
+        """Select the validation files by hashing their names, so that every host picks the same."""
 
         def digest(file: str) -> bytes:
             return hashlib.sha256(os.fsencode(self._normal(file[len(str(folder)) :]))).digest()

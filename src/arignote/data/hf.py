@@ -1,4 +1,4 @@
-"""`hf:`: labeled images or texts in tables, and in whatever Hugging Face's `datasets` reads."""
+"""The `hf:` dataset: labeled images or texts from CSV, JSON, Parquet or Hugging Face files."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ _PART = re.compile(r"([^\[\]]+?)\s*(?:\[\s*(-?[\d_]+%?)?\s*:\s*(-?[\d_]+%?)?\s*\
 
 
 class HuggingFaceOptions(ColumnOptions):
-    """Which splits and columns are read, and how."""
+    """Options of the `hf:` dataset, which select the splits and columns to read."""
 
     train: str = "train"
     """The split to train on, `NAME` or a part of it such as `train[:90%]`."""
     validation: str = ""
-    """The split to validate on, likewise, or a share such as 0.1; empty: validation or test."""
+    """The validation split, a slice, or a fraction such as 0.1. Default: validation or test."""
 
 
 class HuggingFace(ArrayDataset):
-    """`hf:PATH`: a folder or a file; samples (3, H, W) of images, or (length,) word numbers."""
+    """An image or text classification dataset loaded from a local file or directory (`hf:PATH`)."""
 
     sample_name = ""
     reads_samples = True
@@ -48,7 +48,7 @@ class HuggingFace(ArrayDataset):
 
     @classmethod
     def check(cls, spec: Spec, *, augment: str) -> str:
-        """Like `ArrayDataset.check`, but read no file."""
+        """Validate the options and check that the path exists, without reading the data."""
         (path,), _ = cls.parse(spec)
         if not Path(path).exists():
             raise DataError(
@@ -75,7 +75,7 @@ class HuggingFace(ArrayDataset):
 
 
 def _choose(path: str, found: dict[str, Found], options: HuggingFaceOptions) -> dict[Split, Rows]:
-    """Return the rows of both splits."""
+    """Select the training and validation rows from the available splits, according to `options`."""
     train, validation = options.train, options.validation
     if options.reader == 1:
         validation = validation or next(filter(found.get, FIRST_VALIDATION_NAMES), "")
@@ -88,7 +88,7 @@ def _choose(path: str, found: dict[str, Found], options: HuggingFaceOptions) -> 
     else:
         validation = validation or pick_split(found, "validation", path) or "validation"
         aside = _part(path, found, "validation", validation)
-    # Unless the user has chosen the training rows, they are those that do not validate.
+    # Unless the user has chosen the training rows, exclude the validation rows from them.
     is_part = aside.table is training.table and aside.rows != training.rows
     if is_part and (share or "[" not in train) and options.reader > 1:
         before = range(training.rows.start, aside.rows.start)
@@ -99,7 +99,7 @@ def _choose(path: str, found: dict[str, Found], options: HuggingFaceOptions) -> 
 
 
 def _part(path: str, splits: dict[str, Found], split: Split, text: str) -> Rows:
-    """Return the rows that a text such as `train[:90%]` names, rounded as `datasets` does."""
+    """Return the rows selected by a slice such as `train[:90%]`, rounding like `datasets`."""
     if not (match := _PART.fullmatch(text)):
         raise UserError(f"{path}: got {split}={text}, expected NAME, NAME[:90%] or NAME[100:]")
     name = match[1]

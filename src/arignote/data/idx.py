@@ -1,4 +1,4 @@
-"""MNIST's own file format (IDX), which Fashion-MNIST, KMNIST and EMNIST share."""
+"""Read datasets in the IDX file format, such as MNIST, Fashion-MNIST, KMNIST and EMNIST."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _UINT8 = 0x08
 
 
 class Idx(ImageDataset):
-    """`idx:DIR`: samples (1, H, W) from train-* and t10k-*, each with or without `.gz`."""
+    """An MNIST-style dataset (`idx:DIR`), read from optionally gzipped train-* and t10k-* files."""
 
     form = "idx:DIR[,num_classes=N]"
     options_type = LabelOptions
@@ -57,7 +57,7 @@ def _find(folder: Path, name: str) -> Path:
 
 
 def _read(path: Path, axes: int) -> npt.NDArray[np.uint8]:
-    """The array of an IDX file of unsigned bytes with so many axes.
+    """Read an IDX file of unsigned bytes into an array with `axes` dimensions.
 
     The file begins with two zero bytes, the type and the number of axes; then comes each
     axis' length, 32 bits big-endian; then the values.

@@ -1,4 +1,4 @@
-"""Folders of image files, with one folder for each class."""
+"""The `imagefolder:` dataset, which reads images from one directory per class."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ from arignote.data.labels import Labels
 from arignote.data.pixels import Pixels
 
 _SIGNATURES = (b"\xff\xd8\xff", b"\x89PNG\r\n\x1a\n")
-"""The first bytes of a JPEG and of a PNG file; `reader=1` takes other formats for bad."""
+"""The magic bytes of JPEG and PNG files. `reader=1` treats other formats as corrupted."""
 
 
 class ImageFolderOptions(FolderOptions, ImageOptions):
-    """Which folders are read, and how images are decoded."""
+    """Options of the `imagefolder:` dataset: split directories, decoding and caching."""
 
     keep: bool = True
     """Keep decoded images in memory if a split fits into 2 GiB."""
     skip_bad: bool = False
-    """Decode every file at the start, and leave out those that are not a whole image."""
+    """Decode every file at startup, and skip the corrupted ones."""
 
 
 class ImageFolder(ImageDataset):
-    """`imagefolder:DIR`: RGB samples (3, H, W), classes named after the folders in DIR/train."""
+    """An RGB image dataset (`imagefolder:DIR`) with one subdirectory of DIR/train per class."""
 
     reads_samples = True
     form = "imagefolder:DIR[,size=N][,validation=NAME_OR_SHARE][,keep=false][,skip_bad=true]"
@@ -46,17 +46,17 @@ class ImageFolder(ImageDataset):
 
     @classmethod
     def check(cls, spec: Spec, *, augment: str) -> str:
-        """Like `ArrayDataset.check`, but only list the classes, not their images."""
+        """Validate the options and the class directories, without listing the images."""
         folder, options = cls.parse_folder(spec)
         Folders(image_suffixes(options.reader), options).find_classes(folder)
         return cls.sample_name
 
 
 def list_images(folder: Path, options: ImageFolderOptions | None = None) -> EncodedSplits:
-    """The images in `folder`, class by class, in the order of their names.
+    """List the labeled images of both splits in `folder`, sorted by class and then by name.
 
     Raises:
-        DataError: a folder is missing, empty, unexpected, or cannot be listed.
+        DataError: a directory is missing, empty, unexpected, or cannot be listed.
     """
     options = options or ImageFolderOptions()
     folders = Folders(image_suffixes(options.reader), options)
@@ -87,7 +87,7 @@ def _without_bad(paths: list[str], labels: Labels, reader: int) -> tuple[list[st
 
 def _is_whole(path: str, reader: int) -> bool:
     # An error in reading is raised. If it counted as a bad image, a failing disk would give the
-    # workers different data sets.
+    # workers different datasets.
     content = read_file(path)
     try:
         decode(content, path, None, pixels=Pixels(reader))

@@ -1,4 +1,4 @@
-"""Labeled images: where their pixels come from, augmentation and normalization."""
+"""The base class for image datasets, with image storage, augmentation and normalization."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 STATISTICS_IMAGES = 1000
 """How many training images the mean and the standard deviation are computed from, at most."""
 _CHUNK = 20
-"""Images counted at a time, so that large ones do not need much memory."""
+"""The number of images loaded at a time when computing statistics, to limit memory use."""
 _SMALL_BYTES = 2**14
 _KEPT_BYTES = 2**31
 
@@ -45,24 +45,24 @@ decode_threads = 4
 
 
 class ArrayImages:
-    """The images of a split as an array, in memory or mapped."""
+    """The images of a dataset split, stored in an in-memory or memory-mapped array."""
 
     def __init__(self, images: Images) -> None:
-        """`images`: (N, H, W) or (N, H, W, C) uint8; images from number N on repeat them."""
+        """Wrap a uint8 array of shape (N, H, W) or (N, H, W, C). Indices wrap around modulo N."""
         self._images = images[..., None] if images.ndim == 3 else images
         height, width, channels = self._images.shape[1:]
         self.shape = height, width, channels
 
     def whole(self, indices: Indices) -> Images | Sequence[Images]:
-        """Images `indices` (N,), each (H, W, C)."""
+        """Return the uncropped images at `indices`, each of shape (H, W, C)."""
         indices = indices % len(self._images)
-        # Many small images are copied at once; of large ones only the windows, later.
+        # Copy small images in one call. Return views of large ones, so only the crops get copied.
         if math.prod(self.shape) <= _SMALL_BYTES:
             return self._images[indices]
         return [self._images[index] for index in indices.tolist()]
 
     def parts(self, indices: Indices, parts: Sequence[Part], size: Size) -> Sequence[Images]:
-        """One part of each image, resized to (*size, C)."""
+        """Crop each image at `indices` to its box from `parts`, and resize it to `size`."""
         height, width, _ = self.shape
         return [
             resize_part(self._images[index], part(width, height), size)
@@ -71,7 +71,7 @@ class ArrayImages:
 
 
 class ImageFiles:
-    """Image files by number. Several threads use it."""
+    """A list of image files that multiple threads can read by index."""
 
     def __init__(self, paths: Sequence[str]) -> None:
         self._paths = paths
@@ -80,11 +80,11 @@ class ImageFiles:
         return len(self._paths)
 
     def name(self, index: int) -> str:
-        """What errors call file `index`."""
+        """Return the name of file `index`, for error messages."""
         return self._paths[index]
 
     def read(self, index: int) -> bytes:
-        """The content of file `index`.
+        """Return the raw bytes of file `index`.
 
         Raises:
             DataError: it cannot be read.
@@ -93,14 +93,14 @@ class ImageFiles:
 
 
 class EncodedImages:
-    """The images of a split, decoded when they are first needed, and then kept if there is room."""
+    """The images of a dataset split, decoded on demand and cached in memory if they fit."""
 
     def __init__(self, files: ImageFiles, *, size: int, keep: bool, pixels: Pixels) -> None:
-        """Decode the first image; all others must have its shape unless there is a `size`.
+        """Decode the first image to find the shape that all images must have after resizing.
 
         Args:
-            size: pixels a side: the shorter side is resized to it, the middle is kept; 0: as it is.
-            keep: keep whole images once they are decoded, if all fit into 2 GiB.
+            size: resize and center-crop to this side length; 0 keeps the original size.
+            keep: cache the decoded images, if all fit into 2 GiB.
 
         Raises:
             DataError: the first image cannot be decoded.
@@ -116,7 +116,7 @@ class EncodedImages:
         self._is_kept = _shared_zeros(len(files)).view(bool)
 
     def whole(self, indices: Indices) -> Images:
-        """Images `indices` (N,), shape (N, H, W, C).
+        """Return the decoded images at `indices` as an array of shape (N, H, W, C).
 
         Raises:
             DataError: one of them cannot be read.
@@ -130,7 +130,7 @@ class EncodedImages:
         return self._kept[indices]
 
     def parts(self, indices: Indices, parts: Sequence[Part], size: Size) -> Images:
-        """One part of each image, cut out of the file at its own resolution, (N, *size, C).
+        """Decode the images at `indices`, crop each to its box from `parts`, and resize it.
 
         Raises:
             DataError: one of them cannot be read.
@@ -170,7 +170,7 @@ class EncodedImages:
 
 
 def _shared_zeros(size: int) -> npt.NDArray[np.uint8]:
-    """Memory shared with processes forked later, so that each image is decoded only once.
+    """Allocate zeroed memory that is shared with forked processes, for the decoded image cache.
 
     Its pages take memory only when they are written.
     """
@@ -178,7 +178,7 @@ def _shared_zeros(size: int) -> npt.NDArray[np.uint8]:
 
 
 class ImageDataset(ArrayDataset):
-    """A data set of labeled images: samples (C, H, W).
+    """A dataset of labeled images, each of shape (C, H, W).
 
     Inputs are normalized by the mean and the standard deviation of each channel, computed from
     evenly spaced images of the training set: the same numbers on every worker.
@@ -196,14 +196,14 @@ class ImageDataset(ArrayDataset):
         augment: str,
         size: int = 0,
     ) -> None:
-        """Images and labels (N,) of each split.
+        """Create the dataset from the images and labels of each split.
 
         Args:
             images: arrays as in `ArrayImages`, or files.
-            size: pixels a side of a sample; 0: as large as the images.
+            size: the side length of the square crop, or 0 to use the full image size.
 
         Raises:
-            UserError: `augment` is no augmentation, or `size` is larger than the images.
+            UserError: `augment` is invalid, or `size` is larger than the images.
             DataError: the images of the two splits differ in size.
         """
         self._images = {
@@ -237,12 +237,12 @@ class ImageDataset(ArrayDataset):
 
     @cached_property
     def mean(self) -> tuple[float, ...]:  # type: ignore[override]
-        """Mean of each channel."""
+        """The per-channel mean of the training images."""
         return self.statistics[0]
 
     @cached_property
     def deviation(self) -> tuple[float, ...]:  # type: ignore[override]
-        """Standard deviation of each channel's pixels; 1 for a constant channel."""
+        """The per-channel standard deviation of the training images (1 for a constant channel)."""
         return self.statistics[1]
 
     def load(
@@ -256,13 +256,13 @@ class ImageDataset(ArrayDataset):
         out.targets[:] = self.labels(split, indices)
 
     def labels(self, split: Split, indices: Indices) -> Labels:
-        """The classes of samples `indices` (N,), shape (N,)."""
+        """Return the class indices of the samples at `indices`."""
         return self._labels[split][indices]
 
     def load_images(
         self, split: Split, indices: Indices, out: Images, *, seed: int = 0, epoch: int = 0
     ) -> None:
-        """Write the images to `out` (N, H, W, C) uint8, augmented, but not normalized.
+        """Load augmented, unnormalized images into the uint8 array `out` (N, H, W, C).
 
         Raises:
             DataError: an image cannot be read.
@@ -288,7 +288,7 @@ class ImageDataset(ArrayDataset):
                 apply_functions(augment.functions, out, bits)
 
     def brightness(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Undo the normalization of `inputs` (N, C, H, W): 0 (black) ... 1."""
+        """Undo the normalization of `inputs` (N, C, H, W), and return pixel values in [0, 1]."""
         shift, scale = (
             inputs.new_tensor(numbers)[:, None, None] for numbers in (self.mean, self.deviation)
         )
@@ -296,7 +296,7 @@ class ImageDataset(ArrayDataset):
 
     @cached_property
     def statistics(self) -> tuple[tuple[float, ...], tuple[float, ...]]:
-        """`mean` and `deviation`, computed when first needed; loaders get them from the worker.
+        """The per-channel mean and standard deviation, estimated from a subset of training images.
 
         Raises:
             DataError: an image cannot be read.
@@ -324,7 +324,7 @@ def normalize(
     deviation: Sequence[float],
     out: npt.NDArray[np.floating],
 ) -> None:
-    """(x - mean) / deviation of each channel: (N, H, W, C) uint8 to `out` (N, C, H, W) float32."""
+    """Normalize uint8 images (N, H, W, C) per channel into the float32 array `out` (N, C, H, W)."""
     for channel, (shift, scale) in enumerate(zip(mean, deviation, strict=True)):
         plane = out[:, channel]
         np.subtract(images[..., channel], np.float32(shift), out=plane)

@@ -1,4 +1,4 @@
-"""Labels as people write them (names in several spellings, 1.0, booleans), as class numbers."""
+"""Convert raw label values, such as class names, floats and booleans, to class indices."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ _MISSING = ("", "na", "n/a", "#n/a", "<na>", "nan", "null", "\\n", "?")
 _SPREADSHEET_ERROR = re.compile(r"#[a-z/0]+[!?]")
 _MOSTLY = 0.8
 _MISSING_NUMBER = (*_MISSING, "none", "-", ".")
-"""Among names, these may be classes."""
+"""Values that mean "missing" among numeric labels. The last three can be valid class names."""
 _AS_NAMES = "add as_names=true to treat every value as a class name"
 
 
 class ValueOptions(LabelOptions, ReaderOptions):
-    """How the values of labels become classes."""
+    """Dataset options that control how raw label values are mapped to classes."""
 
     as_names: bool = False
     """Every distinct label is a class, exactly as it is written: also -1, 2.5 and NA."""
@@ -41,18 +41,18 @@ class ValueOptions(LabelOptions, ReaderOptions):
 
 @dataclass(frozen=True)
 class Values:
-    """The labels of a split."""
+    """The raw labels of a dataset split, stored as distinct values plus an index per sample."""
 
     distinct: Sequence[str]
     """Each value once, as text; an empty text stands for a missing one."""
     codes: Labels
     """For each sample, the index of its value."""
     place: Callable[[int], str]
-    """Returns what messages call a sample."""
+    """Returns the location of a sample, for error messages."""
     names: tuple[str, ...] = ()
     """The names of the classes, if the file has some for its numbers."""
     are_strings: bool = False
-    """Whether the file could have stored numbers, and has stored strings."""
+    """Whether the labels are stored as strings in a format that also supports numbers."""
 
     @classmethod
     def of(
@@ -63,27 +63,30 @@ class Values:
         *,
         are_strings: bool = False,
     ) -> Values:
-        """Collect labels of any type, with one number in memory for each."""
+        """Convert labels of any type to strings, and store each distinct string only once."""
         indices: dict[str, int] = {}
         texts = ("" if value is None else str(value) for value in values)
         codes = array("i", (indices.setdefault(text, len(indices)) for text in texts))
         return cls(list(indices), np.frombuffer(codes, np.intc), place, names, are_strings)
 
     def refuse(self, is_wrong: Callable[[str], object], message: str) -> None:
-        """Raise a DataError for the first sample whose value is wrong; `{}` stands for that."""
+        """Raise a `DataError` for the first sample whose label satisfies `is_wrong`.
+
+        The label replaces `{}` in `message`.
+        """
         if wrong := [code for code, value in enumerate(self.distinct) if is_wrong(value)]:
             index = int(np.argmax(np.isin(self.codes, wrong)))
             value = listed([self.distinct[self.codes[index]]])
             raise DataError(self.place(index) + message.replace("{}", value, 1))
 
     def mapped(self, number_of: Callable[[str], int]) -> LocatedLabels:
-        """Return the class number of each sample."""
+        """Convert each sample's label to a class index using `number_of`."""
         table = np.array([number_of(value) for value in self.distinct], np.int64)
         return LocatedLabels(table[self.codes], self.place)
 
 
 class Classes(NamedTuple):
-    """The class numbers of both splits, and what they stand for."""
+    """The class indices of the samples in both splits, and the class names."""
 
     labels: dict[Split, Labels]
     names: tuple[str, ...]
@@ -93,14 +96,14 @@ class Classes(NamedTuple):
 def number_labels(
     splits: Mapping[Split, Values], options: ValueOptions, source: str, *, allow_gaps: bool = False
 ) -> Classes:
-    """Turn the labels of both splits into numbers that mean the same in both.
+    """Convert the raw labels of both splits to class indices, using one mapping for both.
 
     Args:
-        source: what messages call the origin of `Values.names`.
+        source: where `Values.names` came from, for error messages.
         allow_gaps: see `check_labels`.
 
     Raises:
-        UserError: a label is missing, is ambiguous, or is of no class of the training set.
+        UserError: a label is missing, is ambiguous, or does not occur in the training set.
     """
     for values in splits.values():
         values.refuse(
@@ -123,7 +126,7 @@ def number_labels(
 
 
 def _are_names(train: Values, words: set[str], reader: int) -> bool:
-    """Whether the labels are names; `words` are the keys of those that are no numbers."""
+    """Return whether the training labels should be treated as class names rather than indices."""
     counts = np.bincount(train.codes)
     numbered = [name_key(value) not in words for value in train.distinct]
     if words:
@@ -139,7 +142,7 @@ def _are_names(train: Values, words: set[str], reader: int) -> bool:
 
 
 def _whole(value: str) -> bool:
-    """Whether a text is a whole number, such as 1, 1,0 or 1.000e+00."""
+    """Return whether a string represents an integer, such as "1", "1,0" or "1.000e+00"."""
     key = name_key(value).replace(",", ".")
     return bool(_NUMBER.fullmatch(key)) and float(key).is_integer() and abs(float(key)) < 2**53
 
@@ -187,7 +190,7 @@ def _renamed(values: Values, name_of: Callable[[str], str]) -> Values:
 
 
 def _named(values: Values, source: str) -> Values:
-    """Replace the numbers of a split by the names that its file has for them."""
+    """Replace numeric labels with class names, if the data file provides the names."""
     if not values.names or not any(map(_whole, values.distinct)):
         return values
     _check_numbers(values)

@@ -1,4 +1,4 @@
-"""Labels as class numbers: which are allowed, and what the classes are called."""
+"""Validate integer class labels, and read, write and normalize class names."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from arignote.data.base import Split
 from arignote.data.documents import open_bytes, read_document
 
 _MOST_CLASSES = 10**6
-"""More are a mistake, such as labels that are no class numbers at all."""
+"""A larger label almost certainly means that the labels are not class indices."""
 
 _INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200b\u200e\u200f\u2060\ufeff"))
 
@@ -29,29 +29,30 @@ Labels = npt.NDArray[np.integer]
 
 
 class LabelOptions(Options):
-    """The option of all data sets whose labels are numbers in files."""
+    """Adds the `num_classes` option for datasets that store integer labels."""
 
     num_classes: Annotated[int, Field(ge=1, le=_MOST_CLASSES)] | None = None
     """Labels are below it, and some classes may have no samples."""
 
 
 class LocatedLabels(NamedTuple):
-    """The labels of a split, and where they are stored."""
+    """The integer labels of a dataset split, with their source location for error messages."""
 
     values: Labels
     place: str | Callable[[int], str]
-    """What messages write before the number of a sample (`DIR/y_train.npy, sample`), or a function
-    that names a sample."""
+    """The prefix of a sample index in messages (`DIR/y_train.npy, sample`), or a function that
+    returns a sample's location.
+    """
 
     def name(self, index: int) -> str:
-        """Return what messages call a sample."""
+        """Return the location of sample `index`, for error messages."""
         return f"{self.place} {index}" if isinstance(self.place, str) else self.place(index)
 
     def check(self, classes: int, advice: str) -> None:
-        """Check that all are in range(classes); `advice` ends the message.
+        """Check that every label is in `range(classes)`.
 
         Raises:
-            DataError: one is not.
+            DataError: a label is out of range. `advice` is appended to the message.
         """
         wrong = np.flatnonzero((self.values < 0) | (self.values >= classes))
         if len(wrong):
@@ -61,7 +62,7 @@ class LocatedLabels(NamedTuple):
             )
 
     def count_classes(self, *, allow_gaps: bool) -> int:
-        """One more than the largest label; warns of a gap below it, unless `allow_gaps` is set.
+        """Return the largest label plus one, warning about empty classes unless `allow_gaps`.
 
         Raises:
             DataError: a label is negative or far too large.
@@ -82,29 +83,29 @@ class LocatedLabels(NamedTuple):
 
 
 def clean_name(name: str) -> str:
-    """Return a name in Unicode's composed form, without extra spaces and invisible characters."""
+    """Normalize a name to Unicode NFC, and remove extra whitespace and invisible characters."""
     return " ".join(unicodedata.normalize("NFC", name.translate(_INVISIBLE)).split())
 
 
 def name_key(name: str) -> str:
-    """Return what the spellings of a name have in common. Single letters keep their case."""
+    """Normalize a class name for case-insensitive matching. Single letters keep their case."""
     name = unicodedata.normalize("NFKC", clean_name(name)).replace("\u2019", "'")
     name = name[:-1] if name.endswith(".") and name[-2:-1].isalpha() else name
     return name.casefold() if len(name) > 1 else name
 
 
 def write_class_names(folder: Path, names: Sequence[str]) -> None:
-    """Write classes.txt. A name that a plain line would change is written as a JSON string."""
+    """Write the class names to classes.txt, one per line, JSON-quoting them where necessary."""
     plain = [name.isprintable() and name == name.strip() and name[:1] != '"' for name in names]
     lines = (n if is_plain else json.dumps(n) for n, is_plain in zip(names, plain, strict=True))
     (folder / "classes.txt").write_text("\n".join(lines) + "\n", encoding="utf-8")
 
 
 def read_class_names(folder: Path, reader: int = 2) -> tuple[str, ...]:
-    """Read the names of the classes from the lines of classes.txt; empty if there is no such file.
+    """Read the class names from classes.txt, or return an empty tuple if the file is missing.
 
     Raises:
-        DataError: its encoding is unclear, or it holds no names or one twice.
+        DataError: the file is empty, has a duplicate name, or has an unknown encoding.
     """
     path = min(folder.glob("[Cc][Ll][Aa][Ss][Ss][Ee][Ss].[Tt][Xx][Tt]"), default=None)
     if path is None or not path.is_file() or (reader == 1 and path.name != "classes.txt"):
@@ -139,7 +140,7 @@ def check_labels(
     *,
     allow_gaps: bool = False,
 ) -> tuple[dict[Split, Labels], tuple[str, ...]]:
-    """The labels of each split, after a check, and the names of the classes.
+    """Check that all labels are in range, and return each split's labels and the class names.
 
     Args:
         num_classes: how many there are; if None and without `names`, it follows from the training

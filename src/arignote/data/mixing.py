@@ -1,4 +1,4 @@
-"""Mixup and cutmix: each training image is mixed with another one, and so is its target.
+"""Mixup and cutmix augmentation, which blend pairs of training images and their targets.
 
     mixup     x = round(s x1 + (1 - s) x2)
     cutmix    x = x2 inside a box and x1 outside; s becomes the share of the area outside
@@ -29,7 +29,7 @@ from arignote.data.stages import stage
 
 
 def symmetric_beta(u: float, v: float, alpha: float) -> float:
-    """Turn two uniform numbers in [0, 1) into a number from Beta(alpha, alpha).
+    """Transform two uniform samples from [0, 1) into a sample from Beta(alpha, alpha).
 
     The formula is from Devroye 1996, "Random variate generation in one line of code". Unlike
     NumPy's generators, it gives the same numbers with every version of NumPy.
@@ -40,12 +40,12 @@ def symmetric_beta(u: float, v: float, alpha: float) -> float:
 
 
 def mixup_(image: Images, other: Images, share: float) -> None:
-    """Replace `image` (H, W, C) by its weighted mean with `other`, rounded to bytes."""
+    """Blend `other` into the uint8 `image` in place, giving `image` the weight `share`."""
     image[:] = np.rint(image * np.float32(share) + other * np.float32(1 - share))
 
 
 def cutmix_(image: Images, other: Images, share: float, draws: Draws) -> float:
-    """Copy a random box of `other` into `image` (H, W, C); return the share that is left."""
+    """Paste a random box of `other` into `image`, and return the unchanged area fraction."""
     box = []
     for side in image.shape[:2]:
         length = math.floor(side * math.sqrt(1 - share))
@@ -66,7 +66,7 @@ def load_mixed(
     seed: int,
     epoch: int,
 ) -> None:
-    """Write mixed training samples to `images` (N, H, W, C) and `targets` (N, classes).
+    """Load mixup or cutmix samples into `images` (N, H, W, C) and soft `targets` (N, classes).
 
     Raises:
         DataError: an image or its partner cannot be read.

@@ -1,4 +1,4 @@
-"""Labeled NumPy arrays: images, or numbers of any shape."""
+"""The `npy:` dataset, which reads labeled images or numeric features from NumPy arrays."""
 
 from __future__ import annotations
 
@@ -24,24 +24,25 @@ _SPLITS: tuple[Split, ...] = ("train", "validation")
 _SEARCHED_BYTES = 1 << 28
 """Larger arrays are searched for NaN batch by batch, and not when they are opened."""
 _LEAST_SIDE = 5
-"""A shorter axis of an image is taken for its channels."""
+"""The minimum height and width for an array to be detected as channels-last images."""
 
 
 class NpyOptions(ValueOptions):
-    """How arrays are read."""
+    """Options of the `npy:` dataset, such as the channel order and the handling of NaN."""
 
     channels: Literal["auto", "first", "last", "stored"] = "auto"
-    """Where arrays of four axes have their channels; auto: in the axis of length 1 or 3; stored:
-    likewise for bytes, but floats keep their axes, which is the default for your own models."""
+    """The channel axis of 4D arrays. `auto` picks the axis of length 1 or 3. `stored`, the default
+    for user-defined models, does the same for images but leaves float arrays unchanged.
+    """
     allow_nan: bool = False
-    """Pass NaN and infinity on to the model, instead of refusing the sample."""
+    """Pass NaN and infinity to the model instead of raising an error."""
 
 
 class Npy(ArrayDataset):
-    """`npy:PATH`: x_train, y_train, x_test and y_test, as .npy files or in an .npz file.
+    """A dataset of x_train, y_train, x_test and y_test arrays in .npy or .npz files (`npy:PATH`).
 
-    Whole numbers up to 255 in the shape of images are images. Other numbers are used as they are,
-    in float32. A file classes.txt may name the classes.
+    Image-shaped arrays of integers from 0 to 255 are treated as images. Other arrays are only
+    converted to float32. An optional classes.txt file provides the class names.
     """
 
     form = "npy:PATH[,num_classes=N][,channels=first|last]"
@@ -54,7 +55,7 @@ class Npy(ArrayDataset):
 
 
 class Numbers(ArrayDataset):
-    """Arrays of numbers, neither normalized nor augmented, with one label a sample."""
+    """A dataset of labeled numeric arrays, without normalization or augmentation."""
 
     sample_name = "samples"
 
@@ -65,10 +66,10 @@ class Numbers(ArrayDataset):
         classes: tuple[str, ...],
         files: Mapping[Split, Path] | None = None,
     ) -> None:
-        """Numbers (N, *sample_shape) and labels (N,) of each split.
+        """Create the dataset from each split's inputs (N, *sample_shape) and labels (N,).
 
         Args:
-            files: if given, a sample that is not finite is refused, and its file is named.
+            files: if given, non-finite inputs raise an error that names the split's file.
         """
         self._numbers, self._labels, self.classes, self._files = numbers, labels, classes, files
         self.sample_shape = numbers["train"].shape[1:]
@@ -97,11 +98,11 @@ class Numbers(ArrayDataset):
 def open_arrays(
     path: Path, options: NpyOptions, *, augment: str, size: int = 0
 ) -> ImageDataset | Numbers:
-    """The data set in a folder of arrays or in an archive; `size`: see `ImageDataset`.
+    """Open a directory of .npy files or an .npz archive as an image dataset or a numeric dataset.
 
     Raises:
-        UserError: numbers are to be augmented, or `size` is larger than the images.
-        DataError: a file is missing or no array, or they do not fit together.
+        UserError: non-image data would be augmented, or the crop `size` exceeds the image size.
+        DataError: a file is missing or invalid, or the arrays are inconsistent.
     """
     source = ArrayFiles(path, options.reader)
     names = read_class_names(source.folder, options.reader)
@@ -165,7 +166,7 @@ def _check_alike(file: Path, train: npt.NDArray[Any], validation: npt.NDArray[An
 def _as_images(
     arrays: dict[Split, npt.NDArray[Any]], options: NpyOptions, file: Path
 ) -> dict[Split, npt.NDArray[np.uint8]]:
-    """Return the arrays as images with their channels last, or nothing if they are no images."""
+    """Return the arrays as channels-last uint8 images, or an empty dict if they are not images."""
     train = arrays["train"]
     shape = train.shape[1:]
     if train.dtype.kind not in "iu" or len(shape) not in (2, 3):
@@ -190,7 +191,7 @@ def _as_images(
 def _with_channels_first(
     arrays: dict[Split, npt.NDArray[Any]], options: NpyOptions, file: Path
 ) -> tuple[dict[Split, npt.NDArray[Any]], str]:
-    """Move the channels of floats to the front, where PyTorch expects them; also return a note."""
+    """Transpose channels-last arrays to channels-first; return them and a note for the user."""
     shape = arrays["train"].shape[1:]
     if len(shape) != 3 or options.channels == "first" or options.reader == 1:
         return arrays, ""

@@ -1,4 +1,4 @@
-"""Parquet and Arrow files that a pattern names, read by the library `datasets` as in `hf:`."""
+"""The `parquet:` dataset, which reads Parquet and Arrow files with Hugging Face `datasets`."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ _IN_FOLDER = ("train-*.parquet", "data/train-*.parquet", "train/*.arrow", "*trai
 
 
 class ParquetOptions(ColumnOptions):
-    """Which files are used for validation, which columns are read, and how."""
+    """Options of the `parquet:` dataset, which select the validation files and the columns."""
 
     validation: str = ""
-    """The pattern of the validation files; empty: it follows from that of the training files."""
+    """The pattern of the validation files. If empty, it is derived from the training pattern."""
 
 
 class Parquet(ArrayDataset):
-    """`parquet:DIR` or `parquet:PATTERN`: samples (3, H, W) of images, or (length,) word numbers.
+    """An image or text classification dataset in Parquet or Arrow files (`parquet:DIR_OR_PATTERN`).
 
-    Unlike `hf:`, it prefers labels that have class names or are whole numbers.
+    Unlike `hf:`, it prefers a label column that has class names or an integer type.
     """
 
     sample_name = ""
@@ -39,7 +39,7 @@ class Parquet(ArrayDataset):
 
     @classmethod
     def check(cls, spec: Spec, *, augment: str) -> str:
-        """Like `ArrayDataset.check`, but only look for the files."""
+        """Validate the options and check that the data files exist, without reading them."""
         cls._find(spec)
         return cls.sample_name
 

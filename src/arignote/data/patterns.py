@@ -1,4 +1,4 @@
-"""Patterns that name many files: `train-{000..012}.tar`, `train-*.parquet`."""
+"""Expand the file patterns of sharded datasets, such as `train-{000..012}.tar`."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ _RANGE = re.compile(r"\{(\d{1,9})\.\.(\d{1,9})\}")
 
 
 def split_files(train: str, validation: str, reader: int = 2) -> dict[Split, list[str]]:
-    """Find the files of both splits.
+    """Return the training and validation files that match the given patterns.
 
     Args:
         validation: if it is empty, the last "train" in the name of the training files or of their
-            folder is replaced by val, validation or test, and their ranges by `*`.
+            directory is replaced by val, validation or test, and their ranges by `*`.
 
     Raises:
         DataError: a file is missing, or a pattern matches none.
@@ -49,18 +49,18 @@ def split_files(train: str, validation: str, reader: int = 2) -> dict[Split, lis
 
 
 def named(files: list[str]) -> str:
-    """Return a short text for the files of a split."""
+    """Summarize a list of files for a message, as in "train-0.tar and 12 more"."""
     return files[0] + (f" and {len(files) - 1:,} more" if len(files) > 1 else "")
 
 
 def find_files(pattern: str) -> list[str]:
-    """The sorted files that match `pattern`, in which only `*` is special."""
+    """Return the sorted files that match `pattern`, in which `*` is the only wildcard."""
     names = glob.glob(glob.escape(pattern).replace("[*]", "*"))  # noqa: PTH207 - Path has no escape
     return sorted(name for name in names if Path(name).is_file())
 
 
 def _match(pattern: str) -> list[str]:
-    """The files of a pattern with ranges, in order; each number of a range must have a file."""
+    """Expand the numeric ranges in `pattern` and return the matching files, failing on any gap."""
     files = []
     for name in _expand(pattern):
         if not (found := find_files(name)):
@@ -70,7 +70,7 @@ def _match(pattern: str) -> list[str]:
 
 
 def _expand(pattern: str) -> Iterator[str]:
-    """Expand the ranges as a shell does: the last one counts fastest, and zeros pad the numbers."""
+    """Expand numeric ranges such as `{000..012}` like shell brace expansion, with zero padding."""
     if not (found := _RANGE.search(pattern)):
         yield pattern
         return

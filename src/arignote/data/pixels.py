@@ -1,4 +1,4 @@
-"""Pixels as a viewer shows them: upright, on a background, and with 256 levels."""
+"""Convert images to 8-bit RGB, handling EXIF orientation, transparency and high bit depths."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ _TURNS = {
 }
 _NEARLY_WHITE = 240
 _NO_DATA = -9999
-"""Maps mark missing pixels with this value or a lower one."""
+"""Geographic rasters mark missing pixels with this value or a lower one."""
 
 
 @dataclass(frozen=True)
 class Pixels:
-    """How the values in image files become RGB bytes."""
+    """Settings and methods for converting decoded images to 8-bit RGB."""
 
     reader: int = 2
-    """1 ignores orientation and transparency, and takes the upper byte of 16 bits."""
+    """Version 1 ignores orientation and transparency, and keeps the high byte of 16 bits."""
     levels: tuple[float, ...] = ()
-    """Black and white in images with more than 256 levels; if empty, each image tells."""
+    """The black and white levels of high-bit-depth images. If empty, they are found per image."""
 
     def orientation(self, image: Image.Image) -> int:
-        """Return the orientation that EXIF states: above 4, width and height change places."""
+        """Return the image's EXIF orientation (1 to 8). Values above 4 swap width and height."""
         if self.reader == 1:
             return 1
         if image.format == "TIFF":
@@ -53,7 +53,7 @@ class Pixels:
         return int(found) if found in _TURNS else 1
 
     def rgb(self, image: Image.Image, orientation: int) -> Image.Image:
-        """Decode an image, and return it upright and as RGB."""
+        """Convert an image to 8-bit RGB, and apply its EXIF orientation."""
         if self.reader == 1:
             return _first_rgb(image)
         if image.mode in DEEP_MODES:
@@ -76,7 +76,7 @@ class Pixels:
 
     @property
     def note(self) -> str:
-        """A few words on the levels, for the line about the data."""
+        """A description of the pixel rescaling for the dataset summary, or "" if there is none."""
         return (
             "pixel values {:g} to {:g} are rescaled to 0 to 255".format(*self.levels)
             if self.levels
@@ -93,9 +93,10 @@ def _warn_of_clipping(white: float) -> None:
 
 
 def find_levels(images: Iterable[Image.Image]) -> tuple[float, ...]:
-    """Return black and white for images of `DEEP_MODES`: the smallest usual range with all values.
+    """Infer the pixel values that represent black and white in high-bit-depth images.
 
-    Cameras and scanners often store 10, 12 or 14 bits in files of 16.
+    The smallest standard range that covers all values is preferred, because cameras and scanners
+    often store 10, 12 or 14 bits in 16-bit files.
     """
     low, high, has_floats = 0.0, 0.0, False
     for image in images:
@@ -112,9 +113,9 @@ def find_levels(images: Iterable[Image.Image]) -> tuple[float, ...]:
 
 
 def _on_background(image: Image.Image) -> Image.Image:
-    """Put an image on white, or on black if nothing of it could be seen on white."""
+    """Composite an RGBA image onto white, or onto black if it would be invisible on white."""
     darkest, lightest = image.getchannel("A").getextrema()
-    # Where all is transparent, the program that wrote the file has left that channel unset.
+    # A fully transparent image means that the program that wrote it left the alpha channel unset.
     if darkest == 255 or lightest == 0:
         return image
     shown = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)

@@ -1,10 +1,10 @@
-"""`arignote prepare`: image files, decoded once into arrays that training maps into memory.
+"""Decode images once into memory-mappable arrays (`arignote prepare`), and load them for training.
 
-A folder holds x_train.npy and x_val.npy (N, size, size, 3) uint8, y_train.npy and y_val.npy (N,),
-and classes.txt; `npy:` reads it too, as does `numpy.load`. While an array is being written it is
-called x_train.npy.part, and prepare.json says how many images of it are on the disk, so that the
-same command continues after an interruption. prepare.json also states the format. Folders of
-format 1 (`formats.prepared`) are read too.
+A prepared directory contains x_train.npy and x_val.npy (uint8, shape (N, size, size, 3)),
+y_train.npy and y_val.npy (shape (N,)), and classes.txt, so `npy:` and `numpy.load` can read it too.
+An unfinished array has the suffix `.part`. prepare.json records the format version and how many
+images have been written, so that the command can continue after an interruption. Directories in the
+legacy format 1 are also supported (see `formats.prepared`).
 """
 
 from __future__ import annotations
@@ -39,21 +39,21 @@ from arignote.formats import prepared as format_1
 _NAMES: dict[Split, str] = {"train": "train", "validation": "val"}
 _PROGRESS = "prepare.json"
 _BLOCK = 512
-"""Images between two entries in prepare.json."""
+"""The number of images between progress updates in prepare.json."""
 
 
 class PreparedOptions(Options):
-    """The size of the samples."""
+    """Options of the `prepared:` dataset, which set the crop size."""
 
     size: Count = 0
-    """Pixels a side; 0: as stored, but 224 of 256, as the papers on ImageNet have it."""
+    """The crop size. 0 uses the stored size, but crops 256 to 224, as is usual for ImageNet."""
 
 
 class Prepared(ImageDataset):
-    """`prepared:DIR`: samples (3, size, size) of what `arignote prepare SRC DIR` stored.
+    """An image dataset read from the output of `arignote prepare` (`prepared:DIR`).
 
-    A smaller sample is a window of the stored image: in training, if `augment` says crop, a random
-    one, else the middle. A resized-crop is a part of the whole stored image.
+    If `size` is smaller than the stored images, they are center-cropped, or randomly cropped in
+    training if `augment` includes `crop`. `resized-crop` samples from the whole stored image.
     """
 
     reads_samples = True
@@ -81,7 +81,7 @@ class Prepared(ImageDataset):
 
 
 def stored_reader(folder: Path) -> int:
-    """Return the version of the reader with which `prepare` began a folder; else the newest."""
+    """Return the dataset reader version that `folder` was prepared with, or the latest if new."""
     if not is_prepared(folder):
         return Pixels.reader
     return 2 if (read_mark(folder, _PROGRESS) or {}).get("reader") == 2 else 1
@@ -111,10 +111,11 @@ def _open_format_1(folder: Path, *, augment: str, size: int) -> ImageDataset:
 
 
 def is_done_in_format_1(source: EncodedSplits, out: Path, size: int) -> bool:
-    """Whether `out` holds whole data of format 1 with the size, classes and count of `source`.
+    """Return whether `source` is already fully prepared in `out`, in the legacy format 1.
 
     Raises:
-        DataError: it holds other data of that format, or damaged or incomplete data.
+        DataError: `out` has format 1 data that is corrupted or incomplete, or that differs from
+            `source` in image size, classes or image count.
     """
     if not (format_1.is_format_1(out) and is_prepared(out)):
         return False
@@ -138,13 +139,13 @@ def prepare(
     skip_bad: bool,
     advance: Callable[[int], object],
 ) -> list[str]:
-    """Write the images of `source`, as `decode` resizes them to `size`, to the folder `out`.
+    """Decode and resize the images of `source`, and write them as .npy arrays to `out`.
 
     Continues where an earlier call with the same source and size was interrupted.
 
     Args:
         workers: threads that decode.
-        skip_bad: leave out files that hold no whole image, instead of raising an error.
+        skip_bad: skip corrupted images, instead of raising an error.
         advance: called with the number of images that were done since the last call.
 
     Returns:
@@ -205,7 +206,7 @@ def _append(
     workers: int,
     skip_bad: bool,
 ) -> list[int]:
-    """Append the images `block` to `array`; returns the numbers of the bad ones."""
+    """Decode the images in `block`, append them to `array`, and return the skipped indices."""
 
     def decode_one(index: int) -> Images | BadImageError:
         try:
@@ -238,7 +239,7 @@ def _write_header(array: BinaryIO, images: int, size: int) -> None:
 
 
 def _read_progress(out: Path, source: str, pixels: Pixels) -> dict[str, Any]:
-    """What prepare.json says: the digest of the source, and how far each split is written."""
+    """Return the progress recorded in prepare.json, creating the file if `out` is empty."""
     if not (out / _PROGRESS).exists():
         if others := sorted(entry.name for entry in out.iterdir()):
             raise DataError(
@@ -258,10 +259,10 @@ def _read_progress(out: Path, source: str, pixels: Pixels) -> dict[str, Any]:
 
 
 def _read_record(folder: Path) -> dict[str, Any]:
-    """Read prepare.json, which states no format if it has format 2.
+    """Read prepare.json and check its format version, which defaults to 2 if it is missing.
 
     Raises:
-        DataError: it is damaged.
+        DataError: it is corrupted.
         UserError: it has a newer format.
     """
     path = folder / _PROGRESS
@@ -276,7 +277,7 @@ def _read_record(folder: Path) -> dict[str, Any]:
 
 
 def _write_progress(out: Path, progress: dict[str, Any]) -> None:
-    """Write prepare.json so that after a crash it is either as before or complete."""
+    """Write prepare.json atomically, so that a crash cannot leave a partial file."""
     part = out / ".prepare.json"
     part.write_text(json.dumps(progress))
     flush(part)
@@ -284,7 +285,7 @@ def _write_progress(out: Path, progress: dict[str, Any]) -> None:
 
 
 def _digest(source: EncodedSplits, size: int) -> str:
-    """Identifies the classes, the files and their labels, and the size."""
+    """Return a hash of the class names, file names, labels and target image size."""
     digest = hashlib.sha256(ascii((size, source.classes)).encode())
     for split, files in source.files.items():
         names = [files.name(index) for index in range(len(files))]

@@ -1,4 +1,4 @@
-"""Checksums, statistics and removal of a folder that `arignote prepare` wrote, in any release."""
+"""Verify, summarize and delete the dataset directories that `arignote prepare` creates."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CHECKSUMS = "SHA256SUMS"
 """In the format of sha256sum."""
 _FILES = ("x_train.npy", "y_train.npy", "x_val.npy", "y_val.npy", "classes.txt")
 _MARKS = {"prepare.json": "source", "index.json": "train", "progress.json": "source"}
-"""Files that show that a folder is ours, each with a key that it has."""
+"""The JSON files that identify a prepared directory, each with a key that it must contain."""
 _OURS = re.compile(
     rf"\.?({CHECKSUMS}|(prepare|index|progress)\.json|classes\.txt|[xy]_(train|val)\.npy"
     r"|(train|validation)-(\d{5,}\.bin|labels\.npy))(\.part)?"
@@ -26,7 +26,7 @@ _OURS = re.compile(
 
 
 def read_mark(folder: Path, name: str) -> dict[str, Any] | None:
-    """The JSON file `name` of a folder, if it is there and `prepare` wrote it."""
+    """Return the JSON metadata file `name`, or None if it is missing or not from `prepare`."""
     try:
         found = json.loads(read_bytes(folder / name, most_bytes=2**28))
     except (OSError, ValueError, RecursionError):
@@ -35,15 +35,15 @@ def read_mark(folder: Path, name: str) -> dict[str, Any] | None:
 
 
 def is_prepared(folder: Path) -> bool:
-    """Whether `prepare` has begun to write into this folder."""
+    """Return whether `folder` contains complete or partial output of `arignote prepare`."""
     return any(read_mark(folder, name) for name in _MARKS)
 
 
 def remove_prepared(folder: Path) -> None:
-    """Remove the files that `prepare` wrote, and no others.
+    """Delete the files that `arignote prepare` wrote to `folder`.
 
     Raises:
-        DataError: the folder holds other files too; then nothing is removed.
+        DataError: the directory holds other files too; then nothing is removed.
     """
     if not folder.is_dir():
         return
@@ -52,13 +52,16 @@ def remove_prepared(folder: Path) -> None:
         raise DataError(
             f"{folder} already contains other files ({others[0]}). Choose a new or empty directory."
         )
-    # The marks go last, so that the same command can go on after an interruption.
+    # Delete the metadata files last, so that an interrupted deletion can be retried.
     for path in sorted(paths, key=lambda path: path.name in _MARKS):
         path.unlink()
 
 
 def write_checksums(folder: Path) -> None:
-    """Record the checksums of a complete folder, unless it has them: they may show a damage."""
+    """Write SHA256SUMS for a prepared dataset, unless checksums were already recorded.
+
+    Existing checksums are kept because they may reveal corruption.
+    """
     if not (folder / CHECKSUMS).exists() and read_mark(folder, "index.json") is None:
         part = folder / f".{CHECKSUMS}"
         part.write_text("".join(f"{file_sha256(folder / name)}  {name}\n" for name in _FILES))
@@ -67,10 +70,10 @@ def write_checksums(folder: Path) -> None:
 
 
 def read_checksums(folder: Path) -> dict[str, str]:
-    """The recorded SHA-256 of each file.
+    """Return the recorded SHA-256 checksum of each file in a prepared dataset.
 
     Raises:
-        DataError: none were recorded, or the record is damaged.
+        DataError: none were recorded, or the record is corrupted.
     """
     index = read_mark(folder, "index.json")
     try:
@@ -93,7 +96,7 @@ def read_checksums(folder: Path) -> dict[str, str]:
 
 
 def damages(folder: Path, checksums: dict[str, str]) -> Iterator[str]:
-    """A line for each file that does not have its checksum."""
+    """Yield an error message for each file that is missing or does not match its checksum."""
     for name, checksum in checksums.items():
         if not (folder / name).is_file():
             yield f"{folder / name} is missing"
@@ -105,7 +108,7 @@ def damages(folder: Path, checksums: dict[str, str]) -> Iterator[str]:
 
 
 def exact_statistics(images: Iterable[Images]) -> tuple[list[float], list[float]]:
-    """Mean and standard deviation of each channel over all pixels of images (H, W, 3)."""
+    """Compute the per-channel mean and standard deviation over all pixels of RGB `images`."""
     counts, values = np.zeros((3, 256), np.int64), np.arange(256.0)
     for image in images:
         counts += [np.bincount(image[..., channel].ravel(), minlength=256) for channel in range(3)]

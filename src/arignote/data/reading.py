@@ -1,4 +1,4 @@
-"""The line that says what was read: most mistakes in a data set show in it."""
+"""Build the one-line dataset summary that each run prints to help users spot data mistakes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _SHOWN, _LONGEST_NAME = 10, 40
 
 @dataclass(frozen=True)
 class Reading:
-    """What a reader has found and decided."""
+    """Details of how a dataset was read (sources, columns, skipped files), to show to the user."""
 
     train: str = ""
     """Where the training samples came from."""
@@ -25,12 +25,12 @@ class Reading:
     notes: tuple[str, ...] = ()
 
     def noting(self, *notes: str) -> Reading:
-        """Return a copy with more notes; empty ones are dropped."""
+        """Return a copy with the non-empty `notes` appended to its messages for the user."""
         return replace(self, notes=(*self.notes, *filter(None, notes)))
 
 
 def describe(dataset: Any) -> dict[str, Any]:
-    """Return the values of the event `data`, with its `message`. The data set may be a user's."""
+    """Return the fields of the `data` log event, including a one-line summary of `dataset`."""
     reading = getattr(dataset, "reading", None)
     reading = reading if isinstance(reading, Reading) else Reading()
     classes = tuple(map(str, getattr(dataset, "classes", ())))
@@ -60,7 +60,7 @@ def describe(dataset: Any) -> dict[str, Any]:
 
 
 def counted(count: int, noun: str) -> str:
-    """Return a number with its noun, such as `1 class` or `2 classes`."""
+    """Format a count with a singular or plural noun, such as `1 class` or `2 classes`."""
     return f"{count:,} {noun}{'' if count == 1 else 'es' if noun.endswith('s') else 's'}"
 
 

@@ -1,10 +1,9 @@
-"""Who trains on which sample when: pure functions, the same on every worker.
+"""Deterministic shuffling and sharding of training samples across workers.
 
-An epoch is a permutation of the samples, drawn from (seed, epoch) alone. Global batch k is
-the next `batch_size * workers` samples of it, cut into one slice a worker. So n workers with
-batch b see together exactly the samples that one worker with batch n*b sees, step by step;
-no sample is lost or doubled; the last batch is merely shorter, and a worker's slice of it may
-be empty.
+Each epoch uses a permutation of the samples that depends only on (seed, epoch). A global batch is
+the next `batch_size * workers` samples, split into one slice per worker. At every step, n workers
+with batch size b therefore see exactly the same samples as one worker with batch size n*b. No
+sample is dropped or duplicated: the last batch is shorter, and a worker's slice of it may be empty.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ Indices: TypeAlias = npt.NDArray[np.int64]
 
 @lru_cache(maxsize=2)  # This epoch, and the next one, whose batches are loaded ahead.
 def epoch_order(size: int, *, seed: int, epoch: int) -> Indices:
-    """The permutation of range(size) for this epoch, shape (size,)."""
+    """Return the shuffled order of the `size` sample indices for the given seed and epoch."""
     order = np.random.default_rng((seed, epoch)).permutation(size).astype(np.int64)
     order.flags.writeable = False
     return order
 
 
 def worker_slice(count: int, *, rank: int, workers: int) -> slice:
-    """Worker `rank`'s part of `count` things: parts differ by at most one, the first are longer.
+    """Split `count` items evenly across workers, and return the slice for `rank`.
 
     >>> [worker_slice(5, rank=r, workers=3) for r in range(3)]
     [slice(0, 2, None), slice(2, 4, None), slice(4, 5, None)]
@@ -41,7 +40,7 @@ def worker_slice(count: int, *, rank: int, workers: int) -> slice:
 
 
 def shared_slice(count: int, *, rank: int, shares: Sequence[float]) -> slice:
-    """Worker `rank`'s part of `count` things, where part r is `shares[r]` of them, rounded.
+    """Split `count` items in proportion to `shares`, and return the slice for `rank`.
 
     >>> [shared_slice(10, rank=r, shares=[0.5, 0.25, 0.25]) for r in range(3)]
     [slice(0, 5, None), slice(5, 8, None), slice(8, 10, None)]
@@ -53,9 +52,9 @@ def shared_slice(count: int, *, rank: int, shares: Sequence[float]) -> slice:
 def worker_batch(
     order: Indices, *, consumed: int, batch_size: int, rank: int, workers: int
 ) -> Indices:
-    """Worker `rank`'s samples of the step that begins after `consumed` samples of the epoch.
+    """Return the sample indices for `rank` in the global batch that starts at offset `consumed`.
 
-    Their shape is (<= batch_size,); there may be none.
+    The result has at most `batch_size` indices, and may be empty.
     """
     batch = order[consumed : consumed + batch_size * workers]
     return batch[worker_slice(len(batch), rank=rank, workers=workers)]
@@ -64,10 +63,10 @@ def worker_batch(
 def never_empty_batches(
     order: Indices, *, batch_size: int, rank: int, workers: int
 ) -> list[Indices]:
-    """Worker `rank`'s batches of an epoch, none of them empty: for loops that users wrote.
+    """Return the batches of one epoch for `rank`, ensuring that no batch is empty.
 
-    As `worker_batch`, but a last global batch of fewer samples than workers joins the one
-    before it. Needs len(order) >= workers.
+    Custom training loops need this. Unlike in `worker_batch`, a final global batch with fewer
+    samples than workers is merged into the previous batch. Requires `len(order) >= workers`.
     """
     step = batch_size * workers
     starts = list(range(0, len(order), step))

@@ -1,4 +1,4 @@
-"""The sources of `arignote prepare`: class folders, a tar of them, ImageNet, or named images."""
+"""List the input images for `arignote prepare` from directories, tar files or ImageNet archives."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ _File = TypeVar("_File", str, Member)
 def open_source(
     path: Path, *, val_share: float | None = None, class_from_name: bool = True, reader: int = 2
 ) -> EncodedSplits:
-    """List the labeled images in a folder or an uncompressed tar.
+    """List the labeled images in a directory or an uncompressed tar.
 
     Args:
         val_share: if given, about this share of the images is used for validation. Otherwise `path`
             holds train/CLASS/* and val/CLASS/*, or ImageNet's archives.
         class_from_name: with a share, the name of each image begins with its class and an
-            underscore; otherwise there are class folders.
+            underscore; otherwise there are class directories.
 
     Raises:
-        DataError: the source is missing or damaged, or has none of these layouts.
+        DataError: the source is missing or corrupted, or has none of these layouts.
     """
     if not path.exists():
         raise DataError(
@@ -81,7 +81,7 @@ def open_source(
 
 
 def _images_in(archive: str | Member, reader: int, suffixes: tuple[str, ...] = ()) -> list[Member]:
-    """The images in a tar, sorted by name. Of several with one name the last counts, as in tar."""
+    """List the images in a tar archive, sorted by name. The last of any duplicates wins."""
     members = {PurePosixPath(member.name).parts: member for member in list_members(archive)}
     hidden = is_litter if reader > 1 else lambda name: name.startswith(".")
     suffixes = suffixes or image_suffixes(reader)
@@ -98,7 +98,7 @@ def _labeled(
     kind: Callable[[Sequence[_File]], ImageFiles],
     classes: Sequence[str] = (),
 ) -> EncodedSplits:
-    """Number the classes of (file, class name) pairs; by default, training has all classes."""
+    """Build labeled splits from (file, class name) pairs, assigning an index to each class."""
     names = classes or sorted({name for _, name in samples["train"]})
     numbers = {name: number for number, name in enumerate(names)}
     source = EncodedSplits({}, {}, tuple(names))
@@ -117,10 +117,10 @@ def _labeled(
 
 
 def _tar_of_folders(path: Path, reader: int) -> EncodedSplits:
-    """The images SPLIT/CLASS/NAME of a tar, which may have further folders above them."""
+    """List the images of a tar archive with the layout `SPLIT/CLASS/NAME`, at any depth."""
     members = _images_in(str(path), reader)
     parts = [PurePosixPath(member.name).parts[:-1] for member in members]
-    # The splits are at the first depth that has both a folder for training and another split.
+    # The splits are at the first depth that has both a directory for training and another split.
     depths = (i for one in parts for i, name in enumerate(one[:-1]) if split_in(name) == "train")
     others = {i for one in parts for i, name in enumerate(one) if split_in(name) not in _NO_OTHER}
     depth = min(others.intersection(depths), default=0)
@@ -141,7 +141,7 @@ def _tar_of_folders(path: Path, reader: int) -> EncodedSplits:
 
 
 def _imagenet(folder: Path, reader: int) -> EncodedSplits:
-    """ImageNet as it is downloaded: its training archive holds one tar for each class."""
+    """List the images in the original ImageNet archives, which nest one training tar per class."""
     for name in (_VALIDATION, _LABELS):
         if not (folder / name).is_file():
             raise DataError(
@@ -179,7 +179,10 @@ def _by_names(
     val_share: float,
     kind: Callable[[Sequence[_File]], ImageFiles],
 ) -> EncodedSplits:
-    """Split images named CLASS_* by a hash of the name, so that adding images moves no others."""
+    """Label images named `CLASS_*` by their prefix, and assign splits by hashing the file name.
+
+    Adding images therefore never moves an existing image to the other split.
+    """
     if not files:
         raise DataError(
             f"{path} contains no images (.jpg, .png or similar). Pass a directory or a tar archive "

@@ -1,4 +1,4 @@
-"""What loading a batch spends its time on."""
+"""Timers for the stages of loading a batch: read, decode, augment and copy."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 STAGES = ("read", "decode", "augment", "copy")
-"""From storage; to pixels; random transforms; into the memory of the batch."""
+"""Reading from storage, decoding, random transforms, and copying into the batch."""
 
 seconds = dict.fromkeys(STAGES, 0.0)
 """Spent on each stage in this process, since the last `take_seconds`."""
@@ -15,7 +15,7 @@ seconds = dict.fromkeys(STAGES, 0.0)
 
 @contextmanager
 def stage(name: str) -> Iterator[None]:
-    """Add the time spent inside to the stage `name`."""
+    """Time the enclosed block, and add its duration to the total for the loading stage `name`."""
     begun = time.perf_counter()
     try:
         yield
@@ -24,7 +24,7 @@ def stage(name: str) -> Iterator[None]:
 
 
 def take_seconds() -> dict[str, float]:
-    """Seconds by stage since the last call."""
+    """Return the seconds spent in each loading stage, and reset the timers."""
     taken = dict(seconds)
     seconds.update(dict.fromkeys(STAGES, 0.0))
     return taken

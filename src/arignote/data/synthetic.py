@@ -1,4 +1,4 @@
-"""Random images of any shape, for measuring speed without a data set."""
+"""Random images of any shape, for measuring speed without a dataset."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ _MOST_CLASSES = 1_000_000
 
 
 class SyntheticOptions(Options):
-    """Sizes of the two splits."""
+    """Options that set the number of synthetic training and validation samples."""
 
     train: Annotated[int, Field(ge=1, le=10**8)] = 10_000
     validation: Annotated[int, Field(ge=1, le=10**8)] = 1_000
 
 
 class Synthetic(ImageDataset):
-    """`synthetic:CxHxW,CLASSES`: uniformly random images, the same in every run.
+    """A dataset of uniformly random images with a fixed seed (`synthetic:CxHxW,CLASSES`).
 
     They come from a pool of at most 32 MiB, so validation repeats training images. The class of an
     image is its place in the pool modulo the number of classes.

@@ -1,4 +1,4 @@
-"""Files inside uncompressed tar archives, which are read in place and in any order."""
+"""Random access to the files in uncompressed tar archives, without extracting them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from arignote.data.images import ImageFiles
 
 
 class Member(NamedTuple):
-    """A file in a tar."""
+    """The name and byte range of a file inside a tar archive."""
 
     name: str
     tar: str
@@ -30,7 +30,7 @@ class Member(NamedTuple):
         return f"{self.tar}: {self.name}"
 
     def read(self) -> bytes:
-        """Read its content.
+        """Read the file's contents from the archive.
 
         Raises:
             DataError: it is a link, or the tar cannot be read or has become shorter.
@@ -50,14 +50,14 @@ class Member(NamedTuple):
 
 
 def list_members(archive: str | Member, *, needs_end: bool = True) -> list[Member]:
-    """List the files of a tar, or of a tar inside another one, in the order in which they lie.
+    """List the files of a tar archive, which may be nested in another archive, in stored order.
 
     Args:
         needs_end: require the block of zeros that ends a tar. Without it, a tar that was cut
             between two files looks complete.
 
     Raises:
-        DataError: it cannot be read, or is compressed, damaged or cut short.
+        DataError: it cannot be read, or is compressed, corrupted or cut short.
     """
     path, begin = (archive, 0) if isinstance(archive, str) else (archive.tar, archive.offset)
     try:
@@ -66,7 +66,7 @@ def list_members(archive: str | Member, *, needs_end: bool = True) -> list[Membe
             file.seek(begin)
             with tarfile.open(fileobj=file, mode="r:") as tar:
                 found = [entry for entry in tar if not entry.isdir()]
-                # tarfile takes a damaged header for the end of the archive.
+                # tarfile takes a corrupted header for the end of the archive.
                 last = file.seek(tar.offset)
             block = file.read(tarfile.BLOCKSIZE)
     except OSError as error:
@@ -89,7 +89,7 @@ def list_members(archive: str | Member, *, needs_end: bool = True) -> list[Membe
 
 
 class TarImages(ImageFiles):
-    """Images that are members of tars."""
+    """Image files that are read directly from tar archives."""
 
     def __init__(self, members: Sequence[Member]) -> None:
         super().__init__([member.name for member in members])

@@ -1,4 +1,4 @@
-"""Any UTF-8 text as windows of tokens, for language models."""
+"""The `text:` dataset, which splits a text file into token sequences for language modeling."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from arignote.data.reading import Reading
 from arignote.data.sharding import Indices
 
 _CHECKED_BYTES = 1 << 25
-"""The launcher leaves larger files to the workers."""
+"""The launcher skips validating larger files, and leaves that to the workers."""
 
 
 class TextOptions(ReaderOptions):
-    """What a token is, how many are in a sample, and which share validates."""
+    """Options of the `text:` dataset: token level, sequence length and validation fraction."""
 
     level: Literal["char", "byte"] = "char"
     length: Annotated[int, Field(ge=1, le=10**6)] = 64
@@ -30,13 +30,12 @@ class TextOptions(ReaderOptions):
 
 
 class Text(ArrayDataset):
-    """`text:FILE`: samples are windows of `length` tokens, targets the same shifted by one.
+    """A next-token prediction dataset of fixed-length sequences from a text file (`text:FILE`).
 
-    A token is a character (the sorted set of those in the file) or a byte (256). The first
-    1 - `validation` of the file is for training, the rest for validation. Training windows follow
-    each other without a gap from an offset in range(length) that is drawn from (seed, epoch): so an
-    epoch has each sample once, and each epoch cuts the text elsewhere. There is one window less
-    than would fit, so that their number does not depend on the offset.
+    A token is a character or a byte. The last `validation` fraction of the file is held out for
+    validation. Training sequences are contiguous and start at an offset in `range(length)` that is
+    drawn from (seed, epoch), so each epoch splits the text at different positions. One sequence is
+    dropped so that the number of sequences does not depend on the offset.
     """
 
     form = "text:FILE[,level=char|byte][,length=64][,validation=0.1]"
@@ -45,7 +44,7 @@ class Text(ArrayDataset):
     input_type = np.int64
 
     def __init__(self, path: Path, options: TextOptions) -> None:
-        """Read the file.
+        """Open and index the text file, and compute the sizes of the two splits.
 
         Raises:
             DataError: it cannot be read, is not UTF-8, or is too short.
@@ -74,7 +73,7 @@ class Text(ArrayDataset):
 
     @classmethod
     def check(cls, spec: Spec, *, augment: str) -> str:
-        """Like `ArrayDataset.check`, but do not read a large file."""
+        """Validate the options, and also the file's contents unless the file is large."""
         path = Path(cls.parse(spec)[0][0])
         if path.is_file() and path.stat().st_size > _CHECKED_BYTES:
             refuse_augmentation(augment, "text")
@@ -96,7 +95,7 @@ class Text(ArrayDataset):
 
 
 def encode(text: str, vocabulary: Sequence[str]) -> list[int]:
-    """The tokens of `text`.
+    """Convert `text` to a list of token IDs.
 
     Raises:
         UserError: it has a character that is not in the vocabulary.
@@ -116,7 +115,7 @@ def encode(text: str, vocabulary: Sequence[str]) -> list[int]:
 
 
 def decode(tokens: Sequence[int], vocabulary: Sequence[str]) -> str:
-    """The text of `tokens`; bytes that are not UTF-8 become U+FFFD."""
+    """Convert token IDs back to text, replacing invalid UTF-8 bytes with U+FFFD."""
     if tuple(vocabulary) == BYTES:
         return bytes(tokens).decode(errors="replace")
     return "".join(vocabulary[token] for token in tokens)

@@ -1,4 +1,4 @@
-"""Folders of text files, with one folder for each class."""
+"""The `textfolder:` dataset, which reads text files from one directory per class."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from arignote.data.words import LabeledTexts, WordOptions
 
 _SUFFIXES = (".txt",)
 _UNLABELED = ("unsup",)
-"""The IMDb data set keeps reviews without a label in train/unsup."""
+"""The IMDb dataset keeps reviews without a label in train/unsup."""
 
 
 class TextFolderOptions(FolderOptions, WordOptions):
-    """Which folders are read, and how texts become word numbers."""
+    """Options of the `textfolder:` dataset: split directories and tokenization."""
 
 
 class TextFolder(LabeledTexts):
-    """`textfolder:DIR`: samples (length,) of word numbers, from DIR/train/CLASS/*.txt."""
+    """A text classification dataset read from DIR/train/CLASS/*.txt (`textfolder:DIR`)."""
 
     form = "textfolder:DIR[,vocabulary=10000][,length=200][,validation=NAME_OR_SHARE]"
     options_type = TextFolderOptions
 
     @classmethod
     def check(cls, spec: Spec, *, augment: str) -> str:
-        """Like `ArrayDataset.check`, but only list the classes, not their texts."""
+        """Validate the options and the class directories, without reading the texts."""
         folder, options = cls.parse_folder(spec)
         Folders(_SUFFIXES, options, _UNLABELED).find_classes(folder)
         refuse_augmentation(augment, "textfolder")
@@ -46,7 +46,7 @@ class TextFolder(LabeledTexts):
 
 
 class _Texts:
-    """The texts in some files. Each loop reads them again, so they need not fit into memory."""
+    """An iterable that reads text files lazily, so that they do not all have to fit in memory."""
 
     def __init__(self, paths: Sequence[str], encoding: str) -> None:
         self._paths, self._encoding = paths, encoding

@@ -1,4 +1,4 @@
-"""Map-style data sets of PyTorch, as users have them."""
+"""Adapt a user's map-style PyTorch datasets and DataLoaders to Arignote's `Dataset` interface."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ from arignote.data.torch_samplers import drops_last, selected, selects_others
 _IGNORED = -100
 """`ignore_index` of torch's cross entropy."""
 _TRIED_BATCHES, _TRIED_ITEMS = 8, 4
-"""A `collate_fn` is compared with our own stacking on so many batches of so many items."""
+"""The number and size of the batches on which a `collate_fn` is compared with plain stacking."""
 _only_validates = ContextVar("only_validates", default=False)
 
 
 @contextmanager
 def only_for_validation() -> Iterator[None]:
-    """Let a `TorchData` that is made in this block accept any training loader."""
+    """Within this context, `TorchData` accepts any training DataLoader, since it will not train."""
     token = _only_validates.set(True)
     try:
         yield
@@ -43,17 +43,17 @@ def only_for_validation() -> Iterator[None]:
 
 
 def follows_drop_last(dataset: Dataset) -> bool:
-    """Return whether the user's training loader leaves out a last batch that is not full."""
+    """Return whether the user's training DataLoader drops the last incomplete batch."""
     return isinstance(dataset, TorchData) and getattr(dataset, "_drops_last", False)
 
 
 def selections(dataset: Dataset) -> dict[Split, tuple[DataLoader[Any], Subset[Any]]]:
-    """Return the user's loaders whose samplers select samples, each with these samples."""
+    """Return the (DataLoader, Subset) pair for each split whose sampler selects a subset."""
     return getattr(dataset, "_selections", {}) if isinstance(dataset, TorchData) else {}
 
 
 def ignore_sampler(dataset: Any, split: Split) -> None:
-    """Let a `TorchData` have all samples of a split, whatever its sampler has selected."""
+    """Make a `TorchData` use all samples of `split`, ignoring the subset that its sampler chose."""
     if split in selections(dataset):
         dataset._splits[split] = dataset._selections.pop(split)[1].dataset
         dataset.train_size, dataset.validation_size = map(len, dataset._splits.values())
@@ -63,7 +63,7 @@ def ignore_sampler(dataset: Any, split: Split) -> None:
 
 
 def outdated_samplers(dataset: Dataset, epoch: int) -> Iterator[str]:
-    """Yield a warning for each sampler that we took for a fixed subset, and that has changed."""
+    """Yield a warning for each sampler that now selects samples outside its initial subset."""
     for split, (loader, subset) in selections(dataset).items():
         if selects_others(loader, subset, epoch):
             yield (
@@ -85,29 +85,30 @@ def checksum_of_subsets(dataset: Dataset) -> int:
 
 
 class TorchData(Dataset):
-    """Two `torch.utils.data.Dataset`s, or what has `__getitem__` and `__len__`, as a data set.
+    """Wraps a training and a validation map-style PyTorch dataset for use with `arignote train`.
 
-    An item is a pair of an input and a target, each a tensor, an array or a number. A target is a
-    class number, or floats (regression; then there are no classes). Floats, and bytes and booleans
-    of inputs, become float32, other whole numbers int64. The global generators of torch (on the
-    CPU), NumPy and `random` are seeded for each item by (seed, epoch, index), in validation by
-    index alone, and restored afterwards. A `DataLoader` stands for the samples that it selects,
-    and the training follows its `drop_last`.
+    Any object with `__getitem__` and `__len__` works. Each item is an (input, target) pair of
+    tensors, arrays or numbers. The target is a class index, or floats for regression. Floats are
+    converted to float32, as are uint8 and boolean inputs; other integers are converted to int64.
+    The global torch (CPU), NumPy and `random` generators are seeded for each item from (seed,
+    epoch, index), or from the index alone in validation, and are restored afterwards. If you pass a
+    `DataLoader`, Arignote uses the samples that it selects, and follows its `drop_last` in
+    training.
 
-    An input may also be a dict of these, and an item a dict whose target is `labels` or `label`.
-    Lists in a dict become tensors, its booleans stay booleans, and its texts are left out.
+    An input may also be a dict, and so may a whole item, with the target under `labels` or `label`.
+    In a dict, lists are converted to tensors, booleans are kept, and strings are dropped.
     """
 
     sample_name = "samples"
 
     def __init__(self, train: Any, validation: Any, *, classes: Iterable[object] = ()) -> None:
-        """Look at the first item; `classes` are names, by default `train.classes`.
+        """Validate the datasets. `classes` lists the class names and defaults to `train.classes`.
 
         Raises:
-            UserError: targets are class numbers without names, or a data set cannot be asked for an
-                item by number, or a DataLoader weights or changes its samples, or the validation
-                set has classes that the training set lacks.
-            DataError: a data set is empty, or its first item is not of the form.
+            UserError: class names are missing, a dataset does not support indexing, a DataLoader
+                weights or modifies its samples, or the validation set has classes that are not
+                in the training set.
+            DataError: a dataset is empty, or its first item has an unsupported structure.
         """
         if _only_validates.get() and isinstance(train, DataLoader):
             # The model's `build` may read the size of the training set.
@@ -145,13 +146,13 @@ class TorchData(Dataset):
                     )
 
     def _check_collate_fn(self, split: Split, loader: DataLoader[Any]) -> None:
-        """Raise a UserError unless it only stacks the items, since we do that ourselves."""
+        """Raise a `UserError` if the DataLoader's `collate_fn` does not simply stack the items."""
         if loader.collate_fn in (default_collate, default_convert):
             return
 
         def collate(items: list[Any]) -> Any:
             if loader.batch_sampler is None:
-                # With batch_size=None, it gets what the data set has returned.
+                # With batch_size=None, it gets what the dataset has returned.
                 return _collated([loader.collate_fn(item) for item in items])
             return loader.collate_fn(items)
 
@@ -180,10 +181,10 @@ class TorchData(Dataset):
         return self._batch("validation", indices, seed=0, epoch=0)
 
     def _batch(self, split: Split, indices: Indices, *, seed: int, epoch: int) -> Batch:
-        """The items `indices` as tensors.
+        """Load the items at `indices` and collate them into a batch of tensors.
 
         Raises:
-            DataError: an item is no pair, or items differ in shape, or a target is no class.
+            DataError: an item is not a pair or a dict, shapes differ, or a target is out of range.
         """
         items, bits = [], sample_bits(indices, seed=seed, epoch=epoch)
         with global_generators_restored():
@@ -228,7 +229,7 @@ def _whole(dataset: Any) -> Any:
 
 
 def _labels_in(dataset: Any, count: int) -> set[int]:
-    """Return the targets of a data set that are whole numbers, and no flags for `count` classes."""
+    """Return the distinct integer labels in `dataset`, ignoring one-hot and multi-hot targets."""
     reader = getattr(type(dataset).__getitem__, "__module__", "")
     if reader == "torchvision.datasets.folder":
         # This saves decoding every picture.
@@ -247,7 +248,7 @@ def _labels_in(dataset: Any, count: int) -> set[int]:
 
 
 def _added_tensors(collate: Any, items: list[Any]) -> int | None:
-    """Return how many tensors a `collate_fn` adds to the stacked items; None if it changes them.
+    """Return how many extra tensors `collate` adds to a batch, or None if it alters the data.
 
     It may give them new names, since the model gets a `Batch` anyway. But it must not swap them.
     """
@@ -262,7 +263,7 @@ def _added_tensors(collate: Any, items: list[Any]) -> int | None:
 
 
 def _are_among(ours: Any, theirs: Any) -> bool:
-    """Return whether each of our tensors has a counterpart of its own with the same values."""
+    """Return whether every tensor in `ours` equals a distinct tensor in `theirs`."""
     other = tensors_in(theirs)
     for first in map(_as_numbers, tensors_in(ours)):
         is_same = [
@@ -276,7 +277,7 @@ def _are_among(ours: Any, theirs: Any) -> bool:
 
 
 def _as_numbers(tensor: torch.Tensor, *, bytes_are_numbers: bool = True) -> torch.Tensor:
-    """Pixels and flags are numbers to compute with; other whole numbers are tokens or classes."""
+    """Cast floats to float32 and integers to int64. By default, uint8 and bool count as floats."""
     is_byte = tensor.dtype in (torch.uint8, torch.bool)
     is_number = tensor.is_floating_point() or (is_byte and bytes_are_numbers)
     return tensor.to(torch.float32 if is_number else torch.int64)
@@ -303,7 +304,7 @@ def _collated_dicts(items: list[Mapping[str, Any]]) -> dict[str, torch.Tensor]:
 
 
 def _map_style(split: Split, given: Any) -> Any:
-    """Return the data set, or the part of it that a given loader selects."""
+    """Return the map-style dataset of `given`, or the subset that its DataLoader samples."""
     dataset: Any = given.dataset if isinstance(given, DataLoader) else given
     has_items = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
     if isinstance(dataset, IterableDataset) or not has_items:

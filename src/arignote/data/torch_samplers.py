@@ -1,4 +1,4 @@
-"""Which samples of its data set a user's DataLoader means. Their order is always ours."""
+"""Determine which samples a user's DataLoader selects, so that `TorchData` can use the same set."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from arignote.data.draws import global_generators_restored, seed_global_generato
 from arignote.data.sharding import Indices
 
 _PASSES = 8
-"""A sampler that gives the same samples in so many epochs selects a fixed subset."""
+"""A sampler that yields the same samples for this many epochs is treated as a fixed subset."""
 _NEARLY_ALL = 0.9
 _ALL_DRAWN = 0.995
-"""Even draws miss fewer of the samples in `_PASSES` epochs."""
+"""Uniform sampling covers at least this fraction of the samples in `_PASSES` epochs."""
 _MOST_REPEATS = 1000
-"""A sampler that claims to be so many times as long as its data set is endless."""
+"""A sampler that is this many times as long as its dataset is treated as infinite."""
 
 
 def selected(split: str, loader: DataLoader[Any], size: int) -> list[int] | None:
-    """Return the sorted indices that a loader selects of `size` samples; None for all of them.
+    """Return the sorted indices that `loader` samples, or None if it uses all `size` samples.
 
     Raises:
-        UserError: it has weights, or draws other samples in each epoch.
+        UserError: the sampler is weighted, or selects different samples in each epoch.
     """
     given = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     sampler = _undivided(given)
@@ -61,7 +61,7 @@ def selected(split: str, loader: DataLoader[Any], size: int) -> list[int] | None
 
 
 def _warn_of_fewer(split: str, sampler: Any, size: int) -> None:
-    """A sampler that divides may also select, but we only see this worker's part of its choice."""
+    """Warn that the whole dataset is used although a distributed sampler selects only a part."""
     if (taken := len(sampler) * sampler.num_replicas) < _NEARLY_ALL * size - sampler.num_replicas:
         logger.warning(
             f"TorchData uses all {size:,} samples of the {split} set, although its "
@@ -72,7 +72,7 @@ def _warn_of_fewer(split: str, sampler: Any, size: int) -> None:
 
 
 def selects_others(loader: DataLoader[Any], subset: Subset[Any], epoch: int) -> bool:
-    """Return whether a loader now selects samples beyond those that it selected at first."""
+    """Return whether `loader` selects any sample outside `subset` in the given epoch."""
     sampler = _undivided(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
     with global_generators_restored():
         now = _epoch(sampler, epoch, len(subset.dataset))  # type: ignore[arg-type]
@@ -80,7 +80,7 @@ def selects_others(loader: DataLoader[Any], subset: Subset[Any], epoch: int) -> 
 
 
 def drops_last(loader: DataLoader[Any]) -> bool:
-    """Return whether a loader leaves out a last batch that is not full."""
+    """Return whether `loader` drops the last incomplete batch."""
     # Without a batch size, the sampler may give whole batches. DistributedSampler's option of this
     # name is about the samples that the workers cannot share evenly.
     batches = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
@@ -89,10 +89,10 @@ def drops_last(loader: DataLoader[Any]) -> bool:
 
 
 def _undivided(sampler: Any) -> Any:
-    """Return the sampler whose indices this one only divides into batches or among workers."""
+    """Unwrap batch samplers and distributed sampler wrappers, and return the underlying sampler."""
     inner = getattr(sampler, "sampler", None)
     if _divides_among_workers(sampler) and inner is None:
-        # Lightning's wrapper keeps it in a data set of indices.
+        # Lightning's wrapper keeps it in a dataset of indices.
         inner = getattr(getattr(sampler, "dataset", None), "_sampler", None)
     only_divides = type(sampler) is BatchSampler or any(
         map(_divides_among_workers, (sampler, inner))
@@ -101,7 +101,7 @@ def _undivided(sampler: Any) -> Any:
 
 
 def _divides_among_workers(sampler: Any) -> bool:
-    """A DistributedSampler and its copies do what we do anyway."""
+    """Return whether `sampler` shards data across workers, like a `DistributedSampler`."""
     return hasattr(sampler, "num_replicas") and hasattr(sampler, "rank")
 
 
@@ -117,9 +117,9 @@ def _population(sampler: Any) -> int:
 
 
 def _fixed_subset(split: str, sampler: Any, size: int) -> list[int] | None:
-    """Return the sorted indices that a sampler gives in every epoch; None if they change.
+    """Return the sorted indices that `sampler` yields in every epoch, or None if they vary.
 
-    One that draws evenly from all samples stands for all.
+    A sampler that draws uniformly from the whole dataset is treated as selecting all samples.
     """
     with global_generators_restored():
         epochs = [_epoch(sampler, number, size) for number in range(_PASSES)]
@@ -129,7 +129,7 @@ def _fixed_subset(split: str, sampler: Any, size: int) -> list[int] | None:
     seen = np.unique(np.concatenate(epochs))
     if all(len(np.unique(some)) == len(some) >= _NEARLY_ALL * len(seen) for some in epochs):
         return list(map(int, seen))
-    # Even draws give counts whose variance is their mean. We allow five standard errors more.
+    # With uniform sampling, the variance of the counts equals their mean. Allow 5 standard errors.
     counts = np.unique(np.concatenate(epochs), return_counts=True)[1]
     is_even = counts.var() < counts.mean() * (1 + 5 * (2 / size) ** 0.5)
     if is_even and len(seen) >= _ALL_DRAWN * size:
@@ -147,7 +147,7 @@ def _warn_of_draws(split: str, count: int) -> None:
 
 
 def _epoch(sampler: Any, number: int, size: int) -> Indices:
-    """Return the sorted indices of an epoch. A sampler may never end, even if it has a length."""
+    """Run `sampler` for one epoch and return its sorted indices, truncating infinite samplers."""
     seed_global_generators(number)
     if hasattr(sampler, "set_epoch"):
         sampler.set_epoch(number)

@@ -1,4 +1,4 @@
-"""The steps of `train.augment` that change the pixels of an image: color jitter and RandAugment.
+"""The color jitter and RandAugment image augmentations for the `train.augment` setting.
 
 **color-jitter** changes four properties in random order, as torchvision's ColorJitter does:
 
@@ -49,7 +49,7 @@ def _rotate_hue(picture: Image.Image, by: float) -> Image.Image:
 
 
 def _affine(picture: Image.Image, *matrix: float) -> Image.Image:
-    """With `matrix` (a, b, c, d, e, f), pixel (x, y) comes from (ax + by + c, dx + ey + f)."""
+    """Apply an affine transform: pixel (x, y) is read from (ax + by + c, dx + ey + f)."""
     return picture.transform(picture.size, Image.Transform.AFFINE, matrix, Image.Resampling.NEAREST)
 
 
@@ -80,7 +80,7 @@ _OPERATIONS: tuple[tuple[float, bool, _Change], ...] = (
 
 
 def color_jitter(picture: Image.Image, options: ColorJitterOptions, draws: Draws) -> Image.Image:
-    """Change the colors of a gray or RGB picture."""
+    """Randomly change the brightness, contrast, saturation and hue of a grayscale or RGB image."""
     order = draws.shuffled(list(_JITTERS))
     # All four numbers are drawn, so that no option changes the numbers of the others.
     drawn = {name: draws.uniform(-1, 1) for name in _JITTERS}
@@ -91,7 +91,7 @@ def color_jitter(picture: Image.Image, options: ColorJitterOptions, draws: Draws
 
 
 def rand_augment(picture: Image.Image, options: RandAugmentOptions, draws: Draws) -> Image.Image:
-    """Apply random operations to a gray or RGB picture."""
+    """Apply RandAugment to a grayscale or RGB image."""
     for _ in range(options.n):
         largest, signed, change = _OPERATIONS[draws.below(len(_OPERATIONS))]
         sign = -1 if draws.below(2) and signed else 1
@@ -100,7 +100,7 @@ def rand_augment(picture: Image.Image, options: RandAugmentOptions, draws: Draws
 
 
 def apply_transforms(transforms: Sequence[tuple[str, Options]], images: Images, bits: Bits) -> None:
-    """Apply `Augment.transforms` in place to `images` (N, H, W, C), where C is 1 or 3."""
+    """Apply color jitter, RandAugment and flips in place to `images` (N, H, W, C)."""
     for image, own, mirrored in zip(images, bits.tolist(), is_mirrored(bits), strict=True):
         picture = to_picture(image)
         for name, options in transforms:

@@ -1,4 +1,4 @@
-"""WebDataset's tars of labeled images, which are read in place and shuffled across all tars."""
+"""The `wds:` dataset, which reads labeled images from WebDataset tar shards by random access."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ _NAME = re.compile(r"(?!__[^/]*__(?:$|/))((?:.*/)?[^./]+)\.([^/]*)")
 
 
 class WebDatasetOptions(LabelOptions, ImageOptions):
-    """Which tars are used for validation, and how images are decoded."""
+    """Options of the `wds:` dataset: validation shards, class count and image decoding."""
 
     validation: str = ""
-    """The pattern of the validation tars; empty: it follows from that of the training tars."""
+    """The pattern of the validation shards. If empty, it is derived from the training pattern."""
 
 
 class WebDataset(ImageDataset):
-    """`wds:PATTERN`: samples (3, H, W) of images such as KEY.jpg, labeled by KEY.cls or KEY.json.
+    """An image dataset in WebDataset shards (`wds:PATTERN`), labeled by KEY.cls or KEY.json files.
 
     A file classes.txt beside the first tar may name the classes.
     """
@@ -43,7 +43,7 @@ class WebDataset(ImageDataset):
 
     @classmethod
     def check(cls, spec: Spec, *, augment: str) -> str:
-        """Like `ArrayDataset.check`, but only look for the tars."""
+        """Validate the options and check that the tar shards exist, without reading them."""
         (pattern,), options = cls.parse(spec)
         split_files(pattern, options.validation, options.reader)
         return cls.sample_name
@@ -73,7 +73,7 @@ class WebDataset(ImageDataset):
 
 
 def _samples(path: str) -> Iterator[tuple[Member, int]]:
-    """The image and the label of each sample: a run of files with the same key."""
+    """Yield the image and label of each sample in a shard, grouping consecutive files by key."""
     # A writer of the library `webdataset` that was not closed leaves no end mark.
     members = list_members(path, needs_end=False)
     named = [(m[1], m[2].lower(), each) for each in members if (m := _NAME.fullmatch(each.name))]

@@ -1,4 +1,4 @@
-"""Texts as sequences of word numbers, with a vocabulary of the most frequent words."""
+"""Word-level tokenization for text classification, with a vocabulary of the most frequent words."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from arignote.data.labels import Labels
 from arignote.data.sharding import Indices
 
 PADDING, UNKNOWN = 0, 1
-"""Numbers for the end of short texts, and for words that are not in the vocabulary."""
+"""The token IDs for padding and for out-of-vocabulary words."""
 NAMES = ("<padding>", "<unknown>")
-"""Their names, the first two entries of every vocabulary."""
+"""The special tokens, which are the first two entries of every vocabulary."""
 _PLAIN_WORD = re.compile(r"\w+(?:'\w+)*")
 _IDEOGRAPHS = (
     "\u3005-\u3007\u3041-\u3096\u3400-\u4dbf\u4e00-\u9fff\uf900-\ufaff\U00020000-\U0003ffff"
 )
-"""Chinese characters and hiragana. Nothing shows where their words end, so each is a word."""
+"""Chinese characters and hiragana. They have no word separators, so each counts as a word."""
 _VARIANT_FORMS = re.compile("[\ufb00-\ufb06\uff00-\uffef]+")
 """Ligatures, and letters of another width."""
 _TYPOGRAPHY = str.maketrans("\u2019\u02bc", "''", "\u00ad\u2060\ufeff")
@@ -36,14 +36,14 @@ _TYPOGRAPHY = str.maketrans("\u2019\u02bc", "''", "\u00ad\u2060\ufeff")
 
 
 class WordOptions(ReaderOptions):
-    """How texts become word numbers."""
+    """Dataset options for tokenization: vocabulary size, sequence length and encoding."""
 
     vocabulary: Annotated[int, Field(ge=3, le=10**7)] = 10_000
-    """The number of words that are known in texts, the most frequent ones."""
+    """The vocabulary size. The most frequent words are kept."""
     length: Annotated[int, Field(ge=1, le=10**6)] = 200
-    """The number of words that are read of each text."""
+    """The sequence length in words. Longer texts are truncated."""
     encoding: Encoding = ""
-    """The encoding of the text files, such as cp1251; empty: each file shows it."""
+    """The encoding of the text files, such as cp1251. If empty, it is detected for each file."""
 
 
 @cache
@@ -72,7 +72,7 @@ def word_numbers(vocabulary: Sequence[str]) -> dict[str, int]:
 def encode_words(
     text: str, numbers: Mapping[str, int], length: int, reader: int = 2
 ) -> npt.NDArray[np.int32]:
-    """Numbers (length,) of the first `length` words, followed by `PADDING`."""
+    """Convert `text` to an array of word IDs, truncated or padded to `length`."""
     encoded = np.full(length, PADDING, np.int32)
     words = split_words(text, reader)[:length]
     encoded[: len(words)] = [numbers.get(word, UNKNOWN) for word in words]
@@ -80,7 +80,7 @@ def encode_words(
 
 
 class LabeledTexts(ArrayDataset):
-    """Texts with one label each: samples (length,) of word numbers.
+    """A text classification dataset whose samples are fixed-length sequences of word IDs.
 
     The vocabulary has the `vocabulary` most frequent words of the training texts, `NAMES` included;
     equally frequent ones in alphabetical order.
@@ -96,7 +96,7 @@ class LabeledTexts(ArrayDataset):
         classes: tuple[str, ...],
         options: WordOptions,
     ) -> None:
-        """Read all texts: the training texts twice, first to count their words."""
+        """Build the vocabulary from the training texts, and then tokenize both splits."""
         self._labels, self.classes, self.sample_shape = labels, classes, (options.length,)
         self.train_size, self.validation_size = len(labels["train"]), len(labels["validation"])
         counts = Counter(

@@ -49,7 +49,7 @@ _Key: TypeAlias = tuple[str, int, bytes]
 
 @dataclass(frozen=True)
 class SampleRequest:
-    """The samples of a batch, and the epoch, which determines their augmentation."""
+    """A request for one batch: the split, the sample indices and the epoch (for augmentation)."""
 
     split: Split
     epoch: int
@@ -62,7 +62,7 @@ class SampleRequest:
 
 
 def loader_count(settings: Settings) -> int:
-    """Return the number of loader processes per worker, unless the model opens its own data."""
+    """Return the configured or default number of data loader processes per worker."""
     if settings.loading.loaders is not None:
         return settings.loading.loaders
     data = settings.run.data
@@ -73,7 +73,7 @@ def loader_count(settings: Settings) -> int:
 
 
 class ServerProcess:
-    """The process `arignote.data.loading.server`, which forks the loaders.
+    """A handle to the fork server, the subprocess that opens the dataset and forks data loaders.
 
     Start it before initializing MPI and CUDA, since a process that uses them must not fork. It
     imports its modules while the worker starts.
@@ -96,13 +96,13 @@ class ServerProcess:
         return self._process.pid
 
     def open(self, description: Message) -> None:
-        """Tell the server to open a data set."""
+        """Send the dataset description to the fork server, which then opens the dataset."""
         # If the server is gone, we notice its closed socket later. The same holds for `fork`.
         with suppress(OSError):
             send(self.channel, description)
 
     def fork(self, number: int, memory: int) -> socket.socket:
-        """Start a loader that maps the file descriptor `memory`; return the channel to it."""
+        """Start a data loader that shares the memory file `memory`, and return a socket to it."""
         ours, theirs = channel_pair()
         with theirs, suppress(OSError):
             send(self.channel, {"loader": number}, (theirs.fileno(), memory))
@@ -139,13 +139,13 @@ class _Loader:
 
 
 class Pool:
-    """The loader processes of a worker and the batches that they load.
+    """Manages a worker's data loader processes and the batches that they prefetch.
 
     Args:
-        dataset: the worker's data set.
+        dataset: the worker's dataset.
         samples: size of the largest batch.
         worker: the worker's rank, for messages.
-        own_data: whether the model's `data` method opens the data set.
+        own_data: whether the model's `data` method opens the dataset.
 
     Raises:
         UserError: there is not enough memory for the batches.
@@ -170,7 +170,7 @@ class Pool:
         self._server, self._worker = server, worker
         self._timeout_seconds = settings.loading.timeout_seconds
         self._opened_by = time.monotonic() + 2 * getattr(dataset, "open_seconds", 0.0)
-        """When the server should have opened the data set; the timeout only counts from then."""
+        """When the server should have opened the dataset; the timeout only counts from then."""
         self._types = _array_types(fed_dataset(dataset, settings))
         self._requested: dict[_Key, _Batch] = {}
         """The batches that have not been taken yet, with the oldest request first."""
@@ -197,7 +197,7 @@ class Pool:
         return len(self._loaders)
 
     def request(self, request: SampleRequest) -> bool:
-        """Start to load a batch, if not already requested; return False if there is no room."""
+        """Start loading a batch if it is not yet requested. Return False if no buffer is free."""
         if request.key in self._requested:
             return True
         if not self._free:
@@ -218,7 +218,7 @@ class Pool:
         return True
 
     def prefetch(self, split: Split, requests: Iterable[SampleRequest]) -> None:
-        """Load these batches next, as many as fit into memory.
+        """Start loading the requested batches in order, until the shared memory buffers are full.
 
         Earlier requests for the same split are dropped if they are not among them.
         """
@@ -236,7 +236,7 @@ class Pool:
         return batch is not None and not batch.parts_left and batch.failure is None
 
     def take(self, request: SampleRequest) -> Arrays:
-        """Wait for a batch and return it; its memory is not reused before `release`.
+        """Wait for a batch and return it. Its buffer stays valid until `release` is called.
 
         Before you `release` a batch, only take another one if it `is_ready`, because there may be
         no room to load it.
@@ -244,7 +244,7 @@ class Pool:
         Raises:
             LoaderError: it was not ready in time, or a loader died repeatedly.
             DataError: a sample cannot be read.
-            ForeignError: the user's data set raised another exception.
+            ForeignError: the user's dataset raised another exception.
         """
         while not self.request(request):
             # Make room by dropping the batch that is needed last.
@@ -257,7 +257,7 @@ class Pool:
         return batch.arrays
 
     def release(self) -> None:
-        """Free the memory of the batch that was taken first, if any."""
+        """Free the buffer of the oldest batch that `take` returned, if there is one."""
         if self._taken:
             self._free.append(self._taken.popleft().begin)
 
@@ -350,7 +350,7 @@ def _array_types(dataset: Dataset) -> Mapping[Split, list[ArrayType]]:
     """Load a sample of each split, and return the types of its indices, inputs and targets."""
     first = np.zeros(1, np.int64)
     train = dataset.train_batch(first, seed=0, epoch=0)
-    # A user's data set may have other shapes in validation, or no validation set.
+    # A user's dataset may have other shapes in validation, or no validation set.
     validation = dataset.validation_batch(first) if dataset.validation_size else train
     batches: dict[Split, Batch] = {"train": train, "validation": validation}
     return {

@@ -1,9 +1,10 @@
-"""`python -m arignote.data.loading.server FD`: opens a data set once and forks the loaders.
+"""The fork server for data loading, which opens a dataset once and forks the loader processes.
 
-The loaders share the opened data set. For Arignote's own data sets, the server does not import
-torch, so a loader only needs about 15 MB. The first message on the socket FD describes the data
-set. Each further one requests a loader, and carries two file descriptors: the loader's socket, and
-the memory that it shares with the worker.
+A worker starts it as `python -m arignote.data.loading.server FD`. The loaders share the opened
+dataset. For built-in datasets, the server does not import torch, so a loader only needs about 15
+MB. The first message on the socket FD describes the dataset. Each later message requests a loader,
+and carries two file descriptors: the loader's socket, and the memory that it shares with the
+worker.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ _MAX_FAILURE = 5000
 
 
 def main(file: int) -> None:
-    """Serve until the worker closes its socket."""
+    """Open the dataset, and fork data loaders on request until the worker closes its socket."""
     die_with_parent()
     # The launcher and the worker handle Ctrl-C.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -72,7 +73,7 @@ def main(file: int) -> None:
 
 
 def _open(given: Message) -> Dataset:
-    """Open the worker's data set.
+    """Open the worker's dataset in the fork server, using the settings in the message `given`.
 
     Raises:
         UserError: it cannot be opened, although the worker could open it.
@@ -96,7 +97,7 @@ def _open(given: Message) -> Dataset:
         from arignote.base.seeds import seed_build
 
         torch.set_num_threads(1)
-        # Data sets that draw random numbers must draw the same ones as in the worker.
+        # Datasets that draw random numbers must draw the same ones as in the worker.
         seed_build(settings.run.seed)
     dataset = opened()
     for split in given["ignored_samplers"]:
@@ -137,7 +138,7 @@ def _fork(dataset: Dataset, given: Message, server: socket.socket, files: list[i
 
 
 def _load(dataset: Dataset, given: Message, channel: socket.socket, memory: mmap.mmap) -> None:
-    """Load parts of batches until the worker closes the socket."""
+    """Run a data loader's main loop, loading batch slices until the worker closes the socket."""
     seed = given["settings"]["run"]["seed"]
     while (received := receive(channel)) is not None:
         order, _ = received
@@ -149,7 +150,7 @@ def _load(dataset: Dataset, given: Message, channel: socket.socket, memory: mmap
             indices, inputs, targets = (array[slice(*order["part"])] for array in arrays)
             _load_part(dataset, order, indices, Arrays(inputs, targets), seed)
         except BaseException as error:
-            # Any exception, even SystemExit, comes from the data set.
+            # Any exception, even SystemExit, comes from the dataset.
             answer = _failure(error)
         try:
             send(channel, {**answer, "seconds": take_seconds()})
@@ -180,7 +181,7 @@ def _load_part(dataset: Dataset, order: Message, indices: Any, out: Arrays, seed
 
 
 def _failure(error: BaseException) -> Message:
-    """Describe `error`, so that the worker can raise it too."""
+    """Serialize `error` into a message, so that the worker can re-raise it."""
     expected = isinstance(error, ArignoteError)
     text = str(error) if expected else "".join(traceback.format_exception(error))
     if len(text) > _MAX_FAILURE:
@@ -191,7 +192,7 @@ def _failure(error: BaseException) -> Message:
 def batch_arrays(
     memory: mmap.mmap, begin: int, samples: int, types: Sequence[ArrayType]
 ) -> list[np.ndarray[Any, Any]]:
-    """Return a batch's arrays, each of shape (samples, *shape), from byte `begin` of `memory`."""
+    """Return NumPy views of a batch's arrays, which start at byte offset `begin` in `memory`."""
     arrays = []
     for dtype, shape in types:
         array = np.frombuffer(memory, dtype, samples * math.prod(shape), begin)

@@ -1,1 +1,1 @@
-"""Tables of labeled images or texts: what `hf:` and `parquet:` read."""
+"""Readers for tabular image and text datasets, used by the `hf:` and `parquet:` data sources."""

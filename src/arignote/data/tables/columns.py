@@ -1,4 +1,4 @@
-"""Which columns of a table are the inputs and the labels. They are chosen by name, or we ask."""
+"""Detect the input and label columns of a tabular dataset from their names and types."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ _FILE_NAME = re.compile(
 
 
 class ColumnOptions(ValueOptions, WordOptions, ImageOptions):
-    """Which columns of a table are read, and the options of images, texts and labels."""
+    """Options for tabular datasets: column selection, and image, text and label handling."""
 
     image: str = ""
-    """The column of images or of their file names; empty: image, or the only one."""
+    """The column that contains images or image file names. If empty, it is detected."""
     text: str = ""
-    """The column of texts; empty: text, or the only one, if there are no images."""
+    """The column that contains texts. If empty, it is detected, unless there are images."""
     label: str = ""
-    """The column of labels, whole numbers or names; empty: label, or the only other column."""
+    """The column that contains class indices or class names. If empty, it is detected."""
     columns: str = ""
     """The names of the columns of a CSV file without a header, such as label+text."""
 
 
 class Chosen(NamedTuple):
-    """The columns that are read."""
+    """The selected input and label columns of a table, and the type of the inputs."""
 
     inputs: str
     holds: Literal["images", "file names", "texts"]
@@ -46,10 +46,10 @@ class Chosen(NamedTuple):
 
 @dataclass(frozen=True)
 class Columns:
-    """The columns of the training rows.
+    """Selects the input and label columns of a table by inspecting its training split.
 
     Attributes:
-        prefers_types: `parquet:` takes columns with class names and whole numbers first.
+        prefers_types: prefer label columns with class names or integers, as `parquet:` does.
     """
 
     path: str
@@ -65,10 +65,10 @@ class Columns:
         return self.rows.table.kinds
 
     def choose(self) -> Chosen:
-        """Return the columns that the options name, or that cannot be mistaken.
+        """Return the input and label columns, inferring any that the options do not specify.
 
         Raises:
-            UserError: a column is missing, holds something else, or several fit.
+            UserError: a column is missing, has the wrong type, or is ambiguous.
         """
         image, text, label = (self._asked(role) for role in ("image", "text", "label"))
         if self.options.reader == 1:
@@ -183,7 +183,7 @@ class Columns:
             raise UserError(f"{self.path}: column {image} does not contain images ({self})")
 
     def _by_types(self, image: str, text: str, label: str) -> Chosen:
-        """Choose as `reader=1` does."""
+        """Select the columns by type and default name, which is the legacy `reader=1` behavior."""
 
         def find(role: str, kind: Kind, *names: str) -> str:
             among = self._of_kind(kind) if self.prefers_types else self._kinds
@@ -203,7 +203,7 @@ class Columns:
 
 
 def find_column(name: str, columns: dict[str, Kind]) -> str | None:
-    """Return the column that is called so, in any letter case."""
+    """Return the column that matches `name`, ignoring case, or None if there is no unique match."""
     same = [column for column in columns if column_key(column) == column_key(name)]
     return name if name in columns else same[0] if len(same) == 1 else None
 
@@ -211,7 +211,7 @@ def find_column(name: str, columns: dict[str, Kind]) -> str | None:
 def _best(
     columns: list[str], groups: Sequence[Sequence[str]], *, or_all: bool = False
 ) -> list[str]:
-    """Return the columns that have a name of the first group that any has."""
+    """Return the columns that match the highest-priority group of candidate names in `groups`."""
     for names in groups:
         # Of `label` and `labels`, the first wins.
         for wanted in [[name] for name in names] if names is groups[0] else [names]:

@@ -1,4 +1,4 @@
-"""CSV and its relatives, with the separator, the header and the encoding that each file shows."""
+"""Read CSV, TSV and similar files, detecting the delimiter, header and encoding of each file."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _NUMBER = re.compile(r"[-+]?[0-9][0-9 .,:/]*")
 _LONGEST_FIELD = 1 << 26
 """A quote that is never closed must not take a whole file into memory."""
 _RULE = re.compile(r"[\s\ufeff\x1a]*|\s*:?[-=_]{3,}:?\s*")
-"""The cells of an empty row, or of a row that is only a line."""
+"""Matches an empty cell, or a cell of a horizontal rule such as `---`."""
 
 
 class _Count(NamedTuple):
@@ -39,23 +39,23 @@ class _Count(NamedTuple):
 
 @dataclass(frozen=True)
 class _Layout:
-    """How one file is written."""
+    """The encoding, delimiter, header and quoting style of one CSV file."""
 
     path: Path
     encoding: str
     separator: str
     header: tuple[str, ...]
     lines_before: int
-    """The lines of the header and of all above it."""
+    """The number of lines up to and including the header."""
     quotes: str = "strict"
     """strict: as RFC 4180 says; escaped: with backslashes; loose: text may follow a closing quote;
     none: quotes are text."""
 
     def rows(self) -> Iterator[tuple[int, list[str]]]:
-        """Yield the first line and the cells of each row that has values.
+        """Yield the starting line number and the cells of each data row.
 
         Raises:
-            DataError: the quotes or the number of cells do not fit.
+            DataError: a row has invalid quoting or the wrong number of cells.
         """
         header, line = list(map(column_key, self.header)), self.lines_before + 1
         with open_text(self.path, self.encoding) as file:
@@ -97,7 +97,7 @@ class _Layout:
                 ) from None
 
     def count(self) -> _Count:
-        """Read all rows, and count them."""
+        """Count the file's data rows, including how many are complete and how many span lines."""
         rows = whole = long = 0
         for _, cells in self.rows():
             rows, whole = rows + 1, whole + (len(cells) == len(self.header))
@@ -106,14 +106,14 @@ class _Layout:
 
 
 def _keys(cells: list[str]) -> list[str]:
-    """Return the keys of a row that may be a header. Most rows show sooner that they are none."""
+    """Normalize a row's cells as column names, or return [] if a cell is too long to be a name."""
     return list(map(column_key, cells)) if max(map(len, cells)) <= _LONGEST_NAME else []
 
 
 def _find_header(
     path: Path, encoding: str, asked: Collection[str], names: Sequence[str]
 ) -> _Layout:
-    """Find the separator and the header; with `names`, the file has no header."""
+    """Detect the delimiter and header row of a CSV file. `names` replaces a missing header."""
     with open_text(path, encoding) as file:
         lines = list(islice(iter(lambda: file.readline(_LONGEST_FIELD), ""), _FIRST_LINES))
     stated = re.fullmatch(r'"?sep=(.)"?[\r\n]+', lines[0], re.IGNORECASE) if lines else None
@@ -155,7 +155,7 @@ def _find_header(
 def _score(
     header: list[str], above: int, below: list[list[str]], wanted: set[str]
 ) -> tuple[int, ...]:
-    """Return how much a row looks like the header, or nothing if it is a title or holds data.
+    """Score how likely a row is to be the header. Return () if it looks like a title or data.
 
     Args:
         above: the number of equally wide rows above it.
@@ -163,7 +163,7 @@ def _score(
     keys = list(map(column_key, header))
     lowered = ([cell.strip().casefold() for cell in row] for row in below)
     others = [row for row in lowered if row != [name.casefold() for name in header]]
-    # A label comes again in its column, but a name does not.
+    # A label value recurs in its column, but a column name does not.
     repeated = {key for row in others for key, cell in zip(keys, row, strict=False) if key == cell}
     known = sum(key in wanted or (is_usual(key) and key not in repeated) for key in set(keys))
     is_data = any(key in repeated or _NUMBER.fullmatch(key) for key in keys if key)
@@ -178,13 +178,13 @@ def _score(
 
 
 def _find_quotes(layout: _Layout) -> tuple[_Layout, int]:
-    """Find what quotes mean in a file, and count its rows."""
+    """Detect the quoting style of a CSV file, and return the updated layout and the row count."""
     problem, strict = None, _Count(0, 0, 0)
     try:
         strict = layout.count()
     except DataError as error:
         problem = error
-    # Quotes that are only text would join rows. Each line then has all cells by itself.
+    # Literal quotes can merge rows by mistake. Prefer a style that gives more rows, all complete.
     for quotes in ("escaped", "loose", "none") if problem else ("none",) * bool(strict.long):
         with suppress(DataError):
             count = replace(layout, quotes=quotes).count()
@@ -196,7 +196,7 @@ def _find_quotes(layout: _Layout) -> tuple[_Layout, int]:
 
 
 class DelimitedTable(FileTable):
-    """The rows of files with a header; all values are texts.
+    """A table read from CSV or similar delimited files, in which all values are strings.
 
     Args:
         asked: the names of the columns that the user has asked for.
@@ -223,7 +223,7 @@ class DelimitedTable(FileTable):
             names: list[str] = []
             for name in layout.header:
                 name = spellings.setdefault(column_key(name), name)
-                # Spaces keep columns of one name apart, and they still compete for that name.
+                # Trailing spaces make duplicate names unique, while each still matches the name.
                 names.append(name + " " * sum(other.rstrip() == name for other in names))
             self._files.append((layout, names))
             self._length += count

@@ -1,4 +1,4 @@
-"""The images whose files a column of a table names."""
+"""Locate the image files that a table column refers to by file name."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from arignote.data.tables.rows import Rows
 
 
 def folders_with(folder: Path, name: str) -> list[Path]:
-    """Return the folder of a table if it has this image, or else those beside the table that do."""
+    """Find the directories that contain the image `name`: `folder`, else its children or parent."""
     if _find_image(folder, name):
         return [folder]
     inner = sorted(path for path in folder.iterdir() if path.is_dir() and not is_litter(path.name))
@@ -23,10 +23,10 @@ def folders_with(folder: Path, name: str) -> list[Path]:
 
 
 def named_images(rows: Rows, column: str) -> ImageFiles:
-    """Return the images of a column.
+    """Resolve the file names in a table column to image files on disk.
 
     Raises:
-        DataError: a file is missing, or several folders have it.
+        DataError: a file is missing, or several directories have it.
     """
     names = ["" if value is None else str(value).strip() for value in rows.values(column)]
     folder, *others = folders_with(rows.table.folder, names[0]) or [rows.table.folder]
@@ -46,7 +46,7 @@ def named_images(rows: Rows, column: str) -> ImageFiles:
 
 
 def _find_image(folder: Path, name: str) -> str:
-    """Return the path of an image whose name may lack its suffix, or an empty text."""
+    """Return the path of the image `name`, trying common extensions, or "" if it is not found."""
     name = user_path(name.replace("\\", "/").replace("\0", ""))
     if not name:
         return ""

@@ -1,4 +1,4 @@
-"""Tables in JSON: one object in each line, or a whole document as pandas and others write it."""
+"""Read tables from JSON Lines files, or from JSON documents such as those that pandas writes."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ _LARGEST_DOCUMENT = 1 << 30
 
 
 class JsonTable(FileTable):
-    """The rows of JSON files. A field of a nested object is the column `outer.inner`.
+    """A table read from JSON files. Nested fields are flattened to columns named `outer.inner`.
 
     Raises:
-        DataError: a file cannot be read, or is no table.
+        DataError: a file cannot be read, or does not contain a table.
     """
 
     def __init__(self, paths: Sequence[Path], encoding: str) -> None:
@@ -74,7 +74,7 @@ class JsonTable(FileTable):
 
 
 def _objects(path: Path, encoding: str) -> Iterator[tuple[int, Any]]:
-    """Yield each row after its line, which is 0 in a document."""
+    """Yield (line number, row) pairs from a JSON file. Only JSON Lines has nonzero line numbers."""
     if path.stat().st_size > _LARGEST_DOCUMENT:
         with open_text(path, encoding) as file:
             if len(file.readline(_LONGEST_LINE)) == _LONGEST_LINE:
@@ -113,7 +113,7 @@ def _is_one_line(path: Path, encoding: str) -> bool:
 
 
 def _documents(path: Path, encoding: str) -> Iterator[tuple[int, Any]]:
-    """Yield the rows of a file whose values may span lines."""
+    """Parse a whole file of JSON values that may span multiple lines, and yield (0, row) pairs."""
     if path.stat().st_size > _LARGEST_DOCUMENT:
         raise _too_large(path)
     with open_text(path, encoding) as file:
@@ -130,7 +130,7 @@ def _documents(path: Path, encoding: str) -> Iterator[tuple[int, Any]]:
 
 
 def _rows_of(value: Any) -> list[Any] | None:
-    """Return the rows of a document; None if the value is one row itself."""
+    """Extract the table rows from a parsed JSON value, or return None if it is a single row."""
     if not isinstance(value, dict):
         return value if isinstance(value, list) else None
     lists = [one for one in value.values() if isinstance(one, list) and one]

@@ -1,4 +1,4 @@
-"""The data set in the rows of two splits."""
+"""Build an image or text classification dataset from the rows of a table."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from arignote.data.words import LabeledTexts
 
 
 def open_rows(splits: dict[Split, Rows], columns: Columns, name: str, augment: str) -> ArrayDataset:
-    """Open the labeled images or texts of a table; `name` is that of the reader, for messages.
+    """Create a labeled image or text dataset from table rows. `name` is used in error messages.
 
     Raises:
-        UserError: the columns are missing or ambiguous, or their values do not fit.
+        UserError: the columns are missing or ambiguous, or their values are invalid.
     """
     chosen, options = columns.choose(), columns.options
     labels = _in_both(columns.path, splits, chosen.label)
@@ -71,7 +71,7 @@ def _labels(rows: Rows, column: str) -> Values:
 
 
 def _in_both(path: str, splits: dict[Split, Rows], column: str) -> dict[Split, str]:
-    """Return what each split calls a column."""
+    """Return the name of `column` in each split, checking that the validation split has it too."""
     ours, theirs = (rows.table.kinds for rows in splits.values())
     found = find_column(column, theirs)
     if found is None or (ours[column] == "image") != (theirs[found] == "image"):
@@ -84,7 +84,7 @@ def _in_both(path: str, splits: dict[Split, Rows], column: str) -> dict[Split, s
 
 
 class _Texts:
-    """The texts of a column, read again by each loop."""
+    """An iterable over the texts in a table column, which rereads them on each iteration."""
 
     def __init__(self, rows: Rows, column: str) -> None:
         self._rows, self._column = rows, column
@@ -100,7 +100,7 @@ class _Texts:
             yield text
 
     def note(self) -> str:
-        """Say which rows had no text in the last loop."""
+        """Return a message about the empty rows found in the last iteration, or "" if none."""
         if not self._empty:
             return ""
         first = self._rows.place(self._first_empty)

@@ -1,4 +1,4 @@
-"""Tables that Hugging Face's library `datasets` reads: Parquet, Arrow, and whatever else it knows.
+"""Read Parquet, Arrow and other table formats through the Hugging Face `datasets` library.
 
 The library maps tables into memory, so that any row can be read at any time.
 """
@@ -22,7 +22,7 @@ _BATCH = 1000
 
 
 def check_library(name: str) -> None:
-    """Raise a UserError unless the library is installed, which the data set `name` needs."""
+    """Raise a `UserError` if the Hugging Face `datasets` package is not installed."""
     if importlib.util.find_spec("datasets") is None:
         raise UserError(
             f"dataset {name} requires the Hugging Face datasets package. Install it with `pip "
@@ -32,13 +32,13 @@ def check_library(name: str) -> None:
 
 @contextmanager
 def library(path: object) -> Iterator[Any]:
-    """Import `datasets`, and turn whatever it raises about `path` into a DataError."""
+    """Yield the `datasets` module, and convert exceptions raised in the block to `DataError`."""
     # Local files are all we read; without this the library asks its servers first.
     os.environ.setdefault("HF_HUB_OFFLINE", "1")
     import datasets
 
     datasets.disable_progress_bars()
-    # It would log a damaged file before it raises the error, and we report that in one line.
+    # It would log a corrupted file before it raises the error, and we report that in one line.
     datasets.logging.set_verbosity(datasets.logging.CRITICAL)
     try:
         yield datasets
@@ -55,7 +55,7 @@ def library(path: object) -> Iterator[Any]:
 
 
 def load_splits(path: Path) -> dict[str, Table]:
-    """Let the library find the splits of what is stored at `path`."""
+    """Load the dataset at `path` with the `datasets` library, and return its splits by name."""
     whole = path.resolve()  # The library takes "." for the name of a data set.
     with library(path) as datasets:
         if path.is_file():
@@ -71,7 +71,7 @@ def load_splits(path: Path) -> dict[str, Table]:
 
 
 def load_files(paths: list[str]) -> Table:
-    """Return the rows of Parquet or Arrow files, in order."""
+    """Load Parquet or Arrow files, and concatenate their rows into one table."""
     with library(paths[0] if len(paths) == 1 else f"one of {paths[0]} to {paths[-1]}") as datasets:
         if paths[0].lower().endswith(".arrow"):
             rows = datasets.concatenate_datasets(list(map(datasets.Dataset.from_file, paths)))
@@ -82,14 +82,14 @@ def load_files(paths: list[str]) -> Table:
 
 
 class LibraryTable(Table):
-    """A `datasets.Dataset`. A field of a structure is the column `outer.inner`."""
+    """A table backed by a `datasets.Dataset`, with nested fields flattened to `outer.inner`."""
 
     def __init__(self, rows: Any, folder: Path) -> None:
         features = rows.features
         self._images = {name: rows for name, one in features.items() if _kind(one) == "image"}
         self._rows, self.folder = rows.flatten(), folder
         self.kinds = {name: _kind(one) for name, one in self._rows.features.items()}
-        # The fields of an image are no columns of their own.
+        # The fields of an image are not separate columns.
         for name in self._images.keys() - self.kinds.keys():
             self.kinds = {n: k for n, k in self.kinds.items() if not n.startswith(f"{name}.")}
             self.kinds[name] = "image"
@@ -124,7 +124,7 @@ def _kind(feature: Any) -> Kind:
 
 
 class _Images(ImageFiles):
-    """The images of a column."""
+    """Provides the encoded images in a `datasets.Dataset` column by row index."""
 
     def __init__(self, rows: Any, column: str, name: str) -> None:
         self._rows, self._column, self._name = rows, column, name

@@ -1,4 +1,4 @@
-"""What the columns of tables are usually called."""
+"""Common names of label, text and image columns, used to detect the columns of a table."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _BOOKKEEPING = re.compile(
 
 
 def column_key(name: str) -> str:
-    """Return what the spellings of a column's name have in common."""
+    """Normalize a column name for matching, ignoring case and the style of word separators."""
     name = clean_name(name)
     return (
         name if name.startswith("__") else " ".join(re.split(r"[\s_-]+", name.casefold())).strip()
@@ -42,10 +42,10 @@ def column_key(name: str) -> str:
 
 
 def is_usual(name: str) -> bool:
-    """Whether columns of inputs or of labels are often called so."""
+    """Return whether `name` is a common name for a label, text or image column."""
     return any(column_key(name) in names for names in (*LABELS, *TEXTS, *IMAGES))
 
 
 def is_bookkeeping(name: str) -> bool:
-    """Whether a column numbers the rows or says where they came from."""
+    """Return whether a column name indicates metadata, such as a row ID, a path or a URL."""
     return _BOOKKEEPING.fullmatch(column_key(name.replace(".", " "))) is not None

@@ -1,4 +1,4 @@
-"""The rows of one split, whatever files they are stored in."""
+"""Format-independent interfaces for reading the rows of a tabular dataset."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ Kind: TypeAlias = Literal["image", "text", "integer", "value", "other"]
 
 
 class Table(ABC):
-    """Rows that can be read again and again, one column at a time."""
+    """Abstract base class for a table whose values can be read repeatedly, one column at a time."""
 
     kinds: dict[str, Kind]
     folder: Path
-    """Where the files are that a column may name."""
+    """The directory against which file names in the table are resolved."""
     notes: tuple[str, ...] = ()
-    """What was decided in reading it."""
+    """Messages for the user about guesses made while reading the table."""
     left_out: tuple[str, ...] | None = None
     has_types = True
     """Whether the files tell numbers from strings."""
@@ -32,27 +32,27 @@ class Table(ABC):
 
     @abstractmethod
     def values(self, column: str, rows: range) -> Iterator[Any]:
-        """Yield the values of some rows; None stands for a missing one."""
+        """Yield the values of `column` for the given rows, with None for missing values."""
 
     def class_names(self, column: str) -> tuple[str, ...]:
-        """Return the names that the table has for the numbers in a column."""
+        """Return the table's class names for the integer labels in `column`, if it has any."""
         return ()
 
     def images(self, column: str, rows: range, name: str) -> ImageFiles:
-        """Return the images in a column of that kind."""
+        """Return the image files stored in `column` for the given rows."""
         raise NotImplementedError
 
     def place(self, row: int) -> str:
-        """Return where a row is in the files, if that helps to find it."""
+        """Return the location of a row in the source files for error messages, or "" if unknown."""
         return ""
 
 
 class FileTable(Table):
-    """A table in text files, which are read from their beginning for each column."""
+    """A table stored in text files, which are reread from the start for each column."""
 
     @abstractmethod
     def records(self) -> Iterator[tuple[Path, int, dict[str, Any]]]:
-        """Yield each row, after its file and the number of its line."""
+        """Yield a (file, line number, row) tuple for each row."""
 
     def values(self, column: str, rows: range) -> Iterator[Any]:
         return (row.get(column) for _, _, row in islice(self.records(), rows.start, rows.stop))
@@ -64,24 +64,24 @@ class FileTable(Table):
 
 @dataclass(frozen=True)
 class Rows:
-    """The part of a table that is a split."""
+    """A range of table rows that forms one dataset split."""
 
     table: Table
     rows: range
     name: str
-    """What messages call it, such as `reviews.csv, train`."""
+    """The name of the split in messages, such as `reviews.csv, train`."""
     source: str
-    """Where it came from, for the line about the data."""
+    """Where the rows came from, for the dataset summary."""
 
     def values(self, column: str) -> Iterator[Any]:
         """Yield the values of a column."""
         return self.table.values(column, self.rows)
 
     def first(self, count: int) -> Rows:
-        """Return only the first rows."""
+        """Return a copy that is limited to the first `count` rows."""
         return replace(self, rows=self.rows[:count])
 
     def place(self, index: int) -> str:
-        """Return what messages call a row."""
+        """Return the location of row `index`, for error messages."""
         where = self.table.place(self.rows[index])
         return f"{self.name} row {index}" + (f" ({where})" if where else "")

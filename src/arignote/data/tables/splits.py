@@ -1,4 +1,4 @@
-"""Find the splits of a file or a folder, and the tables that hold them."""
+"""Discover the splits of an `hf:` dataset, and choose a table reader for their file format."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _DESCRIPTIONS = ("dataset_info.json", "dataset_infos.json", "dataset-metadata.js
 
 
 class Found(NamedTuple):
-    """A split, which is only read if it is used."""
+    """A discovered dataset split, with a function that opens its table on demand."""
 
     source: str
     open: Callable[[], Table]
@@ -36,7 +36,7 @@ class Found(NamedTuple):
 
 
 def find_splits(path: Path, options: ColumnOptions) -> dict[str, Found]:
-    """Return the splits of what is stored at `path`, by name.
+    """Return the dataset splits found in the file or directory `path`, keyed by split name.
 
     Raises:
         UserError: it cannot be read.
@@ -82,7 +82,7 @@ def _suffix(file: Path) -> str:
 
 
 def _is_described(path: Path) -> bool:
-    """Whether the library has written the folder, or a README says which files its splits are."""
+    """Return whether `path` was saved by `datasets`, or has a README with a `configs:` section."""
     if (path / "dataset_dict.json").is_file() or (path / "state.json").is_file():
         return True
     readme = path / "README.md"
@@ -101,7 +101,7 @@ def _parquet(paths: list[Path]) -> Table:
 
 
 def _by_split(path: Path, files: Sequence[Path]) -> dict[str, list[Path]]:
-    """Group files into splits: train-1.csv and train-2.csv are one, train_small.csv is another."""
+    """Group files by split name, so that shards like train-1.csv and train-2.csv form one split."""
     if not any(split_in(part) for file in files for part in file.relative_to(path).parts):
         return {"train": list(files)}
     groups: dict[str, list[Path]] = {}
@@ -125,7 +125,7 @@ def _stem(file: Path) -> str:
 
 
 def _class_folders(path: Path, folders: Folders, files: Sequence[Path]) -> dict[str, Found]:
-    """Return the splits if the images are in class folders, and no table is there to label them."""
+    """Return the splits if the images are organized in class directories, and {} otherwise."""
     inner = {e.name: Path(e.path) for e in folders.entries(path) if e.is_dir()}
     splits = {name: folder for name, folder in inner.items() if split_in(name)} or {"train": path}
     first = next((one for name, one in splits.items() if split_in(name) == "train"), path)
@@ -150,7 +150,7 @@ def _class_folders(path: Path, folders: Folders, files: Sequence[Path]) -> dict[
 
 
 class _ClassFolders(Table):
-    """Images in one folder for each class, as `imagefolder:` finds them."""
+    """Presents a directory of images with one subdirectory per class as an (image, label) table."""
 
     def __init__(self, folder: Path, folders: Folders) -> None:
         self.folder, self.kinds = folder, {"image": "image", "label": "integer"}
