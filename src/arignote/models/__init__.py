@@ -1,1 +1,1 @@
-"""The zoo, and the contracts that a model fulfills."""
+"""The built-in models of `arignote train`, and the base classes for user-defined models."""

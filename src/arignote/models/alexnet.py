@@ -1,4 +1,4 @@
-"""AlexNet: the original of 2012, the "One weird trick" variant, and one for small images.
+"""Three AlexNet models: the 2012 original, the "One weird trick" variant, and a CIFAR-10 version.
 
 For images smaller than in the papers, the first dense layer is smaller. For images of 255 pixels or
 more, the output of the convolutions is pooled to the papers' 6 x 6.
@@ -28,17 +28,18 @@ _LEAST = 63
 
 
 def _pooled(height: int, width: int) -> tuple[int, int]:
-    """Height and width of the input of the dense layers."""
+    """Return the height and width of the feature map that is fed to the dense layers."""
     return min(6, side_after(height, *_WINDOWS)), min(6, side_after(width, *_WINDOWS))
 
 
 class AlexNet(Model):
-    """Krizhevsky et al. 2012: 60,965,224 parameters for 1000 classes at 224 x 224 or 227 x 227.
+    """The original AlexNet (Krizhevsky et al. 2012), with 60,965,224 parameters for 1000 classes.
 
-    It has the grouped convolutions of the paper, which used two GPUs, and local response
-    normalization. The normalization and the initial weights assume pixel values (0 to 255, minus
-    the mean), so inputs are scaled back first. Positive initial biases are 0.1, as in Caffe and
-    Theano-MPI, instead of the paper's 1, with which the loss stayed flat in Caffe's replication.
+    That count is for inputs of 224 x 224 or 227 x 227. The model has local response normalization
+    and the grouped convolutions of the paper, which used two GPUs. The normalization and the
+    initial weights assume pixel values (0 to 255, minus the mean), so inputs are scaled back first.
+    Positive initial biases are 0.1, as in Caffe and Theano-MPI, instead of the paper's 1, with
+    which the loss stayed flat in Caffe's replication.
     """
 
     defaults = {
@@ -64,10 +65,10 @@ class AlexNet(Model):
     """Units of the two hidden dense layers."""
 
     def build(self) -> nn.Module:
-        """Five convolutions, three dense layers.
+        """Build the network, which has five convolutional layers and three dense layers.
 
-        Initial weights: N(0, 0.01^2) (the paper); of the hidden dense layers N(0, 0.005^2)
-        (Caffe, Theano-MPI).
+        Weights are initialized from N(0, 0.01^2), as in the paper, except that the hidden dense
+        layers use N(0, 0.005^2), as in Caffe and Theano-MPI.
 
         Raises:
             UserError: the images are smaller than 63 x 63.
@@ -108,9 +109,10 @@ class PixelUnits(nn.Module):
 
 
 class AlexNetOWT(Model):
-    """Krizhevsky, arXiv 1404.5997: 61,100,840 parameters for 1000 classes at 224 x 224.
+    """The "One weird trick" variant of AlexNet (Krizhevsky, arXiv 1404.5997).
 
-    It has no groups and no normalization. Layers and names match torchvision's `alexnet`.
+    It has 61,100,840 parameters for 1000 classes at 224 x 224, and uses neither grouped
+    convolutions nor normalization. Layers and names match torchvision's `alexnet`.
     """
 
     defaults = {
@@ -131,7 +133,7 @@ class AlexNetOWT(Model):
     """Units of the two hidden dense layers."""
 
     def build(self) -> nn.Module:
-        """Five convolutions, three dense layers; torch's own initial weights, as in torchvision.
+        """Build five convolutional and three dense layers, with PyTorch's default initialization.
 
         Raises:
             UserError: the images are smaller than 63 x 63.
@@ -157,17 +159,17 @@ class AlexNetOWT(Model):
 
 
 class Cifar10AlexNet(AlexNet):
-    """AlexNet scaled down to 32 x 32: 9,923,530 parameters for ten classes, 95 % in dense layers.
+    """AlexNet scaled down for 32 x 32 images, with 9,923,530 parameters for ten classes.
 
-    So it has much to exchange and little to compute. It has no batch norm, so n workers give the
-    same result as one.
+    The dense layers hold 95% of the parameters, so the model needs a lot of communication and
+    little computation. It has no batch norm, so n workers give the same result as one.
     """
 
     defaults = {"optimizer.bias_rate_factor": 1.0}  # everything else as in AlexNet
     dense = 2400
 
     def build(self) -> nn.Module:
-        """Five convolutions, three of them with overlapping pools, and three dense layers.
+        """Build five convolutional layers, three with max pooling, and three dense layers.
 
         He initialization is used, since AlexNet's 0.01 is too small for layers with few inputs.
 

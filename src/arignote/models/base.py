@@ -1,4 +1,4 @@
-"""Base classes of models: `Model` for PyTorch, and Theano-MPI's contract for other frameworks.
+"""Model interfaces for `arignote train`: `Model` for PyTorch and `Trainable` for other frameworks.
 
 Subclass `Model` and define `build`, and override `loss`, `optimizer` and `data` where the defaults
 don't fit. Models of other frameworks implement `Trainable`; their parameters must be arrays. The
@@ -25,18 +25,18 @@ from arignote.replica.gradients.weighted import IGNORE_INDEX, Term, weigh
 OURS = frozenset(
     ("settings", "dataset", "module", "defaults", "_terms", "_output_weights", "_shifts_labels")
 )
-"""The attributes of a `Model` that are no state of its own."""
+"""The `Model` attributes that Arignote manages, as opposed to user-defined state."""
 
 
 class TrainableData(Protocol):
-    """The data of a `Trainable`, with this worker's numbers of batches per epoch."""
+    """The `data` attribute of a `Trainable` model, with this worker's batch counts per epoch."""
 
     n_batch_train: int
     n_batch_val: int
 
 
 class Trainable(Protocol):
-    """Theano-MPI's model contract.
+    """The framework-independent interface for models that run their own steps, as in Theano-MPI.
 
     The constructor gets one dict with `rank`, `size`, `verbose`, `mname` (the name of the class),
     `seed`, `batch_size`, `n_epochs`, and the specs `data` and `rule`.
@@ -46,9 +46,9 @@ class Trainable(Protocol):
 
     Optional methods are `compile_iter_fns()`, or `compile_iter_fns(sync_type)`, which gets "avg";
     `reset_iter(mode)`, called before training and validation in each epoch; and `save(path)`,
-    called on rank 0 with the folder of each new checkpoint. Optional attributes are `samples`, the
-    weight of the last `train_iter` in averages (default: equal weights), and `n_subb`, the number
-    of steps for each of the data's batches (default: 1).
+    called on rank 0 with the directory of each new checkpoint. Optional attributes are `samples`,
+    the weight of the last `train_iter` in averages (default: equal weights), and `n_subb`, the
+    number of steps for each of the data's batches (default: 1).
 
     Checkpoints contain `params`; the shared variables `shared_lr` (the learning rate) and `vels`
     (a list, for the momentum), if the model has them; and what its `state_dict()` returns, if it
@@ -62,13 +62,13 @@ class Trainable(Protocol):
     n_epochs: int
 
     def train_iter(self, count: int, recorder: Recorder) -> object:
-        """Train on this worker's batch `count` of the epoch, and update `params`."""
+        """Run one training step on the batch with index `count`, and update `params`."""
 
     def val_iter(self, count: int, recorder: Recorder) -> object:
-        """Validate on this worker's validation batch `count`."""
+        """Evaluate the model on this worker's validation batch with index `count`."""
 
     def adjust_hyperp(self, epoch: int) -> object:
-        """Set the learning rate and other hyperparameters for `epoch`, which begins."""
+        """Set the learning rate and other hyperparameters at the start of `epoch`."""
 
     def cleanup(self) -> object:
         """Close files and stop processes at the end of the run."""
@@ -76,7 +76,7 @@ class Trainable(Protocol):
 
 @torch.no_grad()
 def _is_shifted(loss: torch.Tensor, logits: torch.Tensor, labels: torch.Tensor) -> bool | None:
-    """Return whether a module's `loss` is that of each next token; None if the batch hides it."""
+    """Return whether `loss` was computed with labels shifted by one token, or None if unclear."""
 
     def distance(scores: torch.Tensor, targets: torch.Tensor) -> float:
         mean = nn.functional.cross_entropy(scores.flatten(0, 1).float(), targets.flatten())
@@ -87,7 +87,7 @@ def _is_shifted(loss: torch.Tensor, logits: torch.Tensor, labels: torch.Tensor) 
 
 
 class Model:
-    """A PyTorch model: a module, a loss, an optimizer and data.
+    """Base class for PyTorch models, which defines the module, loss, optimizer and dataset.
 
     `defaults` are the model's default settings, with the same keys as `--set`. Config files and the
     command line override them. They are read without importing the file, so write them as a
@@ -99,8 +99,9 @@ class Model:
     """The validation metric that marks the best checkpoint: `error`, `accuracy`, `loss` or one of
     `metrics`."""
     higher_is_better: ClassVar[bool | None] = None
-    """The direction of `best_by`. If it is None, common names such as `f1` or `mae` tell it, and
-    for other names the lowest value is the best."""
+    """Whether a higher `best_by` value is better. If None, this is inferred for common names such
+    as `f1` or `mae`, and lower is better for all other names.
+    """
     takes_probabilities: ClassVar[bool] = False
     """Set this to True if your own `loss` also accepts class probabilities (N, classes) as targets,
     which `train.mix` produces in training."""
@@ -112,7 +113,7 @@ class Model:
     _shifts_labels: bool | None = None
 
     def build(self) -> nn.Module:
-        """Create the module; initialize its weights with torch's global random generator.
+        """Create the `nn.Module`, initializing its weights with torch's global random generator.
 
         Raises:
             NotImplementedError: the subclass does not define this method.
@@ -120,11 +121,11 @@ class Model:
         raise NotImplementedError(f"{type(self).__name__} must implement build()")
 
     def loss(self, batch: Batch) -> torch.Tensor:
-        """The mean loss of a batch, a scalar; by default the cross entropy of the outputs.
+        """Return the mean loss of a batch as a scalar. The default is the cross entropy.
 
-        If the samples are dicts, the module gets their entries as keyword arguments. It also gets
-        the `labels` if it takes them, and its outputs then have the `loss`; that of
-        tokens is `weighted` by their number.
+        If the samples are dicts, their entries are passed to the module as keyword arguments,
+        including `labels` if the module accepts them. If the module returns a dict, its `loss`
+        entry is used, and a per-token loss is `weighted` by the number of tokens.
         """
         if not isinstance(batch, DictBatch):
             return nn.functional.cross_entropy(self.module(batch.inputs), batch.targets)
@@ -148,11 +149,11 @@ class Model:
         return self.weighted(loss, (labels != IGNORE_INDEX).sum())
 
     def weighted(self, loss: torch.Tensor, count: float | torch.Tensor) -> torch.Tensor:
-        """Weight a loss by what it is the mean over, such as the tokens that are not padding.
+        """Weight a mean loss by the number of items it averages, such as non-padding tokens.
 
-        Call it in `loss`, and return the result or add other terms to it. With bsp, the gradient is
-        then that of sum(loss * count) / sum(count) over all workers. A count of 0 adds nothing,
-        even if the loss is NaN.
+        Call this in `loss`, and return the result or add other terms to it. With the `bsp` rule,
+        training then uses the gradient of sum(loss * count) / sum(count) over all workers. A count
+        of 0 contributes nothing, even if the loss is NaN.
 
         Raises:
             UserError: `loss` or `count` is not a single number, or `count` is negative.
@@ -162,15 +163,16 @@ class Model:
         return result
 
     def _take_terms(self) -> list[Term]:
-        """Return the calls of `weighted` since the last call; the trainer uses this."""
+        """Return and clear the loss terms that `weighted` has recorded."""
         terms: list[Term] = vars(self).pop("_terms", [])
         return terms
 
     def metrics(self, outputs: Any, batch: Batch) -> Mapping[str, Any]:
-        """Additional validation metrics, by name, which `best_by` may name.
+        """Override this to return additional validation metrics by name, for use in `best_by` too.
 
-        It is called once in each validation. If the set is too large, or the method works only on
-        one batch, it is called for each batch, and a warning says that the numbers are means.
+        It is called once per validation. If the validation set is too large, or the method works
+        only on a single batch, it is called for each batch, and Arignote warns that the results are
+        averages over batches.
 
         Args:
             outputs: the module's outputs for the whole validation set, in its order.
@@ -190,9 +192,9 @@ class Model:
         """
 
     def optimizer(self, params: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        """Create the optimizer for `params`; by default as configured in the settings."""
+        """Create the optimizer for `params`. The default uses the `[optimizer]` settings."""
         return build_optimizer(self.module, params, self.settings.optimizer, self._output_weights)
 
     def data(self) -> Dataset:
-        """Open the data set; by default the one that `run.data` names."""
+        """Open and return the dataset. The default implementation uses the `run.data` setting."""
         return open_data(data_of(self.settings), augment=self.settings.train.augment)

@@ -14,7 +14,7 @@ from arignote.models.layers import gaussian, image_shape, side_after
 
 
 class Cifar10CNN(Model):
-    """Three convolutions and two dense layers, 358,346 parameters for ten classes at 32 x 32.
+    """A CNN with three convolutional and two dense layers (358,346 parameters on CIFAR-10).
 
     It needs images of at least 8 x 8. It has no default data, since CIFAR-10 is not included.
     """
@@ -34,7 +34,7 @@ class Cifar10CNN(Model):
     }
 
     def build(self) -> nn.Module:
-        """conv5 32 - pool - conv3 64 - pool - conv3 128 - pool - dense 128 - dense.
+        """Build three convolution and pooling stages (32, 64, 128 channels) and two dense layers.
 
         ReLU comes after the pool, which gives the same result with a quarter of the work.
 
@@ -60,7 +60,7 @@ class Cifar10CNN(Model):
 
 
 class Cifar10Toy(Model):
-    """Theano-MPI's toy for CIFAR-10: 351,946 parameters for ten classes at 32 x 32.
+    """Theano-MPI's small example CNN for CIFAR-10, with 351,946 parameters.
 
     It uses the central seven eighths of an image (28 of 32 pixels). Theano-MPI crops randomly; here
     `train.augment` does that.
@@ -84,7 +84,7 @@ class Cifar10Toy(Model):
     }
 
     def build(self) -> nn.Module:
-        """conv5 64 - pool - conv5 128 - pool - conv3 64 - dense 256 - dense, without padding.
+        """Build three unpadded convolutions (64, 128 and 64 channels) and two dense layers.
 
         Raises:
             UserError: the images are smaller than 28 x 28.
@@ -125,7 +125,7 @@ class CenterCrop(nn.Module):
 
 
 class MLP56M(DigitsMLP):
-    """3 x 4096 - 2048 - 1024 - classes: 56,648,714 parameters for ten classes at 3 x 32 x 32.
+    """A large MLP with five hidden layers and 56,648,714 parameters for CIFAR-10-sized data.
 
     It accepts images of any shape, and flat inputs (as C x 1 x 1).
     """

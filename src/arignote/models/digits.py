@@ -14,7 +14,7 @@ from arignote.models.layers import image_shape
 
 
 class DigitsMLP(Model):
-    """64 - 128 - classes, 9,610 parameters for ten classes."""
+    """An MLP with one hidden layer of 128 units, and 9,610 parameters on the 8x8 digits dataset."""
 
     defaults = {
         "run.data": "digits",
@@ -31,7 +31,7 @@ class DigitsMLP(Model):
     """Units of the hidden layers."""
 
     def build(self) -> nn.Module:
-        """Alternate dense layers and ReLU; samples may have any shape.
+        """Build an MLP with ReLU activations that flattens inputs of any shape.
 
         Raises:
             UserError: the samples are texts.
@@ -48,7 +48,7 @@ class DigitsMLP(Model):
 
 
 class DigitsCNN(Model):
-    """Two convolutions and one dense layer, 21,546 parameters for ten classes."""
+    """A small CNN for 8x8 digits, with two convolutions, two dense layers and 21,546 parameters."""
 
     defaults = {
         "run.data": "digits",
@@ -59,12 +59,12 @@ class DigitsCNN(Model):
         "schedule.name": "cosine",
         "schedule.scaling": "linear",
         "schedule.reference_batch_size": 64,
-        # At more than twice the rate, a worker that makes steps of its own may diverge.
+        # At more than twice the rate, a worker that takes local steps may diverge.
         "schedule.max_scaling": 2,
     }
 
     def build(self) -> nn.Module:
-        """conv 16 - conv 32 - pool - dense.
+        """Build two convolutions (16 and 32 channels), a max pooling layer and two dense layers.
 
         Raises:
             UserError: the samples are not images of at least 2 x 2.

@@ -50,7 +50,7 @@ _INITIAL, _TRAIN, _VALIDATION, _SHEET = range(4)
 
 
 class GANData:
-    """This worker's part of an image data set, with pixels from -1 (black) to 1 (white).
+    """This worker's shard of an image dataset for GAN training, with pixels scaled to [-1, 1].
 
     Raises:
         UserError: the data has no images, or fewer than there are workers.
@@ -76,19 +76,19 @@ class GANData:
         self.n_batch_train = len(self.batches(0))
 
     def batches(self, epoch: int) -> list[Indices]:
-        """This worker's batches; together, the workers use every sample once per epoch."""
+        """Return this worker's batches of sample indices for `epoch`."""
         order = epoch_order(self.dataset.train_size, seed=self.seed, epoch=epoch)
         return never_empty_batches(
             order, batch_size=self.batch_size, rank=self.rank, workers=self.size
         )
 
     def train(self, indices: Indices) -> torch.Tensor:
-        """Training images (N, C, H, W)."""
+        """Return the training images (N, C, H, W) at `indices`, with values in [-1, 1]."""
         batch = self.dataset.train_batch(indices.copy(), seed=self.seed, epoch=0)
         return self.dataset.brightness(batch.inputs) * 2 - 1
 
     def validation(self) -> torch.Tensor:
-        """Up to 1000 evenly spaced images of the validation set."""
+        """Return up to 1000 evenly spaced images from the validation set."""
         total = self.dataset.validation_size
         used = min(total, _MAX_VALIDATION)
         batch = self.dataset.validation_batch(np.arange(used, dtype=np.int64) * total // used)
@@ -96,7 +96,7 @@ class GANData:
 
 
 class LSGAN:
-    """Least-squares GAN: 13,378,370 parameters for images of 1 x 28 x 28.
+    """A least-squares GAN, with 13,378,370 parameters for 1 x 28 x 28 images.
 
     With the rule swap, workers exchange only their critics. All other rules exchange both networks
     and the generator's batch-norm statistics.
@@ -156,17 +156,17 @@ class LSGAN:
 
     @staticmethod
     def critic_loss(real: torch.Tensor, fake: torch.Tensor) -> torch.Tensor:
-        """L_D for the critic's outputs (N, 1) for real and generated samples."""
+        """Return the least-squares critic loss, given its scores for real and generated samples."""
         return 0.5 * (real - 1).square().mean() + 0.5 * fake.square().mean()
 
     @staticmethod
     def generator_loss(fake: torch.Tensor) -> torch.Tensor:
-        """L_G for the critic's outputs (N, 1) for generated samples."""
+        """Return the least-squares generator loss from the critic's scores for fake images."""
         return 0.5 * (fake - 1).square().mean()
 
     @staticmethod
     def critic_error(real: torch.Tensor, fake: torch.Tensor) -> torch.Tensor:
-        """The fraction of real and generated samples on the wrong side of 1/2."""
+        """Return the fraction of samples that the critic misclassifies at a threshold of 0.5."""
         return ((real < 0.5).float().mean() + (fake >= 0.5).float().mean()) / 2
 
     def optimizer(self, network: nn.Module) -> torch.optim.Optimizer:
@@ -174,9 +174,10 @@ class LSGAN:
         return torch.optim.Adam(network.parameters(), lr=self.learning_rate, betas=self.betas)
 
     def networks(self, shape: tuple[int, ...]) -> tuple[nn.Module, nn.Module]:
-        """Create the generator (N, noise_size) -> (N, *shape) and the critic (N, *shape) -> (N, 1).
+        """Create the generator and the critic for images of the given shape.
 
-        Each has two dense layers and two (transposed) convolutions, 5x5 with a stride of 2.
+        The generator maps (N, noise_size) to (N, *shape), and the critic maps (N, *shape) to (N,
+        1). Each has two dense layers and two 5x5 (transposed) convolutions with a stride of 2.
         """
         channels, *sides = shape
         # A convolution with a stride of 2 halves a side and rounds up.
@@ -221,7 +222,7 @@ class LSGAN:
                     nn.init.zeros_(module.bias)
 
     def _random(self, *purpose: int) -> torch.Generator:
-        """A new random generator for this worker and purpose, so no state must be saved."""
+        """Return a new RNG seeded from (seed, rank, purpose), so that no RNG state needs saving."""
         words = np.random.SeedSequence((self.seed, self.rank, *purpose)).generate_state(2)
         return torch.Generator().manual_seed(int(words[0]) << 31 ^ int(words[1]))
 
@@ -230,7 +231,7 @@ class LSGAN:
         return noise.to(self.device, non_blocking=True)
 
     def train_iter(self, count: int, recorder: Recorder) -> None:
-        """Update the critic and, every `critic_steps` times, the generator.
+        """Update the critic on one batch, and update the generator every `critic_steps` steps.
 
         Raises:
             NotANumberError: a loss is not finite; an exchange would spread it to all workers.
@@ -283,7 +284,7 @@ class LSGAN:
 
     @torch.no_grad()
     def generate(self, count: int, *purpose: int) -> torch.Tensor:
-        """`count` images (N, C, H, W) from this worker's generator, in -1 ... 1."""
+        """Generate `count` images of shape (N, C, H, W) with values in [-1, 1]."""
         self.generator.eval()
         samples: torch.Tensor = self.generator(self._noise(count, *purpose))
         return samples
@@ -296,7 +297,7 @@ class LSGAN:
                 group["lr"] = self.learning_rate * min(1.0, left)
 
     def state_dict(self) -> dict[str, Any]:
-        """What a resumed run needs besides `params`."""
+        """Return the generator, optimizer and step-counter state needed to resume training."""
         return {
             "generator": self.generator.state_dict(),
             "optimizers": [optimizer.state_dict() for optimizer in self._optimizers],
@@ -304,7 +305,7 @@ class LSGAN:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what `state_dict` returned."""
+        """Restore the generator, optimizers and step counter from a `state_dict()` result."""
         self.generator.load_state_dict(state["generator"])
         for optimizer, saved in zip(self._optimizers, state["optimizers"], strict=True):
             optimizer.load_state_dict(saved)
@@ -319,11 +320,11 @@ class LSGAN:
         save_file(self.generator.state_dict(), Path(path) / "generator.safetensors")
 
     def cleanup(self) -> None:
-        """Nothing to close."""
+        """Do nothing, since the model has no resources to release."""
 
 
 def _upsampling(inputs: int, outputs: int, sides: list[int], *, bias: bool) -> nn.ConvTranspose2d:
-    """A transposed 5x5 convolution with a stride of 2 that produces images of `sides`."""
+    """Return a transposed 5x5 convolution with stride 2 whose output has the size `sides`."""
     rest = (1 - sides[0] % 2, 1 - sides[1] % 2)
     return nn.ConvTranspose2d(
         inputs, outputs, 5, stride=2, padding=2, output_padding=rest, bias=bias
@@ -331,7 +332,7 @@ def _upsampling(inputs: int, outputs: int, sides: list[int], *, bias: bool) -> n
 
 
 def distinguishability(real: torch.Tensor, fake: torch.Tensor) -> float:
-    """How well N generated and N real samples can be distinguished: 0 (not at all) ... 1.
+    """Score how distinguishable generated samples are from real ones, from 0 (not at all) to 1.
 
         (|2 a - 1| + |2 b - 1|) / 2
 
@@ -352,7 +353,7 @@ def distinguishability(real: torch.Tensor, fake: torch.Tensor) -> float:
 
 
 def contact_sheet(images: torch.Tensor) -> Image.Image:
-    """Arrange images (ROWS * COLUMNS, C, H, W) with values from -1 to 1 in one picture."""
+    """Arrange a batch of images with values in [-1, 1] into a single PIL image grid."""
     large = nn.functional.interpolate(images, scale_factor=max(1, CELL // max(images.shape[2:])))
     cells = nn.functional.pad(large, (0, GAP, 0, GAP), value=1)
     _, channels, height, width = cells.shape
@@ -363,7 +364,7 @@ def contact_sheet(images: torch.Tensor) -> Image.Image:
 
 
 class LSGANDigits(LSGAN):
-    """Least-squares GAN with small dense networks for 8x8 digits: 24,961 parameters (critic)."""
+    """A least-squares GAN with small MLPs for 8x8 digits. The critic has 24,961 parameters."""
 
     defaults = {
         "run.data": "digits",
@@ -377,7 +378,7 @@ class LSGANDigits(LSGAN):
     betas = (0.5, 0.99)
 
     def networks(self, shape: tuple[int, ...]) -> tuple[nn.Module, nn.Module]:
-        """Both networks have three dense layers."""
+        """Create the generator and the critic, each with three dense layers."""
         pixels, dense = math.prod(shape), self.dense
         generator: list[nn.Module] = []
         for inputs in (self.noise_size, dense):
@@ -399,13 +400,13 @@ class LSGANDigits(LSGAN):
 
 
 class LSGANDigitsCritics(LSGANDigits):
-    """Every worker keeps its own generator under every rule, as stored runs of format 1 did."""
+    """A variant of `LSGANDigits` that never synchronizes generators, for resuming legacy runs."""
 
     exchanges_generator = False
 
 
 class WGAN(LSGAN):
-    """Wasserstein GAN: 13,378,369 parameters for images of 1 x 28 x 28."""
+    """A Wasserstein GAN, with 13,378,369 parameters for 1 x 28 x 28 images."""
 
     defaults = {"run.rule": "bsp:scheme=weights"}  # everything else as in LSGAN
     learning_rate = 5e-5
@@ -415,7 +416,7 @@ class WGAN(LSGAN):
 
     @staticmethod
     def critic_loss(real: torch.Tensor, fake: torch.Tensor) -> torch.Tensor:
-        """L_D, which is negative once the critic has learned something."""
+        """Return the Wasserstein critic loss: the mean fake score minus the mean real score."""
         return fake.mean() - real.mean()
 
     @staticmethod
@@ -424,9 +425,9 @@ class WGAN(LSGAN):
 
     @staticmethod
     def critic_error(real: torch.Tensor, fake: torch.Tensor) -> torch.Tensor:
-        """The fraction of (real, generated) pairs that the critic orders wrongly."""
+        """Return the fraction of (real, generated) pairs that the critic ranks incorrectly."""
         return (real <= fake.flatten()).float().mean()
 
     def optimizer(self, network: nn.Module) -> torch.optim.Optimizer:
-        """RMSprop without momentum, since the paper found momentum unstable."""
+        """Create an RMSprop optimizer without momentum, which the WGAN paper found unstable."""
         return torch.optim.RMSprop(network.parameters(), lr=self.learning_rate)

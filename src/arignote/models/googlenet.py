@@ -1,4 +1,4 @@
-"""GoogLeNet: Szegedy et al., arXiv 1409.4842, with its two auxiliary heads.
+"""The GoogLeNet model (Szegedy et al., arXiv 1409.4842), including its two auxiliary classifiers.
 
     training loss = main + 0.3 (head after 4a + head after 4d)
     validation loss = main
@@ -23,9 +23,10 @@ _TO_4A = ((7, 2, 3), (3, 2, 1), (3, 2, 1), (3, 2, 1))
 
 
 class GoogLeNet(Model):
-    """13,378,280 parameters for 1000 classes at 224 x 224, 6,998,552 of them without the heads.
+    """GoogLeNet, with 13,378,280 parameters for 1000 classes at 224 x 224.
 
-    It accepts images of any size. The reported training loss includes the auxiliary heads.
+    It accepts images of any size. Without the auxiliary heads, it has 6,998,552 parameters. The
+    reported training loss includes the auxiliary heads.
     """
 
     defaults = {
@@ -53,7 +54,7 @@ class GoogLeNet(Model):
     """Weight of each auxiliary head's loss (section 5 of the paper)."""
 
     def build(self) -> nn.Module:
-        """See `GoogLeNetModule`.
+        """Build a `GoogLeNetModule` for the dataset's image size and number of classes.
 
         Raises:
             UserError: the samples are not images.
@@ -63,7 +64,7 @@ class GoogLeNet(Model):
         return GoogLeNetModule(channels, len(self.dataset.classes), sides)
 
     def loss(self, batch: Batch) -> torch.Tensor:
-        """Cross entropy, plus, in training, the weighted cross entropy of the auxiliary heads."""
+        """Return the cross entropy, plus the weighted auxiliary head losses during training."""
         module: Any = self.module
         loss = nn.functional.cross_entropy(module(batch.inputs), batch.targets)
         # Drop the heads' scores, which keep the whole graph alive.
@@ -75,7 +76,7 @@ class GoogLeNet(Model):
 
 
 class GoogLeNetModule(nn.Module):
-    """The network: (N, channels, H, W) -> (N, classes).
+    """The GoogLeNet network, which maps images (N, channels, H, W) to logits (N, classes).
 
     In training, `auxiliary` contains the scores of the two heads for the last batch. `sides` are
     the height and width after 4a.
@@ -126,7 +127,7 @@ class GoogLeNetModule(nn.Module):
 
 
 class Inception(nn.Module):
-    """Four branches: (N, inputs, H, W) -> (N, one + three + five + projected, H, W)."""
+    """An Inception block, which concatenates the output channels of four parallel branches."""
 
     def __init__(
         self,
@@ -168,7 +169,7 @@ def _convolution(
 
 
 def _head(inputs: int, classes: int, sides: tuple[int, int]) -> nn.Sequential:
-    """A 5x5 average pool (smaller for small images), a 1x1 convolution, two dense layers."""
+    """Build an auxiliary classifier: average pooling, a 1x1 convolution and two dense layers."""
     window = min(5, sides[0]), min(5, sides[1])
     rows, columns = (side_after(side, (min(5, side), 3, 0)) for side in sides)
     dense, last = nn.Linear(128 * rows * columns, 1024), nn.Linear(1024, classes)

@@ -31,7 +31,7 @@ from arignote.models.layers import TransformerBlock, gaussian
 
 
 class LanguageModel(Model):
-    """A model whose module predicts scores of the next tokens: (N, T) int64 -> (N, T, K).
+    """Base class for language models, which map token IDs (N, T) to next-token logits.
 
     The loss is in nats per token. The error is the fraction of tokens that are predicted wrongly.
     """
@@ -39,10 +39,10 @@ class LanguageModel(Model):
     best_by = "loss"
 
     def data(self) -> Dataset:
-        """Open the data set.
+        """Open the dataset, and check that it is suitable for language modeling.
 
         Raises:
-            UserError: the data set is not a text for language models.
+            UserError: the dataset is not a text for language models.
         """
         dataset = super().data()
         if not dataset.vocabulary or dataset.vocabulary != dataset.classes:
@@ -65,7 +65,7 @@ class LanguageModel(Model):
         temperature: float,
         generator: torch.Generator | None = None,
     ) -> torch.Tensor:
-        """Generate `count` tokens after `prompt` (1, T >= 1); return shape (1, count), int64.
+        """Generate `count` tokens that continue `prompt` (1, T), and return them as (1, count).
 
         Tokens are drawn from softmax(scores / temperature); 0 selects the best one. The context is
         limited to the length of a training sample.
@@ -85,7 +85,7 @@ class LanguageModel(Model):
 
 
 class Decoder(nn.Module):
-    """Tokens (N, T <= context) int64 -> scores of the next tokens (N, T, vocabulary)."""
+    """A decoder-only transformer that maps token IDs (N, T) to logits (N, T, vocabulary)."""
 
     def __init__(
         self, vocabulary: int, context: int, *, layers: int, width: int, heads: int, dropout: float
@@ -116,11 +116,11 @@ class Decoder(nn.Module):
 
 
 class GPTSmall(LanguageModel):
-    """GPT-2 small: 12 layers, width 768, 12 heads; 86.0 M parameters for bytes, length=1024.
+    """GPT-2 small, with 12 layers, width 768 and 12 attention heads.
 
-    With GPT-2's vocabulary of 50,257 it has 124,439,808 parameters. AdamW, its learning rate, betas
-    and weight decay, cosine and clipping are from nanoGPT (`train.py`), and dropout from GPT-2;
-    batch size and epochs are ours.
+    It has 86.0M parameters with byte tokens and length=1024, or 124,439,808 with GPT-2's vocabulary
+    of 50,257. The AdamW settings, cosine schedule and gradient clipping follow nanoGPT
+    (`train.py`), and dropout follows GPT-2. We chose the batch size and number of epochs.
     """
 
     defaults = {
@@ -139,7 +139,7 @@ class GPTSmall(LanguageModel):
     layers, width, heads, dropout = 12, 768, 12, 0.1
 
     def build(self) -> nn.Module:
-        """A `Decoder` whose context is the length of a training sample."""
+        """Build a `Decoder` whose context length is the dataset's sequence length."""
         return Decoder(
             len(self.dataset.vocabulary),
             self.dataset.sample_shape[0],
@@ -151,11 +151,11 @@ class GPTSmall(LanguageModel):
 
 
 class GPTNano(GPTSmall):
-    """5 layers, width 128, 4 heads; 1,032,704 parameters for 65 characters and length=256.
+    """A tiny GPT for character-level modeling, with 5 layers, width 128 and 4 attention heads.
 
-    Use it for characters: `--data text:FILE,length=256`. With two workers, a step has 2,048
-    characters. The betas are from nanoGPT (`config/train_shakespeare_char.py`); size, batch size,
-    epochs, learning rate and dropout are ours.
+    Use it with `--data text:FILE,length=256`. It then has 1,032,704 parameters for 65 characters,
+    and a step with two workers has 2,048 characters. The betas are from nanoGPT
+    (`config/train_shakespeare_char.py`); we chose the size and the other hyperparameters.
     """
 
     defaults = {  # everything else as in GPTSmall
@@ -171,7 +171,7 @@ class GPTNano(GPTSmall):
 
 
 class CharLSTMModule(nn.Module):
-    """Tokens (N, T) int64 -> scores of the next tokens (N, T, vocabulary)."""
+    """A two-layer LSTM that maps token IDs (N, T) to next-token logits (N, T, vocabulary)."""
 
     def __init__(self, vocabulary: int, *, embedding: int, width: int, dropout: float) -> None:
         super().__init__()
@@ -187,7 +187,7 @@ class CharLSTMModule(nn.Module):
 
 
 class CharLSTM(LanguageModel):
-    """embedding 128 - LSTM 256 - LSTM 256 - dense; 946,625 parameters for 65 characters.
+    """A character-level LSTM language model, with 946,625 parameters for 65 characters.
 
     The architecture follows Karpathy, Johnson and Fei-Fei, arXiv 1506.02078 (two layers, clipped
     gradients); the hyperparameters are ours. The state is reset to zero for every sample.
@@ -208,14 +208,14 @@ class CharLSTM(LanguageModel):
     """Dropout after each of the two LSTM layers."""
 
     def build(self) -> nn.Module:
-        """Two LSTM layers with torch's default initialization."""
+        """Build a two-layer LSTM of width 256 with PyTorch's default initialization."""
         return CharLSTMModule(
             len(self.dataset.vocabulary), embedding=128, width=256, dropout=self.dropout
         )
 
 
 class LSTMModule(nn.Module):
-    """Words (N, T) int64, padded with `PADDING` -> scores (N, classes)."""
+    """An LSTM text classifier that maps padded word IDs (N, T) to logits (N, classes)."""
 
     def __init__(self, vocabulary: int, classes: int, *, width: int) -> None:
         super().__init__()
@@ -233,7 +233,7 @@ class LSTMModule(nn.Module):
         gaussian(self.out, 0.01)
 
     def forward(self, words: torch.Tensor) -> torch.Tensor:
-        """Scores computed from the mean state over all words, excluding padding."""
+        """Return class logits computed from the mean LSTM output over the non-padding words."""
         states, _ = self.lstm(self.embedding(words))
         is_word = (words != PADDING).unsqueeze(-1)
         # For a text without words, the mean is 0.
@@ -243,7 +243,7 @@ class LSTMModule(nn.Module):
 
 
 class LSTM(Model):
-    """embedding 128 - LSTM 128 - mean over the words - dropout 0.5 - dense.
+    """A text classifier with an embedding, a 128-unit LSTM, mean pooling and a linear layer.
 
     It has 1,412,354 parameters for 10,000 words and two classes. Sizes, initialization and batch
     size are those of Theano-MPI's model, which is from the Theano deep learning tutorial (LSTM
@@ -262,7 +262,7 @@ class LSTM(Model):
     }
 
     def data(self) -> Dataset:
-        """Open the data set.
+        """Open the dataset, and check that it contains labeled texts.
 
         Raises:
             UserError: the data does not consist of texts with one label each.
@@ -276,5 +276,5 @@ class LSTM(Model):
         return dataset
 
     def build(self) -> nn.Module:
-        """An `LSTMModule` of width 128."""
+        """Build an `LSTMModule` of width 128."""
         return LSTMModule(len(self.dataset.vocabulary), len(self.dataset.classes), width=128)

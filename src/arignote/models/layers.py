@@ -17,7 +17,7 @@ from arignote.data.base import Dataset
 
 
 def image_shape(dataset: Dataset, least: int = 1) -> tuple[int, int, int]:
-    """(channels, height, width) of the samples.
+    """Return the (channels, height, width) of the dataset's images.
 
     Raises:
         UserError: the samples are not images, or a side is shorter than `least` pixels.
@@ -39,14 +39,14 @@ def image_shape(dataset: Dataset, least: int = 1) -> tuple[int, int, int]:
 
 
 def side_after(side: int, *windows: tuple[int, int, int]) -> int:
-    """Output length after convolutions or pools with the given (kernel, stride, padding)."""
+    """Return an image's side length after layers with the given (kernel, stride, padding)."""
     for kernel, stride, padding in windows:
         side = (side + 2 * padding - kernel) // stride + 1
     return side
 
 
 class _LocalResponseNorm(nn.LocalResponseNorm):
-    """Torch's layer, with a backward pass that is deterministic on GPUs too."""
+    """A variant of `nn.LocalResponseNorm` whose backward pass is also deterministic on GPUs."""
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
         if input.is_cpu:
@@ -56,7 +56,7 @@ class _LocalResponseNorm(nn.LocalResponseNorm):
 
 
 class _AdaptiveAvgPool(nn.AdaptiveAvgPool2d):
-    """Torch's layer, with a backward pass that is deterministic on GPUs too."""
+    """A variant of `nn.AdaptiveAvgPool2d` whose backward pass is also deterministic on GPUs."""
 
     output_size: tuple[int, int]
 
@@ -68,7 +68,7 @@ class _AdaptiveAvgPool(nn.AdaptiveAvgPool2d):
 
 
 def _window_means(values: torch.Tensor, axis: int, count: int) -> torch.Tensor:
-    """Return the means of `count` windows along `axis`, which overlap as in an adaptive pool."""
+    """Apply adaptive average pooling along `axis`, producing `count` outputs."""
     length = values.shape[axis]
     if length == count:
         return values
@@ -80,7 +80,9 @@ def _window_means(values: torch.Tensor, axis: int, count: int) -> torch.Tensor:
 
 
 def local_response_norm() -> nn.LocalResponseNorm:
-    """b_i = a_i / (2 + 1e-4 sum_j a_j^2) ** 0.75, j over the 5 channels around i.
+    """Return a local response normalization layer with AlexNet's hyperparameters.
+
+    b_i = a_i / (2 + 1e-4 sum_j a_j^2) ** 0.75, where j ranges over the 5 channels around i.
 
     Krizhevsky et al. 2012, section 3.3. torch divides the sum by the number of channels.
     """
@@ -90,7 +92,7 @@ def local_response_norm() -> nn.LocalResponseNorm:
 def torchvision_layout(
     features: nn.Module, pooled: tuple[int, int], classifier: nn.Module
 ) -> nn.Sequential:
-    """Convolutions, average pool to `pooled` (height, width), dense layers; torchvision's names."""
+    """Combine `features`, average pooling and `classifier`, using torchvision's submodule names."""
     return nn.Sequential(
         OrderedDict[str, nn.Module](
             features=features,
@@ -110,7 +112,7 @@ def gaussian(layer: nn.Conv2d | nn.Linear, deviation: float, bias: float = 0.0) 
 
 
 def he(layers: Iterable[nn.Module]) -> None:
-    """Initialize all convolutions in `layers` from N(0, 2 / fan-out), and biases to 0.
+    """Apply He (Kaiming) normal initialization to the convolutions in `layers`, with zero biases.
 
     He et al., arXiv 1502.01852. Using fan-out preserves the scale of gradients.
     """
@@ -122,7 +124,7 @@ def he(layers: Iterable[nn.Module]) -> None:
 
 
 class TransformerBlock(nn.Module):
-    """Self-attention, followed by an MLP per token: (N, tokens, width) -> same shape.
+    """A pre-norm transformer block with self-attention and an MLP, for inputs (N, tokens, width).
 
         x = x + dropout(attn(norm1(x)));   x = x + dropout(mlp(norm2(x)))
 
@@ -162,7 +164,10 @@ class TransformerBlock(nn.Module):
 
 
 class Attention(nn.Module):
-    """softmax(q k^T / sqrt(width / heads)) v in each head: (N, tokens, width) -> same shape."""
+    """Multi-head self-attention for inputs of shape (N, tokens, width).
+
+    Each head computes softmax(q k^T / sqrt(width / heads)) v.
+    """
 
     def __init__(self, width: int, heads: int, *, causal: bool) -> None:
         super().__init__()

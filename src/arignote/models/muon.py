@@ -1,8 +1,8 @@
-"""Muon for the hidden matrices of a model, and AdamW for everything else, as one optimizer.
+"""An optimizer that applies Muon to hidden weight matrices and AdamW to all other parameters.
 
 Muon (Jordan et al. 2024) replaces the momentum of a matrix by the nearest orthogonal matrix. Its
 update is scaled to the size of AdamW's (Liu et al., arXiv 2502.16982), so that one learning rate
-and one weight decay serve both. Both optimizers are torch's own.
+and one weight decay work for both. Both implementations come from `torch.optim`.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from arignote.replica.gradients.products import nodes_below
 
 _MOMENTUM = 0.95
 _PRODUCT = re.compile(r"(Addmm|Mm|Bmm|Baddbmm|Mv|Addmv|Linear|Trilinear|Convolution|\w*Rnn\w*)Back")
-"""The names of the nodes of autograd that multiply their inputs."""
+"""Matches the names of autograd nodes for matrix products, convolutions and RNNs."""
 
 
 def output_weights(module: nn.Module, loss: torch.Tensor) -> list[str]:
-    """Return the names of the weights whose product reaches `loss` without another such layer."""
+    """Return the names of the output layers' weights, by walking the autograd graph of `loss`."""
     last: dict[Any, list[torch.Tensor]] = {}
     seen, waiting = set[Any](), [loss.grad_fn]
     while waiting:
@@ -45,7 +45,7 @@ def output_weights(module: nn.Module, loss: torch.Tensor) -> list[str]:
 
 
 def _matrices_in(operand: Any) -> list[torch.Tensor]:
-    """Return the parameters from which an operand is made, unless it is the output of a layer."""
+    """Return the weight matrices behind an autograd node, or [] if the node is a layer's output."""
     nodes = nodes_below([operand])
     if any(_PRODUCT.match(node.name()) or node.name().startswith("Embedding") for node in nodes):
         return []
@@ -53,7 +53,7 @@ def _matrices_in(operand: Any) -> list[torch.Tensor]:
 
 
 def output_weights_by_width(module: nn.Module, classes: int) -> list[str]:
-    """Return what runs of 0.2.0 took for output layers: dense ones as wide as the classes."""
+    """Return the weight names of linear layers with `classes` outputs (the heuristic of 0.2.0)."""
     layers = (layer for layer in module.modules() if isinstance(layer, nn.Linear))
     wide = {
         id(p) for m in layers if m.out_features == classes for p in m.parameters() if p.ndim > 1
@@ -62,7 +62,7 @@ def output_weights_by_width(module: nn.Module, classes: int) -> list[str]:
 
 
 def hidden_matrices(module: nn.Module, outputs: Collection[str]) -> set[int]:
-    """Return the ids of all matrices but embeddings and those that `outputs` names."""
+    """Return the ids of the 2D weights that Muon updates: all but embeddings and `outputs`."""
     tables = (m for m in module.modules() if isinstance(m, nn.Embedding | nn.EmbeddingBag))
     embedded = {id(parameter) for table in tables for parameter in table.parameters()}
     inner = (parameter for name, parameter in module.named_parameters() if name not in outputs)
@@ -102,8 +102,8 @@ class MuonWithAdamW(torch.optim.Optimizer):
         super().__init__([group for one in self._parts for group in one.param_groups], {})
 
     def step(self, closure: Callable[[], float] | None = None) -> Any:
-        """Update all parameters; return what `closure` returns, if there is one."""
-        # Not earlier, because a resumed run first gets the division that it was stored with.
+        """Run one Muon and AdamW update, and return the loss from `closure` if one is given."""
+        # Not checked in __init__, because a resumed run first restores its saved Muon/AdamW split.
         if not self._has_matrices:
             raise UserError(
                 "the muon optimizer updates the weight matrices of hidden linear or recurrent "

@@ -1,4 +1,4 @@
-"""Create the optimizer that the settings describe."""
+"""Create a model's optimizer and parameter groups from the `[optimizer]` settings."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _NORMS = (
 def parameter_groups(
     module: nn.Module, params: Iterable[nn.Parameter], settings: Optimizer
 ) -> list[dict[str, Any]]:
-    """Group `params` by weight decay and learning rate; the first group contains weights.
+    """Split `params` into optimizer parameter groups by weight decay and learning rate.
 
     Without `decay_all`, biases and all parameters of normalization layers have no weight decay. The
     learning rate of biases, including beta of normalizations, is multiplied by `bias_rate_factor`.
@@ -57,7 +57,7 @@ def build_optimizer(
     settings: Optimizer,
     outputs: Collection[str] = (),
 ) -> torch.optim.Optimizer:
-    """Create the optimizer of the `[optimizer]` settings for `params` of `module`.
+    """Create the optimizer for `params`, as configured in the `[optimizer]` settings.
 
     Args:
         outputs: the names of the weights of the output layers, which muon leaves to AdamW.

@@ -28,7 +28,7 @@ _SMALL = 64
 
 
 class ResNet50(Model):
-    """25,557,032 parameters for 1000 classes and images of at least 64 pixels."""
+    """ResNet-50, with 25,557,032 parameters for 1000 classes and images of at least 64 pixels."""
 
     defaults = {
         # Goyal et al., arXiv 1706.02677, section 5.1, and Theano-MPI's resnet50.py: learning rate
@@ -57,7 +57,7 @@ class ResNet50(Model):
     """Inner channels of the first stage's blocks."""
 
     def build(self) -> nn.Module:
-        """A first convolution, four stages of blocks, global average pooling and a dense layer.
+        """Build the stem, four stages of residual blocks, global average pooling and a classifier.
 
         Convolutions have He initialization, and the dense layer N(0, 0.01^2).
 
@@ -90,20 +90,20 @@ class ResNet50(Model):
 
 
 class ResNet18(ResNet50):
-    """11,689,512 parameters for 1000 classes; its settings are those of `resnet50`."""
+    """ResNet-18, with 11,689,512 parameters for 1000 classes and the same defaults as ResNet-50."""
 
     blocks = (2, 2, 2, 2)
     bottleneck = False
 
 
 class ResNet152(ResNet50):
-    """60,192,808 parameters for 1000 classes; its settings are those of `resnet50`."""
+    """ResNet-152, with 60,192,808 parameters for 1000 classes and ResNet-50's defaults."""
 
     blocks = (3, 8, 36, 3)
 
 
 class Block(nn.Module):
-    """One residual block: (N, inputs, H, W) -> (N, outputs, H / stride, W / stride).
+    """A basic or bottleneck residual block of a ResNet.
 
     The last batch norm has gamma = 0, so that the block initially equals its shortcut (Goyal et
     al., section 5.1).
@@ -144,7 +144,7 @@ class Block(nn.Module):
 
 
 class WideResNet28x4(Model):
-    """28 layers, width 4: 5,849,050 parameters for ten classes.
+    """A Wide ResNet with depth 28 and widening factor 4 (5,849,050 parameters for ten classes).
 
     It is trained as in the paper. Theano-MPI's version, from the Keras examples, uses Adam, 30 %
     dropout and no augmentation.
@@ -173,7 +173,7 @@ class WideResNet28x4(Model):
     width = 4
 
     def build(self) -> nn.Module:
-        """A 3x3 convolution, three groups of blocks, global average pooling and a dense layer.
+        """Build a 3x3 stem, three groups of blocks, global average pooling and a classifier.
 
         Convolutions have He initialization.
 
@@ -205,13 +205,13 @@ class WideResNet28x4(Model):
 
 
 class WideResNet16x4(WideResNet28x4):
-    """16 layers, width 4: 2,748,890 parameters for ten classes."""
+    """A Wide ResNet with depth 16 and widening factor 4 (2,748,890 parameters for ten classes)."""
 
     depth = 16
 
 
 class WideBlock(nn.Module):
-    """One residual block: (N, inputs, H, W) -> (N, outputs, H / stride, W / stride).
+    """A pre-activation residual block of a Wide ResNet, with two 3x3 convolutions.
 
     If the shape changes, the shortcut is a 1x1 convolution of the normalized input.
     """

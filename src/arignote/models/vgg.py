@@ -1,4 +1,4 @@
-"""VGG: Simonyan and Zisserman, arXiv 1409.1556; layers and names match torchvision.
+"""The VGG networks (Simonyan and Zisserman, arXiv 1409.1556), with torchvision's layer names.
 
 For images larger than 224 x 224, the output of the convolutions is pooled to 7 x 7. For smaller
 ones, the first dense layer is smaller.
@@ -15,7 +15,7 @@ from arignote.models.layers import gaussian, he, image_shape, torchvision_layout
 
 
 class VGG16(Model):
-    """Configuration D: 138,357,544 parameters for 1000 classes at 224 x 224."""
+    """VGG-16 (configuration D), with 138,357,544 parameters for 1000 classes at 224 x 224."""
 
     defaults = {
         # Theano-MPI's vgg16.py: learning rate 0.002 for batch size 64, 40 epochs. The paper,
@@ -45,7 +45,7 @@ class VGG16(Model):
     """Units of the two hidden dense layers."""
 
     def build(self) -> nn.Module:
-        """Stages of 3x3 convolutions that end in a pool, then three dense layers.
+        """Build stages of 3x3 convolutions and max pooling, followed by three dense layers.
 
         As in torchvision, convolutions have He initialization and dense layers N(0, 0.01^2). (The
         paper started from a trained shallower network. Theano-MPI uses Glorot initialization, with
@@ -76,7 +76,7 @@ class VGG16(Model):
 
 
 class VGG11(VGG16):
-    """Configuration A: 132,863,336 parameters for 1000 classes at 224 x 224.
+    """VGG-11 (configuration A), with 132,863,336 parameters for 1000 classes at 224 x 224.
 
     The paper uses it to initialize deeper configurations. Its settings are those of VGG16.
     """

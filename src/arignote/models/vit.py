@@ -21,7 +21,10 @@ _SMALL = 64
 
 
 class ViTTiny(Model):
-    """DeiT-Ti without distillation: 5,717,416 parameters for 1000 classes at 224 x 224."""
+    """The DeiT-Tiny vision transformer, with 5,717,416 parameters for 1000 classes at 224 x 224.
+
+    It is trained without distillation.
+    """
 
     defaults = {
         # DeiT, table 9: AdamW, learning rate 5e-4 x batch size / 512, 5 epochs of warm-up, cosine,
@@ -43,12 +46,12 @@ class ViTTiny(Model):
     }
 
     width = 192
-    """Size of a token."""
+    """The embedding dimension."""
     heads = 3
     depth = 12
 
     def build(self) -> nn.Module:
-        """See `ViTModule`.
+        """Build a `ViTModule` for the dataset's image size and number of classes.
 
         Raises:
             UserError: the samples are not images, or cannot be split into whole patches.
@@ -73,10 +76,10 @@ class ViTTiny(Model):
 
 
 class ViTModule(nn.Module):
-    """The network: (N, channels, H, W) -> (N, classes); an image has `tokens` patches.
+    """A vision transformer that maps images (N, channels, H, W) to logits (N, classes).
 
-    Initialization as in DeiT: weights from N(0, 0.02^2), truncated at +-2, and biases 0; the
-    convolution has torch's default.
+    `tokens` is the number of patches per image. As in DeiT, weights are initialized from N(0,
+    0.02^2), truncated at +-2, and biases to 0. The convolution uses PyTorch's default.
     """
 
     def __init__(
