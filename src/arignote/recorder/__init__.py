@@ -1,1 +1,1 @@
-"""What happened in a run: seconds by phase, events, progress, plots. Knows no torch."""
+"""Record and display a run's timings, events, progress and summary. Does not import torch."""

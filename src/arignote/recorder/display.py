@@ -1,4 +1,4 @@
-"""Show the progress of a run: with a progress bar in a terminal, else as plain lines.
+"""Show a run's progress as a progress bar in a terminal, or as plain text otherwise.
 
 The launcher does this, based on the events that the workers write. The workers cannot, because
 their output goes through mpirun's pipes, so they don't know the width of the terminal.
@@ -27,11 +27,11 @@ _NAMES_SHOWN = 20
 
 
 class Display:
-    """A context manager that follows the events of a run, and shows the summary at the end.
+    """A context manager that prints a run's progress from its event log, and a summary on exit.
 
     Args:
         tail: the events of the run.
-        run_folder: the folder of the run, which will contain the summary.
+        run_folder: the directory of the run, which will contain the summary.
     """
 
     def __init__(self, tail: EventTail, run_folder: Path) -> None:
@@ -77,10 +77,10 @@ class Display:
             self._show_summary(summary)
 
     def start_again(self, *, recovers: bool) -> None:
-        """Continue with new workers, which are not connected yet.
+        """Reset the display for a new set of workers that have not connected yet.
 
         Args:
-            recovers: they replace others in the same run, so do not introduce it again.
+            recovers: the workers continue the same run, so the run's header is not printed again.
         """
         # Show the last events of the old workers first.
         self.refresh()
@@ -97,7 +97,7 @@ class Display:
             (sys.stderr if error else sys.stdout).write(text + "\n")
 
     def refresh(self) -> None:
-        """Show new events."""
+        """Read and display the events that were logged since the last call."""
         sys.stdout.flush()
         for event in self._tail.new():
             show = getattr(self, f"_on_{event['event']}", None)

@@ -1,4 +1,4 @@
-"""events.jsonl: the events of a run, appended as they happen, one JSON object per line.
+"""Write and read events.jsonl, a run's append-only event log with one JSON object per line.
 
 Every event has `event` (its kind) and `time` (seconds since 1970). Kinds: start, placement, data,
 exchange, weights, begin, step, epoch, validation, checkpoint, warning, resume, balance, hosts, end,
@@ -23,13 +23,13 @@ from arignote.formats.events import EventUpgrader
 
 EVENTS_FILE = "events.jsonl"
 OUT_VARIABLE = "ARIGNOTE_OUT"
-"""Names the folder for the events of a user's own loop."""
+"""The environment variable that sets the event log directory for a custom training loop."""
 EVERY_SECONDS = 1.0
-"""Such a loop gets an event `step` this often."""
+"""The interval between `step` events in a custom training loop."""
 
 
 class EventFile:
-    """Appends events to a run's file."""
+    """Appends events to a run's events.jsonl file."""
 
     def __init__(self, run_folder: Path) -> None:
         # Unbuffered: a line that failed on a full disk must not be written with the next one.
@@ -55,7 +55,7 @@ class EventFile:
 
 
 def _finite(value: Any) -> Any:
-    """Return a value with None for each NaN or infinity in it, since JSON has neither."""
+    """Recursively replace NaN and infinity with None, since JSON cannot represent them."""
     if isinstance(value, dict):
         return {key: _finite(one) for key, one in value.items()}
     if isinstance(value, list | tuple):
@@ -64,7 +64,7 @@ def _finite(value: Any) -> Any:
 
 
 def append_event(run_folder: Path, event: str, **values: Any) -> None:
-    """Append a single event, as the launcher does while no workers run."""
+    """Open a run's event log, append a single event, and close the log."""
     with closing(EventFile(run_folder)) as file:
         file.write(event, **values)
 
@@ -78,7 +78,7 @@ class EventTail:
         self._upgrader = EventUpgrader(self._path)
 
     def new(self) -> Iterator[dict[str, Any]]:
-        """Events since the last call in today's format, except for an incomplete last line.
+        """Yield the complete events logged since the last call, upgraded to the current format.
 
         Raises:
             UserError: an event has a newer format.
@@ -97,17 +97,17 @@ class EventTail:
 
 
 def read_events(run_folder: Path) -> list[dict[str, Any]]:
-    """All events of a run so far."""
+    """Return all events that a run has logged so far."""
     return list(EventTail(run_folder).new())
 
 
 def stream_events(run_folder: Path) -> Iterator[dict[str, Any]]:
-    """Like `read_events`, but with only one event in memory."""
+    """Iterate over a run's events without loading them all into memory."""
     return EventTail(run_folder).new()
 
 
 def warn_if_replacing(run_folder: Path, events: list[dict[str, Any]]) -> None:
-    """Warn if a script that starts at step 0 finds the `events` of another run in its folder."""
+    """Warn that a run starting from step 0 will overwrite an earlier run's recorded metrics."""
     if events and events[-1]["event"] != "restart":
         line = (
             "this run starts at step 0, so it overwrites the metrics that were previously "
@@ -141,7 +141,7 @@ def drop_last_start(run_folder: Path, earlier_bytes: int | None = None) -> None:
 
 
 def _parse(line: bytes) -> dict[str, Any] | None:
-    """The event in a line; None if the line was truncated by a crash or a full disk."""
+    """Parse one line of the event log. Return None if it is invalid, for example truncated."""
     try:
         parsed = json.loads(line)
     except (ValueError, RecursionError):

@@ -1,6 +1,6 @@
-"""Pass the scalars of a run on to TensorBoard, Weights & Biases or MLflow while it goes on.
+"""Forward a run's metrics to TensorBoard, Weights & Biases or MLflow during training.
 
-A thread of the launcher does it, so that a slow server delays neither launcher nor workers.
+This runs in a background thread of the launcher, so a slow server does not delay training.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ _MLFLOW_STATUSES = {"finished": "FINISHED", "stopped": "KILLED"}
 
 
 class ScalarLogger(Protocol):
-    """Where scalars go. Created when training begins, with the event `begin`."""
+    """The interface of a metric logging backend, which is created when training begins."""
 
     def __init__(self, run_folder: Path, begin: dict[str, Any]) -> None: ...
 
     def write(self, step: int, time: float, values: dict[str, float]) -> None:
-        """Log values by name; `time` is in seconds since 1970."""
+        """Log the named scalar `values` for `step`. `time` is a Unix timestamp."""
 
     def close(self, status: str) -> None:
-        """Send what is left, and that the run has `finished`, `stopped` or `failed`."""
+        """Flush pending metrics, and report the final status: `finished`, `stopped` or `failed`."""
 
 
 class TensorBoard:
-    """Event files in the folder `tensorboard` of the run."""
+    """Logs metrics as TensorBoard event files in the run's `tensorboard` subdirectory."""
 
     def __init__(self, run_folder: Path, begin: dict[str, Any]) -> None:
         from tensorboard.compat.proto import event_pb2
@@ -66,13 +66,13 @@ class TensorBoard:
 
 
 def _identity(run_folder: Path) -> str:
-    """A name that stays the same when the run is resumed: its first event never changes."""
+    """Return a run ID that is stable across resumes, from the run's name and first logged event."""
     with (run_folder / EVENTS_FILE).open("rb") as events:
         return hashlib.sha256(run_folder.name.encode() + events.readline()).hexdigest()[:16]
 
 
 class WeightsAndBiases:
-    """A run of Weights & Biases; its own environment variables say where."""
+    """Logs metrics to Weights & Biases, configured through the `WANDB_*` environment variables."""
 
     def __init__(self, run_folder: Path, begin: dict[str, Any]) -> None:
         import wandb
@@ -95,7 +95,7 @@ class WeightsAndBiases:
 
 
 class MLflow:
-    """A run of MLflow; its own environment variables say where."""
+    """Logs metrics to MLflow, configured through MLflow's usual environment variables."""
 
     def __init__(self, run_folder: Path, begin: dict[str, Any]) -> None:
         import mlflow
@@ -105,7 +105,7 @@ class MLflow:
         query = f"tags.arignote_run = '{identity}'"
         earlier: Any = mlflow.search_runs(filter_string=query, output_format="list")
         if earlier:
-            # MLflow refuses new values for its parameters, so those of the first start stay.
+            # MLflow does not allow parameters to change, so the first start's values are kept.
             mlflow.start_run(earlier[0].info.run_id)
         else:
             mlflow.start_run(run_name=run_folder.name, tags={"arignote_run": identity})
@@ -123,11 +123,11 @@ LOGGERS: dict[str, type[ScalarLogger]] = {
     "wandb": WeightsAndBiases,
     "mlflow": MLflow,
 }
-"""By the name of the Python package that each needs."""
+"""The logging backends, keyed by the Python package that each requires."""
 
 
 def require_package(name: str) -> None:
-    """Raise a UserError if the package of a logger is not installed; `none` needs none."""
+    """Raise a `UserError` if the package for the logging backend `name` is not installed."""
     if name in LOGGERS and find_spec(name) is None:
         raise UserError(
             f"--log {name} requires the {name} package. Install it with `pip install {name}`."
@@ -136,7 +136,7 @@ def require_package(name: str) -> None:
 
 @contextmanager
 def logged(name: str, run_folder: Path, tail: EventTail) -> Iterator[None]:
-    """In this context, pass the scalars of a run on to a logger; `none` does nothing."""
+    """Forward the run's metrics to the backend `name` in a thread while the context is active."""
     if name not in LOGGERS:
         yield
         return
@@ -162,7 +162,7 @@ def _pass_on(name: str, run_folder: Path, tail: EventTail, ended: threading.Even
             for event in tail.new():
                 if event["event"] == "begin" and target is None:
                     target = LOGGERS[name](run_folder, event)
-                # A run that fails writes no end. After a resize, it goes on behind one.
+                # A failed run writes no `end` event, and a resized run continues after one.
                 if event["event"] in ("begin", "end"):
                     status = event.get("status", "failed")
                 values = scalars(event)
@@ -185,7 +185,7 @@ def _pass_on(name: str, run_folder: Path, tail: EventTail, ended: threading.Even
         if target is not None:
             target.close(status)
     except Exception as error:
-        # A run is worth more than its log.
+        # A logging failure must not stop the training.
         _say(f"logging to {name} stopped because of an error, but training continues: {error}")
 
 
@@ -194,7 +194,7 @@ def _say(text: str) -> None:
 
 
 def scalars(event: dict[str, Any]) -> dict[str, float]:
-    """The numbers in an event that make curves, by name."""
+    """Extract the scalar metrics to plot from an event, keyed by names such as `train/loss`."""
     values: dict[str, float | None] = {}
     if event["event"] == "step":
         values = {f"train/{name}": event[name] for name in ("loss", "learning_rate")}

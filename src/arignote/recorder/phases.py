@@ -24,7 +24,7 @@ _MOST_PIECES = 32
 
 @dataclass
 class Note:
-    """Statistics of one metric."""
+    """Running statistics (count, sum, maximum and last value) of one metric."""
 
     readings: int = 0
     total: float = 0.0
@@ -32,7 +32,7 @@ class Note:
     last: float = math.nan
 
     def add(self, later: Note) -> None:
-        """Add the values of another note."""
+        """Merge the statistics of more recent readings into this object."""
         self.readings += later.readings
         self.total += later.total
         self.largest = max(self.largest, later.largest)
@@ -40,17 +40,17 @@ class Note:
 
 
 class Clock(Protocol):
-    """Measures time between two points."""
+    """The interface for measuring elapsed time, on either the host or a GPU."""
 
     def now(self) -> Any:
-        """The current point in time."""
+        """Return a marker for the current point in time."""
 
     def seconds(self, since: Any, until: Any, *, wait: bool) -> float | None:
-        """Seconds between two points; None if not known yet and `wait` is False."""
+        """Return the seconds between two markers, or None if still pending and `wait` is False."""
 
 
 class HostClock:
-    """Measures time on the host.
+    """A clock that measures wall-clock time on the CPU.
 
     Args:
         read: returns seconds since an arbitrary origin.
@@ -64,7 +64,7 @@ class HostClock:
 
 
 class Recorder:
-    """Records one worker's seconds, samples, steps, bytes and losses."""
+    """Tracks one worker's time per phase, its losses, and its sample, step and byte counts."""
 
     def __init__(self, clock: Clock | None = None) -> None:
         self._clock: Clock = clock or HostClock()
@@ -84,7 +84,7 @@ class Recorder:
         self._validation_sums: dict[str, float] = {}
 
     def start(self) -> None:
-        """Start the clock; earlier time counts for no phase."""
+        """Start timing. The time before this call is not attributed to any phase."""
         self._last = self._clock.now()
 
     def end(self, phase: str) -> None:
@@ -100,7 +100,7 @@ class Recorder:
 
     @property
     def seconds(self) -> dict[str, float]:
-        """Seconds by phase. On a GPU, unfinished work is not included yet."""
+        """The total seconds spent in each phase, excluding GPU work that has not finished yet."""
         self._book(wait=False)
         return self._seconds
 
@@ -109,7 +109,7 @@ class Recorder:
         return sum(self._seconds.values()) / max(1, self.steps)
 
     def take_seconds(self) -> dict[str, float]:
-        """Seconds by phase since the last call, even if that was before a resume."""
+        """Return the seconds spent in each phase since the previous call, even across a resume."""
         before, self._taken = self._taken, dict(self.seconds)
         return {phase: self._taken[phase] - before[phase] for phase in PHASES}
 
@@ -123,17 +123,17 @@ class Recorder:
             self._pieces.popleft()
 
     def sent(self, wire_bytes: int) -> None:
-        """Count bytes that this worker has sent."""
+        """Add `wire_bytes` to the total number of bytes that this worker has sent."""
         self.wire_bytes += wire_bytes
 
     def note(self, name: str, value: float) -> None:
-        """Add a value to a metric of the rule."""
+        """Record one value of the named metric, such as gradient staleness."""
         if name not in self.notes:
             self.notes[name] = Note()
         self.notes[name].add(Note(1, value, value, value))
 
     def train_error(self, count: int, cost: float, error: float, samples: int = 1) -> None:
-        """Add the mean loss and mean error of a training batch; `count` is the step."""
+        """Accumulate the mean loss (`cost`) and error rate of a training batch."""
         _add(self._train_sums, samples, loss=cost, error=error)
 
     def val_error(
@@ -143,26 +143,26 @@ class Recorder:
         self.validated(samples, {"loss": cost, "error": error, "error_top5": error_top_5})
 
     def validated(self, samples: int, means: Mapping[str, float]) -> None:
-        """Add the metrics of a validation batch: means over its samples, by name."""
+        """Accumulate the mean metrics of a validation batch, weighted by its number of samples."""
         _add(self._validation_sums, samples, **{metric_field(str(n)): m for n, m in means.items()})
 
     def take_train_sums(self) -> dict[str, float]:
-        """Sums over samples since the last call: samples, loss, error."""
+        """Return and reset the accumulated training sample count, loss sum and error sum."""
         taken, self._train_sums = self._train_sums, {}
         return {"samples": 0.0, "loss": 0.0, "error": 0.0, **taken}
 
     def add_train_sums(self, sums: Mapping[str, float]) -> None:
-        """Add sums that `take_train_sums` has returned."""
+        """Add training totals from an earlier `take_train_sums` call to the running totals."""
         for name, value in sums.items():
             self._train_sums[name] = self._train_sums.get(name, 0.0) + value
 
     def take_validation_sums(self) -> dict[str, float]:
-        """Sums over samples since the last call: samples, loss, error, error_top5."""
+        """Return and reset the accumulated validation sample count and metric sums."""
         taken, self._validation_sums = self._validation_sums, {}
         return {"samples": 0.0, "loss": 0.0, "error": 0.0, "error_top5": 0.0, **taken}
 
     def state_dict(self) -> dict[str, Any]:
-        """The counters, for a checkpoint."""
+        """Return the timings and counters to save in a checkpoint."""
         self._book(wait=True)
         return {
             "seconds": dict(self._seconds),
@@ -176,11 +176,11 @@ class Recorder:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what `state_dict` returned."""
+        """Restore the timings and counters from a `state_dict()` result."""
         self.merge([state], 0)
 
     def merge(self, states: Sequence[dict[str, Any]], rank: int) -> None:
-        """Restore the states of a run with a different number of workers.
+        """Restore this recorder from the saved states of all workers, whose number may differ now.
 
         Each worker gets the mean of the seconds. Worker 0 gets the sum of the counters, so that
         their sums over all workers stay the same.

@@ -1,4 +1,4 @@
-"""summary.json: the results of a run."""
+"""Define, read and format summary.json, which holds the final results of a run."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SUMMARY_FILE = "summary.json"
 
 
 def loading_summary(costs: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None:
-    """The cost of loading the training data since the last start of the workers.
+    """Aggregate the workers' data loading statistics, with advice if loading is a bottleneck.
 
     Args:
         costs: for each worker that does not load its own data: `loaders`, `restarts`, `seconds` by
@@ -70,7 +70,7 @@ def loading_summary(costs: Sequence[Mapping[str, Any]]) -> dict[str, Any] | None
 
 
 class Summary(BaseModel):
-    """The results of a run."""
+    """The final results of a training run, as stored in summary.json."""
 
     model_config = ConfigDict(extra="forbid", use_attribute_docstrings=True)
 
@@ -113,7 +113,7 @@ class Summary(BaseModel):
 
 
 def read_summary(run_folder: Path) -> Summary | None:
-    """The summary of a run; None if there is none yet."""
+    """Read a run's summary.json, or return None if it does not exist yet."""
     path = run_folder / SUMMARY_FILE
     if not path.exists():
         return None
@@ -121,7 +121,7 @@ def read_summary(run_folder: Path) -> Summary | None:
 
 
 def metrics_text(metrics: Mapping[str, Any], *, unit: str = "") -> str:
-    """The metrics of a validation as text; `unit` is the unit of the loss."""
+    """Format validation metrics as one line of text. `unit` is appended to the loss."""
     shown = [
         f"{label} {value:.2%}"
         for label, name in (("accuracy", "accuracy"), ("top-5 error", "error_top5"))
@@ -138,7 +138,7 @@ def metrics_text(metrics: Mapping[str, Any], *, unit: str = "") -> str:
 
 
 def phase_rows(seconds: dict[str, float], steps: int) -> list[tuple[str, float, float, float]]:
-    """(phase, seconds, milliseconds per step, share of the total) for each phase and the total."""
+    """Return the timing table's rows: (phase, seconds, ms per step, fraction), plus a total row."""
     total = sum(seconds.values())
     named = [*((phase, seconds[phase]) for phase in PHASES), ("total", total)]
     return [
@@ -148,7 +148,7 @@ def phase_rows(seconds: dict[str, float], steps: int) -> list[tuple[str, float, 
 
 
 def markdown_table(rows: Sequence[Sequence[str]]) -> str:
-    """Format rows, the first with the headings, as a table that is aligned in a terminal too."""
+    """Format `rows` as a Markdown table with aligned columns. The first row is the header."""
     widths = [max(1, *map(len, column)) for column in zip(*rows, strict=True)]
     lines = [rows[0], ["-" * width for width in widths], *rows[1:]]
     return "\n".join(f"| {' | '.join(map(str.ljust, line, widths))} |" for line in lines)
