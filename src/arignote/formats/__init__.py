@@ -1,7 +1,6 @@
-"""The formats of what Arignote stores, and the upgrades of older ones; see docs/formats.md.
+"""Version numbers of Arignote's file formats, and upgrades from older ones (see docs/formats.md).
 
-Each module upgrades one kind of stored thing, in memory. None of them changes a file or imports
-torch.
+Each module upgrades one kind of stored data in memory, without changing files or importing torch.
 """
 
 from __future__ import annotations
@@ -15,13 +14,13 @@ FORMAT = 3
 
 
 def require_known(version: Any, what: object) -> int:
-    """Return the format that a stored thing states, if this version can read it.
+    """Check that this release can read the stored format `version`, and return it.
 
     Args:
-        what: the file or folder, for the message.
+        what: the file or directory, for the message.
 
     Raises:
-        UserError: the format is newer than `FORMAT`, or is not a number of a format.
+        UserError: the format is newer than `FORMAT`, or is not a positive integer.
     """
     if type(version) is not int or version < 1:
         raise UserError(

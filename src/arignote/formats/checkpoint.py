@@ -1,8 +1,8 @@
-"""The states in the checkpoints of a run.
+"""Upgrade checkpoint state that was saved in older formats.
 
 Formats 2 and 3 differ in their settings (`formats.settings`) and in a worker's buffers, which were
 a list and now have names. Only the model knows the names, so `Replica.load_buffer_state` takes
-both. The folders of `arignote.save` exist since format 2 and need no upgrade.
+both. The directories of `arignote.save` exist since format 2 and need no upgrade.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _MOST_HEADER_BYTES = 2**27
 def upgrade(
     common: dict[str, Any], workers: Sequence[dict[str, Any]], what: object
 ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-    """Return the common state and the states of some workers in today's format.
+    """Upgrade a checkpoint's shared state and per-worker states to the current format.
 
     The settings in the common state stay as they are.
     """
@@ -59,7 +59,7 @@ def _worker_of_format_1(state: dict[str, Any], rule: str) -> dict[str, Any]:
 
 
 def _with_shared(state: dict[str, Any]) -> dict[str, Any]:
-    """Models of Theano-MPI's contract now also store their shared variables; these had none."""
+    """Add the empty `shared` variable list that format 1 omitted for Theano-MPI-style models."""
     if "optimizer" not in state or "kind" in state["optimizer"]:
         return state
     return {**state, "optimizer": {"shared": [], **state["optimizer"]}}
@@ -93,7 +93,7 @@ def _rule_of_format_1(old: dict[str, Any], rule: str) -> dict[str, Any]:
 
 
 def renamed(weights: Mapping[str, T], names: Collection[str]) -> dict[str, T]:
-    """Return weights under the names that a model gives them now.
+    """Rename legacy GPT keys in a state dict to match the model's current parameter `names`.
 
     The layers of gpt-nano and gpt-small had other names in format 1. The model's `names` decide,
     because users' subclasses of these were renamed too, but not their copies of the old code.
@@ -107,7 +107,7 @@ def renamed(weights: Mapping[str, T], names: Collection[str]) -> dict[str, T]:
 
 
 def count_classes(run_folder: Path) -> int:
-    """Return the number of classes that the checkpoints of a run name, or 0 if none does.
+    """Return the number of classes recorded in a run's checkpoints, or 0 if it is unknown.
 
     It reads only the header of a file, so that the launcher needs no torch for it.
     """

@@ -1,7 +1,7 @@
-"""The defaults with which runs of formats 1 and 2 were trained. These values never change.
+"""Frozen default values for loading runs that were saved in the older file formats 1 and 2.
 
-Those runs stored only the options that the user wrote. An option or a setting that their release
-did not have is listed with the value that does what the release did.
+These values must never change, because those runs stored only the options that the user set. An
+option or setting that was added later is listed with the value that reproduces the old behavior.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The events of a run, and its summary.
+"""Upgrade a run's event log and summary from older file formats.
 
-Since format 3, the summary and each event `start` state their `format`. A resumed run has events of
-several formats in one file, and readers may begin anywhere in it, so each event is upgraded by what
-it lacks.
+Since format 3, the summary and each `start` event record their `format`. A resumed run can have
+events of several formats in one file, and readers may start anywhere in it, so each event is
+upgraded based on which fields it is missing.
 """
 
 from __future__ import annotations
@@ -19,42 +19,42 @@ _FIELDS = frozenset((
     *("event", "time", "step", "seconds", "samples", "metrics", "consensus_distance"),
     *("epoch", "elapsed", "sent", "samples_done", "totals"),
 ))  # fmt: skip
-"""What a validation has besides its metrics, in the file or in a `History`."""
+"""The fields of a validation event that are not metrics, in the file or in a `History`."""
 _PREFIX = "metric:"
 
 
 def metric_field(name: str) -> str:
-    """Return the key under which a metric is stored: its name, unless that means something else."""
+    """Return the event key for a metric, adding a prefix if the name is reserved."""
     return _PREFIX + name if name in _FIELDS or name.startswith(_PREFIX) else name
 
 
 def metric_name(field: str) -> str:
-    """The inverse of `metric_field`."""
+    """Return the metric name for an event key, removing the prefix that `metric_field` may add."""
     return field.removeprefix(_PREFIX)
 
 
 def metrics_of(event: dict[str, Any]) -> dict[str, Any]:
-    """Return the metrics of a validation by name."""
+    """Return the metrics of a validation event as a dict keyed by metric name."""
     return {name: event[metric_field(name)] for name in event["metrics"]}
 
 
 class EventUpgrader:
-    """Upgrades the events of one file, in their order."""
+    """Upgrades the events of one log file to the current format. Events must be passed in order."""
 
     def __init__(self, what: object) -> None:
         self._what, self._time = what, 0.0
         self._bytes_per_step: float | None = None
-        """What worker 0 has sent on average. Format 1 counted it only in the events `step`."""
+        """Mean bytes per step sent by worker 0. Format 1 logged bytes only in `step` events."""
 
     def upgrade(self, event: dict[str, Any]) -> dict[str, Any]:
-        """Add what the event lacks of today's format, and return it.
+        """Fill in the fields that an event from an older format is missing, and return the event.
 
         Raises:
             UserError: the event has a newer format.
         """
         if event["event"] == "start" and "format" in event:
             require_known(event["format"], self._what)
-        # A damaged event stays as it is, for its reader to refuse.
+        # A corrupted event is passed through, so that the caller can reject it.
         with suppress(ArithmeticError, AttributeError, LookupError, TypeError, ValueError):
             self._complete(event)
             self._time = event["time"]
@@ -68,7 +68,7 @@ class EventUpgrader:
         elif kind == "validation" and "metrics" not in event:
             event["metrics"] = [name for name in _METRICS if name in event]
         elif kind == "validation":
-            # Formats 1 and 2 wrote a metric over the field of its name.
+            # Formats 1 and 2 let a metric overwrite the event field with the same name.
             for name in [name for name in event["metrics"] if metric_field(name) not in event]:
                 event[metric_field(name)] = event[name]
                 event["time"] = self._time if name == "time" else event["time"]
@@ -86,7 +86,7 @@ class EventUpgrader:
 
 
 def upgrade_summary(summary: dict[str, Any], what: object) -> dict[str, Any]:
-    """Return the content of summary.json in today's format.
+    """Upgrade the contents of summary.json to the current format.
 
     Raises:
         UserError: it has a newer format.

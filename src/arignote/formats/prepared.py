@@ -1,4 +1,4 @@
-"""Prepared data of format 1, which is read where it is.
+"""Read datasets that `arignote prepare` wrote in the legacy format 1, without converting them.
 
 index.json                 the size of the images, classes, mean, deviation, and all files
 train-00000.bin ...        images, uint8 of shape (N, size, size, 3), without a header
@@ -31,7 +31,7 @@ _Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 
 
 class File(BaseModel):
-    """A file of labels, or of `images` images."""
+    """An index.json entry for a label file or an image shard, with its checksum and image count."""
 
     file: Annotated[str, Field(pattern=r"^\w[\w.-]*$")]
     images: Annotated[int, Field(ge=0)] = 0
@@ -39,14 +39,14 @@ class File(BaseModel):
 
 
 class SplitIndex(BaseModel):
-    """The files for training or for validation, in the order of their samples."""
+    """The image shards, in sample order, and the label file of one dataset split."""
 
     shards: tuple[File, ...]
     labels: File
 
 
 class Index(BaseModel):
-    """The content of index.json."""
+    """The schema of index.json, which describes a prepared dataset in the legacy format 1."""
 
     format: Literal["arignote-shards"]
     version: Literal[1]
@@ -61,16 +61,16 @@ class Index(BaseModel):
 
 
 def is_format_1(folder: Path) -> bool:
-    """Whether the folder holds prepared data of format 1, or the beginning of it."""
+    """Return whether `folder` has a complete or partial prepared dataset in legacy format 1."""
     has_index = any((folder / name).exists() for name in (INDEX, PROGRESS))
     return has_index and not (folder / "x_train.npy").exists()
 
 
 def read_index(folder: Path) -> Index:
-    """Read the index of a folder.
+    """Read and validate the index.json file of a prepared dataset.
 
     Raises:
-        DataError: the index is missing or damaged.
+        DataError: the index is missing or corrupted.
     """
     path = folder / INDEX
     if not path.exists():
@@ -89,12 +89,12 @@ def read_index(folder: Path) -> Index:
 
 
 class Shards:
-    """The images of a split, which can be indexed like one array of shape (N, size, size, 3)."""
+    """A split's memory-mapped image shards, indexable as one array of shape (N, size, size, 3)."""
 
     ndim = 4
 
     def __init__(self, folder: Path, split: SplitIndex, size: int) -> None:
-        """Map the files; no image is read.
+        """Memory-map the shard files without reading any images.
 
         Raises:
             DataError: there is no image, or a file is missing or has another size.
@@ -131,7 +131,7 @@ def _map(path: Path, shape: tuple[int, int, int, int]) -> npt.NDArray[np.uint8]:
 
 
 def allow_open_files(folder: Path, index: Index) -> None:
-    """Raise this process's limit of open files if necessary, because each mapped file counts.
+    """Raise the process's open-file limit, if necessary, so that all shards can be memory-mapped.
 
     Raises:
         DataError: the system's limit is too low.
@@ -153,7 +153,7 @@ def read_labels(folder: Path, split: SplitIndex, classes: int) -> npt.NDArray[np
     """Read the labels of a split, shape (N,).
 
     Raises:
-        DataError: the file is missing or damaged, or does not fit the index.
+        DataError: the file is missing or corrupted, or does not fit the index.
     """
     path, count = folder / split.labels.file, sum(shard.images for shard in split.shards)
     if not path.is_file():

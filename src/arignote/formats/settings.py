@@ -1,4 +1,4 @@
-"""The settings of a run, as config.toml and each checkpoint store them.
+"""Version and upgrade the run settings that are stored in config.toml and in checkpoints.
 
 Since format 3 they have a section `format`, with the `version`, the version of the `data_reader`,
 and the `defaults` of all options that the specs leave out.
@@ -18,14 +18,15 @@ SECTION = "format"
 DATA_READERS = dict.fromkeys(
     ("imagefolder", "textfolder", "hf", "parquet", "wds", "npy", "text"), 2
 )
-"""The versions of the readers of data sets, by name; 1 for those that are not listed. Raise one
-when its reader makes other samples from the same files, and keep the old way as `reader=N`."""
+"""The current reader version of each dataset type; unlisted types have version 1. Increment it when
+a reader produces different samples from the same files, and keep the old behavior as `reader=N`.
+"""
 _ALWAYS_STORED = ("launch.grace_seconds", "schedule.reference_batch_size", "recorder.verbose")
-"""Settings that every release wrote, and that nobody writes by hand together."""
+"""Settings that every release saved, and that a handwritten file is unlikely to have all of."""
 
 
 class Stored(NamedTuple):
-    """Stored settings in today's spelling."""
+    """A saved run's settings, upgraded to the current format, and the option defaults it used."""
 
     settings: dict[str, Any]
     """By section and key."""
@@ -34,23 +35,23 @@ class Stored(NamedTuple):
 
 
 def data_reader(spec: object) -> int:
-    """Return today's version of the reader of a data spec."""
+    """Return the current reader version for the dataset type in a `--data` value."""
     return DATA_READERS.get(str(spec).partition(":")[0], 1)
 
 
 def stamped(settings: Mapping[str, Any], defaults: Defaults) -> dict[str, Any]:
-    """Return settings by section, with the section that states their format in front."""
+    """Return `settings` with a leading `format` section that records the versions and defaults."""
     reader = data_reader(settings["run"]["data"])
     return {SECTION: {"version": FORMAT, "data_reader": reader, "defaults": defaults}, **settings}
 
 
 def is_stored(sections: Mapping[str, Any]) -> bool:
-    """Whether Arignote wrote these settings, and not a person."""
+    """Return whether these settings were saved by Arignote rather than written by hand."""
     return SECTION in sections or _flat(sections).keys() >= set(_ALWAYS_STORED)
 
 
 def version_of(sections: Mapping[str, Any], what: object) -> int:
-    """Return the format of stored settings.
+    """Return the file format version of saved settings.
 
     Raises:
         UserError: this version cannot read it.
@@ -62,14 +63,14 @@ def version_of(sections: Mapping[str, Any], what: object) -> int:
 
 
 def upgrade(sections: Mapping[str, Any], what: object, classes: Callable[[], int]) -> Stored:
-    """Return stored settings of any format in today's. What is wrong in them stays wrong.
+    """Upgrade saved settings to the current format, without validating their values.
 
     Args:
         what: the file or checkpoint, for messages.
         classes: returns the number of classes that the run trained on, or 0 if that is unknown.
 
     Raises:
-        UserError: the format or the data reader is newer than this version, or is damaged.
+        UserError: the format or the data reader is newer than this version, or is corrupted.
     """
     version = version_of(sections, what)
     flat = _flat({name: keys for name, keys in sections.items() if name != SECTION})
@@ -86,7 +87,7 @@ def upgrade(sections: Mapping[str, Any], what: object, classes: Callable[[], int
     if name in DATA_READERS:
         data = defaults.get("data", {})
         defaults = {**defaults, "data": {**data, name: {"reader": reader, **data.get(name, {})}}}
-    # Whatever is not a section is kept, so that the usual checks refuse it.
+    # Whatever is not a section is kept, so that the usual checks reject it.
     upgraded = {n: v for n, v in sections.items() if n != SECTION and not isinstance(v, dict)}
     for name, value in (flat | {k: v for k, v in SETTINGS.items() if k not in flat}).items():
         section, _, key = name.partition(".")

@@ -1,7 +1,7 @@
-"""Settings as the first release spelled them, translated to today's.
+"""Translate setting names and values from the first release to their current equivalents.
 
-Stored runs, `-c` files, a model's `defaults` and the command line all pass through `respell`. What
-it does not know stays as it is, so that the usual checks accept or refuse it.
+Stored runs, `-c` files, a model's `defaults` and the command line all pass through `respell`. It
+leaves unknown settings unchanged, so that the usual validation accepts or rejects them.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ PAIR_EXCHANGES = {
 
 
 def respell(settings: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Translate settings with dotted keys; return them, and one line for each change.
+    """Translate legacy setting names and values, and return them with a message for each change.
 
     >>> respell({"run.data": "shards:/d,size=224", "train.epochs": 5})[0]
     {'run.data': 'prepared:/d,size=224', 'train.epochs': 5}
@@ -94,7 +94,7 @@ def _value(key: str, text: str) -> str:
 
 
 def _swap_rule(rule: str) -> str:
-    """Today's rule for what `rule` did over the route `pair`; empty if `rule` needs a mean."""
+    """Return the `swap` rule that replaces `rule` over the legacy `pair` exchange, or ""."""
     name, _, options = rule.partition(":")
     if name == "swap":
         return rule
