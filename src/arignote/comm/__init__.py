@@ -1,6 +1,8 @@
-"""The workers of a run and how they reach one another; the only place that knows MPI and gloo.
+"""Communication between the workers of a run, over MPI, Gloo or shared memory.
 
-Through one port, `master_port.py` puts torch's store behind the relay (`relay/`). `nccl_setup.py`
-examines NCCL, and `forwarding.py` then chooses the way, and leads gloo's connections there.
-The sender of a note never waits (`notes.py`), and `keepalive.py` names a host that has vanished.
+`base.py` defines the communicator interface, and `mpi.py` and `gloo.py` implement it. For hosts
+that share only one open port, `master_port.py` puts PyTorch's store behind a TCP relay (`relay/`).
+`nccl_setup.py` checks NCCL's network settings, and `forwarding.py` then decides whether Gloo
+connects directly or through the relay. `notes.py` sends small asynchronous messages, and
+`keepalive.py` detects hosts that have gone down.
 """

@@ -1,4 +1,4 @@
-"""Compare the versions and variables of hosts that somebody has set up one by one."""
+"""Check at startup that all hosts have compatible versions and environment variables."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from arignote.base.rule_names import EXCHANGE_VARIABLE, RULE_VARIABLE
 from arignote.comm import connect_mode
 
 PROTOCOL = 8
-"""Raise this number if workers can no longer train together with those of the last release."""
+"""Increase this number when workers become incompatible with the previous release."""
 RULE_VARIABLES = (RULE_VARIABLE, EXCHANGE_VARIABLE)
-"""They must be equal for a DDP script. A script with `attach` does not read them."""
+"""These must match on all hosts for a DDP script. A script that uses `attach` ignores them."""
 _EQUAL_VARIABLES = (SHARES_VARIABLE, CONNECT_VARIABLE)
 _WORKER_0_VARIABLES = ("ARIGNOTE_OUT", "ARIGNOTE_LINK_MBIT")
 
 Notes = Sequence[Mapping[str, Any]]
-"""Each worker's `own_setup`, with the `name` of its host."""
+"""Each worker's result of `own_setup`, plus its host name under the key `name`."""
 
 
 def own_setup() -> dict[str, Any]:
-    """Return what the other workers compare with their own."""
+    """Return this worker's versions and environment variables, to compare across workers."""
     names = (*RULE_VARIABLES, *_EQUAL_VARIABLES, *_WORKER_0_VARIABLES)
     variables = {name: os.environ.get(name, "") for name in names}
     variables[CONNECT_VARIABLE] = connect_mode.mode()
@@ -33,7 +33,7 @@ def own_setup() -> dict[str, Any]:
 
 
 def incompatible_versions(notes: Notes) -> Iterator[str]:
-    """Yield a line if the workers would not understand each other's messages."""
+    """Yield an error message if the workers use different versions of Arignote's protocol."""
     if rank := _first_unlike(notes, "protocol"):
         contrast = _contrast(notes, rank, "Arignote")
         if _value(notes[rank], "Arignote") == _value(notes[0], "Arignote"):
@@ -46,21 +46,21 @@ def incompatible_versions(notes: Notes) -> Iterator[str]:
 
 
 def conflicts(notes: Notes, names: Sequence[str] = _EQUAL_VARIABLES) -> Iterator[str]:
-    """Yield a line for each variable that must be equal, and is not."""
+    """Yield an error message for each variable in `names` that differs between workers."""
     return _differences(
         notes, names, "Set this environment variable to the same value on all hosts."
     )
 
 
 def harmless_differences(notes: Notes) -> Iterator[str]:
-    """Yield a line for each difference with which a run can go on."""
+    """Yield a warning for each version or setting that differs but does not prevent training."""
     advice = "If the run fails or must be reproducible, install the same version on all hosts."
     yield from _differences(notes, ("Arignote", "torch"), advice)
     yield from _differences(notes, _WORKER_0_VARIABLES, "The run uses the value from worker 0.")
 
 
 def different_nccl(notes: Notes) -> Iterator[str]:
-    """Yield a line if the notes differ in `NCCL`, whose recent versions refuse all others."""
+    """Yield an error message if the workers' NCCL versions differ, which recent NCCL rejects."""
     advice = f"Install the same build of torch on all hosts{connect_mode.OR_ONE_PORT}"
     return _differences(notes, ("NCCL",), advice)
 
@@ -84,6 +84,6 @@ def _contrast(notes: Notes, rank: int, key: str) -> str:
 
 def _value(note: Mapping[str, Any], key: str) -> str:
     if not key.startswith("ARIGNOTE_"):
-        # Only that release joins a run without telling its version.
+        # Version 0.3.0 is the only release that joins a run without reporting its version.
         return f"{key} {note.get(key, '0.3.0')}"
     return f"{key}={note[key]}" if note.get(key) else f"no {key}"

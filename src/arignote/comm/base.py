@@ -1,4 +1,4 @@
-"""The interface of a communicator, which connects all ranks of a run.
+"""The abstract communicator interface: collectives and point-to-point messages between ranks.
 
 Implementations: `serial` (one worker, no MPI), `mpi`, `gloo`, and threads in the tests. All methods
 are collective (every worker calls them, in the same order), except `send`, `receive`, `wait` and
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Peer:
-    """One process of the run."""
+    """The rank, host and process ID of a worker or parameter server."""
 
     rank: int
-    """Its rank in the whole run."""
+    """The global rank of the process."""
     host: str
     pid: int
     kind: str = "worker"
@@ -36,10 +36,10 @@ class Peer:
 
 @dataclass
 class LinkRate:
-    """The rate that the ways of an exchange follow."""
+    """The bandwidth between hosts, used to choose all-reduce algorithms and bucket sizes."""
 
     mbit: int = 0
-    """In Mbit/s; with 0, vectors are cut and summed as on one host."""
+    """In Mbit/s. If 0, vectors are split and summed the same way as on a single host."""
     source: Literal["", "measured", "set", "stored"] = ""
 
     def __str__(self) -> str:
@@ -53,8 +53,9 @@ class LinkRate:
         return f"link {rate} ({how.get(self.source, 'as set')})"
 
     def resume(self, stored: int, *, same_workers: bool) -> bool:
-        """Take the rate of a checkpoint, unless the user has set one; return whether it changed."""
-        # With other workers the rounding changes anyway, so a run without a rate may get one.
+        """Adopt a checkpoint's bandwidth unless the user set one; return whether it changed."""
+        # A different set of workers changes the rounding anyway, so a run that had no stored
+        # bandwidth can keep the new one.
         if self.source == "set" or stored == self.mbit or not (stored or same_workers):
             return False
         self.mbit, self.source = stored, "stored"
@@ -68,17 +69,17 @@ class Request(Protocol):
     """The other rank."""
 
     def done(self) -> bool:
-        """Whether it is complete, so that its buffer may be used again; does not wait."""
+        """Return whether the request is complete and its buffer is reusable, without blocking."""
 
 
 class ScalarsRequest(Protocol):
     """A pending nonblocking all-reduce of scalars, to which this worker has contributed."""
 
     def done(self) -> bool:
-        """Whether all workers have contributed; does not wait."""
+        """Return whether the all-reduce is complete, without blocking."""
 
     def wait(self, what: str) -> npt.NDArray[np.float64]:
-        """The elementwise sum of all workers' values, once each has contributed; call it once.
+        """Wait for the all-reduce and return the elementwise sum. Call this only once.
 
         Raises:
             LostWorkerError: a worker did not contribute within `timeout_seconds`.
@@ -86,26 +87,26 @@ class ScalarsRequest(Protocol):
 
 
 class Carrier(Protocol):
-    """Sends the bytes of notes (`notes.py`) in their order, and never waits for a receiver."""
+    """A transport that delivers small messages (notes) in order without blocking the sender."""
 
     def send(self, ranks: Iterable[int], note: bytes) -> None:
-        """Begin to send a note to these workers."""
+        """Start sending a message to the given ranks."""
 
     def poll(self) -> list[int]:
-        """Let notes arrive; return the workers from which one has at least begun to."""
+        """Check for incoming messages, and return the ranks whose messages have begun to arrive."""
 
     def take(self, source: int) -> bytearray | None:
-        """Return the next note of a worker, if it is there; see `Notes.take`."""
+        """Return the next message from `source`, or None if it has not arrived yet."""
 
     def wait(self, source: int, what: str) -> None:
-        """Wait until the next note of a worker is there."""
+        """Block until the next message from `source` has arrived."""
 
     def flush(self, what: str) -> None:
-        """Wait until all notes have left."""
+        """Block until all outgoing messages have been sent."""
 
 
 class Communicator(ABC):
-    """Connects this worker to all workers of the run."""
+    """Base class for collective and point-to-point communication within a group of workers."""
 
     rank: int
     """This worker's rank, 0 <= rank < size."""
@@ -114,46 +115,47 @@ class Communicator(ABC):
     library: str
     """Name and version of the library that carries the messages."""
     uses_gloo: bool = False
-    """Whether that is torch's gloo, so that there may be no MPI."""
+    """Whether the library is PyTorch's Gloo, in which case MPI may not be available."""
     is_forwarded: bool = False
     """Whether the hosts only reach each other through the master port."""
     timeout_seconds: float
     """How long to wait for others before raising an error that names the missing workers."""
     seconds_for_files: ClassVar[float] = 0.0
-    """In a run over ssh, a wait may take this much longer, since a worker may be fetching files."""
+    """Extra time added to the timeout in a run over ssh, where a worker may be fetching files."""
     timeout_name: str = "train.timeout_seconds"
     """Name of the setting for `timeout_seconds`, for error messages."""
     step_seconds: Callable[[], float] = staticmethod(lambda: 0.0)
-    """Returns the duration of a step; a wait of many steps is reported as long."""
+    """Returns the duration of a training step, which scales the threshold for long-wait warnings.
+    """
     long_wait_seconds: float = 0.0
-    """If it is not 0, a wait is reported as long after this time, instead of the usual one."""
+    """If nonzero, overrides the time after which a wait triggers a warning."""
     long_wait_advice: str = ""
-    """What follows the report of a long wait."""
+    """Advice that is appended to the warning about a long wait."""
     nap_seconds: float = 0.0
-    """The least pause between two polls, for a thread that shares its core with a computation."""
+    """The minimum sleep between polls, for a thread that shares its core with computation."""
     yield_when_idle: bool = False
     """Whether waits yield the core immediately, for a thread that runs beside a computing one."""
     thread_multiple: bool = True
     """Whether several threads may call MPI at once (MPI_THREAD_MULTIPLE)."""
     can_knock: bool = False
-    """Whether it has `knock`."""
+    """Whether this communicator implements `knock`."""
     link_rate: LinkRate | None = None
-    """The rate between the hosts, once `find_link_rate` has found it."""
+    """The bandwidth between hosts, once `find_link_rate` has determined it."""
 
     @property
     def longest_wait_seconds(self) -> float:
-        """The timeout, with the time that is allowed for files."""
+        """The timeout in seconds, including the extra time allowed for fetching files."""
         return self.timeout_seconds + self.seconds_for_files
 
     def __deepcopy__(self, memo: object) -> Communicator:
-        """Return itself, so that a copied module uses the same communicator."""
+        """Return `self`, so that a deep copy of a model uses the same communicator."""
         return self
 
     def still_waiting(self, what: str, begun: float, peers: Sequence[int] = ()) -> None:
-        """Call this regularly in a loop that waits for other workers.
+        """Answer status queries and warn about long waits. Call this regularly while polling.
 
-        It answers other workers that ask what this one is waiting for. After a long wait, one of
-        the waiting workers logs which workers are late.
+        Other workers send status queries to find out what this worker is waiting for. After a long
+        wait, one of the waiting workers logs which workers are late.
 
         Args:
             begun: start of the wait, from `time.monotonic`.
@@ -162,7 +164,7 @@ class Communicator(ABC):
         return
 
     def abandon(self, operations: object) -> None:
-        """Keep the memory of operations that nobody waits for anymore, if the process goes on."""
+        """Keep the buffers of abandoned operations alive, since the library may still use them."""
         return
 
     @property
@@ -177,13 +179,13 @@ class Communicator(ABC):
 
     @property
     def neighbors(self) -> list[int]:
-        """The ranks on this worker's host, in order, including its own."""
+        """The sorted ranks of all workers on this host, including this worker."""
         host = self.peers[self.rank].host
         return [rank for rank, peer in enumerate(self.peers) if peer.host == host]
 
     @property
     def others(self) -> list[int]:
-        """The other ranks, starting at the next one, so that not all send to the same first."""
+        """All other ranks, starting after this rank so that workers send in staggered order."""
         rank, size = self.rank, self.size
         return [(rank + step) % size for step in range(1, size)]
 
@@ -193,11 +195,11 @@ class Communicator(ABC):
         return len(self.neighbors) > (os.cpu_count() or 1)
 
     def buffer_for(self, vector: torch.Tensor) -> Any:
-        """Return the form of a vector that `send` and `receive` take most cheaply."""
+        """Convert a tensor to the buffer type that `send` and `receive` handle fastest."""
         return vector
 
     def carrier(self, tag: int) -> Carrier | None:
-        """Return a way for notes that is cheaper than `send` and `receive`, if there is one."""
+        """Return an optimized transport for small messages, or None if the backend has none."""
         return None
 
     @property
@@ -208,7 +210,7 @@ class Communicator(ABC):
     def allreduce_scalars(
         self, values: Sequence[float], what: str, call: str = ""
     ) -> npt.NDArray[np.float64]:
-        """The elementwise sum of all workers' `values`, shape (len(values),); waits for all.
+        """Sum `values` elementwise across all workers and return the result (blocking).
 
         Args:
             what: names the operation ("step 17") in errors.
@@ -222,7 +224,7 @@ class Communicator(ABC):
 
     @abstractmethod
     def iallreduce_scalars(self, values: Sequence[float]) -> ScalarsRequest:
-        """Contribute `values` to a sum without waiting for the others.
+        """Start a nonblocking all-reduce that sums `values` across all workers.
 
         Several may be pending at once, with other collectives in between, as long as all workers
         start them and wait for them in the same order.
@@ -233,9 +235,9 @@ class Communicator(ABC):
         self.allreduce_scalars([], what, call)
 
     def barrier(self, what: str) -> None:
-        """Wait for all workers, at the end of a collective that all are known to have begun.
+        """Wait for all workers at the end of a collective that all of them have already entered.
 
-        It may be faster than `synchronize`, because it need not notice another call.
+        This can be faster than `synchronize`, because it need not detect mismatched calls.
 
         Raises:
             LostWorkerError: a worker did not arrive within `timeout_seconds`.
@@ -255,7 +257,7 @@ class Communicator(ABC):
 
     @abstractmethod
     def broadcast_(self, vector: torch.Tensor, what: str) -> None:
-        """Replace `vector` (contiguous, CPU) by rank 0's.
+        """Broadcast rank 0's `vector` (contiguous, on the CPU) to all workers in place.
 
         Raises:
             LostWorkerError: as `allreduce_scalars`.
@@ -263,7 +265,7 @@ class Communicator(ABC):
 
     @abstractmethod
     def allgather_object(self, item: Any, what: str) -> list[Any]:
-        """Every worker's `item` (any JSON value), in the order of ranks, on every worker.
+        """All-gather a JSON-serializable `item`, and return the items in rank order.
 
         Raises:
             LostWorkerError: as `allreduce_scalars`.
@@ -271,20 +273,20 @@ class Communicator(ABC):
 
     @abstractmethod
     def send(self, buffer: torch.Tensor, to: int, tag: int) -> Request:
-        """Start to send `buffer` (contiguous); do not change it until the request is done.
+        """Start sending a contiguous `buffer`, which must not change until the request is done.
 
-        It is on the CPU or, if the MPI library is CUDA-aware, on a GPU that has finished with it.
-        Between two workers, messages with the same tag arrive in the order they were sent.
-        Tags are below 32768.
+        The buffer is on the CPU or, if the MPI library is CUDA-aware, on a GPU that has finished
+        writing it. Between two workers, messages with the same tag arrive in the order they were
+        sent. Tags are below 32768.
         """
 
     def knock(self, to: int, tag: int) -> Request:
-        """Send an empty message, which is only done once the receiver's MPI has matched it."""
+        """Start an empty synchronous send, which completes only once the receiver matches it."""
         raise NotImplementedError
 
     @abstractmethod
     def receive(self, buffer: torch.Tensor, source: int, tag: int) -> Request:
-        """Start to receive a message that has exactly the size of `buffer`."""
+        """Start receiving a message of exactly the size of `buffer`."""
 
     @abstractmethod
     def wait(self, requests: Sequence[Request], what: str) -> None:
@@ -296,17 +298,16 @@ class Communicator(ABC):
 
     @abstractmethod
     def probe(self, tag: int) -> int | None:
-        """The source of a message with `tag` that is ready to be received; None if there is none.
+        """Return the sender of a pending message with `tag`, or None if there is no message.
 
-        Does not wait. If several sources have sent one, no source is passed over forever. It
-        need not find a message of more than 4 kB.
+        This does not block, and no sender is starved. It may miss messages larger than 4 kB.
         """
 
     @abstractmethod
     def split(self, color: int) -> Communicator:
-        """A new communicator for all workers that pass the same `color`, in the same order.
+        """Create a new communicator for the workers that pass the same `color`, in rank order.
 
-        Its messages are separate from those of this communicator.
+        The new communicator's messages never mix with this communicator's messages.
         """
 
     @abstractmethod

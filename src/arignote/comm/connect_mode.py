@@ -1,4 +1,4 @@
-"""The values of ARIGNOTE_CONNECT, which says how workers without MPI reach the other hosts."""
+"""Parse ARIGNOTE_CONNECT, which selects how hosts connect without MPI, and give related advice."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from arignote.base.errors import UserError, unknown
 from arignote.comm import waiting
 
 AUTO = "auto"
-"""The workers connect directly, or through the master port if a trial of that fails."""
+"""The workers connect directly, and fall back to the master port if a connection test fails."""
 ONE_PORT = "one-port"
 TUNNEL = "tunnel"
-"""As `one-port`, and everything listens on loopback only."""
+"""Like `one-port`, but all sockets listen only on the loopback interface."""
 DIRECT = "direct"
 _MODES = (AUTO, ONE_PORT, TUNNEL, DIRECT)
 OR_ONE_PORT = (
     f", or run a PyTorch launcher such as torchrun on every host with {CONNECT_VARIABLE}={ONE_PORT}"
 )
-"""The end of an advice about NCCL between hosts, which a forwarded run does not need."""
+"""A suffix for advice about NCCL problems between hosts, which one-port mode avoids."""
 
 
 def mode() -> str:
-    """Return the variable's value; raise a UserError if it is unknown."""
+    """Return the value of ARIGNOTE_CONNECT, and raise a UserError if it is invalid."""
     value = os.environ.get(CONNECT_VARIABLE) or AUTO
     if value not in _MODES:
         raise UserError(unknown(CONNECT_VARIABLE, value, _MODES))
@@ -30,12 +30,12 @@ def mode() -> str:
 
 
 def is_forwarding_asked() -> bool:
-    """Return whether the user does not want direct connections. A misspelled value counts too."""
+    """Return whether ARIGNOTE_CONNECT is set to anything other than `auto` or `direct`."""
     return (os.environ.get(CONNECT_VARIABLE) or AUTO) not in (AUTO, DIRECT)
 
 
 def tunnel_command(host: str, port: int, its_port: int) -> str:
-    """Return the command that leads `port` to a port of `host`.
+    """Return the ssh command that forwards the local `port` to `its_port` on `host`.
 
     Before OpenSSH 10.1, sshd only turns Nagle's algorithm off when a command starts. So with
     `ssh -N`, many small messages would wait 40 ms for an acknowledgment. `-n` lets ssh run in the
@@ -47,7 +47,7 @@ def tunnel_command(host: str, port: int, its_port: int) -> str:
 
 
 def tunnel_recipe(host: str, port: int) -> str:
-    """Return how to reach the first host through ssh."""
+    """Return instructions for connecting to the first host through an ssh tunnel."""
     return (
         f"run `{tunnel_command(host, port, port)}` on the other hosts, then set "
         f"{CONNECT_VARIABLE}={TUNNEL} and pass --master-addr localhost on all hosts"
@@ -55,13 +55,13 @@ def tunnel_recipe(host: str, port: int) -> str:
 
 
 def way_to(host: str, port: int) -> str:
-    """Return the name of the connection to the master port, as the subject of a sentence."""
+    """Describe the connection to the master port, for use in an error message."""
     kind = "the tunnel at" if mode() == TUNNEL else "the connection to"
     return f"{kind} {host}, port {port},"
 
 
 def advice_after_restart() -> str:
-    """Return why a worker that has been there does not come back; empty before any restart."""
+    """Return advice for a worker that is missing after a torchrun restart, or an empty string."""
     if os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0":
         return ""
     way = "tunnel" if mode() == TUNNEL else "connection to the master port"
@@ -73,7 +73,7 @@ def advice_after_restart() -> str:
 
 
 def keep_on_loopback() -> None:
-    """With `tunnel`, let gloo, NCCL and torch's RPC listen only on loopback."""
+    """In `tunnel` mode, restrict Gloo, NCCL and PyTorch RPC to the loopback interface."""
     if os.environ.get(CONNECT_VARIABLE) != TUNNEL:
         return
     for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME"):

@@ -1,4 +1,4 @@
-"""A counter shared by all workers, which returns every number exactly once.
+"""A counter shared by all workers that assigns each batch to exactly one worker.
 
 Asynchronous rules use it to distribute batches: number t stands for part t mod n of step t // n, as
 if n workers were synchronous. So a slow worker takes fewer batches, every sample is used once, and
@@ -30,14 +30,14 @@ _NONE, _LATER = -1, -2
 
 
 def new_state() -> npt.NDArray[np.int64]:
-    """[next number, end]; numbers from `end` on are never returned."""
+    """Return the initial counter state: [next number, exclusive upper bound]."""
     return np.array([0, _NO_END])
 
 
 def answer(
     state: npt.NDArray[np.int64], operation: int, limit: int = 0, extra: int = 0
 ) -> list[int]:
-    """Apply an operation to `state`, in place.
+    """Apply a take, prefetch, stop or read operation to the counter `state` in place.
 
     Args:
         limit: take only numbers below this; for _STOP see `BatchCounter.stop`.
@@ -63,7 +63,7 @@ def answer(
 
 
 class BatchCounter(ABC):
-    """Counts 0, 1, 2, ... over all workers.
+    """A counter shared by all workers that hands out the batch numbers 0, 1, 2, and so on.
 
     Args:
         prefetch: whether to take the next number early, so that its batch can be loaded ahead.
@@ -77,10 +77,13 @@ class BatchCounter(ABC):
 
     @abstractmethod
     def _call(self, operation: int, limit: int = 0, extra: int = 0) -> Sequence[float]:
-        """Run `answer` where the state is kept."""
+        """Apply an operation to the shared counter state, and return the result of `answer`."""
 
     def take(self, limit: int, first: int = 0) -> int | None:
-        """Take the next number, at least `first`; None if it reaches `limit`, or after a `stop`."""
+        """Claim the next number that is at least `first`, or return None if none is left.
+
+        No number is left once the counter has reached `limit` or the bound set by `stop`.
+        """
         if self.prefetched is not None:
             number, self.prefetched = self.prefetched, None
             return number
@@ -90,11 +93,11 @@ class BatchCounter(ABC):
         return None if number == _NONE else number
 
     def _requested(self) -> int:
-        """The reply to the pending request, if any."""
+        """Return the reply to the pending prefetch request, or `_LATER` if there is none."""
         return _LATER
 
     def prefetch(self, limit: int, spare: int) -> None:
-        """Start the next `take(limit)` early if that saves time.
+        """Claim the next batch number in advance, if that saves time.
 
         The last `spare` numbers cannot be prefetched. Otherwise, at the end of an epoch, a slow
         worker could hold two batches, and the others would wait for both, although one of them
@@ -105,20 +108,23 @@ class BatchCounter(ABC):
             self.prefetched = None if number < 0 else number
 
     def stop(self, multiple: int) -> None:
-        """Return no more numbers from the next multiple of `multiple` on: finish the step."""
+        """Stop the counter at the next multiple of `multiple`, so the current step can finish."""
         self._call(_STOP, multiple)
 
     def read(self) -> tuple[int, bool]:
-        """Return (next number, whether `stop` was called)."""
+        """Return the next batch number, and whether `stop` has been called."""
         number, stopped, *_ = self._call(_READ)
         return int(number), bool(stopped)
 
     def close(self) -> None:  # noqa: B027 (most hold nothing)
-        """Free the counter; collective."""
+        """Release the counter's resources. All ranks must call this."""
 
 
 class SharedCounter(BatchCounter):
-    """A counter in memory that the workers of one host share, under a lock; collective."""
+    """A batch counter in shared memory, protected by a lock, for workers on a single host.
+
+    All ranks must construct it together.
+    """
 
     def __init__(self, comm: Communicator, *, prefetch: bool = False) -> None:
         super().__init__(prefetch=prefetch)
@@ -137,11 +143,11 @@ class SharedCounter(BatchCounter):
 
 
 class RemoteCounter(BatchCounter):
-    """A counter on worker 0, for workers on several hosts; collective.
+    """A batch counter served by worker 0, for workers on multiple hosts.
 
-    A request may take longer than a step of a small model, so a worker requests its next number
-    while it computes. With `prefetch`, it already knows the next number while it trains on the
-    current batch, and has requested the one after that.
+    All ranks must construct it together. A request may take longer than a step of a small model, so
+    a worker requests its next number while it computes. With `prefetch`, it already knows the next
+    number while it trains on the current batch, and has requested the one after that.
 
     Raises:
         UserError: this MPI library only supports one thread.
@@ -189,7 +195,7 @@ class RemoteCounter(BatchCounter):
         elif not self._early:
             self._request = self._begin(_PREFETCH, limit, spare)
         else:
-            # It was sent one batch ago, except for the first batch of an epoch.
+            # The request was sent one batch ago, except for the first batch of an epoch.
             request = self._request or self._begin(_PREFETCH, limit, 2 * spare)
             self._request = None
             number = int(self._finish(request)[0])
@@ -202,7 +208,7 @@ class RemoteCounter(BatchCounter):
 
 
 def open_counter(comm: Communicator, *, prefetch: bool = False) -> BatchCounter:
-    """Open a shared or a remote counter, depending on the workers' hosts; collective.
+    """Create a batch counter that all workers share. All ranks must call this.
 
     Args:
         prefetch: see `BatchCounter`.

@@ -24,7 +24,10 @@ def cuda_aware() -> bool:
 
 
 def _loaded_libraries() -> Iterator[str | None]:
-    """Libraries to search for MPI's functions, since mpi4py does not load them globally."""
+    """Yield the loaded libraries in which to look up MPI symbols, starting with the process.
+
+    mpi4py does not load the MPI library into the global namespace.
+    """
     yield None
     mapped = Path("/proc/self/maps")
     if mapped.exists():

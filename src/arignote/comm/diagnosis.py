@@ -1,4 +1,4 @@
-"""What a communicator says when a wait is long or fails, whichever library carries its messages."""
+"""Warnings and errors that identify the late workers when communication stalls or times out."""
 
 from __future__ import annotations
 
@@ -14,36 +14,39 @@ from arignote.comm.watchdog import StatusQueries
 
 ANSWER_AFTER_SECONDS = 0.2
 LONG_WAIT_SECONDS = 20.0
-"""A wait is reported after this time, but not before _LONG_WAIT_STEPS steps would have passed."""
+"""Warn about a wait after this time, or after _LONG_WAIT_STEPS steps if that is longer."""
 _LONG_WAIT_STEPS = 10
 
 observers: list[Callable[[str, float], None]] = []
-"""They are called again and again during a wait, with its name and its start. One that knows why
-the wait cannot end raises an error that says so."""
+"""Callbacks that are called repeatedly during a wait, with its description and start time. A
+callback can raise an error if it knows that the wait will never end."""
 speaks_instead: Callable[[float], bool] = lambda _: False  # noqa: E731
-"""It gets the start of this thread's wait, and returns whether somebody else will name that."""
+"""Takes the start time of this thread's wait, and returns whether other code will warn about it."""
 named_at = 0.0
 """When `name_wait` was last called."""
 
 
 def name_wait(line: str) -> None:
-    """Print a line about a wait, which then needs none from `speaks_instead`."""
+    """Log a warning about a long wait, and record the time to avoid duplicate warnings."""
     global named_at
     named_at = time.monotonic()
     logger.warning(line)
 
 
 def checksum(text: str) -> int:
-    """Identifies a collective; larger than any number of values, which identifies other calls."""
+    """Hash a collective's name into an ID, used to detect workers that make different calls.
+
+    The ID is at least 2**32, so it cannot collide with the value counts that identify other calls.
+    """
     return zlib.crc32(text.encode()) + (1 << 32)
 
 
 class Diagnosing(Communicator):
-    """A communicator that asks the other workers where they are, to name those that are late."""
+    """A communicator that queries the other workers during long waits to report who is late."""
 
     _status: StatusQueries | None = None
     _long = _reported = 0.0
-    """Start of the last long wait, and of the last one that this worker reported."""
+    """The start times of the last long wait, and of the last wait that this worker warned about."""
 
     def still_waiting(self, what: str, begun: float, peers: Sequence[int] = ()) -> None:
         waited = time.monotonic() - begun
@@ -76,7 +79,7 @@ class Diagnosing(Communicator):
             observer(what, begun)
 
     def _waited(self, what: str, begun: float) -> None:
-        """Report the end of a wait, if this worker has reported that it was long."""
+        """Log that a wait has ended, if this worker warned about it earlier."""
         if self._reported == begun:
             logger.warning(f"{what} is continuing after a wait of {time.monotonic() - begun:.0f} s")
 
@@ -85,7 +88,7 @@ class Diagnosing(Communicator):
         return waited > (self.long_wait_seconds or usual)
 
     def _here(self, what: str) -> dict[int, str]:
-        """What each worker is waiting for, by rank; only workers that respond."""
+        """Return a mapping from each responding rank to the operation that it is waiting for."""
         assert self._status is not None
         return {self.rank: what, **self._status.ask(what)}
 
@@ -93,7 +96,7 @@ class Diagnosing(Communicator):
         return ", ".join(str(self.peers[rank]) for rank in sorted(ranks))
 
     def _places(self, here: Mapping[int, str]) -> str:
-        """`worker 0 is at a mean, workers 1, 2 are at step 17`."""
+        """Describe where workers wait, as in `worker 0 is at step 16, worker 1 is at step 17`."""
         by_place: dict[str, list[str]] = {}
         for rank, what in sorted(here.items()):
             by_place.setdefault(what, []).append(str(self.peers[rank].rank))
@@ -105,7 +108,7 @@ class Diagnosing(Communicator):
         )
 
     def _mismatch(self, what: str) -> UserError:
-        """The error for workers that have called different collectives."""
+        """Build the error for workers that have called different collectives."""
         return UserError(
             f"{self._places(self._here(what))}. All workers must make the same calls in the same "
             "order. Look for a call that only some workers make. Common causes are a call under "
@@ -130,7 +133,7 @@ class Diagnosing(Communicator):
         )
 
     def _name_late(self, late: set[int], what: str) -> NoReturn:
-        """Raise the error for messages from or to the workers `late` that took too long."""
+        """Raise a timeout error for point-to-point messages with the ranks in `late`."""
         here = self._here(what)
         silent = set(range(self.size)) - here.keys()
         # In a ring, the worker that this one waits for may itself be waiting.

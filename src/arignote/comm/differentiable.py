@@ -1,4 +1,4 @@
-"""A sum over all workers that autograd can differentiate any number of times.
+"""An all-reduce (sum) that supports autograd, including higher-order derivatives.
 
 Each worker calls backward on its own loss L_i, and its gradients are multiplied by a loss weight
 w_i (`share` in the code) afterwards, when they are averaged. So the workers together differentiate
@@ -28,18 +28,18 @@ from torch import Tensor, nn
 from arignote.base import internals
 
 _nodes: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-"""The sums in all graphs that still exist."""
+"""The all-reduce nodes of all live autograd graphs."""
 
 
 def backward_has_a_sum() -> bool:
-    """Whether the running backward pass carries gradients from one worker to another."""
+    """Return whether the current backward pass includes a differentiable all-reduce."""
     nodes = [reference() for reference in _nodes.valuerefs()]
     return any(map(internals.will_run, nodes))
 
 
 @dataclass(frozen=True)
 class SumOverWorkers:
-    """The sum of a tensor over all workers; collective in forward and in backward.
+    """A differentiable all-reduce (sum). All ranks must run both its forward and backward.
 
     Args:
         allreduce: returns the sum of a tensor over all workers as a new tensor, without autograd.
@@ -54,7 +54,7 @@ class SumOverWorkers:
         return total
 
     def backward(self, node: Any, gradient: Tensor, divisor: float = 1.0) -> Tensor:
-        """The formula above, divided by `divisor`; `node` is the running node of the graph."""
+        """Compute the input gradient of the all-reduce at autograd `node`, divided by `divisor`."""
         share = self.share()
         if share and _becomes_part_of_the_loss(node):
             share = 1.0
@@ -73,7 +73,7 @@ class _Sum(torch.autograd.Function):
 
 
 def _times(values: Tensor, factor: float) -> Tensor:
-    """`values * factor`, where 0 times NaN is 0.
+    """Multiply `values` by `factor`, treating 0 * NaN as 0.
 
     The zeros stay connected to the graph, because every worker must take part in its backward pass.
     """
@@ -83,7 +83,10 @@ def _times(values: Tensor, factor: float) -> Tensor:
 
 
 def _becomes_part_of_the_loss(node: Any) -> bool:
-    """Whether this backward pass creates a graph, and reaches no parameter through `node`."""
+    """Return whether this backward pass computes a loss term, such as a gradient penalty.
+
+    Such a pass builds a graph for selected inputs, and reaches no parameter through `node`.
+    """
     if not torch.is_grad_enabled() or not internals.is_for_chosen_inputs():
         return False
     waiting, seen = [node], set()

@@ -1,8 +1,9 @@
-"""Decide whether the workers connect through the master port, and lead gloo that way.
+"""Decide whether hosts connect directly or through the master port, and redirect Gloo if needed.
 
-Each worker's gloo then listens on a loopback address of its own. For a peer on another host, it
-finds the port of this worker's forwarder (`relay/`) in the store. So all groups of gloo are
-forwarded, also the script's, and connections within a host stay direct.
+With forwarding, Gloo listens on a separate loopback address in each worker. When it looks up a
+remote peer in the store, it gets a port of this worker's forwarder process (`relay/`) instead. So
+all Gloo process groups are forwarded, including the script's, while connections within a host stay
+direct.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ from arignote.comm.rendezvous import Members
 _FIRST_ADDRESS = ip_address("127.77.0.1")
 """Worker 0 listens here, and the others at the following addresses."""
 _WAY_VARIABLE = "ARIGNOTE_WAY"
-"""A forwarded worker leaves its `Way` in this variable, for its children."""
+"""A forwarded worker passes its `Way` to its child processes in this environment variable."""
 _patch = internals.Holder()
 
 
 class Direct(NamedTuple):
-    """The workers connect to each other."""
+    """The connection mode in which workers connect directly to each other's endpoints."""
 
     endpoints: list[Endpoint]
 
 
 class Forwarded(NamedTuple):
-    """The workers connect through the relay."""
+    """The connection mode in which traffic between hosts goes through the master port's relay."""
 
     relay: master_port.RelayAddress
     cause: str = ""
@@ -47,30 +48,32 @@ class Forwarded(NamedTuple):
 
 
 class Way(NamedTuple):
-    """How a worker reaches the relay."""
+    """The settings that a worker needs to connect to the relay on the master port."""
 
     host: str
     port: int
     seconds: float
-    """The time after which a silent link counts as lost."""
+    """The time after which an unresponsive connection is considered lost."""
     start: str
-    """The name of this start of the run."""
+    """A unique ID of this launch or restart of the workers."""
     master: str
     """Worker 0's MASTER_ADDR."""
 
 
 def way_of_worker() -> Way | None:
-    """Return the way of the worker whose child this process is; None if that is not forwarded."""
+    """Return the relay settings inherited from the parent worker, or None if it has none."""
     text = os.environ.get(_WAY_VARIABLE)
     return Way(*json.loads(text)) if text else None
 
 
 def take_way(members: Members, seconds: float, *, uses_nccl: bool = False) -> list[Endpoint] | None:
-    """Take the `best_way`: return its endpoints, or start to forward and return None; collective.
+    """Choose the connection mode, and start forwarding if needed. All ranks must call this.
+
+    Return the workers' endpoints for direct connections, or None if traffic is forwarded.
 
     Args:
         seconds: the timeout of the workers' collectives.
-        uses_nccl: whether direct connections must also serve NCCL.
+        uses_nccl: whether direct connections must also work for NCCL.
 
     Raises:
         UserError: the user has asked for the master port, but it cannot be used.
@@ -92,7 +95,7 @@ def take_way(members: Members, seconds: float, *, uses_nccl: bool = False) -> li
 
 
 def best_way(members: Members, *, uses_nccl: bool) -> Direct | Forwarded:
-    """Return how the workers should connect, which is the same on all of them; collective."""
+    """Choose between direct connections and the relay. All ranks must call this."""
     spans_hosts = len({peer.host for peer in members.peers}) > 1
     if spans_hosts and is_forwarding_asked():
         relay = master_port.find_relay(members.store)
@@ -100,7 +103,7 @@ def best_way(members: Members, *, uses_nccl: bool) -> Direct | Forwarded:
         assert relay is not None
         return Forwarded(relay)
     endpoints = interfaces.choose_interfaces(members)
-    # An interface that is missing may be the user's VPN, which we must not bypass.
+    # A missing interface may be the user's VPN, which we must not bypass.
     may_forward = mode() == AUTO and members.remote and all(one.address for one in endpoints)
     relay = master_port.find_relay(members.store) if may_forward else None
     if relay is None:
@@ -114,7 +117,7 @@ def best_way(members: Members, *, uses_nccl: bool) -> Direct | Forwarded:
 
 
 def direct_failures(members: Members, endpoints: Sequence[Endpoint]) -> list[str]:
-    """Try the connections to gloo's interfaces; return a line for each failure; collective."""
+    """Test Gloo's direct connections, and return error messages. All ranks must call this."""
     if lines := list(interfaces.unusable_interfaces(members, endpoints)):
         return lines
     own = endpoints[members.rank]
@@ -127,7 +130,7 @@ def direct_failures(members: Members, endpoints: Sequence[Endpoint]) -> list[str
 
 
 def _obstacles(members: Members, relay: master_port.RelayAddress | None) -> list[str]:
-    """Return why the workers cannot use the relay; collective."""
+    """Return the reasons why the workers cannot use the relay. All ranks must call this."""
     setting = f"{CONNECT_VARIABLE}={mode()}"
     own = ""
     if relay is None or (mode() == TUNNEL and not relay.is_on_loopback):
@@ -147,10 +150,10 @@ def _obstacles(members: Members, relay: master_port.RelayAddress | None) -> list
 
 
 def forward_gloo(members: Members, way: Way, *, reports: bool) -> None:
-    """Lead the new groups of gloo in this process through the relay.
+    """Route this process's future Gloo connections to remote hosts through the relay.
 
     Args:
-        reports: whether this process says so if the connection of its host breaks.
+        reports: whether this process prints a message if its host loses the connection.
     """
     global _patch
     own = members.peers[members.rank]
@@ -172,8 +175,8 @@ def forward_gloo(members: Members, way: Way, *, reports: bool) -> None:
     def redirect(listener: gloo.Place, peer: gloo.Place) -> int:
         if peer[0] not in remote:
             return peer[1]
-        # gloo dials from the higher address to the lower one. So the forwarder listens in the
-        # place of a lower peer, and dials in the place of a higher one.
+        # Gloo connects from the higher address to the lower address. So the forwarder listens on
+        # behalf of a lower peer, and connects on behalf of a higher peer.
         gloo_dials = ip_address(listener[0]).packed > ip_address(peer[0]).packed
         try:
             if gloo_dials:
@@ -191,5 +194,8 @@ def forward_gloo(members: Members, way: Way, *, reports: bool) -> None:
 
 
 def stop_forwarding() -> None:
-    """Let new groups of gloo connect directly again. A forked child inherits its worker's patch."""
+    """Make new Gloo process groups connect directly again, without the relay.
+
+    A forked child process inherits the forwarding patch from its worker.
+    """
     _patch.remove()

@@ -1,8 +1,8 @@
-"""All-gathers that cross the network while the worker computes, several at a time.
+"""Asynchronous all-gathers that overlap with computation. Several can be in flight at once.
 
-Each worker sends its message to every other one directly, so the latency counts once. MPI moves
-data only inside its calls, so one thread polls the open requests, and sleeps between the polls.
-That thread also notes when the messages of a timed all-gather arrive, over gloo too.
+Each worker sends its message directly to every other worker, so the latency is paid only once. MPI
+makes progress only inside MPI calls, so a background thread polls the pending requests. The same
+thread records when the messages of a timed all-gather arrive, also with Gloo.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _ASSUMED_MBIT = 100
 
 
 class Plan(NamedTuple):
-    """The transfers of an all-gather, as views that serve every step."""
+    """The precomputed sends and receives of an all-gather, which can be reused in every step."""
 
     receives: dict[int, list[Any]]
     sends: list[tuple[int, Any]]
@@ -36,29 +36,29 @@ class Plan(NamedTuple):
 
 @dataclass(eq=False)
 class Arrival:
-    """When one worker's message arrived: after `missing_at`, and before `complete_at`."""
+    """Bounds on the arrival time of a worker's message: between `missing_at` and `complete_at`."""
 
     receives: deque[Request]
-    """Those that are not known to be complete."""
+    """The receives that are not yet known to be complete."""
     missing_at: float = -math.inf
     complete_at: float = math.inf
 
 
 @dataclass(eq=False)
 class Gather:
-    """An all-gather that has been started."""
+    """The handle for an all-gather in progress."""
 
     requests: deque[Request] = field(default_factory=deque)
-    """Those that are not known to be complete."""
+    """The requests that are not yet known to be complete."""
     arrivals: list[Arrival] = field(default_factory=list)
     """One for each other worker, if the all-gather is timed."""
 
 
 class Gathers:
-    """Starts and completes all-gathers on `comm`, which nobody else may use.
+    """Runs asynchronous all-gathers on a dedicated communicator.
 
     Args:
-        link_mbit: the rough rate of the link, or 0. It decides how often the thread polls.
+        link_mbit: the approximate bandwidth, or 0 if unknown. It sets the polling interval.
         clock: returns the time in seconds.
     """
 
@@ -67,10 +67,10 @@ class Gathers:
     ) -> None:
         self.comm = comm
         self._clock = clock
-        # A long piece waits for its receiver's notice, which would add a round trip on a network.
+        # MPI sends a large message only after a handshake, which adds a network round trip.
         unknown_mbit = _ASSUMED_MBIT if comm.host_count > 1 else 0
         self._piece_bytes = plain_bytes(comm, link_mbit or unknown_mbit)
-        # A poll may take only one piece from each socket, and the rate may be higher than we know.
+        # A poll may read only one chunk per socket, and the bandwidth may exceed our estimate.
         self._longest_nap_seconds = min(0.1 / max(link_mbit, 1), _LONGEST_NAP_SECONDS)
         self.poll_every(math.inf)
         self._expected: dict[int, deque[Arrival]] = {other: deque() for other in comm.others}
@@ -87,11 +87,11 @@ class Gathers:
         self._has_ended = False
 
     def poll_every(self, seconds: float) -> None:
-        """Poll about this often, or more often if the link's rate needs that."""
+        """Set the polling interval, clamped to a range that depends on the bandwidth."""
         self._nap_seconds = max(min(seconds, self._longest_nap_seconds), _SHORTEST_NAP_SECONDS)
 
     def plan(self, rows: torch.Tensor) -> Plan:
-        """Plan to fill `rows[q]`, a contiguous vector of bytes, with that of worker q."""
+        """Plan an all-gather that fills the byte tensor `rows[q]` with the data from rank q."""
         incoming = [[row] for row in rows]
         return self.plan_all_to_all([incoming[self.comm.rank]] * self.comm.size, incoming)
 
@@ -101,9 +101,9 @@ class Gathers:
         incoming: Sequence[Sequence[torch.Tensor]],
         tag: int = _TAG,
     ) -> Plan:
-        """Plan to send the vectors `outgoing[q]` to worker q, and to fill `incoming[q]` from it."""
+        """Plan an all-to-all that sends `outgoing[q]` to rank q and fills `incoming[q]` from it."""
         others = self.comm.others
-        # The receivers take turns, so that all their links are busy from the beginning.
+        # Interleave the receivers, so that all their links are busy from the start.
         turns = zip_longest(*(self._pieces(outgoing[other]) for other in others))
         sends = [pair for turn in turns for pair in zip(others, turn, strict=True)]
         return Plan(
@@ -113,14 +113,14 @@ class Gathers:
         )
 
     def start(self, plan: Plan, *, is_timed: bool = False) -> Gather:
-        """Begin the transfers of a plan.
+        """Start the sends and receives in `plan`, and return a handle to pass to `wait`.
 
         Args:
-            is_timed: note when the messages arrive, if a thread can; see `seconds_between`.
+            is_timed: record arrival times if a polling thread can run; see `seconds_between`.
         """
         comm = self.comm
         gather = Gather()
-        # Gloo has a thread of its own, which moves the data but notes no times.
+        # Gloo makes progress in its own thread, so we poll only to record arrival times.
         polls = self._has_network and comm.thread_multiple and (is_timed or not comm.uses_gloo)
         with self._lock:
             for other, pieces in plan.receives.items():
@@ -142,7 +142,7 @@ class Gathers:
         self._is_idle = False
         if self._thread is not None:
             self._changed.notify()
-        # Some versions of Python start no thread in an exit handler, where a script's run ends.
+        # Some Python versions cannot start threads in an exit handler, where a script's run ends.
         elif threading.main_thread().is_alive():
             self._thread = threading.Thread(target=self._poll, name="gathers", daemon=True)
             self._thread.start()
@@ -160,7 +160,7 @@ class Gathers:
         return list(map(self.comm.buffer_for, pieces))
 
     def wait(self, gather: Gather, what: str) -> None:
-        """Wait until the others' messages have arrived, and this worker's own has left.
+        """Wait until all sends and receives of an all-gather are complete.
 
         Raises:
             LostWorkerError: a worker did not respond before the deadline.
@@ -179,7 +179,10 @@ class Gathers:
                 self._open.remove(gather)
 
     def _wait_for_arrival(self, arrival: Arrival, what: str) -> None:
-        """Wait for one message alone, to see when it arrives; the thread cannot poll meanwhile."""
+        """Wait for one worker's message and record its arrival time.
+
+        The polling thread cannot record the time, because the caller holds the lock.
+        """
         self._note_arrivals()
         if arrival.receives:
             self.comm.wait(list(arrival.receives), what)
@@ -196,10 +199,11 @@ class Gathers:
                 arrivals.popleft().complete_at = self._clock()
 
     def seconds_between(self, first: Gather, second: Gather) -> float:
-        """Return the longest time between a worker's messages in two gathers that have ended.
+        """Return the largest gap, over all senders, between the arrivals of two timed gathers.
 
-        Only what was seen counts, so a worker that was late or busy reports too little, but never
-        too much. The result is at least one nap of the thread, or 0 if nothing was timed.
+        Both gathers must be complete. Only observed times count, so a late or busy worker
+        underestimates the gap. The result is at least one polling interval, or 0 if nothing was
+        timed.
         """
         if not first.arrivals:
             return 0.0
@@ -210,7 +214,7 @@ class Gathers:
         return seen + self._nap_seconds
 
     def abandon(self) -> None:
-        """Give up all open gathers, because the run ends with an error."""
+        """Abandon all pending all-gathers and stop the polling thread after an error."""
         with self._lock:
             self.comm.abandon(list(self._open))
             self._open.clear()
@@ -220,7 +224,7 @@ class Gathers:
 
     def _poll(self) -> None:
         with self._lock:
-            # After an error in a script, no thread may be inside MPI when that is finalized.
+            # Stop with the main thread, because no thread may be inside MPI when it is finalized.
             while not self._has_ended and threading.main_thread().is_alive():
                 self._is_idle = not self._open
                 if self._is_idle:
@@ -238,7 +242,7 @@ class Gathers:
             self._changed.notify()
 
     def close(self) -> None:
-        """Free the communicator, when all gathers have been waited for; collective."""
+        """Free the communicator after all gathers have finished. All ranks must call this."""
         self._end_thread()
         if self._thread is not None:
             self._thread.join()
@@ -246,7 +250,7 @@ class Gathers:
 
 
 def _are_done(requests: deque[Request]) -> bool:
-    """Remove the first requests as far as they are complete; return whether none is left."""
+    """Pop completed requests from the front of the queue, and return whether it is now empty."""
     while requests and requests[0].done():
         requests.popleft()
     return not requests

@@ -1,8 +1,8 @@
-"""The communicator over torch's gloo, for workers that torchrun or a similar launcher has started.
+"""The Gloo communicator, for workers started by torchrun or a similar launcher instead of MPI.
 
-A process has one group of gloo, apart from those of the script, and each communicator has its own
-channels in it (`gloo_messages`). The collectives consist of messages too. So they have deadlines,
-sum in the order of ranks, and notice workers that have made different calls.
+Each process opens a private Gloo process group, separate from the script's groups, and each
+communicator gets its own channels in that group (`gloo_messages`). Collectives are built from
+point-to-point messages, so they can time out, sum in rank order, and detect mismatched calls.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ from arignote.comm.rendezvous import Members, Rendezvous, dist, first_line, wait
 from arignote.comm.watchdog import StatusQueries
 
 _GATHER, _VECTOR, _STATUS = 1 << 15, (1 << 15) + 1, (1 << 15) + 2
-"""Our own tags, which lie above those of the callers. Status queries add theirs to the last."""
+"""Internal tags, above the range that callers use. Status queries use offsets from the last tag."""
 _TAGS = (1 << 15) + 8
 _CALL_BYTES = 8
 _CONNECT_SECONDS = 60.0
 """The deadline for connecting, once all workers are known to take part."""
 _LOOK_SECONDS = 0.1
-"""How often a wait looks at the clock, at queries, and for workers that have ended."""
+"""How often a wait checks for its timeout, for status queries and for workers that have exited."""
 
 
 def join_gloo(rendezvous: Rendezvous, timeout_seconds: float) -> GlooCommunicator:
-    """Return the communicator of all workers.
+    """Rendezvous with the other workers, and return a Gloo communicator that connects them.
 
     Raises:
         UserError: as `wait_for_workers`, or an interface or a variable is wrong, or this
@@ -63,7 +63,7 @@ def join_gloo(rendezvous: Rendezvous, timeout_seconds: float) -> GlooCommunicato
 def connect(
     members: Members, endpoints: Sequence[Endpoint] | None, timeout_seconds: float
 ) -> GlooCommunicator:
-    """Connect workers that have met and have chosen their way; collective.
+    """Open the Gloo connections after the rendezvous. All ranks must call this.
 
     Args:
         endpoints: None if the connections are forwarded.
@@ -101,7 +101,7 @@ def connect(
 
 
 def _open_group(members: Members | GlooCommunicator, name: str, seconds: float = 0.0) -> Any:
-    """Open gloo's group in a thread, because gloo overruns its timeout if a port is blocked."""
+    """Create a Gloo process group in a thread, since Gloo overruns timeouts on blocked ports."""
     store = dist.PrefixStore(name, members.store)
     seconds = max(seconds, _CONNECT_SECONDS)
     timeout = timedelta(seconds=seconds)
@@ -126,19 +126,20 @@ def _open_group(members: Members | GlooCommunicator, name: str, seconds: float =
 
 
 class GlooCommunicator(Diagnosing):
-    """Some workers of a group of gloo.
+    """A communicator for all or some of the ranks of a Gloo process group.
 
     Args:
-        peers: the members; their `rank` is that in the group.
-        numbers: the number that each member has given this communicator, for its channels.
+        peers: the members, each with its `rank` in the Gloo process group.
+        numbers: each member's local ID for this communicator, which determines its channels.
     """
 
     uses_gloo = True
     store: Any = None
-    """A part of torch's store that only this start of the workers uses; None after a split."""
+    """The rendezvous store, prefixed for this launch of the workers. None after a split."""
     messages_of_script: Messages | None = None
-    """These carry `for_script`, and a forwarded run's groups that have our backend. They have
-    their own connections, so that a small collective does not wait behind a rule's long message."""
+    """The transport for `for_script`, and for the script's process groups in a forwarded run. It
+    has separate connections, so that a small collective does not wait behind a rule's large
+    message."""
 
     def __init__(
         self,
@@ -202,7 +203,7 @@ class GlooCommunicator(Diagnosing):
         return _Scalars(lambda: all(receipt.done() for receipt in receipts), wait)
 
     def _begin_gather(self, call: int, own: bytes, tag: int = _GATHER) -> list[_Receipt]:
-        """Send `own` to all, after a number that identifies the call; return what all will send."""
+        """Send `own` to all ranks, prefixed with a call ID, and return one receive per rank."""
         message = np.frombuffer(call.to_bytes(_CALL_BYTES, "little", signed=True) + own, np.uint8)
         for other in self.others:
             self._post(message, other, tag)
@@ -219,7 +220,7 @@ class GlooCommunicator(Diagnosing):
         return [message[_CALL_BYTES:] for message in messages]
 
     def allreduce_(self, vector: torch.Tensor, what: str) -> None:
-        """Each worker sums one part in the order of ranks, and sends it to all."""
+        """All-reduce in place: each worker sums one slice in rank order and sends it to all."""
         parts = np.array_split(vector.numpy(), self.size)
         own = parts[self.rank]
         rows = np.empty((self.size, len(own)), own.dtype)
@@ -230,7 +231,7 @@ class GlooCommunicator(Diagnosing):
         self._swap(dict.fromkeys(others, own), {one: parts[one] for one in others}, what)
 
     def broadcast_(self, vector: torch.Tensor, what: str) -> None:
-        """In each round, the workers that have the vector pass it on to as many others."""
+        """Broadcast from rank 0 along a binomial tree, doubling the senders in each round."""
         self.synchronize(what)
         data, informed = _bytes(vector), 1
         while informed < self.size:
@@ -241,7 +242,7 @@ class GlooCommunicator(Diagnosing):
             informed *= 2
 
     def _swap(self, sends: Mapping[int, Any], receives: Mapping[int, Any], what: str) -> None:
-        """Send and receive contiguous vectors of NumPy, by the other's rank."""
+        """Send and receive contiguous NumPy arrays, keyed by peer rank, and wait for completion."""
         requests = [self.receive(v.view(np.uint8), rank, _VECTOR) for rank, v in receives.items()]
         requests += [self.send(v.view(np.uint8), rank, _VECTOR) for rank, v in sends.items()]
         self.wait(requests, what)
@@ -283,7 +284,7 @@ class GlooCommunicator(Diagnosing):
             self._name_late(late, what)
 
     def _late(self, requests: Sequence[Request], what: str) -> set[int]:
-        """Wait for the requests; return the peers of those that have missed the deadline.
+        """Wait for the requests, and return the peer ranks of any requests that time out.
 
         Raises:
             LostWorkerError: the peer of a request has ended.
@@ -317,7 +318,7 @@ class GlooCommunicator(Diagnosing):
         return self.peers[request.peer].rank in self._messages.gone and not request.done()
 
     def _name_gone(self, what: str) -> NoReturn:
-        # The others that have ended may only have noticed the first one's end.
+        # Report the first worker that exited, because the others may have exited as a result.
         gone = self._messages.gone
         first = min((peer for peer in self.peers if peer.rank in gone), key=lambda p: gone[p.rank])
         own = self.peers[self.rank]
@@ -327,7 +328,7 @@ class GlooCommunicator(Diagnosing):
         )
 
     def probe(self, tag: int) -> int | None:
-        """Look at each source in turn, beginning after the one that was found last."""
+        """Return a rank with a pending message, checking ranks round-robin, or None."""
         for step in range(1, self.size + 1):
             source = (self._last_probed + step) % self.size
             if self._inbox(source, tag).has_unclaimed:
@@ -339,11 +340,11 @@ class GlooCommunicator(Diagnosing):
         return self._split(color, self._messages)
 
     def for_script(self) -> Communicator:
-        """Return a communicator of all workers over `messages_of_script`; collective."""
+        """Return a separate communicator for the script's collectives. All ranks must call this."""
         if self.messages_of_script is None:
             self.barrier("the start of further connections")
             try:
-                # This may be late in the run, which must then outlast an outage.
+                # This may happen late in the run, so the timeout must outlast a network outage.
                 group = _open_group(self, "gloo of script", self.timeout_seconds)
                 self.messages_of_script = Messages(group)
             except RuntimeError as error:
@@ -370,7 +371,7 @@ class GlooCommunicator(Diagnosing):
         return part
 
     def close(self) -> None:
-        """End the connections, if this is the communicator that has opened them."""
+        """Close the Gloo connections, unless this communicator was created by `split`."""
         if self.store is None:
             return
         silent = self._messages.close(self.longest_wait_seconds)
@@ -385,7 +386,7 @@ class GlooCommunicator(Diagnosing):
 
 
 class _Queries(StatusQueries):
-    """Status queries as short messages of a communicator."""
+    """Asks other workers what they are waiting for, using short Gloo messages."""
 
     def __init__(self, comm: GlooCommunicator) -> None:
         super().__init__(comm.rank, comm.size)
@@ -405,7 +406,7 @@ class _Queries(StatusQueries):
 
 
 class _Inboxes:
-    """A `Carrier` that posts each note whole, since an inbox takes a message of any length."""
+    """The Gloo transport for small asynchronous messages (notes), which sends them unsplit."""
 
     def __init__(self, comm: GlooCommunicator, tag: int) -> None:
         self._comm = comm
@@ -431,12 +432,12 @@ class _Inboxes:
         self._comm.wait([_Unclaimed(source, self._inboxes[source])], what)
 
     def flush(self, what: str) -> None:
-        """Gloo has a copy of each note."""
+        """Do nothing, because `send` has already passed a copy of each message to Gloo."""
 
 
 @dataclass
 class _Unclaimed:
-    """The arrival of a message, which stays in its inbox."""
+    """A request that completes when an inbox has an unread message, without consuming it."""
 
     peer: int
     inbox: Inbox
@@ -461,7 +462,7 @@ class _Scalars:
 
 @dataclass
 class _Posted:
-    """A short message, which was sent as a copy."""
+    """The request for a short send, which is complete immediately because the data was copied."""
 
     peer: int
 
@@ -470,7 +471,7 @@ class _Posted:
 
 
 class _Receipt:
-    """The next short message of an inbox, which is copied to `target` if there is one."""
+    """A request that receives the next short message from an inbox, optionally into `target`."""
 
     message: Bytes
 
@@ -488,7 +489,7 @@ class _Receipt:
 
 @dataclass
 class _Long:
-    """A message that travels in place."""
+    """The request for a large send or receive, which uses the caller's buffer without copying."""
 
     peer: int
     transfer: Transfer
@@ -499,14 +500,14 @@ class _Long:
 
 
 def _bytes(buffer: torch.Tensor) -> Bytes:
-    """Return the memory of a contiguous tensor on the CPU."""
+    """Return a zero-copy NumPy byte view of a contiguous CPU tensor."""
     if not buffer.numel():
         return np.empty(0, np.uint8)
     return buffer.view(-1).view(torch.uint8).numpy()
 
 
 def _sum_into(total: npt.NDArray[Any], rows: Sequence[npt.NDArray[Any]]) -> None:
-    """Add the rows one after the other; an overflow or a NaN is a result like any other."""
+    """Sum `rows` into `total` in order, without NumPy's warnings about overflow or NaN."""
     total[:] = rows[0]
     with np.errstate(all="ignore"):
         for row in rows[1:]:

@@ -1,4 +1,4 @@
-"""The communicator of a process group whose connections go through the master port."""
+"""The communicator behind a torch.distributed process group that uses only the master port."""
 
 from __future__ import annotations
 
@@ -27,22 +27,23 @@ _MAILBOX_TAG = (1 << 15) - 1
 _OBJECT_TAG = _MAILBOX_TAG - 1
 _HEAD_TAG = _MAILBOX_TAG - 2
 _REST_TAGS = range(1 << 14, _HEAD_TAG)
-"""A message's length chooses among these, because gloo aborts if it exceeds that of the receive."""
+"""The message length selects a tag, because Gloo aborts if a message exceeds the receive buffer."""
 _HEAD_BYTES = 1 << 20
-"""The heads for all other hosts together. At 300 Mbit/s, they last for a latency of 28 ms."""
+"""The total size of the eagerly sent prefixes (heads) of the messages to all other hosts. At 300
+Mbit/s, this covers a latency of 28 ms."""
 _OPEN_HEADS = 16
-"""This is more than a backward pass usually has buckets."""
+"""The number of receives posted in advance, which exceeds the usual number of gradient buckets."""
 _HEADER = struct.Struct("<i?")
 """The script's tag, and whether this only announces a receive."""
 _LOOK_SECONDS = 0.02
 
 
 class GlooGroup(GroupCommunicator, GlooCommunicator):
-    """Some workers of the run; the arguments are those of `GlooCommunicator`."""
+    """A Gloo communicator with the extra operations that a PyTorch process group needs."""
 
     is_forwarded = True
     seconds_for_files = 0.0
-    """The timeout of the process group already includes them."""
+    """The timeout of the process group already includes the time for fetching files."""
 
     def __init__(
         self,
@@ -68,12 +69,16 @@ class GlooGroup(GroupCommunicator, GlooCommunicator):
         return self.start_gather(own, what)()
 
     def start_gather(self, own: bytes, what: str) -> Callable[[], bytes]:
-        """Start `gather_bytes`, and return the function that waits for its result."""
+        """Start an all-gather of bytes, and return a function that waits for the result."""
         receipts = self._begin_gather(len(own), own)
         return lambda: b"".join(self._finish_gather(receipts, what))
 
     def allgather_object(self, item: Any, what: str) -> list[Any]:
-        """Objects have their own tag, so they can explain a gather after later ones have begun."""
+        """All-gather a JSON-serializable `item`, and return the items in rank order.
+
+        Objects use a separate tag, so this can diagnose a gather even after later gathers have
+        started.
+        """
         receipts = self._begin_gather(-checksum(what), json.dumps(item).encode(), _OBJECT_TAG)
         return [json.loads(text) for text in self._finish_gather(receipts, what)]
 
@@ -85,11 +90,12 @@ class GlooGroup(GroupCommunicator, GlooCommunicator):
         *,
         is_eager: bool,
     ) -> Callable[[], None]:
-        """Start `exchange`, and return the function that waits for its end.
+        """Start point-to-point sends and receives, and return a function that waits for them.
 
         Args:
-            is_eager: whether the *head* of each message leaves before its receiver has come, into
-                a receive that was opened many messages earlier. All members must pass the same.
+            is_eager: send the first bytes (the *head*) of each message without waiting for the
+                receiver, into a receive that was posted in advance. All members must pass the same
+                value.
         """
         size = _HEAD_BYTES // max(self.host_count - 1, 1) if is_eager else 0
         requests, copies = [], []
@@ -117,7 +123,10 @@ class GlooGroup(GroupCommunicator, GlooCommunicator):
         return finish
 
     def _next_head(self, source: int, size: int) -> tuple[Request, Bytes]:
-        """Return the oldest open receive. gloo accepts a message that is shorter than that."""
+        """Return the oldest pre-posted receive from `source` and its buffer, and post another.
+
+        Gloo accepts a message that is shorter than the buffer.
+        """
         heads = self._heads[source]
         while len(heads) <= _OPEN_HEADS:
             buffer = np.empty(size, np.uint8)
@@ -134,7 +143,7 @@ class GlooGroup(GroupCommunicator, GlooCommunicator):
         return rows
 
     def broadcast_from(self, root: int, data: torch.Tensor, what: str) -> None:
-        """One worker of each host gets the data from `root`, and passes it on within that host."""
+        """Broadcast `data` from `root` to one worker per host, which forwards it locally."""
         firsts = {peer.host: rank for rank, peer in reversed(list(enumerate(self.peers)))}
         firsts[self.peers[root].host] = root
         sources = [firsts[peer.host] for peer in self.peers]
@@ -168,7 +177,7 @@ class GlooGroup(GroupCommunicator, GlooCommunicator):
 
 @dataclass(eq=False)
 class _Message:
-    """A send or a receive of the script."""
+    """The handle for a pending point-to-point send or receive started by the training script."""
 
     mailbox: _Mailbox
     peer: int | None
@@ -183,10 +192,10 @@ class _Message:
 
 
 class _Mailbox:
-    """A message leaves at once as a copy, and waits at its receiver for the matching receive.
+    """Implements `isend` and `irecv` over Gloo by buffering messages at the receiver.
 
-    The receiver announces each receive, and a long send only counts as complete after that. So a
-    fast sender cannot fill the receiver's memory.
+    A copy of each message is sent immediately. The receiver announces each receive, and a large
+    send completes only after that announcement, so a fast sender cannot fill the receiver's memory.
     """
 
     largest_tag = (1 << 31) - 1
@@ -196,7 +205,7 @@ class _Mailbox:
         self._lock = threading.Lock()
         self._sent: Counter[tuple[int, int]] = Counter()
         self._announced: Counter[tuple[int, int]] = Counter()
-        """Both count by the peer and the tag."""
+        """Both counters are keyed by (peer, tag)."""
         self._arrived: list[tuple[int, int, Bytes]] = []
         self._receives: dict[_Message, tuple[torch.Tensor, Callable[[], object]]] = {}
 
@@ -233,7 +242,7 @@ class _Mailbox:
             self._arrived.append((source, tag, whole[_HEADER.size :]))
 
     def match(self) -> None:
-        """Complete the receives whose messages have arrived, in the order of their calls."""
+        """Match the messages that have arrived to pending receives, in posting order."""
         with self._lock:
             for source in self._comm.others:
                 inbox = self._comm._inbox(source, _MAILBOX_TAG)
@@ -271,7 +280,7 @@ def _rest_tag(message: Bytes) -> int:
 
 
 def _memory(tensor: torch.Tensor) -> Bytes:
-    """Return the bytes of a contiguous CPU tensor. After `numpy()`, FSDP could not resize it."""
+    """Return a byte view of a contiguous CPU tensor, keeping its storage resizable for FSDP."""
     if not tensor.numel():
         return np.empty(0, np.uint8)
     layout = {"data": (tensor.data_ptr(), False), "shape": (tensor.nbytes,), "typestr": "|u1"}

@@ -1,10 +1,10 @@
-"""Gloo's messages, with what MPI's have and they lack: tests, probes, and short sends at once.
+"""Add MPI-style completion tests, probing and eager sends to Gloo's point-to-point messages.
 
 Gloo sends only after the matching receive has begun. Its requests cannot be tested, and a wait that
 times out closes all connections. So threads do the waiting, without a deadline:
 
-- For each other worker, a thread keeps receives open for *short* messages, and files what arrives.
-  It also notices when that worker has ended.
+- For each other worker, a listener thread keeps receives posted for *short* messages, and stores
+  arrivals in inboxes. It also detects when that worker has exited.
 - A *transfer* goes straight from one tensor to another, and a thread waits for it on request.
 
 A channel is a positive number; the messages of one channel between two workers keep their order.
@@ -34,13 +34,13 @@ from arignote.comm.jobs import JobThread
 Bytes: TypeAlias = npt.NDArray[np.uint8]
 
 SHORT_BYTES = 1 << 16
-"""What fits into one envelope; as much as Open MPI sends at once over TCP."""
+"""The maximum payload of one Gloo message (an envelope), equal to Open MPI's TCP eager limit."""
 _OPEN_RECEIVES = 64
-"""So many envelopes may be under way to a worker: 4 MiB, as much as TCP buffers by default."""
+"""The maximum number of envelopes in flight to a worker: 4 MiB, like TCP's default buffer."""
 _HEADER = struct.Struct("<qi?3x")
 """The channel, the number of bytes in this envelope, and whether more envelopes follow."""
 _ENVELOPES, _GOODBYE = 0, -1
-"""Gloo's tag for all envelopes, and the channel of a worker's last one."""
+"""Gloo's tag for all envelopes, and the channel of a worker's final (goodbye) envelope."""
 _UNUSED_TAG = 1
 """Nothing is sent with this tag, since the channels of the first communicator lie above it."""
 CHECK_SECONDS = 1.0
@@ -54,7 +54,7 @@ _GRACE_SECONDS = 2.0
 
 @dataclass
 class Inbox:
-    """The short messages from one worker on one channel, by their number."""
+    """The short messages received from one worker on one channel, keyed by sequence number."""
 
     messages: dict[int, Bytes] = field(default_factory=dict)
     arrived: int = 0
@@ -62,18 +62,21 @@ class Inbox:
 
     @property
     def has_unclaimed(self) -> bool:
-        """Whether a message has arrived that no receive has asked for."""
+        """Whether a message has arrived that is not yet assigned to a receive."""
         return self.claimed < self.arrived
 
     def claim(self) -> int:
-        """Return the number of the next message, which may not have arrived yet."""
+        """Reserve the next message, which may not have arrived yet, and return its number."""
         self.claimed += 1
         return self.claimed - 1
 
 
 @dataclass(eq=False)
 class Transfer:
-    """A long message from or to worker `other`; `work` is None if gloo has refused it."""
+    """A zero-copy send or receive of a large message, with rank `other` as the peer.
+
+    `work` is Gloo's request. It is None if Gloo failed to start the transfer, or once it is done.
+    """
 
     other: int
     work: Any
@@ -81,16 +84,17 @@ class Transfer:
     is_done: bool = False
     awaited_since: float | None = None
     following: Transfer | None = None
-    """The next one in the same channel and direction; only while this one is not watched."""
+    """The next transfer in the same channel and direction. Cleared once this transfer is watched.
+    """
 
 
 class Messages:
-    """Sends and receives for all communicators and threads of a process, over one group of gloo.
+    """Point-to-point messaging over one Gloo process group, shared by a process's communicators.
 
     Attributes:
         changed: notified when a short message has arrived, or watched transfers are complete.
         gone: when each worker ended or lost its connection, in the order in which we noticed.
-        numbers: gives each communicator of this process a number of its own.
+        numbers: generates a unique ID for each communicator of this process.
     """
 
     def __init__(self, group: Any) -> None:
@@ -107,11 +111,11 @@ class Messages:
         self._checked_at: dict[int, float] = defaultdict(float)
         self._closed_since: dict[int, float] = {}
         self._open: set[Transfer] = set()
-        """Gloo forgets a message whose request is dropped."""
+        """Keeps pending transfers alive, because Gloo drops a message whose request is freed."""
         self._newest: dict[tuple[bool, int, int], Transfer] = {}
         """The last transfer, by whether it is a send, the other worker, and the channel."""
         self._receives = {other: deque[tuple[Any, Bytes]]() for other in self._others}
-        # Some versions of Python start no thread in an exit handler, where a script's run ends.
+        # Start these now: some Python versions cannot start threads in an exit handler.
         self._waiters = [JobThread("gloo") for _ in range(3)]
         self._listeners = [
             threading.Thread(target=self._listen, args=(other,), name="gloo", daemon=True)
@@ -121,12 +125,12 @@ class Messages:
             listener.start()
 
     def inbox(self, source: int, channel: int) -> Inbox:
-        """Return the short messages from `source` on a channel."""
+        """Return the inbox that collects short messages from `source` on `channel`."""
         with self.changed:
             return self._inboxes[source, channel]
 
     def post(self, data: Bytes, to: int, channel: int) -> None:
-        """Send a copy of `data`, of any length, to an inbox; a worker that has ended misses it."""
+        """Send a copy of `data` to rank `to` without blocking; drop it if that rank has exited."""
         with self._sending:
             if to in self._dismissed:
                 return
@@ -146,11 +150,11 @@ class Messages:
                 self._in_background(lambda: [_has_ended_well(work) for work in sent])
 
     def send(self, data: Bytes, to: int, channel: int) -> Transfer:
-        """Start to send `data` in place."""
+        """Start sending `data` without copying it."""
         return self._start(data, to, channel, is_send=True)
 
     def receive(self, data: Bytes, source: int, channel: int) -> Transfer:
-        """Start to receive into `data`."""
+        """Start receiving a message from `source` directly into `data`."""
         return self._start(data, source, channel, is_send=False)
 
     def _start(self, data: Bytes, other: int, channel: int, *, is_send: bool) -> Transfer:
@@ -167,7 +171,7 @@ class Messages:
         return transfer
 
     def test(self, transfer: Transfer) -> bool:
-        """Return whether a thread has seen the end of a transfer, and let one look for it.
+        """Return whether a transfer is complete, and make sure that a thread is waiting for it.
 
         That thread goes on to the later transfers of the channel. Otherwise a caller that tests
         the pieces of a message in their order would find only one more in each poll.
@@ -179,24 +183,27 @@ class Messages:
             while queue[-1].following is not None:
                 queue.append(queue[-1].following)
             queue = self._take_unwatched(queue)
-            # They have one peer, so none of them is held up by a worker that is only slow.
+            # These transfers share one peer, so an unrelated slow worker cannot delay them.
             for one in queue:
                 one.awaited_since = time.monotonic()
             self._in_background(lambda: self._wait_for_each(queue))
         return transfer.is_done
 
     def _wait_for_each(self, transfers: Sequence[Transfer]) -> None:
-        """Announce each end, because somebody may wait for only the first ones."""
+        """Wait for the transfers in order, and notify waiting threads after each completion."""
         for transfer in transfers:
             self._wait_for([transfer])
 
     def watch(self, transfers: Sequence[Transfer]) -> None:
-        """Let a thread set `is_done` of these transfers, one after the other."""
+        """Wait for these transfers in a background thread, which sets their `is_done` flags."""
         if new := self._take_unwatched(transfers):
             self._in_background(lambda: self._wait_for(new))
 
     def _take_unwatched(self, transfers: Sequence[Transfer]) -> list[Transfer]:
-        """Mark and return those that no thread has yet; a second wait of gloo would never end."""
+        """Claim and return the transfers that no thread is waiting for yet.
+
+        Waiting twice on the same Gloo request would block forever.
+        """
         with self.changed:
             new = [transfer for transfer in transfers if not transfer.is_watched]
             for transfer in new:
@@ -215,18 +222,22 @@ class Messages:
             self.changed.notify_all()
 
     def is_lost(self, transfer: Transfer) -> bool:
-        """Return whether it will never be complete; gloo misses a death in mid-message."""
+        """Return whether a transfer will never complete because its peer has exited.
+
+        Gloo itself does not detect a peer that dies in the middle of a message.
+        """
         if transfer.is_done or transfer.awaited_since is None or transfer.other not in self.gone:
             return False
         since = max(transfer.awaited_since, self.gone[transfer.other])
         return time.monotonic() - since > _GRACE_SECONDS
 
     def check_connection(self, other: int) -> None:
-        """Notice that `other` has ended, if gloo has not told the listener; call it in long waits.
+        """Check whether the connection to rank `other` has closed. Call this during long waits.
 
-        Gloo closes a connection with a reset, which discards what is still queued. It wakes nobody
-        for a message that is cut off. And a full link may drop the reset, which is only repeated
-        in answer to a packet. A new receive sends one, and fails if the connection is closed.
+        Gloo does not always wake the listener thread. It closes a connection with a TCP reset,
+        which discards queued data, and it wakes no thread for a truncated message. A congested link
+        may also drop the reset, which is resent only in response to a packet. Posting a new receive
+        sends such a packet, and fails if the connection is closed.
         """
         now = time.monotonic()
         if other not in self._others or now - self._checked_at[other] < CHECK_SECONDS:
@@ -235,12 +246,12 @@ class Messages:
         try:
             _begin(self._group.recv, np.empty(1, np.uint8), other, _UNUSED_TAG)
         except RuntimeError:
-            # The listener must first file what has arrived.
+            # Give the listener time to store the messages that have already arrived.
             if now - self._closed_since.setdefault(other, now) > _GRACE_SECONDS:
                 self._note_gone(other)
 
     def _in_background(self, job: Callable[[], object]) -> None:
-        """Run `job` in a thread that has nothing else to do, since any job may block."""
+        """Run `job` on an idle background thread, starting a new thread if all are busy."""
         with self.changed:
             waiter = next((one for one in self._waiters if one.is_idle()), None)
             if waiter is None:
@@ -289,7 +300,7 @@ class Messages:
             self._dismissed.add(other)
 
     def close(self, seconds: float) -> list[int]:
-        """End all connections and threads; return the workers that did not answer in `seconds`.
+        """Close all connections and threads, and return the ranks that did not reply in time.
 
         The other workers' threads answer a goodbye at once, which shows that they have received
         everything before it. So this does not wait for the end of their scripts.
@@ -320,12 +331,12 @@ class Messages:
 
 
 def _begin(call: Callable[..., Any], data: Bytes, other: int, tag: int) -> Any:
-    """Return the request of gloo's `send` or `recv`, which may outlast a script's profile."""
+    """Call Gloo's `send` or `recv` without profiling, as the request may outlive the profiler."""
     return unprofiled(call, [torch.from_numpy(data)], other, tag)
 
 
 def _has_ended_well(work: Any) -> bool:
-    """Wait for a request of gloo; return False if its connection was closed."""
+    """Wait for a Gloo request, and return False if its connection was closed."""
     try:
         return bool(work.wait(_FOREVER))
     except RuntimeError:

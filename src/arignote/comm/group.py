@@ -1,4 +1,4 @@
-"""What a process group of torch.distributed needs of its communicator, over MPI or over gloo."""
+"""The communicator interface behind Arignote's torch.distributed backend, for MPI and Gloo."""
 
 from __future__ import annotations
 
@@ -16,35 +16,38 @@ _TAG = 0
 
 
 class Message(Protocol):
-    """A message between two members that is being sent or received."""
+    """The handle for a pending point-to-point send or receive within a process group."""
 
     peer: int | None
     """The other member's rank; None until it is known."""
     awaited: bool
     """Whether a thread of the script is polling it."""
     error: Exception | None
-    """What was wrong with it, once it is done."""
+    """The error with which the message failed, if any."""
 
     def done(self) -> bool:
-        """Return whether it is complete or has failed, without waiting."""
+        """Return whether the message has completed or failed, without blocking."""
 
 
 class Mailbox(Protocol):
-    """Carries contiguous CPU tensors between two members, apart from all collectives."""
+    """Sends and receives contiguous CPU tensors point-to-point, independently of collectives."""
 
     largest_tag: int
 
     def send(self, data: torch.Tensor, to: int, tag: int) -> Message:
-        """Start to send `data`."""
+        """Start sending `data` to rank `to`."""
 
     def receive(
         self, data: torch.Tensor, source: int | None, tag: int, arrived: Callable[[], object]
     ) -> Message:
-        """Start to receive from one member or any, and call `arrived` once `data` is filled."""
+        """Start receiving from `source` (any rank if None); call `arrived` once `data` is full."""
 
 
 class GroupCommunicator(Diagnosing):
-    """Connects some workers of the run. It never makes the storage of a tensor unresizable."""
+    """The communicator of a torch.distributed process group, with all or some of the workers.
+
+    It keeps the storage of tensors resizable, which FSDP requires.
+    """
 
     mailbox: Mailbox
     timeout_name = "the timeout of init_process_group"
@@ -53,39 +56,42 @@ class GroupCommunicator(Diagnosing):
 
     @abstractmethod
     def gather_bytes(self, own: bytes, what: str) -> bytes:
-        """Gather `own`, which has the same length on all workers, in the order of ranks."""
+        """All-gather equal-length byte strings, and return them concatenated in rank order."""
 
     @abstractmethod
     def gather_rows(self, row: npt.NDArray[Any], what: str) -> npt.NDArray[Any]:
-        """Gather all workers' `row` in an array of shape (size, *row.shape)."""
+        """All-gather the NumPy array `row` into an array of shape (size, *row.shape)."""
 
     @abstractmethod
     def gather_vectors(self, vector: torch.Tensor, what: str) -> torch.Tensor:
-        """Gather all workers' short `vector` as the rows of a matrix."""
+        """All-gather a short 1-D tensor, and return a matrix with one row per rank."""
 
     @abstractmethod
     def broadcast_from(self, root: int, data: torch.Tensor, what: str) -> None:
-        """Replace `data`, a contiguous CPU tensor, by that of `root`."""
+        """Broadcast the contiguous CPU tensor `data` from rank `root` in place."""
 
     @abstractmethod
     def wait_at_most(
         self, seconds: float, done: Callable[[], bool], what: str, peers: Sequence[int] = ()
     ) -> bool:
-        """Poll `done` for `seconds` instead of `timeout_seconds`; return whether it became true."""
+        """Poll `done` for up to `seconds`, and return whether it became true."""
 
     def stop_threads(self) -> None:
-        """End the threads of this communicator, which can still be used afterward."""
+        """Stop the background threads. The communicator remains usable."""
 
     def exchange(
         self, sends: Mapping[int, torch.Tensor], receives: Mapping[int, torch.Tensor], what: str
     ) -> None:
-        """Send and receive contiguous CPU tensors, by the other's rank; both know all sizes."""
+        """Send and receive contiguous CPU tensors, keyed by peer rank, and wait for completion.
+
+        The sender and the receiver must both know the size of each tensor.
+        """
         requests = [self.receive(data, source, _TAG) for source, data in receives.items()]
         requests += [self.send(data, to, _TAG) for to, data in sends.items()]
         self.wait(requests, what)
 
     def wait_for_message(self, message: Message, what: str, seconds: float) -> None:
-        """Wait until a message of the mailbox is complete.
+        """Wait until a point-to-point send or receive is complete.
 
         Raises:
             LostWorkerError: it took longer than `seconds`. It may still be waited for again.

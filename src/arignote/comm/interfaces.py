@@ -1,7 +1,7 @@
-"""Choose the network interface on which gloo listens.
+"""Choose the network interface on which Gloo listens for connections from other workers.
 
-gloo takes the interface in GLOO_SOCKET_IFNAME, or else the address of the host's name. On stock
-Debian and Ubuntu, that is 127.0.1.1, which no other host can reach.
+Gloo uses the interface in GLOO_SOCKET_IFNAME, or else the address that the host name resolves to.
+On stock Debian and Ubuntu, that is 127.0.1.1, which no other host can reach.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ FIREWALL = (
 
 @dataclass(frozen=True)
 class Endpoint:
-    """Where one worker's gloo or NCCL listens."""
+    """The host, network interface and IP address on which a worker's Gloo or NCCL listens."""
 
     host: str
     interface: str
@@ -43,12 +43,12 @@ class Endpoint:
 
     @property
     def is_off_route(self) -> bool:
-        """Whether another interface than this one leads to the other hosts."""
+        """Whether traffic to the other hosts is routed through a different interface."""
         return self.routed not in ("", self.interface)
 
     @property
     def remedy(self) -> str:
-        """What to do if this is the wrong interface."""
+        """Advice on which environment variable to set if this is the wrong network interface."""
         if self.routed:
             return f"set {self.variable}={self.routed} on {self.host}"
         return (
@@ -57,7 +57,10 @@ class Endpoint:
 
 
 def choose_interfaces(members: Members) -> list[Endpoint]:
-    """Move this worker from loopback if it has remote peers; return all endpoints; collective."""
+    """Choose Gloo's interface, and return all workers' endpoints. All ranks must call this.
+
+    If Gloo would default to loopback despite remote peers, use the interface that routes to them.
+    """
     host = members.peers[members.rank].host
     routed = ""
     if members.remote:
@@ -69,7 +72,7 @@ def choose_interfaces(members: Members) -> list[Endpoint]:
     if len(named) > 1:
         own = Endpoint(host, named, _address_of(named), routed)
     elif _is_loopback(address := _default_address()) and routed:
-        # The variable also serves the script's own groups of gloo. NCCL does not read it.
+        # This also applies to the script's own Gloo groups. NCCL does not read the variable.
         os.environ[INTERFACE_VARIABLE] = routed
         own = Endpoint(host, routed, _address_of(routed), routed, is_chosen=True)
     else:
@@ -78,13 +81,13 @@ def choose_interfaces(members: Members) -> list[Endpoint]:
 
 
 def interface_of_gloo() -> str:
-    """Return the interface on which gloo listens after `choose_interfaces`; empty if unknown."""
+    """Return the name of the interface on which Gloo listens, or "" if it is unknown."""
     named = os.environ.get(INTERFACE_VARIABLE, "")
     return named.partition(",")[0] if len(named) > 1 else interface_of(_default_address())
 
 
 def unusable_interfaces(members: Members, endpoints: Sequence[Endpoint]) -> Iterator[str]:
-    """Yield a line for each endpoint with which gloo is certain to fail."""
+    """Yield an error message for each endpoint on which Gloo is certain to fail."""
     for one in dict.fromkeys(endpoints):
         if not one.address:
             cause = f"it has no network interface {one.interface} with an IP address"
@@ -99,7 +102,7 @@ def unusable_interfaces(members: Members, endpoints: Sequence[Endpoint]) -> Iter
 
 
 def likely_cause(endpoints: Sequence[Endpoint]) -> str:
-    """Return why connections to these endpoints may fail, and what to do."""
+    """Return the likely cause of failed connections to these endpoints, and how to fix it."""
     for one in endpoints:
         if one.is_off_route:
             return (
@@ -109,11 +112,11 @@ def likely_cause(endpoints: Sequence[Endpoint]) -> str:
 
 
 def _addresses_toward_peers(members: Members, routes: Sequence[list[str] | None]) -> Iterator[str]:
-    """Yield addresses at which remote peers may reach this host if it has them, the best first."""
+    """Yield candidate addresses at which remote peers might reach this host, best first."""
     theirs = [route for rank in members.remote if (route := routes[rank])]
-    # The master has the address at which the others have reached it.
+    # On the master host, prefer the address that the other workers connected to.
     yield from (target for _, target in theirs if not _is_loopback(target))
-    # If that address was translated, or the store is a file, the way to a peer remains.
+    # If that address is behind NAT, or the store is a file, use the route to a peer instead.
     targets = [members.master, *(source for source, _ in theirs)]
     targets += dict.fromkeys(members.notes[rank]["name"] for rank in members.remote)
     for source, _ in filter(None, map(route_to, targets)):
@@ -122,7 +125,7 @@ def _addresses_toward_peers(members: Members, routes: Sequence[list[str] | None]
 
 
 def _default_address() -> str:
-    """Return what torch gives gloo: the first address of the host's name that it can bind."""
+    """Return Gloo's default address: the first bindable address that the host name resolves to."""
     with suppress(OSError, UnicodeError):
         found = socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM)
         for family, kind, _, _, place in found:
@@ -133,7 +136,10 @@ def _default_address() -> str:
 
 
 def _address_of(interfaces: str) -> str:
-    """Return the first address of interfaces such as `eth0,eth1`; empty if one has no address."""
+    """Return the first IP address of an interface list such as `eth0,eth1`.
+
+    Return an empty string if any of the interfaces has no address.
+    """
     known = interface_addresses()
     found = [known.get(name, []) for name in interfaces.removesuffix(",").split(",")]
     return found[0][0] if all(found) else ""

@@ -1,4 +1,4 @@
-"""A thread that communicates while its worker computes."""
+"""A background thread that runs communication jobs while the worker computes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 
 class JobThread(threading.Thread):
-    """Runs jobs one by one, in the order in which they were submitted. It starts at once."""
+    """A thread that runs submitted jobs in FIFO order. It starts when it is constructed."""
 
     def __init__(self, name: str, *, ends_after_error: bool = False) -> None:
         super().__init__(target=self._serve, name=name, daemon=True)
@@ -21,7 +21,7 @@ class JobThread(threading.Thread):
         self.start()
 
     def submit(self, job: Callable[[], Any], future: Future[Any]) -> None:
-        """Queue `job`, whose result or error goes to `future`. Callers must take turns."""
+        """Queue `job`, and store its result or exception in `future`. Not thread-safe."""
         self._submitted += 1
         self._jobs.put((job, future))
 
@@ -30,7 +30,7 @@ class JobThread(threading.Thread):
         return self._submitted == self._finished
 
     def stop(self) -> None:
-        """Let the thread end after its last job. This does not wait."""
+        """Ask the thread to exit after the queued jobs, without waiting for it."""
         self.is_stopped = True
         self._jobs.put(None)
 

@@ -1,8 +1,9 @@
-"""Tell a host that has vanished from one whose script is only busy.
+"""Use TCP keepalive to distinguish a host that is down from a host whose script is just busy.
 
-A host that loses its power or its network closes no connection. So we turn on TCP's keepalive for
-the connections that gloo or MPI has to it. Its kernel answers those probes whatever its script
-does, even in a call that holds the GIL. A network without TCP, such as InfiniBand, shows nothing.
+A host that loses power or its network does not close its connections. So we enable keepalive on
+Gloo's or MPI's connections to each remote host. The remote kernel answers the probes even if the
+script is stuck in a call that holds the GIL. This detects nothing on networks without TCP, such as
+InfiniBand.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _LONGEST_PAUSE_SECONDS = 32767
 
 
 def seconds_of_silence(timeout_seconds: float) -> float:
-    """Return how long another host may be silent, given the timeout of the workers' collectives.
+    """Return how long a remote host may be unresponsive before it is considered lost.
 
     Over ssh, the launcher decides when a host is lost, even if the script's timeout is short.
     """
@@ -39,7 +40,10 @@ def seconds_of_silence(timeout_seconds: float) -> float:
 
 
 class Keepalive:
-    """Watches the other hosts of `comm` within a `with` block; building it is collective."""
+    """A context manager that monitors the remote hosts of `comm` with TCP keepalive.
+
+    All ranks must construct it together.
+    """
 
     def __init__(self, comm: Communicator) -> None:
         own = list(chain(*interface_addresses().values()))
@@ -69,20 +73,20 @@ class Keepalive:
             self._connections.pop()[1].close()
 
     def has_vanished(self, host: str) -> bool:
-        """Return whether `host` was asked, and has answered on no connection within the timeout."""
+        """Return whether `host` has ignored probes on all connections for the whole timeout."""
         was_asked = False
         for connection in (one for its_host, one in self._connections if its_host == host):
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             retransmissions, probes, silent_ms = _TCP_INFO.unpack(info)
             if min(silent_ms / 1000, time.monotonic() - self._begun) < self.timeout_seconds:
                 return False
-            # The answer to a single one may be on its way.
+            # Require more than one probe, because the reply to the last may be in flight.
             was_asked = was_asked or retransmissions + probes > 1
         return was_asked
 
 
 def _tcp_connections() -> Iterator[tuple[str, socket.socket]]:
-    """Yield each TCP connection of this process with its remote address; no library lists its."""
+    """Yield the remote address and socket of each open TCP connection of this process."""
     for link in Path("/proc/self/fd").glob("*"):
         # Other threads may close a descriptor, and a socket may have no peer.
         with suppress(OSError):

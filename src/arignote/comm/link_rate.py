@@ -1,8 +1,9 @@
-"""The rate of the network between the hosts of a run, as one coarse number.
+"""Estimate the network bandwidth between the hosts of a run.
 
-Buckets, routes and factors change the last bits of a result, so they must not follow the timings of
-a run. They follow this number, which is set, or measured before the first step and rounded to a
-power of ten. A checkpoint stores it, so that a resumed run goes on in the same way.
+The choice of bucket sizes, all-reduce algorithms and sufficient factors affects floating-point
+rounding, so it must not depend on noisy timings. Instead it depends on this one number, which the
+user sets, or which is measured before the first step and rounded to a power of ten. Checkpoints
+store it, so that a resumed run makes the same choices.
 """
 
 from __future__ import annotations
@@ -35,18 +36,18 @@ _PATIENCE_SECONDS = 0.3
 _PINGS = 12
 _NAP_SECONDS = 0.0002
 _WAKE_UPS = 8
-"""About so many times in a round trip, a thread must get a core and Python's lock."""
+"""Roughly how many times per round trip a thread must be scheduled and acquire the GIL."""
 _TAG = 5
 _WHAT = "the measurement of the link between the hosts"
 
 
 def coarse(mbit: float) -> int:
-    """Round a rate to a power of ten. Common links lie far from where the result changes."""
+    """Round a bandwidth to a power of ten, so that measurement noise rarely changes it."""
     return int(10 ** round(math.log10(min(max(mbit, _SLOWEST), _FASTEST))))
 
 
 def find_link_rate(comm: Communicator, *, may_measure: bool = True) -> LinkRate:
-    """Return the rate between the hosts of `comm`, which is the same on all workers; collective.
+    """Return the configured or measured bandwidth between hosts. All ranks must call this.
 
     Args:
         may_measure: if False, a rate that is neither set nor known yet stays 0.
@@ -71,8 +72,11 @@ def find_link_rate(comm: Communicator, *, may_measure: bool = True) -> LinkRate:
 
 
 def measure_at_best(comm: Communicator) -> tuple[float, float, float]:
-    """Return the bytes per second, and the two times of `_ping`; collective."""
-    # A busy thread of the script would keep Python's lock for 5 ms after each of our calls.
+    """Measure the best-case bandwidth between hosts during training. All ranks must call this.
+
+    Return the bytes per second, followed by the round-trip time and the jitter from `_ping`.
+    """
+    # By default, a busy thread of the script would hold the GIL for 5 ms after each of our calls.
     interval = sys.getswitchinterval()
     sys.setswitchinterval(_NAP_SECONDS)
     try:
@@ -86,7 +90,10 @@ def measure_at_best(comm: Communicator) -> tuple[float, float, float]:
 
 
 def _pass_on_at_best(comm: Communicator, enough_seconds: float, size: int) -> float:
-    """Repeat a long try, since the link delays every one, and busy cores only some."""
+    """Time a transfer of `size` bytes, retrying slow attempts, and return the shortest time.
+
+    A slow network delays every attempt, whereas CPU contention delays only some.
+    """
     least, tries = _pass_on(comm, size), 1
     while least >= enough_seconds and (tries - 1) * least < _PATIENCE_SECONDS:
         least, tries = min(least, _pass_on(comm, size)), tries + 1
@@ -94,9 +101,9 @@ def _pass_on_at_best(comm: Communicator, enough_seconds: float, size: int) -> fl
 
 
 def _ping(comm: Communicator) -> tuple[float, float]:
-    """Return the longest round trip between two workers, and what busy cores often add to it.
+    """Return the longest round-trip time between two workers, and the jitter from CPU load.
 
-    Each direction counts with its own best try. The offset of two clocks cancels in their sum.
+    Each direction uses its fastest attempt. The clock offset between workers cancels in the sum.
     """
     delays, wake_ups = [], []
     for _ in range(_PINGS):
@@ -115,7 +122,7 @@ def _ping(comm: Communicator) -> tuple[float, float]:
 
 
 def measure_mbit(comm: Communicator) -> float:
-    """Return the Mbit/s of the slowest link, while each host sends to the next; collective."""
+    """Measure the slowest link in a ring of the hosts, in Mbit/s. All ranks must call this."""
     _pass_on(comm, 1)  # This opens the connections.
     seconds_for = partial(_pass_on, comm)
     rate = measure_rate(seconds_for, _LEAST_BYTES, _MOST_BYTES, _ENOUGH_SECONDS, confirms=True)
@@ -123,7 +130,7 @@ def measure_mbit(comm: Communicator) -> float:
 
 
 def _pass_on(comm: Communicator, size: int) -> float:
-    """Return the seconds in which the first workers of all hosts pass on `size` bytes."""
+    """Time a transfer in which one worker per host sends `size` bytes to the next host."""
     hosts = [peer.host for peer in comm.peers]
     firsts = [hosts.index(host) for host in dict.fromkeys(hosts)]
     takes_part = comm.rank in firsts

@@ -1,7 +1,8 @@
-"""Measure links and clocks. This needs no torch, because `arignote doctor` runs without it.
+"""Measure bandwidth, latency and clock offsets between ranks, without importing torch.
 
-`measure_rate` is the one function that finds the rate of a link. Its callers differ only in what
-they send: `doctor` times a pair of ranks, a run a ring of its hosts, and `trickle` its all-gathers.
+`arignote doctor` must run without torch. All bandwidth measurements use `measure_rate`, and differ
+only in what they time: `doctor` a pair of ranks, a run a ring of its hosts, and `trickle` its
+all-gathers.
 """
 
 from __future__ import annotations
@@ -30,16 +31,16 @@ def measure_rate(
     confirms: bool = False,
     skips_sizes: bool = False,
 ) -> float:
-    """Return the bytes per second of a link.
+    """Measure the bandwidth of a network link, in bytes per second.
 
-    The message doubles until it is long enough to hide the latency, so a slow link is done soon.
+    The message size doubles until latency is negligible, so a slow link is measured quickly.
 
     Args:
-        seconds_for: times a message of so many bytes. It must return the same on all ranks that
-            take part, so that they stop together.
+        seconds_for: times a message of the given size. It must return the same value on all
+            participating ranks, so that they stop together.
         least_bytes: the size of the first message.
         most_bytes: a message of more than half of this size is the last one.
-        enough_seconds: so is a message that takes this long.
+        enough_seconds: a message that takes this long is also the last one.
         confirms: time the last message twice, in case another process has held it up.
         skips_sizes: quadruple a message that was far too short, which saves round trips.
     """
@@ -58,11 +59,11 @@ def measure_rate(
 
 
 def measure_links(comm: Any, seconds: float) -> list[dict[str, float]]:
-    """Measure one pair of ranks after the other, neighbors first; collective.
+    """Measure latency and bandwidth for each pair of ranks. All ranks must call this.
 
     Args:
         comm: a communicator of mpi4py.
-        seconds: no further pair is begun after this time.
+        seconds: the time after which no more pairs are started. Adjacent ranks go first.
     """
     links = []
     end = time.monotonic() + seconds
@@ -84,7 +85,7 @@ def measure_links(comm: Any, seconds: float) -> list[dict[str, float]]:
 
 
 def measure_clocks(comm: Any) -> list[float]:
-    """The seconds by which each rank's clock is ahead of rank 0's; collective."""
+    """Return each rank's clock offset from rank 0, in seconds. All ranks must call this."""
     ahead = [0.0]
     for rank in range(1, comm.size):
         trips = []
@@ -102,13 +103,13 @@ def measure_clocks(comm: Any) -> list[float]:
 
 
 def _rate(comm: Any, source: int, target: int) -> float:
-    """Return the Mbit/s from one rank to another."""
+    """Measure the bandwidth from rank `source` to rank `target`, in Mbit/s."""
     seconds_for = partial(_transfer, comm, source, target)
     return 8e-6 * measure_rate(seconds_for, _LEAST_BYTES, _MOST_BYTES, _ENOUGH_SECONDS)
 
 
 def _transfer(comm: Any, source: int, target: int, size: int) -> float:
-    """Seconds from sending `size` bytes to their acknowledgment; the same on both ranks."""
+    """Time an acknowledged send of `size` bytes, and return the same duration on both ranks."""
     message = bytearray(size)
     if comm.rank == target:
         comm.Send(bytearray(), source)

@@ -1,4 +1,4 @@
-"""The device and the CPUs of each worker.
+"""Assign a device to each worker, and set its CPU affinity.
 
 The MPI launcher binds workers that compute on CPUs. Since it ignores GPUs, workers on GPUs bind
 themselves, and the loader processes they have started, to the CPUs that NVIDIA's driver reports as
@@ -33,7 +33,7 @@ _WHAT = "the placement of the workers"
 
 @dataclass(frozen=True)
 class Location:
-    """Where one worker computes."""
+    """The placement of one worker: its host, device, CPU affinity and thread count."""
 
     rank: int
     host: str
@@ -53,7 +53,7 @@ class Location:
 
 
 def pick_device(devices: Sequence[str], comm: Communicator) -> torch.device:
-    """This worker's device.
+    """Select this worker's device from `devices`, and make it current if it is a GPU.
 
     Raises:
         UserError: this host does not have it.
@@ -77,12 +77,14 @@ def pick_device(devices: Sequence[str], comm: Communicator) -> torch.device:
 
 
 def found_devices(comm: Communicator) -> list[str]:
-    """The default devices: GPUs if every worker sees one, else CPUs. Collective."""
+    """Default to GPUs if every worker has one, and to CPUs otherwise. All ranks must call this."""
     return [ACCELERATOR] if all(comm.allgather_object(accelerator.available(), _WHAT)) else [CPU]
 
 
 def locate(comm: Communicator, launch: Launch, *, children: Sequence[int] = ()) -> list[Location]:
-    """Choose this worker's device, bind it near its GPU, and return all locations. Collective.
+    """Select this worker's device and CPU affinity, and return the placement of all workers.
+
+    All ranks must call this.
 
     Args:
         children: processes started by this worker, to bind as well.
@@ -115,7 +117,7 @@ def locate(comm: Communicator, launch: Launch, *, children: Sequence[int] = ()) 
 
 
 def _agreed_device(devices: Sequence[str], comm: Communicator) -> torch.device:
-    """This worker's device. If one worker has none, all raise the same error.
+    """Select this worker's device, and raise the same error on all ranks if any rank fails.
 
     Otherwise the launcher would only see that the others lost their connections.
     """
@@ -140,7 +142,7 @@ def bind(cpus: frozenset[int], children: Sequence[int] = ()) -> None:
 
 
 def computed_with(locations: Sequence[Location]) -> dict[str, str]:
-    """Everything besides the settings that can change the rounding of a run's weights."""
+    """Describe the hardware, thread counts and torch versions, which can affect rounding."""
     found: dict[str, dict[str, None]] = {}
     for one in locations:
         if one.name:
@@ -153,7 +155,7 @@ def computed_with(locations: Sequence[Location]) -> dict[str, str]:
 
 
 def sharers(locations: Sequence[Location], rank: int) -> list[int]:
-    """The ranks of all workers on the device of `rank`, including itself."""
+    """Return the ranks of all workers that share a device with `rank`, including `rank`."""
     own = locations[rank]
     return [
         other.rank

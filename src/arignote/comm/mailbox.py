@@ -1,4 +1,4 @@
-"""Messages between two members of a process group, as `isend` and `irecv` of torch start them."""
+"""Point-to-point messages over MPI, which implement torch.distributed's `isend` and `irecv`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _BUSY_SECONDS, _IDLE_SECONDS = 0.001, 0.05
 
 
 def buffers(mpi: Any, tensor: torch.Tensor) -> list[Any]:
-    """Return the memory of a contiguous CPU tensor, in pieces that each fit into one message.
+    """Return MPI buffers for a contiguous CPU tensor, split to fit MPI's message size limit.
 
     The caller must keep the tensor alive. `Tensor.numpy` would do that, but it makes the storage
     unresizable forever, and FSDP frees parameters by resizing their storage.
@@ -34,7 +34,7 @@ def buffers(mpi: Any, tensor: torch.Tensor) -> list[Any]:
 
 
 class Mailbox:
-    """Starts messages, and keeps them moving while the script does something else.
+    """Starts nonblocking MPI sends and receives, and polls them in a background thread.
 
     MPI only makes progress inside its calls. Without our thread, a long message would not arrive
     until its sender waits for it.
@@ -62,7 +62,7 @@ class Mailbox:
         self._may_poll = MPI.Query_thread() == MPI.THREAD_MULTIPLE
 
     def send(self, data: torch.Tensor, to: int, tag: int) -> Message:
-        """Start to send a contiguous CPU tensor to one member."""
+        """Start sending a contiguous CPU tensor to rank `to`."""
         parts = buffers(self.mpi, data)
         return self._add(
             Message(self, [self.comm.Isend(part, to, tag) for part in parts], data, to)
@@ -71,7 +71,7 @@ class Mailbox:
     def receive(
         self, data: torch.Tensor, source: int | None, tag: int, arrived: Callable[[], object]
     ) -> Message:
-        """Start to receive a message that has the size of a contiguous CPU tensor.
+        """Start receiving a message into the contiguous CPU tensor `data`, whose size must match.
 
         Args:
             source: the sender; None means any member.
@@ -106,7 +106,7 @@ class Mailbox:
             unattended = [one for one in self.pending.copy() if not (one.awaited or one.done())]
 
     def stop(self) -> None:
-        """End the thread; the next message starts another."""
+        """Stop the polling thread. The next send or receive restarts it."""
         thread = self._thread
         if thread is not None:
             self._stopped.set()
@@ -115,13 +115,13 @@ class Mailbox:
 
 
 class Message:
-    """A message that is being sent or received.
+    """The handle for a pending MPI send or receive of one tensor.
 
     Attributes:
         peer: the other member's rank; None until it is known.
         arrived: is called when a received message is complete; None if this worker sends it.
         awaited: whether a thread of the script is polling it.
-        error: what was wrong with it, once it is done.
+        error: the error with which the message failed, if any.
     """
 
     def __init__(
@@ -140,7 +140,7 @@ class Message:
         self._bytes = 0
 
     def done(self) -> bool:
-        """Return whether it is complete or has failed, without waiting."""
+        """Return whether the message has completed or failed, without blocking."""
         mailbox, mpi = self._mailbox, self._mailbox.mpi
         with mailbox.lock:
             if not self._requests:

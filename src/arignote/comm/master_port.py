@@ -1,7 +1,8 @@
-"""Open torch's store behind the relay (`relay/`), and say whom it waits for.
+"""Patch PyTorch's TCPStore so that it shares the master port with Arignote's relay (`relay/`).
 
-The port cannot be taken later, so the relay starts before anybody knows whether it is needed.
-torchrun imports torch, and with a rule also this file. So this runs before there are any workers.
+The relay cannot take over the port later, so it starts before we know whether it is needed. If a
+rule is set, torchrun loads this module when it imports torch, so this code can run before any
+worker exists. The patch also prints what the store is waiting for if startup is slow.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from arignote.comm.relay.child import Child
 dist: Any = LazyModule("torch.distributed")
 _LOOPBACK = "127.0.0.1"
 _RELAY_KEY = "arignote/relay"
-"""A store behind a relay has one of the next two numbers under this key."""
+"""A store behind a relay holds one of the next two constants under this key."""
 _ON_ALL_ADDRESSES = 1
 _ON_LOOPBACK = 2
 _STORE_VARIABLE = "ARIGNOTE_STORE"
@@ -46,12 +47,12 @@ _STORE_TIMEOUT = timedelta(minutes=5)
 _STATIC_RENDEZVOUS = "torch.distributed.elastic.rendezvous.static_tcp_rendezvous"
 _PROBE_SECONDS = 5.0
 _RETRY_SECONDS = 1.0
-"""ssh prints a line for each try that fails."""
+"""Retry slowly, because ssh prints a message for every failed attempt."""
 
 
 @dataclass(frozen=True)
 class RelayAddress:
-    """Where this process reaches the relay."""
+    """The host and port at which this process can connect to the relay on the master port."""
 
     host: str
     port: int
@@ -61,25 +62,25 @@ class RelayAddress:
 
 @dataclass(frozen=True)
 class _OwnRelay:
-    """A relay that this process has started. It ends with the last of its stores."""
+    """The ports of a relay started by this process, which exits when its last store is freed."""
 
     port: int
     store_port: int
 
 
 _own_relays: weakref.WeakKeyDictionary[Any, _OwnRelay] = weakref.WeakKeyDictionary()
-"""The relay of each store that this process serves behind one."""
+"""Maps each store that this process hosts behind a relay to that relay."""
 _stores_of_run: list[Any] = []
-"""Process groups only keep the C++ half of a store alive."""
+"""Keeps the Python store objects alive, since process groups reference only the C++ objects."""
 _used_ports: set[int] = set()
-"""Elastic torchrun connects to a port at which it could not listen, whatever has that port."""
+"""Ports that were already in use. Elastic torchrun then connects to them, whoever owns them."""
 _may_span_hosts: ContextVar[bool | None] = ContextVar("may_span_hosts", default=None)
 _elastic_store: weakref.ref[Any] | None = None
 
 
 @contextmanager
 def for_run(*, may_span_hosts: bool) -> Iterator[None]:
-    """Within the block, a new store is the one in which the workers meet."""
+    """Treat any TCPStore that is created inside this context as the run's rendezvous store."""
     patch = store_patch.hold()
     token = _may_span_hosts.set(may_span_hosts)
     try:
@@ -90,12 +91,12 @@ def for_run(*, may_span_hosts: bool) -> Iterator[None]:
 
 
 def store_of_launcher(rank: int, asked_port: str, timeout: timedelta) -> Any:
-    """Return the store to which torchrun sends this worker; None if it has said nothing of it."""
+    """Connect to the store that torchrun passed in ARIGNOTE_STORE, or return None."""
     if not (text := os.environ.pop(_STORE_VARIABLE, "")):
         return None
     host, port, prefix = json.loads(text)
     if not prefix:
-        # Only the first host is told, and the others go where the script says.
+        # Only the first host gets this address. The other hosts use the address from the script.
         return dist.TCPStore(host, port, timeout=timeout) if asked_port == str(port) else None
     if rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
         # The script may count on the server that `init_process_group` would have opened.
@@ -106,7 +107,7 @@ def store_of_launcher(rank: int, asked_port: str, timeout: timedelta) -> Any:
 
 
 def find_relay(store: Any) -> RelayAddress | None:
-    """Return the relay in front of a store whose server has been opened; None if it has none."""
+    """Return the address of the relay in front of `store`, or None if there is no relay."""
     store = _without_prefixes(store)
     if not isinstance(store, dist.TCPStore) or not (kind := store.add(_RELAY_KEY, 0)):
         return None
@@ -115,7 +116,7 @@ def find_relay(store: Any) -> RelayAddress | None:
 
 
 def master_of(store: Any) -> str:
-    """Return the host that serves a store. A file has none, so MASTER_ADDR stands in."""
+    """Return the host of a TCPStore, or MASTER_ADDR for other kinds of store."""
     store = _without_prefixes(store)
     if isinstance(store, dist.TCPStore):
         return str(store.host)
@@ -129,7 +130,7 @@ def _without_prefixes(store: Any) -> Any:
 
 
 def wait_for_port(host: str, port: int, seconds: float) -> str:
-    """Wait until a program has the port; return the reason if none has it within `seconds`."""
+    """Wait for a port to accept connections. Return "" on success, or the error after `seconds`."""
     deadline = time.monotonic() + seconds
     while (cause := _probe(host, port)) and time.monotonic() < deadline:
         time.sleep(_RETRY_SECONDS)
@@ -146,7 +147,7 @@ def _probe(host: str, port: int) -> str:
     try:
         greeting.dial((host, port), greeting.Greeting(), _PROBE_SECONDS).close()
     except ConnectionError:
-        # ssh and Docker accept a connection before they know whether anybody takes it.
+        # ssh and Docker accept a connection before they know whether the target is listening.
         return "the port is forwarded, but nothing is listening at the other end"
     except OSError:
         pass  # A store without a relay does not answer.
@@ -154,7 +155,7 @@ def _probe(host: str, port: int) -> str:
 
 
 def check_address(host: str, port: int) -> None:
-    """Raise a UserError if the user wants a tunnel, but this master address would bypass it."""
+    """Raise a UserError if `tunnel` mode is selected but the master address is not loopback."""
     if mode() == TUNNEL and host not in ("localhost", _LOOPBACK, "::1"):
         raise UserError(
             f"with {CONNECT_VARIABLE}={TUNNEL}, Arignote listens only on the loopback interface, "
@@ -164,7 +165,7 @@ def check_address(host: str, port: int) -> None:
 
 @contextmanager
 def naming_used_port(port: int | str) -> Iterator[None]:
-    """Raise a UserError if the block cannot open the run's store because its port is in use."""
+    """Turn PyTorch's "address already in use" error into a UserError that names the port."""
     try:
         yield
     except dist.DistNetworkError as error:
@@ -172,7 +173,7 @@ def naming_used_port(port: int | str) -> Iterator[None]:
             raise
 
         class UsedPortError(UserError, dist.DistNetworkError):  # type: ignore[misc]
-            """A script may catch torch's error, to try another port."""
+            """A port-in-use error that scripts can still catch as PyTorch's DistNetworkError."""
 
         raise UsedPortError(
             f"the master port {port} is already in use on {platform.node()} (EADDRINUSE). "
@@ -192,7 +193,7 @@ def _advice_for_used_port(port: int | str) -> str:
 
 
 def _construct(original: Callable[..., None], store: Any, given: dict[str, Any]) -> None:
-    """Replace the constructor of TCPStore."""
+    """Run in place of `TCPStore.__init__`, to put the rendezvous store behind the relay."""
     global _elastic_store
     launcher = internals.calling_launcher()
     if launcher is None:
@@ -212,7 +213,7 @@ def _construct(original: Callable[..., None], store: Any, given: dict[str, Any])
         _elastic_store = weakref.ref(store)
         _round_patch.hold()
     elif store in _own_relays:
-        # Behind NAT, the first host may not reach the address under which the others know it.
+        # Behind NAT, the first host may be unable to reach its own public address.
         os.environ[_STORE_VARIABLE] = json.dumps([_LOOPBACK, given["port"], ""])
     elif not given.get("is_master"):
         _restart_patch.hold()
@@ -221,7 +222,7 @@ def _construct(original: Callable[..., None], store: Any, given: dict[str, Any])
 def _open(
     original: Callable[..., None], store: Any, given: dict[str, Any], may_span_hosts: bool | None
 ) -> None:
-    """Open any store; `may_span_hosts` is None unless it is that of the run."""
+    """Initialize a TCPStore. `may_span_hosts` is None unless it is the run's rendezvous store."""
     host = given.get("host_name", "")
     port = given.get("port", 0)
     if may_span_hosts is not None:
@@ -257,10 +258,10 @@ def _serve(
 ) -> None:
     port = given.get("port", 0)
     relay = next((one for one in _own_relays.values() if one.port == port), None)
-    # The workers must not inherit it.
+    # Remove the list of allowed addresses, so that the workers do not inherit it.
     admitted = os.environ.pop(ADMITTED_VARIABLE, "")
     if relay is not None:
-        # Stores of one process may share a server, as those of torch's RPC do.
+        # Stores in one process may share a server, as they do in PyTorch's RPC.
         original(store, **given | {"host_name": _LOOPBACK, "port": relay.store_port})
         _own_relays[store] = relay
     elif wants_relay and mode() != DIRECT and (started := _start_relay(port, admitted)):
@@ -282,7 +283,10 @@ def _serve(
 
 
 def _start_relay(port: int, admitted: str) -> tuple[_OwnRelay, socket.socket] | None:
-    """Return a relay and the listener for its store; None if `auto` must do without."""
+    """Start the relay, and return it with a listening socket for the store behind it.
+
+    Return None if PyTorch does not support this, or if the relay fails to start in `auto` mode.
+    """
     if not internals.store_takes_listener():
         return None
     try:
@@ -306,7 +310,7 @@ def _listeners_of_relay(port: int) -> Iterator[socket.socket]:
         try:
             yield _listen("::1", port)
         except dist.DistNetworkError as error:
-            # IPv6 may be missing. But if another program has the port, ssh would lead to that.
+            # IPv6 may be unavailable. But if another program has the port, ssh would connect to it.
             if _is_in_use(error):
                 raise
     else:
@@ -320,7 +324,7 @@ def _listen(address: str, port: int) -> socket.socket:
             (address, port), family=family, backlog=socket.SOMAXCONN, dualstack_ipv6=address == "::"
         )
     except OSError as error:
-        # After this error of torch's, elastic torchrun connects to the port instead.
+        # Raise PyTorch's error type, so that elastic torchrun connects to the port instead.
         raise dist.DistNetworkError(f"cannot listen on port {port}: {error.strerror}") from None
 
 
@@ -330,11 +334,14 @@ def _served_by(listener: socket.socket) -> dict[str, Any]:
 
 
 def _next_round(original: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-    """Send the workers to the relay. Elastic torchrun would give them a store on a random port."""
+    """Run a round of torchrun's elastic rendezvous, and point the workers to the relay.
+
+    Otherwise, torchrun would give the workers a store on a random port.
+    """
     with waiting.notice(waiting.WAITING_FOR_ROUND):
         this_round = original(*arguments, **options)
     store = _elastic_store and _elastic_store()
-    # On a single host, `tunnel` has no relay, but the host's name would not lead to loopback.
+    # On a single host, `tunnel` has no relay, but the host name would not resolve to loopback.
     if place := find_relay(store) or (mode() == TUNNEL and store):
         # Other rounds and other jobs may use the same store.
         prefix = this_round.store.compare_set("arignote/round", "", uuid.uuid4().hex).decode()
@@ -343,7 +350,10 @@ def _next_round(original: Callable[..., Any], *arguments: Any, **options: Any) -
 
 
 def _checking_store(original: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Static torchrun keeps its store's connection for a restart, and never opens another."""
+    """Wrap torchrun's static rendezvous to exit with a clear error if the store is disconnected.
+
+    Static torchrun reuses its store connection across restarts, and never reconnects.
+    """
 
     @functools.wraps(original)
     def next_rendezvous(handler: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Messages between single ranks, and servers that answer requests.
+"""Point-to-point messaging and a request-reply server, used by the asynchronous training rules.
 
 A message consists of a few numbers and optionally a payload of bytes, which is sent and received in
 place, without copies. Messages between two ranks arrive in the order they were sent; the last one
@@ -27,7 +27,7 @@ from arignote.base.errors import LostWorkerError, UserError
 from arignote.comm.base import Communicator, Request
 
 NUMBERS = 11
-"""Maximum number of numbers in a message."""
+"""The maximum number of scalars in a message header."""
 _HEADER, _PAYLOAD = 11, 12
 _MESSAGE, _GOODBYE = 0.0, 1.0
 _YIELD_SECONDS, _SHORT_NAP_SECONDS = 0.005, 0.0001
@@ -46,24 +46,24 @@ class PeerMessage:
     requests: list[Request]
 
     def done(self) -> bool:
-        """Whether it has arrived completely; does not wait."""
+        """Return whether the whole message has arrived, without blocking."""
         return all(request.done() for request in self.requests)
 
     @property
     def numbers(self) -> list[float]:
-        """The numbers that were sent, padded with zeros to length NUMBERS."""
+        """The scalars in the message header, padded with zeros to length `NUMBERS`."""
         numbers: list[float] = self.header.tolist()
         return numbers[1:]
 
 
 def _header(numbers: Sequence[float] = ()) -> torch.Tensor:
-    """`numbers` and zeros, shape (1 + NUMBERS,)."""
+    """Return a float64 header tensor with `numbers`, zero-padded to length `1 + NUMBERS`."""
     padded = [*numbers, *([0.0] * (1 + NUMBERS - len(numbers)))]
     return torch.tensor(padded, dtype=torch.float64, device="cpu")
 
 
 class Mailbox:
-    """Sends and receives messages over a communicator that is used for nothing else.
+    """Sends and receives point-to-point messages over a dedicated communicator.
 
     Args:
         payload_bytes: (source, numbers) -> size of the payload of a message; used by `next`.
@@ -82,7 +82,7 @@ class Mailbox:
     ) -> None:
         self.comm = comm
         self.gone: set[int] = set()
-        """The ranks that have said goodbye."""
+        """The ranks that have sent their final (goodbye) message."""
         self._payload_bytes, self._most_arriving = payload_bytes, most_arriving
         self._sent, self._received = [0] * comm.size, [0] * comm.size
         self._arriving: list[PeerMessage] = []
@@ -112,12 +112,12 @@ class Mailbox:
         return bool(self._arriving or self._sending)
 
     def buffer(self, size: int) -> torch.Tensor:
-        """Memory for a payload, uint8; reuses recycled memory if possible."""
+        """Return a uint8 payload buffer of `size` bytes, reusing a recycled buffer if possible."""
         free = self._free[size]
         return free.pop() if free else torch.empty(size, dtype=torch.uint8, device="cpu")
 
     def recycle(self, payload: torch.Tensor | None) -> None:
-        """Allow this memory to be reused for another payload."""
+        """Return a payload buffer to the pool so that it can be reused."""
         if payload is not None:
             self._free[payload.numel()].append(payload)
 
@@ -129,7 +129,7 @@ class Mailbox:
         *,
         recycle: bool = False,
     ) -> None:
-        """Start to send a message; do not change `payload` (uint8) until it is sent.
+        """Start sending a message. Do not modify the uint8 `payload` until it has been sent.
 
         Args:
             recycle: whether to recycle the payload's memory afterwards.
@@ -137,7 +137,7 @@ class Mailbox:
         self._send(to, _header([_MESSAGE, *numbers]), payload, recycle=recycle)
 
     def say_goodbye(self, ranks: Sequence[int] | None = None) -> None:
-        """Send the final message to `ranks` (to all other ranks if None)."""
+        """Send a goodbye message to `ranks` (default: all other ranks) to end the conversation."""
         others = [rank for rank in range(self.comm.size) if rank != self.comm.rank]
         for rank in others if ranks is None else ranks:
             self._send(rank, _header([_GOODBYE]), None, recycle=False)
@@ -154,7 +154,7 @@ class Mailbox:
         self._update_progress()
 
     def next(self) -> PeerMessage | None:
-        """Return a message that has arrived, or None; does not wait."""
+        """Return the next fully received message, or None if there is none, without blocking."""
         self._reap()
         while len(self._arriving) < self._most_arriving:
             source = self.comm.probe(_HEADER)
@@ -170,7 +170,7 @@ class Mailbox:
         return None
 
     def _accept(self, source: int, what: str) -> None:
-        """Read the next header from `source`, and start to receive its payload."""
+        """Read the next header from `source`, and start receiving its payload."""
         header = _header()
         self.comm.wait([self.comm.receive(header, source, _HEADER)], what)
         self._received[source] += 1
@@ -188,7 +188,7 @@ class Mailbox:
         return message
 
     def expect(self, source: int, payload: torch.Tensor | None = None) -> PeerMessage:
-        """Start to receive the next message from `source`, with its payload (uint8) if it has one.
+        """Start receiving the next message from `source`, into the uint8 `payload` if given.
 
         Do not combine `expect` and `next` for messages from the same rank.
         """
@@ -203,7 +203,7 @@ class Mailbox:
         return message
 
     def wait(self, message: PeerMessage, what: str) -> PeerMessage:
-        """Wait for an expected message.
+        """Wait for a message that was returned by `expect` to arrive.
 
         Raises:
             LostWorkerError: it did not arrive within the communicator's deadline.
@@ -229,7 +229,7 @@ class Mailbox:
         self._reap()
 
     def drain(self, handle: Callable[[PeerMessage], None], what: str, rounds: int = 1) -> None:
-        """Receive all messages that were sent to this rank; collective.
+        """Receive and handle all outstanding messages to this rank. All ranks must call this.
 
         It waits for this rank's own messages only at the end, because their receivers may not
         receive them before the next round.
@@ -259,7 +259,7 @@ class Mailbox:
         self._update_progress()
 
     def close(self, what: str) -> None:
-        """Free the communicator, after every rank has called `say_goodbye`; collective."""
+        """Free the communicator. All ranks must call this, after calling `say_goodbye`."""
         for source in range(self.comm.size):
             if source != self.comm.rank and source not in self.gone:
                 self._accept(source, what)
@@ -274,7 +274,7 @@ class Mailbox:
 
 
 class _Progress:
-    """A thread that calls MPI while messages are pending."""
+    """A background thread that polls MPI so that pending messages make progress."""
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm.split(0)
@@ -287,7 +287,7 @@ class _Progress:
         (self._busy.set if busy else self._busy.clear)()
 
     def close(self) -> None:
-        """End the thread; collective."""
+        """Stop the thread and free its communicator. All ranks must call this."""
         self._closed = True
         self._busy.set()
         self._thread.join()
@@ -306,7 +306,7 @@ may modify the payload and return it."""
 
 
 class RequestServer:
-    """Replies to every request, in the calling thread (`run`) or in the background (`start`).
+    """Serves requests from other ranks, in the calling thread (`run`) or a new thread (`start`).
 
     Every reply starts with the load of this server: the fraction of its time that it was busy.
 
@@ -324,7 +324,7 @@ class RequestServer:
         self._error: BaseException | None = None
 
     def run(self) -> None:
-        """Serve until all clients have said goodbye and received all replies."""
+        """Serve requests until all clients have disconnected and all replies have been sent."""
         while len(self._box.gone) < self._clients or self._box.busy:
             begun = time.perf_counter()
             message = self._box.next()
@@ -340,7 +340,7 @@ class RequestServer:
             self._busy_seconds += self._last_active - begun
 
     def start(self) -> None:
-        """Serve in a background thread."""
+        """Start serving requests in a background thread."""
 
         def run() -> None:
             try:
@@ -379,7 +379,7 @@ class RequestServer:
             )
 
     def _nap_seconds(self) -> float:
-        """Return how long to sleep if there was nothing to do.
+        """Return how long the server should sleep when no request is pending.
 
         A dedicated server that was just active expects the next chunk immediately. A thread takes
         the GIL and a core from training, so the longer it has been idle, the longer it sleeps.
@@ -433,7 +433,7 @@ class Client:
         return PeerMessage(rank, header, reply, [])
 
     def finish(self, message: PeerMessage, what: str) -> list[float]:
-        """Wait for a reply and return its numbers.
+        """Wait for the server's reply to a request, and return the scalars in its header.
 
         Raises:
             LostWorkerError: it did not arrive within the communicator's deadline.
@@ -443,7 +443,7 @@ class Client:
         return self.box.wait(message, what).numbers
 
     def close(self, what: str) -> None:
-        """Tell the servers that this client sends no more requests."""
+        """Disconnect from the servers, or wait for the server thread if it is local."""
         if self._local is not None:
             self._local.join()
         else:

@@ -1,4 +1,4 @@
-"""The communicator over MPI, using mpi4py, which loads the site's MPI library at run time.
+"""The MPI communicator, built on mpi4py, which loads the system's MPI library at run time.
 
 Every collective starts with a small nonblocking all-reduce that we poll. So it can time out, and
 the waiting workers can find out which ones are missing (`comm.watchdog`). Then follows MPI's
@@ -38,7 +38,7 @@ _SPIN_SECONDS = 0.0002
 _YIELD_SECONDS = 0.01
 _NAP_SECONDS = 0.0002
 LARGEST_COUNT = 2**31 - 1
-"""MPI counts in 32 bits, so longer buffers travel in pieces."""
+"""MPI counts are 32-bit integers, so larger buffers are sent in chunks."""
 _PADDING = (0.0,) * 24
 """Pads small all-reduces to the same length. If workers call different collectives, the first
 number reveals it; with different lengths, MPI would raise an error that does not help a user."""
@@ -47,7 +47,7 @@ number reveals it; with different lengths, MPI would raise an error that does no
 def join_mpi(
     *, expected_size: int | None, timeout_seconds: float, by_srun: bool = False
 ) -> MPICommunicator:
-    """The communicator of all processes of the MPI job.
+    """Initialize MPI, and return a communicator for all processes in the job.
 
     Args:
         by_srun: whether the user has started the processes with srun.
@@ -62,7 +62,7 @@ def join_mpi(
         raise UserError(f"{NO_MPI} Details: {str(error).splitlines()[0]}") from None
     size = MPI.COMM_WORLD.Get_size()
     if size == 1:
-        # Open MPI leaves the segment of a process that no launcher of its own has started.
+        # Open MPI leaks the shared memory segment of a process that mpirun did not start.
         for segment in mapped_segments(os.getpid()):
             with suppress(OSError):
                 segment.unlink()
@@ -84,7 +84,7 @@ def join_mpi(
 
 
 def _library() -> str:
-    """Name and version of the MPI library."""
+    """Return the name and version of the MPI library."""
     from mpi4py import MPI
 
     first_line = MPI.Get_library_version().strip("\0 \n").splitlines()[0]
@@ -92,7 +92,7 @@ def _library() -> str:
 
 
 class MPICommunicator(Diagnosing):
-    """The workers of an MPI communicator, of which it uses duplicates."""
+    """A communicator that wraps a duplicate of an mpi4py communicator and adds timeouts."""
 
     can_knock = True
 
@@ -122,7 +122,7 @@ class MPICommunicator(Diagnosing):
     def allreduce_scalars(
         self, values: Sequence[float], what: str, call: str = ""
     ) -> npt.NDArray[np.float64]:
-        """See `Communicator.allreduce_scalars`; also sends a checksum of `call`."""
+        """Sum `values` across workers, with a checksum of `call` to detect mismatched calls."""
         return self._begin(checksum(call or what), values).wait(what)
 
     def barrier(self, what: str) -> None:
@@ -130,7 +130,7 @@ class MPICommunicator(Diagnosing):
             self._name_missing(what)
 
     def _begin(self, kind: float, values: Sequence[float]) -> _Scalars:
-        # Arrays of Python's own are made faster than NumPy's.
+        # Python's arrays are faster to create than NumPy's.
         mine = array("d", (kind, *values, *_PADDING[len(values) :]))
         total = mine[:]
         done = self._comm.Iallreduce(mine, total).Test
@@ -170,7 +170,7 @@ class MPICommunicator(Diagnosing):
                 self._comm.Bcast(piece, root=0)
 
     def allgather_object(self, item: Any, what: str) -> list[Any]:
-        """Exchange the items as JSON: first the lengths, then the bytes."""
+        """All-gather a JSON-serializable `item` by exchanging first the lengths, then the bytes."""
         text = json.dumps(item).encode()
         mine = np.frombuffer(text, dtype=np.uint8)
         lengths = np.zeros(self.size, dtype=np.int64)
@@ -196,11 +196,11 @@ class MPICommunicator(Diagnosing):
         return _Message(requests, source, buffer)
 
     def _buffers(self, tensor: torch.Tensor) -> Sequence[Any]:
-        """Return the memory of a contiguous tensor, in pieces that each fit into one message."""
+        """Return the bytes of a contiguous tensor, split to fit MPI's message size limit."""
         return _pieces(_bytes(tensor))
 
     def wait(self, requests: Sequence[Request], what: str) -> None:
-        """Poll all requests, since MPI only makes progress inside its calls."""
+        """Poll the requests until all of them are complete, and raise an error on timeout."""
         pending = list(requests)
 
         def all_done() -> bool:
@@ -211,7 +211,7 @@ class MPICommunicator(Diagnosing):
             self._name_late({request.peer for request in pending}, what)
 
     def probe(self, tag: int) -> int | None:
-        """Iprobe, which also lets MPI make progress."""
+        """Return the sender of a pending message with `tag`, or None, using MPI_Iprobe."""
         status = self._mpi.Status()
         if not self._comm.Iprobe(self._mpi.ANY_SOURCE, tag, status):
             return None
@@ -231,7 +231,7 @@ class MPICommunicator(Diagnosing):
         return communicator
 
     def close(self) -> None:
-        """Free the duplicates; mpi4py finalizes MPI when Python ends."""
+        """Free the duplicated MPI communicators. mpi4py finalizes MPI at interpreter exit."""
         with self._watchdog.guard("the end of the run", self.timeout_seconds):
             if self._status is not None:
                 self._status.close()
@@ -241,7 +241,7 @@ class MPICommunicator(Diagnosing):
     def _poll(self, done: Callable[[], bool], what: str, peers: Sequence[int] = ()) -> bool:
         """Poll until `done`: spin first (most waits are short), then yield, then sleep.
 
-        False once the deadline has passed.
+        Return False if the timeout expires first.
         """
         begun = time.monotonic()
         while not done():
@@ -258,13 +258,13 @@ class MPICommunicator(Diagnosing):
         return True
 
     def _inside(self, what: str, begun: float) -> None:
-        """Called by the watchdog's thread while this worker is inside an MPI call."""
+        """Handle status queries from the watchdog thread while a blocking MPI call is stalled."""
         # Only during long waits, because calls from a second thread slow MPI down.
         if self.thread_multiple and self._is_long(time.monotonic() - begun):
             self.still_waiting(what, begun)
 
     def _on_expiry(self, what: str) -> None:
-        """Called by the watchdog's thread; workers that still run are waiting too, and respond."""
+        """Report the unresponsive workers and exit, when a blocking MPI call has timed out."""
         names, ranks = "a worker or the network", "unknown"
         if self.thread_multiple and self._status is not None:
             here = self._here(what)
@@ -280,7 +280,7 @@ class MPICommunicator(Diagnosing):
 
 
 class _MPIQueries(StatusQueries):
-    """Status queries over an MPI communicator of their own."""
+    """Asks other workers what they are waiting for, using a dedicated MPI communicator."""
 
     def __init__(self, comm: Any) -> None:
         super().__init__(comm.Get_rank(), comm.Get_size())
@@ -322,7 +322,7 @@ class _Scalars:
 
 
 class _Message:
-    """The MPI requests for the pieces of a message, with their peer and the tensor they use."""
+    """A pending MPI send or receive, with one request per chunk and a reference to the tensor."""
 
     def __init__(self, requests: list[Any], peer: int, tensor: torch.Tensor) -> None:
         self.peer, self._tensor, first = peer, tensor, requests[0]
@@ -332,7 +332,7 @@ class _Message:
 
 
 def _bytes(buffer: torch.Tensor) -> Any:
-    """The bytes of a contiguous tensor, as a vector that mpi4py accepts."""
+    """Return a flat byte view of a contiguous tensor that mpi4py accepts as a buffer."""
     if not buffer.numel():
         return np.empty(0, dtype=np.uint8)
     view = buffer.view(torch.uint8)
@@ -341,7 +341,7 @@ def _bytes(buffer: torch.Tensor) -> Any:
 
 
 def _pieces(vector: Any) -> Sequence[Any]:
-    """Split a vector whose length MPI cannot count."""
+    """Split a vector into chunks if its length exceeds MPI's 32-bit count limit."""
     if len(vector) <= LARGEST_COUNT:
         return (vector,)
     step = LARGEST_COUNT // 2 + 1
@@ -366,6 +366,6 @@ class RawMean:
         self._scale = np.float32(1 / comm.Get_size())
 
     def __call__(self) -> None:
-        """One all-reduce and one multiplication."""
+        """Average the vector in place with one all-reduce and one multiplication."""
         self._allreduce(self._in_place, self._buffer)
         np.multiply(self._array, self._scale, out=self._array)

@@ -1,6 +1,6 @@
-"""The communicator of a process group over MPI: any members, all messages as bytes.
+"""The MPI communicator behind a torch.distributed process group, for any subset of the ranks.
 
-Transfers of tensors are nonblocking and polled, so each has a deadline and can raise an error.
+Tensors are sent as raw bytes with nonblocking calls, so every transfer can time out with an error.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from arignote.comm.mailbox import Mailbox, buffers
 from arignote.comm.mpi import MPICommunicator
 
 _YIELDS = 100
-"""How often a wait gives its core away before it polls as usual; that takes about 100 µs."""
+"""How many times a wait yields the CPU before it polls normally. This takes about 100 µs."""
 
 _numbers = itertools.count()
 _closed: list[MPIGroup] = []
@@ -35,11 +35,11 @@ ctypes.pythonapi.Py_IncRef(ctypes.py_object(_abandoned))
 
 
 class MPIGroup(GroupCommunicator, MPICommunicator):
-    """Connects some workers of the run; collective over these only.
+    """An MPI communicator for a subset of the workers. Only its members need to construct it.
 
     Args:
         ranks: the members, by their rank in the run.
-        tag: the same number on all members; groups that are created at the same time differ in it.
+        tag: must match on all members, and differ between groups that are created concurrently.
     """
 
     mailbox: Mailbox
@@ -54,7 +54,7 @@ class MPIGroup(GroupCommunicator, MPICommunicator):
         comm = MPI.COMM_WORLD.Create_group(members, tag)
         members.Free()
         everyone.Free()
-        # The error of a start that times out names the members, before their hosts are known.
+        # Set placeholder peers, so that a timeout during startup can name the members.
         self.peers = tuple(Peer(rank, "unknown", 0) for rank in ranks)
         super().__init__(comm, timeout_seconds)
         self.peers = tuple(
@@ -64,11 +64,11 @@ class MPIGroup(GroupCommunicator, MPICommunicator):
         self._name = self._free_closed()
 
     def _free_closed(self) -> str:
-        """Free the communicators that all their members have closed with no message under way.
+        """Free the communicators that all members have closed and that have no messages in flight.
 
-        MPI gives the identity of a freed communicator to a later one, which would then receive
-        what is left of an operation that timed out. Only its sender knows of that, and closing
-        must not wait for others. So the members compare notes when they create the next group.
+        MPI reuses the ID of a freed communicator, so a later communicator could receive the
+        leftovers of an operation that timed out. Only the sender knows about those, and `close`
+        must not block. So the members compare their message counts when they create the next group.
 
         Returns:
             A name of this communicator, the same on all members.
@@ -153,6 +153,6 @@ class MPIGroup(GroupCommunicator, MPICommunicator):
             self.abandon(unfinished)
 
     def close(self) -> None:
-        """Give up the communicator, without waiting for the other members."""
+        """Mark the communicator as closed, without waiting for the other members."""
         self.stop_threads()
         _closed.append(self)

@@ -1,4 +1,4 @@
-"""Find what would keep NCCL from connecting the workers, without starting it.
+"""Detect network problems that would prevent NCCL from connecting, without initializing NCCL.
 
 NCCL chooses its interfaces by their names, whatever the routes are. We follow `ncclFindInterfaces`
 in its src/misc/socket.cc, except for the hint that it takes from NCCL_COMM_ID.
@@ -33,41 +33,41 @@ _CARDS = Path("/sys/class/infiniband")
 _VERBS = "libibverbs.so.1"
 
 _trials: dict[str, dict[Endpoint, str]] = {}
-"""The result for each set of workers and interfaces, since a blocked port costs seconds."""
+"""Cached connection tests per set of workers and interfaces, since a blocked port takes seconds."""
 
 
 @dataclass
 class Setup:
-    """What the workers have found together. It is the same on all of them."""
+    """The results of checking the NCCL configuration of all workers, identical on every rank."""
 
     versions: list[str] = field(default_factory=list)
     endpoints: list[Endpoint] = field(default_factory=list)
     """Where each worker's NCCL listens first."""
     certain: list[str] = field(default_factory=list)
-    """The problems with which NCCL cannot start."""
+    """Problems that will prevent NCCL from starting."""
     likely: list[str] = field(default_factory=list)
-    """The problems that depend on a choice of NCCL which we cannot foresee."""
+    """Problems that depend on choices by NCCL that we cannot predict."""
     better_interfaces: dict[str, str] = field(default_factory=dict)
     """What to set NCCL_SOCKET_IFNAME to, for the hosts on which NCCL's choice does not work."""
     unreachable: set[Endpoint] = field(default_factory=set)
     has_plugin: bool = False
-    """Whether all name a network plug-in, which chooses the devices for the tensors itself."""
+    """Whether all workers request a network plugin, which selects its own devices."""
 
     @property
     def problems(self) -> list[str]:
-        """A line for each problem, with its remedy."""
+        """A message for each certain or likely problem, including how to fix it."""
         return self.certain + self.likely
 
 
 class _Choice(NamedTuple):
-    """This worker's new value of NCCL_SOCKET_IFNAME, which is empty if NCCL's own choice stays."""
+    """A new value for NCCL_SOCKET_IFNAME and the reason for it. Empty if no change is needed."""
 
     value: str = ""
     reason: str = ""
 
 
 class _Workers(NamedTuple):
-    """The workers that examine NCCL together, before or after they have a communicator."""
+    """The workers that take part in the NCCL checks, with an all-gather function to reach them."""
 
     rank: int
     peers: Sequence[Peer]
@@ -85,25 +85,29 @@ def _connected(comm: Communicator, what: str) -> _Workers:
 
 
 def examine(comm: Communicator, what: str) -> Setup:
-    """Compare NCCL's versions, and try its interfaces; collective, and all must have NCCL."""
+    """Compare NCCL versions and test connectivity. All ranks must have NCCL and call this."""
     return _examine(_connected(comm, what))
 
 
 def failures_between_hosts(members: Members, *, uses_nccl: bool) -> list[str]:
-    """Return the problems that `choose_interface` would leave, if forwarding helps; collective."""
+    """Return the NCCL problems that forwarding through the master port would avoid.
+
+    Problems that `choose_interface` can fix are left out. All ranks must call this.
+    """
     workers = _Workers(members.rank, members.peers, interfaces.interface_of_gloo(), members.gather)
     _, setup = _best_choice(workers, uses_nccl)
-    # An interface that is missing may be the user's VPN, and NCCL also needs it within a host.
+    # A missing interface may be the user's VPN, and NCCL also needs it within a host.
     if not all(one.address for one in setup.endpoints):
         return []
-    # Our guesses are about NCCL's own networks, and the relay is far slower than a plug-in's.
+    # Our heuristics cover only NCCL's built-in networks, and the relay is far slower than a plugin.
     return setup.certain if setup.has_plugin else setup.problems
 
 
 def choose_interface(comm: Communicator, what: str, *, uses_nccl: bool) -> list[str]:
-    """Give NCCL the routed interface where its own choice fails or is slow; collective.
+    """Set NCCL_SOCKET_IFNAME if NCCL's default interface would be unreachable or slow.
 
-    NCCL reads the variable only once, so this must come before its first communicator.
+    All ranks must call this. NCCL reads the variable only once, so call this before creating any
+    NCCL communicator.
 
     Returns:
         The problems between the hosts that remain.
@@ -123,9 +127,9 @@ def choose_interface(comm: Communicator, what: str, *, uses_nccl: bool) -> list[
 
 
 def advice_for_wait(comm: Communicator) -> str:
-    """Return what to try if NCCL does not connect, although we have found no problem."""
+    """Return troubleshooting advice for when NCCL hangs although the checks found no problem."""
     spans_hosts = comm.host_count > 1
-    # We cannot try whether the cards of two hosts reach each other.
+    # We cannot test whether the InfiniBand adapters of two hosts can reach each other.
     names = ["NCCL_P2P_DISABLE", *["NCCL_IB_DISABLE"] * spans_hosts]
     untried = " or ".join(f"{name}=1" for name in names if os.environ.get(name) != "1")
     more = "" if os.environ.get("NCCL_DEBUG") == "INFO" else "set NCCL_DEBUG=INFO for details, and "
@@ -134,7 +138,7 @@ def advice_for_wait(comm: Communicator) -> str:
 
 
 def _best_choice(workers: _Workers, uses_nccl: bool) -> tuple[_Choice, Setup]:
-    """Return this worker's choice of interfaces, and what the workers find with their choices."""
+    """Choose this worker's NCCL interfaces, and return the choice and the check results."""
     users = workers.gather("nccl/users", uses_nccl and bool(accelerator.nccl_version()))
     if not any(users):
         return _Choice(), Setup()
@@ -151,7 +155,7 @@ def _best_choice(workers: _Workers, uses_nccl: bool) -> tuple[_Choice, Setup]:
         return better, setup
     if workers.host in setup.better_interfaces and not _setting(INTERFACE_VARIABLE):
         own = own_endpoints(workers.host, workers.routed, better.value)
-        # One of NCCL's own that works may be faster than the routed interface.
+        # A working interface from NCCL's defaults may be faster than the routed interface.
         names = [one.interface for one in own if one not in setup.unreachable]
         better = _Choice(
             _pattern_for(names or [setup.better_interfaces[workers.host]]),
@@ -161,7 +165,7 @@ def _best_choice(workers: _Workers, uses_nccl: bool) -> tuple[_Choice, Setup]:
 
 
 def _without_unknown_speeds(workers: _Workers) -> _Choice:
-    """Leave out Wi-Fi and VPNs if a cable leads to the other hosts.
+    """Exclude interfaces of unknown speed (Wi-Fi, VPNs) if a wired link reaches the other hosts.
 
     NCCL takes the fastest interface, and counts an unknown speed as 10 Gbit/s
     (`ncclNetSocketGetSpeed`). So it would prefer them to a cable of 1 or 2.5 Gbit/s.
@@ -179,9 +183,9 @@ def _without_unknown_speeds(workers: _Workers) -> _Choice:
 
 
 def _pattern_for(names: Sequence[str]) -> str:
-    """Return a value of NCCL_SOCKET_IFNAME that means only these interfaces."""
+    """Return a value for NCCL_SOCKET_IFNAME that matches exactly these interfaces."""
     pattern = ",".join(names)
-    # Without the sign, eth1 would also mean eth10.
+    # Without the "=", eth1 would also match eth10.
     means_more = any(_matches(name, pattern) and name not in names for name, _ in _addresses())
     return f"={pattern}" if means_more else pattern
 
@@ -203,13 +207,13 @@ def _examine(workers: _Workers, named: str = "") -> Setup:
         if not one.address
     }
     if not failures and len({peer.host for peer in workers.peers}) > 1:
-        # The key names the processes, so either all of them have it, or none.
+        # The key includes the process IDs, so either all workers have it cached or none do.
         key = json.dumps([[peer.pid for peer in workers.peers], notes], sort_keys=True)
         if key not in _trials:
             _trials[key] = ports.unreachable(own, workers.rank, workers.gather)
         found.unreachable = set(_trials[key])
         for one, line in _trials[key].items():
-            # One remedy serves all interfaces of a host.
+            # Report each host once, because the same fix applies to all of its interfaces.
             if all(one.host != other.host for other in failures):
                 verb = "uses" if one in firsts else "may also use"
                 failures[one] = f"NCCL {verb} {one.interface} on {one.host}, but {line}"
@@ -221,7 +225,7 @@ def _examine(workers: _Workers, named: str = "") -> Setup:
 
 
 def _unlike_networks(notes: agreement.Notes) -> Iterator[str]:
-    """Each process takes the first network for which it has a device, whatever the others take."""
+    """Yield an error message if NCCL would use InfiniBand or RoCE on only some of the hosts."""
     hosts = {note["card"]: note["name"] for note in reversed(notes)}
     if len(hosts) > 1:
         yield (
@@ -231,14 +235,14 @@ def _unlike_networks(notes: agreement.Notes) -> Iterator[str]:
 
 
 def _names_plugin() -> bool:
-    """Return whether the user asks for a network other than the two that NCCL has itself."""
+    """Return whether the user has requested an NCCL network plugin instead of sockets or IB."""
     if name := _setting("NCCL_NET").lower():
         return name not in ("socket", "ib")
     return _setting("NCCL_NET_PLUGIN").lower() not in ("", "none")
 
 
 def _takes_card() -> bool:
-    """Return whether NCCL finds an active InfiniBand or RoCE port, as in its `ncclIbInit`."""
+    """Return whether NCCL would use InfiniBand or RoCE, following the logic of `ncclIbInit`."""
     if _setting("NCCL_IB_DISABLE") == "1" or _setting("NCCL_NET").lower() == "socket":
         return False
     with suppress(OSError):
@@ -251,7 +255,9 @@ def _takes_card() -> bool:
 
 
 def own_endpoints(host: str, routed: str, named: str = "") -> list[Endpoint]:
-    """Return where NCCL may listen on this host; if nowhere, one endpoint without an address.
+    """Return the endpoints on which NCCL may listen on this host.
+
+    If no interface matches, the result is a single endpoint with an empty address.
 
     Args:
         named: a value to assume for NCCL_SOCKET_IFNAME.
@@ -266,7 +272,7 @@ def own_endpoints(host: str, routed: str, named: str = "") -> list[Endpoint]:
                 chosen.setdefault(name, address)
         if chosen:
             break
-    # The workers meet on the first interface. Without a card, tensors may take any of them.
+    # NCCL bootstraps on the first interface. Without InfiniBand, data may use any of them.
     used = list(chosen.items())[: 1 if _takes_card() else _MOST_INTERFACES]
     return [
         Endpoint(host, name, address, routed, variable=INTERFACE_VARIABLE)
@@ -287,7 +293,10 @@ def _addresses() -> Iterator[tuple[str, str]]:
 
 
 def _matches(name: str, pattern: str) -> bool:
-    """A pattern lists prefixes, or whole names after `=`. A `^` before it means all others."""
+    """Return whether an interface name matches a pattern in NCCL_SOCKET_IFNAME syntax.
+
+    A pattern lists prefixes, or exact names after `=`. A leading `^` negates it.
+    """
     if pattern.startswith("^"):
         return not _matches(name, pattern[1:])
     words = tuple(word.partition(":")[0] for word in pattern.removeprefix("=").split(",") if word)
@@ -295,11 +304,11 @@ def _matches(name: str, pattern: str) -> bool:
 
 
 def _setting(name: str) -> str:
-    """Return a variable of NCCL, which may also be in one of its two files."""
+    """Read an NCCL setting from the environment, or else from NCCL's configuration files."""
     if name in os.environ:
         return os.environ[name]
     for file in (os.environ.get("NCCL_CONF_FILE") or "~/.nccl.conf", "/etc/nccl.conf"):
-        # Without a home folder, `expanduser` raises a RuntimeError.
+        # Without a home directory, `expanduser` raises a RuntimeError.
         with suppress(OSError, RuntimeError):
             for line in Path(file).expanduser().read_text(errors="replace").splitlines():
                 if line.startswith(f"{name}="):
@@ -308,8 +317,8 @@ def _setting(name: str) -> str:
 
 
 def _working_interface(comm: Communicator) -> str:
-    """Return an interface that leads to the other workers; empty if none is known."""
-    # Under MPI, our launcher has tried the network, and named the result in gloo's variable.
+    """Return the network interface that reaches the other workers, or "" if it is unknown."""
+    # Under MPI, our launcher has tested the network and stored the result in GLOO_SOCKET_IFNAME.
     if comm.uses_gloo or os.environ.get(interfaces.INTERFACE_VARIABLE):
         return interfaces.interface_of_gloo()
     others = [peer.host for peer in comm.peers if peer.host != comm.peers[comm.rank].host]

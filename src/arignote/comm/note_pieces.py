@@ -1,6 +1,7 @@
-"""How the bytes of notes (`notes.py`) travel over MPI, whose receiver must know their size.
+"""Send the variable-length messages of `notes.py` over MPI, where receives need a known size.
 
-A note travels as a head of fixed size, which holds a short note whole, and as the rest.
+Each message (note) is sent as a fixed-size head that contains its length, followed by the remaining
+bytes if it does not fit in the head.
 """
 
 from __future__ import annotations
@@ -23,12 +24,12 @@ _NAP_SECONDS = 0.005
 
 @dataclass
 class _Incoming:
-    """A note whose receives have begun."""
+    """A partially received message: its fixed-size head, remaining bytes and pending requests."""
 
     head: bytearray
     requests: list[Request]
     rest: bytearray | None = None
-    """None until the head has told its length."""
+    """None until the head, which contains the length, has arrived."""
 
     def is_idle(self) -> bool:
         self.requests = [request for request in self.requests if not request.done()]
@@ -36,7 +37,7 @@ class _Incoming:
 
 
 class InPieces:
-    """A `Carrier` that sends the heads with `tag`, and the rest with the next one."""
+    """A message transport that sends a fixed-size head with `tag` and the rest with `tag + 1`."""
 
     def __init__(self, comm: Communicator, tag: int) -> None:
         self._comm = comm
@@ -44,11 +45,11 @@ class InPieces:
         self._incoming: dict[int, deque[_Incoming]] = defaultdict(deque)
         self._sends: deque[Request] = deque()
         self._lock = threading.Condition()
-        """It guards `_sends`."""
+        """Protects `_sends`."""
         self._is_polling = False
 
     def send(self, ranks: Iterable[int], note: bytes) -> None:
-        """See `Carrier.send`."""
+        """Start sending a message to the given ranks, without blocking."""
         comm = self._comm
         whole = bytearray(_LENGTH.pack(_LENGTH.size + len(note)) + note)
         head = torch.frombuffer(whole[:_HEAD_BYTES].ljust(_HEAD_BYTES), dtype=torch.uint8)
@@ -70,15 +71,15 @@ class InPieces:
         return bool(self._sends)
 
     def _keep_sending(self) -> None:
-        """MPI moves data only inside its calls, and the script may be waiting for the receiver."""
+        """Poll the pending sends in the background, since MPI progresses only inside its calls."""
         with self._lock:
-            # After an error in a script, no thread may be inside MPI when that is finalized.
+            # Stop with the main thread, because no thread may be inside MPI when it is finalized.
             while threading.main_thread().is_alive() and self._is_sending():
                 self._lock.wait(_NAP_SECONDS)
             self._is_polling = False
 
     def poll(self) -> list[int]:
-        """See `Carrier.poll`."""
+        """Post receives for incoming messages, and return the ranks that sent them."""
         while (source := self._comm.probe(self._tag)) is not None:
             self._receive_head(source)
         for source, notes in self._incoming.items():
@@ -102,7 +103,7 @@ class InPieces:
         return [self._comm.receive(piece, source, tag) for piece in _pieces(memory)]
 
     def take(self, source: int) -> bytearray | None:
-        """See `Carrier.take`."""
+        """Return the next message from `source`, or None if it has not fully arrived."""
         notes = self._incoming[source]
         if not notes or notes[0].rest is None or not notes[0].is_idle():
             return None
@@ -111,7 +112,7 @@ class InPieces:
         return whole[_LENGTH.size : _LENGTH.unpack_from(whole)[0]]
 
     def wait(self, source: int, what: str) -> None:
-        """See `Carrier.wait`."""
+        """Block until the next message from `source` has fully arrived."""
         if not self._incoming[source]:
             self._receive_head(source)
         note = self._incoming[source][0]
@@ -120,7 +121,7 @@ class InPieces:
             self.poll()
 
     def flush(self, what: str) -> None:
-        """See `Carrier.flush`."""
+        """Block until all outgoing messages have been sent."""
         with self._lock:
             if self._sends:
                 self._comm.wait(list(self._sends), what)
@@ -128,7 +129,7 @@ class InPieces:
 
 
 def _pieces(memory: bytearray) -> list[torch.Tensor]:
-    """Return tensors that share this memory."""
+    """Split `memory` into message-sized uint8 tensors without copying it."""
     view = memoryview(memory)
     starts = range(0, len(memory), _PIECE_BYTES)
     return [torch.frombuffer(view[at : at + _PIECE_BYTES], dtype=torch.uint8) for at in starts]

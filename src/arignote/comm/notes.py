@@ -1,7 +1,7 @@
-"""Notes between workers, which the sender never waits for, and which are read some steps later.
+"""Small asynchronous messages between workers, called notes, which never block the sender.
 
-A note has a JSON value and may have further bytes. The notes of one topic between two workers keep
-their order.
+A note contains a JSON value and optional raw bytes, and is typically read a few steps later. Notes
+with the same topic between two workers arrive in order.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ _decode = json.JSONDecoder().raw_decode
 
 
 class Topic(IntEnum):
-    """The tag of a note. Its carrier may also use the next one."""
+    """The message tag for each kind of note (a small asynchronous message between workers).
+
+    The values are even because the transport may also use the next tag.
+    """
 
     BUFFERS = 100
     DECAY = 102
@@ -39,14 +42,14 @@ class Topic(IntEnum):
 
 
 class Note(NamedTuple):
-    """What another worker has passed to `Notes.send`."""
+    """A message received from another worker: a JSON value and optional raw bytes."""
 
     value: Any
     data: bytearray
 
 
 class Notes:
-    """Sends and receives the notes of one topic. Only `close` is collective.
+    """Sends and receives small asynchronous messages (notes) on one topic.
 
     Attributes:
         poll: begins to receive the notes that are arriving, and lets MPI move their data.
@@ -62,14 +65,14 @@ class Notes:
         self._taken = [0] * comm.size
 
     def send(self, ranks: Collection[int], value: Any, data: bytes = b"") -> None:
-        """Begin to send a note to these workers."""
+        """Start sending a JSON `value` and optional bytes to the given ranks, without blocking."""
         text = _encode(value).encode()
         for rank in ranks:
             self._sent[rank] += 1
         self._carrier.send(ranks, _LENGTH.pack(len(text)) + text + data)
 
     def take(self, source: int) -> Note | None:
-        """Return the next note of a worker; one that was there at the last `poll` is not missed."""
+        """Return the next message from `source`, or None. Call `poll` first to receive new ones."""
         note = self._carrier.take(source)
         if note is None:
             return None
@@ -78,18 +81,18 @@ class Notes:
         return Note(_decode(note[_LENGTH.size : end].decode())[0], note[end:])
 
     def next(self, source: int, what: str) -> Note:
-        """Return the next note of a worker; see `wait`."""
+        """Return the next message from `source`, blocking until it arrives."""
         while (note := self.take(source)) is None:
             self.wait(source, what)
         return note
 
     def arrived(self, what: str) -> Iterator[tuple[int, Note]]:
-        """Yield the notes that have begun to arrive, with their senders; no receive stays open."""
+        """Yield (sender, message) for each incoming message, finishing any partial receives."""
         while sources := self.poll():
             yield sources[0], self.next(sources[0], what)
 
     def close(self, what: str) -> None:
-        """Drop the notes that nobody has read, so that their senders can finish; collective."""
+        """Discard unread messages so that their senders can finish. All ranks must call this."""
         for source, counts in enumerate(self.comm.allgather_object(self._sent, what)):
             while self._taken[source] < counts[self.comm.rank]:
                 self.next(source, what)

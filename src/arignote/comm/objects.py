@@ -1,4 +1,4 @@
-"""Gather and broadcast Python objects, since the workers of one job trust each other's pickles."""
+"""All-gather and broadcast Python objects with pickle. The workers of a job trust each other."""
 
 from __future__ import annotations
 
@@ -14,12 +14,15 @@ T = TypeVar("T")
 
 
 def allgather_over(comm: Communicator, item: T, what: str) -> list[T]:
-    """Return every worker's `item`, ordered by rank; collective."""
+    """All-gather a picklable `item` into a list in rank order. All ranks must call this."""
     return [pickle.loads(part) for part in _allgather_bytes(comm, pickle.dumps(item), what)]
 
 
 def broadcast_over(comm: Communicator, item: T, source: int, what: str, call: str = "") -> T:
-    """Return the `item` of worker `source`; see `comm.allreduce_scalars` for `what` and `call`."""
+    """Broadcast a picklable `item` from rank `source`. All ranks must call this.
+
+    See `Communicator.allreduce_scalars` for `what` and `call`.
+    """
     mine = pickle.dumps(item) if comm.rank == source else b""
     received: T = pickle.loads(_allgather_bytes(comm, mine, what, call)[source])
     return received

@@ -1,6 +1,6 @@
-"""Try with plain sockets whether the workers reach each other where gloo or NCCL would listen.
+"""Use plain sockets to test whether workers can reach the addresses that Gloo or NCCL would use.
 
-Those libraries take minutes to give up, and cannot be interrupted. This trial takes seconds.
+Those libraries take minutes to time out and cannot be interrupted. This test takes seconds.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from typing import Any
 from arignote.comm.interfaces import Endpoint, likely_cause
 
 CONNECT_SECONDS = 5.0
-"""Linux repeats a lost request to connect after 1 s and after 3 s, so two of them may be lost."""
+"""Linux retransmits a lost SYN after 1 s and 3 s, so this tolerates two lost packets."""
 _LOOK_SECONDS = 0.02
 _MOST_THREADS = 256
 
 Gather = Callable[[str, Any], list[Any]]
-"""It takes a name and a JSON value, and returns those of all workers, as `Members.gather` does."""
+"""All-gathers a JSON value under a given name, like `Members.gather`."""
 
 
 def unreachable(
@@ -31,10 +31,10 @@ def unreachable(
     gather: Gather,
     dials: Callable[[Endpoint], bool] = lambda _: True,
 ) -> dict[Endpoint, str]:
-    """Return the endpoints that some worker cannot reach, each with a line of advice; collective.
+    """Test the connections between workers, and return an error message per unreachable endpoint.
 
-    All workers get the same answer. Of those with equal endpoints, the first acts for all. So
-    nothing listens in a run on one host.
+    All ranks must call this, and all get the same result. If several workers have the same
+    endpoints, only the first runs the test, so a single-host run opens no ports.
 
     Args:
         own: the endpoints of this worker; at least one.
@@ -73,7 +73,7 @@ def unreachable(
 
 @contextmanager
 def _listening(endpoint: Endpoint) -> Iterator[dict[str, Any]]:
-    """Listen on any port of `endpoint`, and yield what the others need for `_dial`."""
+    """Listen on a free port of `endpoint`, and yield the details that peers need to connect."""
     offer: dict[str, Any] = {"endpoint": asdict(endpoint), "word": uuid.uuid4().hex}
     address = endpoint.address
     if address.startswith("fe80:"):
@@ -103,7 +103,7 @@ def _listening(endpoint: Endpoint) -> Iterator[dict[str, Any]]:
 
 
 def _dial(offer: dict[str, Any]) -> str:
-    """Return why the worker that made this offer cannot be reached; empty if it can."""
+    """Connect to another worker's test socket, and return the error message, or "" on success."""
     if "failure" in offer:
         return str(offer["failure"])
     place = tuple(offer["place"])
@@ -116,5 +116,5 @@ def _dial(offer: dict[str, Any]) -> str:
                 answer = stream.read(len(word))
     except OSError as error:
         return error.strerror or str(error)
-    # A proxy may accept every connection, and a private address may mean another machine here.
+    # A proxy may accept any connection, and a private address may belong to another machine.
     return "" if answer == word else "a different program answered"

@@ -1,4 +1,4 @@
-"""The process groups of a run: workers and, after them, parameter servers."""
+"""Detect how this process was launched, and create the communicators for workers and servers."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
 
 @dataclass(frozen=True)
 class ProcessGroups:
-    """The communicators of a run."""
+    """The communicators of a run: one for all ranks, and one for workers or parameter servers."""
 
     whole: Communicator
     """All ranks: workers first, then servers."""
@@ -57,7 +57,7 @@ class ProcessGroups:
 
 
 def form_groups(whole: Communicator, servers: int) -> ProcessGroups:
-    """Split all ranks into workers and servers; collective."""
+    """Split the ranks into workers and parameter servers. All ranks must call this."""
     if not servers:
         return ProcessGroups(whole, whole, 0)
     workers = whole.size - servers
@@ -74,14 +74,14 @@ def form_groups(whole: Communicator, servers: int) -> ProcessGroups:
 
 
 def open_groups(timeout_seconds: float, rendezvous: Rendezvous | None = None) -> ProcessGroups:
-    """All ranks of the run; see `open_communicator`."""
+    """Connect to the other ranks, and split them into workers and parameter servers."""
     return form_groups(
         open_communicator(timeout_seconds, rendezvous), int(os.environ.get(SERVERS_VARIABLE, "0"))
     )
 
 
 def started_by_mpi() -> bool:
-    """Return whether our launcher, mpirun, or srun with a PMI has started this process."""
+    """Return whether Arignote's MPI launcher, mpirun, or srun with PMI started this process."""
     if WORKERS_VARIABLE in os.environ:
         return True
     if _torchrun_hides_mpi():
@@ -91,7 +91,7 @@ def started_by_mpi() -> bool:
 
 
 def _torchrun_hides_mpi() -> bool:
-    """Return whether torchrun has started workers that cannot be the ranks of mpirun or srun.
+    """Return whether torchrun started this worker in a way that prevents it from using MPI.
 
     If each torchrun starts a single worker, that worker inherits a rank of its own. But torchrun
     closes the descriptor PMI_FD, without which MPICH does not find the others.
@@ -103,12 +103,12 @@ def _torchrun_hides_mpi() -> bool:
 
 
 def rendezvous_without_mpi() -> Rendezvous | None:
-    """Return the rendezvous of this process; None if it uses MPI or is alone.
+    """Return this process's torch.distributed rendezvous, or None if it uses MPI or runs alone.
 
     Raises:
         UserError: as `find_rendezvous`.
     """
-    # The only task of srun inherits what the batch script has exported for its other steps.
+    # A single srun task inherits the variables that the batch script exported for other steps.
     is_only_task = os.environ.get(_TASKS_VARIABLE) == "1" and _TORCHRUN_VARIABLE not in os.environ
     if started_by_mpi() or (is_only_task and default_group_size() <= 1):
         return None
@@ -117,10 +117,10 @@ def rendezvous_without_mpi() -> Rendezvous | None:
 
 
 def open_communicator(timeout_seconds: float, rendezvous: Rendezvous | None = None) -> Communicator:
-    """All ranks that MPI or a launcher of torch has started, or else a single worker.
+    """Create an MPI, Gloo or single-process communicator, depending on how the job was launched.
 
     Args:
-        rendezvous: how the workers find each other without MPI, if the script has said so.
+        rendezvous: how the workers find each other without MPI, if the script specified it.
 
     Raises:
         UserError: as `join_mpi` and `find_rendezvous`.
@@ -159,7 +159,7 @@ def open_communicator(timeout_seconds: float, rendezvous: Rendezvous | None = No
 
 
 def _expected_size() -> int | None:
-    """Return how many processes our launcher or srun has started; None if neither has."""
+    """Return the number of processes started by Arignote's launcher or srun, or else None."""
     if WORKERS_VARIABLE in os.environ:
         return int(os.environ[WORKERS_VARIABLE]) + int(os.environ.get(SERVERS_VARIABLE, "0"))
     # The tasks of srun may be other launchers, or their daemons.

@@ -1,7 +1,7 @@
-"""The rendezvous of workers without MPI, in the store that torch.distributed would use.
+"""Rendezvous for workers that run without MPI, using torch.distributed's key-value store.
 
-torchrun keeps its store when it restarts the workers, and its hosts may count the restarts
-differently. So worker 0 gives each start a name, under which all keys of that start are new.
+torchrun keeps its store when it restarts the workers, and hosts may count restarts differently. So
+worker 0 generates a unique key prefix for each launch or restart.
 """
 
 from __future__ import annotations
@@ -43,26 +43,26 @@ _GATHER_SECONDS = 60.0
 
 @dataclass(frozen=True)
 class Rendezvous:
-    """A worker's rank, the world size and the way to the store, as in `init_process_group`."""
+    """The rank, world size and store settings of a worker, as passed to `init_process_group`."""
 
     rank: int
     size: int
     init_method: str = "env://"
     store: Any = None
     timeout: timedelta | None = None
-    """How long to wait for the others, if the script has said so."""
+    """How long to wait for the other workers, if the script specified a timeout."""
     advice: str = ""
-    """What to check if a worker does not come, unless the workers run a script."""
+    """Overrides the default advice in the error about a worker that does not join."""
     uses_nccl: bool = False
     """Whether the script's own group would use NCCL."""
 
 
 @dataclass(frozen=True)
 class Members:
-    """The workers that have met in the store, and have no other connection yet."""
+    """The workers that have joined the rendezvous and can communicate through its store."""
 
     store: Any
-    """A part of torch's store that only this start of the workers uses."""
+    """The rendezvous store, prefixed for this launch of the workers."""
     rank: int
     peers: tuple[Peer, ...]
     notes: agreement.Notes
@@ -78,16 +78,16 @@ class Members:
 
     @property
     def is_first_of_host(self) -> bool:
-        """Whether this worker speaks for its host."""
+        """Whether this worker has the lowest rank on its host."""
         return [peer.host for peer in self.peers].index(self.peers[self.rank].host) == self.rank
 
     @property
     def start(self) -> str:
-        """A name that only this start of the workers has."""
+        """A unique ID for this launch or restart of the workers."""
         return str(self.notes[0]["word"])
 
     def gather(self, name: str, item: Any) -> list[Any]:
-        """Return the items of all workers, ordered by rank; collective."""
+        """All-gather a JSON-serializable `item` through the store. All ranks must call this."""
         name = f"{name} {next(self._gathers)}"
         with _store_errors(self.rank):
             self.store.set(f"{name}/{self.rank}", json.dumps(item))
@@ -98,13 +98,16 @@ class Members:
             return [json.loads(text) for text in self.store.multi_get(self._keys(name))]
 
     def refuse(self, problems: Iterable[str]) -> None:
-        """Raise a UserError with the first of these lines, which all workers have found."""
+        """Leave the rendezvous and raise a UserError with the first of `problems`, if any.
+
+        All ranks must pass the same problems.
+        """
         for line in problems:
             self.leave()
             raise UserError(line)
 
     def leave(self) -> None:
-        """Stop using the store, but keep it open until the others have read what they need."""
+        """Leave the rendezvous, keeping the store alive briefly for workers that still read it."""
         # torchrun closes its store when any of its workers fails.
         is_under_first_torchrun = os.environ.get("GROUP_RANK") == "0"
         with suppress(dist.DistError):
@@ -116,7 +119,7 @@ class Members:
         return [f"{name}/{peer.rank}" for peer in self.peers]
 
     def _wait(self, name: str, seconds: float) -> list[Peer]:
-        """Wait for a key of every worker; return those that have missed the deadline."""
+        """Wait for every worker to set its `name` key, and return the workers that timed out."""
         keys = self._keys(name)
         deadline = time.monotonic() + seconds
         while not self.store.check(keys):
@@ -133,12 +136,12 @@ def default_group_size() -> int:
 
 
 def size_in_variables() -> int:
-    """Return the number of workers that torchrun's variables name."""
+    """Return WORLD_SIZE from the environment, or 1 if RANK or WORLD_SIZE is not set."""
     return _number("WORLD_SIZE", 1) if "RANK" in os.environ else 1
 
 
 def find_rendezvous(*, may_use_mpi: bool) -> Rendezvous | None:
-    """Return what the default process group or torchrun's variables say; None for one worker.
+    """Get the rendezvous from the default process group or the environment, or return None.
 
     Raises:
         UserError: the variables name several workers but no store, and MPI is no alternative.
@@ -157,7 +160,7 @@ def find_rendezvous(*, may_use_mpi: bool) -> Rendezvous | None:
 
 
 def with_place_from_url(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of `init_process_group`, with the rank and size moved out of the URL.
+    """Return the arguments of `init_process_group`, with rank and world size moved out of the URL.
 
     >>> with_place_from_url({"init_method": "tcp://a:1?rank=1&world_size=2&use_libuv=0"})
     {'init_method': 'tcp://a:1?use_libuv=0', 'rank': 1, 'world_size': 2}
@@ -175,7 +178,7 @@ def with_place_from_url(given: Mapping[str, Any]) -> dict[str, Any]:
 def rendezvous_for(
     given: Mapping[str, Any], timeout: timedelta, *, uses_nccl: bool = False
 ) -> Rendezvous | None:
-    """Return the rendezvous that these arguments of `init_process_group` ask for; None if alone."""
+    """Build a `Rendezvous` from `init_process_group` arguments; None for one worker or MPI."""
     rank, size = given.get("rank", -1), given.get("world_size", -1)
     rank = _number("RANK", -1) if rank in (-1, None) else rank
     size = _number("WORLD_SIZE", 1) if size in (-1, None) else size
@@ -195,7 +198,7 @@ def _number(variable: str, default: int) -> int:
 
 
 def wait_for_workers(rendezvous: Rendezvous, seconds: float) -> Members:
-    """Wait until all workers have come to the store.
+    """Wait until all workers have joined the rendezvous, and return their details.
 
     Raises:
         UserError: the rank or the address of the store is not valid, or the workers' versions
@@ -235,7 +238,7 @@ def _open_store(rendezvous: Rendezvous, timeout: timedelta) -> Any:
 
 
 def _may_need_relay(rendezvous: Rendezvous) -> bool:
-    """Return False if the workers are known to be on one host, or we do not create their groups."""
+    """Return whether the run may span hosts and need the relay on the master port."""
     if is_forwarding_asked():
         return os.environ.get("LOCAL_WORLD_SIZE") != str(rendezvous.size)
     master = urlparse(rendezvous.init_method).hostname or os.environ.get("MASTER_ADDR", "")
@@ -254,7 +257,7 @@ def _rule_setting() -> str:
 
 def _advice_for_absence(size: int) -> str:
     if os.environ.get(CONTROL_VARIABLE):
-        # Our launcher has started all workers with equal variables, and notices a lost host.
+        # Our launcher gives all workers the same environment, and detects a lost host itself.
         return (
             "A host may still be starting up or loading data. Otherwise, check that every worker "
             "reaches init_process_group or its first arignote call."
@@ -274,11 +277,11 @@ def _advice_for_absence(size: int) -> str:
 
 @contextmanager
 def _store_errors(rank: int) -> Iterator[None]:
-    """Turn the errors of torch's store into ours."""
+    """Convert errors from PyTorch's store into UserError or LostWorkerError."""
     try:
         yield
     except UserError:
-        raise  # That of a used port is also one of torch's.
+        raise  # The port-in-use error is also a DistError.
     except ValueError as error:
         raise UserError(f"rendezvous failed: {first_line(error)}") from None
     except dist.DistError as error:
@@ -290,12 +293,12 @@ def _store_errors(rank: int) -> Iterator[None]:
 
 
 def first_line(error: Exception) -> str:
-    """Return the first line of an error of torch, which may go on with a C++ traceback."""
+    """Return the first line of a PyTorch error, without any C++ traceback that follows."""
     return str(error).strip().partition("\n")[0]
 
 
 def host_names(hosts: Sequence[tuple[str, str]]) -> list[str]:
-    """Return a name for each (host name, system); different systems get different names.
+    """Return a name for each (host name, system ID) pair, adding a suffix if systems share a name.
 
     >>> host_names([("a", "x"), ("a", "y"), ("a", "x")])
     ['a', 'a#2', 'a']
@@ -309,7 +312,7 @@ def host_names(hosts: Sequence[tuple[str, str]]) -> list[str]:
 
 
 def _system(namespaces: Sequence[str] = _NAMESPACES) -> str:
-    """Identify the machine and the container, since several may have the same host name."""
+    """Return an ID for this machine and container, since host names may not be unique."""
     parts = []
     with suppress(OSError):
         parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
@@ -324,10 +327,10 @@ def _key(rank: int) -> str:
 
 
 class _Start:
-    """One start of the workers, in a store that may have the keys of earlier ones.
+    """The rendezvous handshake for one launch, in a store that may hold keys from earlier launches.
 
-    Each worker asks with a random word, and worker 0 answers that word with the name of this
-    start. An answer to the word of a dead worker does no harm.
+    Each worker posts a random token, and worker 0 replies to it with the key prefix for this
+    launch. Replying to the token of a dead worker is harmless.
     """
 
     def __init__(self, store: Any, rendezvous: Rendezvous, seconds: float) -> None:
@@ -345,7 +348,7 @@ class _Start:
         self._note = json.dumps(place | agreement.own_setup())
 
     def lead(self) -> Any:
-        """Tell the others the name of this start, and return its store when all have come."""
+        """Send a new key prefix to all workers, wait for them, and return the prefixed store."""
         name = uuid.uuid4().hex
         fresh, missing = dist.PrefixStore(name, self._store), list(range(1, self._size))
         while missing := _absent(fresh, missing):
@@ -358,7 +361,7 @@ class _Start:
         return fresh
 
     def follow(self) -> Any:
-        """Ask for the name of this start, and return its store when all have come."""
+        """Get the key prefix from worker 0, wait for all workers, and return the prefixed store."""
         word = uuid.uuid4().hex
         self._store.set(f"question/{self._rank}", word)
         while not self._store.check([f"answer/{word}"]):
@@ -366,9 +369,9 @@ class _Start:
         fresh = dist.PrefixStore(self._store.get(f"answer/{word}").decode(), self._store)
         fresh.set(_key(self._rank), self._note)
         missing = list(range(1, self._size))
-        # Worker 0 writes its note last.
+        # Worker 0 writes its key last.
         while not fresh.check([_key(0)]):
-            # Asking for each worker would swamp the store of a large run, and only serves messages.
+            # Polling every worker's key would overload the store, and only matters for messages.
             if time.monotonic() - self._begun > min(self._seconds, waiting.NOTICE_SECONDS) / 2:
                 missing = _absent(fresh, missing)
             self._pause(missing or [0])
@@ -384,7 +387,7 @@ class _Start:
         if waited > waiting.NOTICE_SECONDS and not self._has_spoken:
             self._has_spoken = True
             first_of_host = self._rank - _number("LOCAL_RANK", 0)
-            # The first worker that has come speaks for its host.
+            # Only the lowest rank that has joined on each host prints the message.
             if all(rank in missing for rank in range(first_of_host, self._rank)):
                 waiting.say(f"waiting for {names} to join the run. {self._advice}")
         time.sleep(_NAP_SECONDS)

@@ -1,4 +1,4 @@
-"""Collectives on a ring, in which each worker sends only to the next one.
+"""Ring all-reduce and all-gather, in which each worker sends only to the next rank.
 
     all-reduce   2 (p-1) hops; slice s is summed in the order s, s+1, ..., s-1, and then passed on
     all-gather   p-1 hops
@@ -19,7 +19,7 @@ from arignote.base.lazy import torch
 from arignote.comm.base import Communicator, Request
 
 WINDOW = 16
-"""The number of messages that a worker has under way."""
+"""The maximum number of messages that a worker has in flight."""
 _EAGER_BYTES = 60_000
 """Over TCP, Open MPI sends up to 64 KiB at once."""
 GLOO_BYTES = 1 << 20
@@ -28,41 +28,41 @@ _TAG = 4
 
 
 def ring_wins(vector_bytes: int, workers: int) -> bool:
-    """Whether the bytes of an all-reduce take longer than the latency of a ring's extra hops."""
+    """Return whether a vector is large enough for a ring all-reduce to be worth its extra hops."""
     return workers == 2 or vector_bytes >= workers * _LEAST_SLICE_BYTES
 
 
 def message_bytes(link_mbit: int) -> int:
-    """Return the size of a message. On a fast link, Python could not send enough short ones."""
+    """Return the message size in bytes for a bandwidth. Faster links use larger messages."""
     return _EAGER_BYTES * min(max(link_mbit // 1000, 1), 16) if link_mbit else 1 << 18
 
 
 def plain_bytes(comm: Communicator, link_mbit: int, part_bytes: int = 0) -> int:
-    """Return the size of a message without a codec, on which no bit of the result depends.
+    """Return the message size for uncompressed data, where the size does not affect the result.
 
     Args:
         part_bytes: what a worker sends in one hop of a ring.
     """
     short = message_bytes(link_mbit)
-    # Gloo wakes several threads for each message. On a fast link, short ones would take a core.
-    # And a distant host may only seem slow: each further window would wait for a round trip.
+    # Gloo wakes several threads per message, so small messages on a fast link would use a whole
+    # core. A high-latency link may also just seem slow, since each window waits for a round trip.
     needs_long = link_mbit >= 1000 or part_bytes > WINDOW * short
     return GLOO_BYTES if comm.uses_gloo and needs_long else short
 
 
 class Pieces:
-    """The parts of a vector, one for each worker, cut into equally many messages."""
+    """Splits each worker's slice of a vector into chunks for a pipelined ring collective."""
 
     def __init__(self, comm: Communicator, parts: Sequence[torch.Tensor], most_bytes: int) -> None:
         self.count = max(1, -(-max(part.nbytes for part in parts) // most_bytes))
         self._rank, self._pieces = comm.rank, [part.tensor_split(self.count) for part in parts]
 
     def leaving(self, hop: int, piece: int) -> torch.Tensor:
-        """Return what this worker sends in a hop; it has arrived in the hop before."""
+        """Return the chunk that this worker sends in the given hop of the ring."""
         return self._pieces[(self._rank - hop) % len(self._pieces)][piece]
 
     def arriving(self, hop: int, piece: int) -> torch.Tensor:
-        """Return what this worker receives in a hop."""
+        """Return the chunk that this worker receives in the given hop of the ring."""
         return self.leaving(hop + 1, piece)
 
 
@@ -84,7 +84,7 @@ def circulate(
     inbox: Callable[[int, int], torch.Tensor],
     arrived: Callable[[int, int, torch.Tensor], torch.Tensor],
 ) -> int:
-    """Pass `pieces` messages around the ring, and return the bytes that this worker sent.
+    """Pipeline `pieces` chunks through `hops` steps of the ring, and return the bytes sent.
 
     Args:
         first: returns the message with which a piece starts.
@@ -128,7 +128,7 @@ def ring_allreduce_(
     add_: Callable[[torch.Tensor, torch.Tensor], object],
     finish_: Callable[[torch.Tensor], object],
 ) -> int:
-    """Reduce a contiguous vector on the CPU in place, and return the bytes that this worker sent.
+    """Ring all-reduce a contiguous CPU vector in place, and return the number of bytes sent.
 
     Args:
         add_: reduces its second argument into its first.
@@ -160,7 +160,7 @@ def ring_allreduce_(
 def ring_allgather_(
     comm: Communicator, parts: Sequence[torch.Tensor], link_mbit: int, what: str
 ) -> int:
-    """Fill `parts[q]` with that of worker q, and return the bytes that this worker sent.
+    """Ring all-gather into `parts`, one tensor per rank, and return the number of bytes sent.
 
     The parts are contiguous and on the CPU. They may differ in size.
     """

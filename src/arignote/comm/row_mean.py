@@ -1,4 +1,7 @@
-"""The mean of the workers' rows, which the route shm and the update in one pass share."""
+"""A compiled kernel that averages the workers' vectors, stored as rows in shared memory.
+
+Both the `shm` route and the fused optimizer update use it.
+"""
 
 from typing import Any
 
@@ -7,7 +10,7 @@ from arignote.base.jit import jit
 
 @jit
 def mean_of_block(rows: Any, start: int, scale: Any, mean: Any) -> None:
-    """Write (rows[0] + rows[1] + ...) * scale to `mean`, for the columns from `start` on."""
+    """Sum and scale a block of columns of `rows`, starting at `start`, and write it to `mean`."""
     count, stop = rows.shape[0], start + mean.size
     first, second = rows[0, start:stop], rows[min(1, count - 1), start:stop]
     for i in range(mean.size):

@@ -1,4 +1,4 @@
-"""The communicator of a single worker: every collective is the identity, without MPI."""
+"""A no-op communicator for single-process runs, which does not need MPI."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ class SerialCommunicator(Communicator):
         return _Scalars(np.array(values, dtype=np.float64))
 
     def allreduce_(self, vector: torch.Tensor, what: str) -> None:
-        """The sum is `vector`: nothing to do."""
+        """Do nothing, because the sum over a single worker is `vector` itself."""
 
     def broadcast_(self, vector: torch.Tensor, what: str) -> None:
-        """This is rank 0: nothing to do."""
+        """Do nothing, because this worker is rank 0."""
 
     def allgather_object(self, item: Any, what: str) -> list[Any]:
         return [item]
@@ -56,14 +56,14 @@ class SerialCommunicator(Communicator):
         raise ValueError(f"a single worker cannot receive from worker {source}")
 
     def wait(self, requests: Sequence[Request], what: str) -> None:
-        """There are no requests."""
+        """Return immediately, because a single worker has no pending requests."""
 
     def probe(self, tag: int) -> int | None:
-        """There are no messages."""
+        """Return None, because a single worker never receives messages."""
         return None
 
     def split(self, color: int) -> Communicator:
         return SerialCommunicator()
 
     def close(self) -> None:
-        """Nothing to free."""
+        """Do nothing, because this communicator holds no resources."""

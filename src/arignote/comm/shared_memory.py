@@ -36,13 +36,13 @@ _PAGEMAP = Path("/proc/self/pagemap")
 """8 bytes for each page of this process. The last has flags: 0x80 for a page in memory, 0x40 for
 one that is swapped out, 0x20 for one that is shared or belongs to a file."""
 _NOT_COPIED = bytes(flags for flags in range(256) if flags & 0x20 or flags < 0x40)
-"""These flags, of a page that this process has not copied by writing to it."""
+"""The flag values of a page that this process has not copied by writing to it."""
 _SPIN_SECONDS = 0.0005
 _NAP_SECONDS = 0.0002
 
 
 class FileLocks:
-    """Numbered locks on a file that all workers have open.
+    """Numbered inter-process locks, implemented as byte-range locks on a shared file.
 
     Args:
         descriptor: file descriptor that this worker got by opening the file itself; this object
@@ -98,7 +98,9 @@ class FileLocks:
 
 
 class SharedRows:
-    """A zeroed matrix in memory shared by all workers of a communicator on one host; collective.
+    """A zero-initialized matrix in shared memory, by default with one row per worker.
+
+    All ranks must construct it together. They must be on the same host.
 
     Args:
         elements, dtype: length and dtype of each row; the same on all workers.
@@ -149,7 +151,7 @@ class SharedRows:
         return self._rows.numpy()
 
     def row(self, number: int) -> torch.Tensor:
-        """Row `number`, shape (elements,)."""
+        """Return row `number` as a tensor of shape (elements,)."""
         return self._rows[number, : self.elements]
 
     def close(self) -> None:
@@ -157,14 +159,14 @@ class SharedRows:
         self.locks.close()
 
     def offset(self, vector: torch.Tensor) -> int | None:
-        """Index of the start of `vector` in this worker's row; None if it is not in it."""
+        """Return the offset of `vector` in this worker's row, or None if it is stored elsewhere."""
         start = vector.data_ptr() - self._address
         inside = 0 <= start < self._row_bytes and vector.dtype == self._dtype
         return start // self._dtype.itemsize if inside else None
 
 
 class CommonVector:
-    """One copy of a vector for all workers, which each of them may still change for itself.
+    """A vector in shared memory, with a private copy-on-write view for each worker.
 
     All workers see what one of them writes to `common`. `private_view` shows the same memory,
     copy-on-write: when a worker writes there, the kernel copies the page for it, and the others see
@@ -185,7 +187,7 @@ class CommonVector:
         comm.synchronize(_WHAT)
 
     def publish(self, part: slice) -> None:
-        """Copy this worker's writes to `part` of `private_view` to all, and undo its other writes.
+        """Copy this worker's changes in `part` to shared memory, and discard its other changes.
 
         Each worker publishes its part; then all must synchronize.
         """
@@ -195,7 +197,7 @@ class CommonVector:
             self._private.madvise(mmap.MADV_DONTNEED)
 
     def _was_written(self) -> bool:
-        """Whether this worker has written to `private_view`, and so has copies of pages."""
+        """Return whether this worker has modified any page of its copy-on-write view."""
         first = self.private_view.data_ptr() // mmap.PAGESIZE
         pages = -(-len(self._private) // mmap.PAGESIZE)
         try:
@@ -210,7 +212,7 @@ class CommonVector:
 
 
 def _map(comm: Communicator, size: int) -> tuple[mmap.mmap, int]:
-    """Map `size` shared bytes on all workers; also returns this worker's file descriptor."""
+    """Map `size` bytes of shared memory on all workers; return the mapping and file descriptor."""
     made = memory_file("arignote") if comm.rank == 0 else -1
     try:
         if made >= 0:

@@ -1,4 +1,4 @@
-"""Let any worker stop all of them at the same batch, without a wait in each batch.
+"""Let any worker stop training on all workers at the same batch, without a per-batch barrier.
 
 Each worker promises the others not to stop before a batch that lies a little ahead, and renews that
 promise in time. To stop, it declares its last promise final. A worker only begins a batch once each
@@ -25,10 +25,12 @@ class _Promise(NamedTuple):
 
 
 class StopVote:
-    """The vote of one loop, in which all workers have the same number of batches.
+    """Lets the workers agree on the batch at which a training loop stops early.
+
+    All workers must have the same number of batches in the loop.
 
     Args:
-        loop: tells this loop's notes from those that earlier loops have left unread.
+        loop: an ID that distinguishes this loop's messages from unread ones of earlier loops.
     """
 
     def __init__(self, notes: Notes, loop: int) -> None:
@@ -39,7 +41,7 @@ class StopVote:
         self._recent_starts: deque[float] = deque()
 
     def is_last_batch(self, what: str, *, wants_stop: bool) -> bool:
-        """Return whether the batch that begins now is the last one, alike on all workers."""
+        """Return whether to stop after the batch that starts now. All ranks get the same answer."""
         self._batch += 1
         self._renew(wants_stop=wants_stop)
         promises = self._promises

@@ -1,13 +1,14 @@
-"""Let workers run a user's code in turns, although that code may wait for the other workers.
+"""Run user code on one worker per host first, without deadlocking if the code calls a collective.
 
     worker 0 --> the other workers of its host
              --> the first worker of each other host --> the other workers of that host
 
-A worker follows once its leader has finished, or waits for others. We see the latter in two ways:
+A follower starts once its leader has finished or is blocked waiting for other workers. We detect a
+blocked leader in two ways:
 
-- MPI completes a synchronous send only while the receiver is inside a call of MPI. So a follower
-  knocks with such sends, and they are answered as soon as the leader waits in any call of it.
-- A thread of the leader looks for a lasting call of torch.distributed or of our communicators.
+- MPI completes a synchronous send only while the receiver is inside an MPI call. So a follower
+  sends empty synchronous messages (knocks), which complete once the leader blocks in MPI.
+- A thread in the leader watches for long calls into torch.distributed or our communicators.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _KNOCK_TAGS = (21, 22, 23)
 """A leader's last call before the user's code may answer one knock, but not several in a row."""
 _PAUSE_SECONDS = 0.05
 _LOOKS = 5
-"""A call that is seen so many times in a row is a wait."""
+"""A call that is seen in this many consecutive stack samples counts as blocked."""
 _WAITING_CODE = (
     "/torch/distributed/distributed_c10d.py",
     "/torch/distributed/rendezvous.py",
@@ -39,7 +40,10 @@ _WAITING_CODE = (
 
 
 class Turns:
-    """One worker's part: it calls `wait`, runs the code inside `leading`, and calls `close`."""
+    """Makes workers take turns running user code: rank 0, then each host's leader, then the rest.
+
+    Each worker calls `wait`, runs the code inside `leading`, and then calls `close`.
+    """
 
     def __init__(self, comm: Communicator, what: str) -> None:
         self._comm, self._what = comm, what
@@ -54,7 +58,7 @@ class Turns:
         self._has_admitted = False
 
     def wait(self) -> bool:
-        """Wait for this worker's turn; return whether it came because the leader waits."""
+        """Wait for this worker's turn, and return True if it came because the leader is blocked."""
         comm = self._comm
         if comm.rank == 0:
             return False
@@ -67,9 +71,9 @@ class Turns:
 
     @contextmanager
     def leading(self) -> Iterator[None]:
-        """Let the followers in after the block, or as soon as it waits for other workers."""
+        """Let the next workers start when the `with` block ends or waits for other workers."""
         comm, finished = self._comm, threading.Event()
-        # The first knock finds its receive last, so that these calls cannot answer the others.
+        # Post the first knock's receive last, so that these calls cannot complete the others.
         for tag in reversed(_KNOCK_TAGS if comm.can_knock else ()):
             self._requests += [
                 comm.receive(torch.empty(0, device="cpu"), rank, tag) for rank in self._followers
@@ -83,13 +87,14 @@ class Turns:
             finished.set()
             if watcher.is_alive():
                 watcher.join()
-            # Another host reports its errors together with all workers. Worker 0 just ends.
+            # After an error, other leaders still release their followers, so that all workers can
+            # report it together. Worker 0 just exits.
             if comm.rank:
                 self._admit(waits=False)
         self._admit(waits=False)
 
     def close(self) -> None:
-        """Complete all messages, once every worker has had its turn."""
+        """Wait for the outstanding messages, after every worker has had its turn."""
         self._comm.wait(self._requests, self._what)
 
     def _admit(self, *, waits: bool) -> None:
@@ -110,7 +115,7 @@ class Turns:
 
 
 def _waiting_call(frame: FrameType | None) -> FrameType | None:
-    """Return the outermost call of a function that may wait for other workers; no import is one."""
+    """Return the outermost stack frame of a communication function, ignoring module imports."""
     found = None
     while frame is not None:
         code = frame.f_code
@@ -122,7 +127,7 @@ def _waiting_call(frame: FrameType | None) -> FrameType | None:
 
 
 class _Knocking:
-    """A request that is done once the leader has admitted this worker, or answered all knocks."""
+    """A request that completes when the leading worker releases this worker or blocks in MPI."""
 
     def __init__(self, comm: Communicator, admission: Request) -> None:
         self.peer, self._comm, self._admission = admission.peer, comm, admission
@@ -141,5 +146,5 @@ class _Knocking:
         return self._admission.done()
 
     def finish(self) -> list[Request]:
-        """Send the remaining knocks, which the leader expects, and return all."""
+        """Send the remaining probe messages that the leader expects, and return all requests."""
         return [*self._knocks, *(self._comm.knock(self.peer, tag) for tag in self._tags)]

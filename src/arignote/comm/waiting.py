@@ -1,4 +1,4 @@
-"""Say whom a process waits for while the run starts, before it has a communicator."""
+"""Status messages that tell the user what a process is waiting for during startup."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ WAITING_FOR_ROUND = (
 
 
 def say(line: str) -> None:
-    """Print a line. The logger is only set up once the process has joined the run."""
+    """Print a message to stderr, for use during startup before the logger is configured."""
     sys.stderr.write(on_own_line(f"arignote: {line}\n"))
     sys.stderr.flush()
 
 
 @contextmanager
 def notice(line: str) -> Iterator[None]:
-    """Print `line` if the block takes long."""
+    """Print the message `line` if the block runs for longer than `NOTICE_SECONDS`."""
     timer = threading.Timer(NOTICE_SECONDS, say, [line])
     timer.daemon = True
     timer.start()
@@ -38,7 +38,7 @@ def notice(line: str) -> Iterator[None]:
 
 
 def waiting_for_master(address: str, port: int) -> str:
-    """Return the line for a process that cannot reach torch's store."""
+    """Return the status message for a process that cannot reach the rendezvous store yet."""
     obstacle = (
         "there may be no tunnel to it"
         if is_loopback_name(address)
@@ -51,7 +51,7 @@ def waiting_for_master(address: str, port: int) -> str:
 
 
 def waiting_for_clients(port: int) -> str:
-    """Return the line for a process that serves torch's store, and misses others."""
+    """Return the status message for a store server that is waiting for other hosts to connect."""
     return (
         f"waiting for the other hosts to connect to port {port}. They may not have been started "
         "yet, they may have the wrong address or --node-rank, or a firewall may be blocking the "

@@ -1,4 +1,4 @@
-"""Find the worker that keeps the others waiting: status queries, and deadlines for blocking calls.
+"""Find out which worker is causing a hang, and enforce timeouts on blocking MPI calls.
 
 Most libraries only report "collective 4711 timed out", and someone has to search 64 machines for
 the one that hangs. Here, waiting workers ask all others what they are waiting for. Only workers
@@ -21,7 +21,7 @@ _PATIENCE_SECONDS = 2.0
 
 
 class StatusQueries(ABC):
-    """Asks the other ranks what they are waiting for, apart from all other messages.
+    """Asks the other ranks which operation they are waiting for, over a separate channel.
 
     Used by the waiting thread, or by the watchdog's thread while the main thread is inside MPI.
     """
@@ -33,7 +33,7 @@ class StatusQueries(ABC):
         self._is_closed = False
 
     def answer(self, what: str) -> None:
-        """Reply to all queries since the last call that this worker is waiting at `what`."""
+        """Reply to pending status queries with `what`, the operation this worker is waiting for."""
         with self._lock:
             if self._is_closed:
                 return
@@ -43,7 +43,7 @@ class StatusQueries(ABC):
                 self._send(what.encode(), askers, _ANSWER)
 
     def ask(self, what: str) -> dict[int, str]:
-        """What the other workers are waiting for, by rank; only workers that reply in time."""
+        """Query the other workers, and return the operation that each responding rank waits for."""
         with self._lock:
             if self._is_closed:
                 return {}
@@ -59,7 +59,7 @@ class StatusQueries(ABC):
         return dict(self._answers)
 
     def close(self) -> None:
-        """Neither ask nor answer from now on."""
+        """Stop sending and answering status queries."""
         # Receive queries that arrived while this worker was not waiting.
         self.answer("the end")
         with self._lock:
@@ -71,7 +71,7 @@ class StatusQueries(ABC):
 
     @abstractmethod
     def _arrived(self, tag: int) -> list[tuple[int, bytes]]:
-        """(source, text) of all messages with this tag that have arrived."""
+        """Receive all pending messages with `tag`, and return them as (source, text) pairs."""
 
 
 class Watchdog:
@@ -97,7 +97,7 @@ class Watchdog:
 
     @contextmanager
     def guard(self, what: str, timeout_seconds: float) -> Iterator[None]:
-        """Watch the block, which must end within `timeout_seconds`."""
+        """Monitor the block, and call `on_expiry` if it takes longer than `timeout_seconds`."""
         self._guarded = (what, time.monotonic(), timeout_seconds)
         try:
             yield

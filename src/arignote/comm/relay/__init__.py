@@ -1,14 +1,15 @@
-"""Carry the connections between the hosts through the master port.
+"""A TCP relay that carries all connections between hosts through the single master port.
 
     worker --- forwarder ---- the link ----> relay <--- forwarder --- worker
                                                |
     torchrun ---------------- the link ---->   +------> torch's store
 
-The relay (`server.py`) holds the master port. It passes the store's clients on, and joins two
-connections that give it the same name. A worker's forwarder (`forwarder.py`) has the loopback ends
-of gloo's connections to remote workers. All connections lead to the relay, so NAT does no harm.
+The relay (`server.py`) listens on the master port. It proxies the store's clients to the store, and
+joins any two connections that present the same name. Each worker's forwarder (`forwarder.py`) holds
+the loopback ends of Gloo's connections to remote workers. All connections are opened toward the
+relay, so they also work from behind NAT.
 
-Both are processes of their own (`child.py`). So they need no share of a worker's GIL, and can
-deliver its last bytes after its end. They know nothing of torch, and import only Python's own
-modules. The relay can refuse connections by their address, but nothing here encrypts.
+The relay and the forwarders are separate processes (`child.py`), so they do not compete for a
+worker's GIL and can deliver its last bytes after it exits. They import only the standard library.
+The relay can reject connections by address, but it does not encrypt traffic.
 """

@@ -1,4 +1,4 @@
-"""Start the relay or a forwarder, which ends after its parent, however that ends."""
+"""Run the relay or a forwarder as a child process that exits after its parent, even on a crash."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _ROOT = str(Path(__file__).parents[3])
 _START_SECONDS = 60.0
 _LOOK_SECONDS = 0.1
 _MESSAGE_BYTES = 1 << 17
-"""A message may have the value of a variable, which Linux limits to this size."""
+"""A message may contain an environment variable's value, which Linux limits to this size."""
 _MOST_SOCKETS = 2
 
 
 class Child:
-    """A process that runs `main` of a module of this package.
+    """A child process that runs the `main` function of the relay or forwarder module.
 
     Raises:
         OSError: it cannot be started.
@@ -35,7 +35,8 @@ class Child:
         self._channel.settimeout(_START_SECONDS)
         program = f"import sys; sys.path.append({_ROOT!r}); import {module}; {module}.main()"
         with theirs:
-            # torchrun kills a worker's process group, but the forwarder must pass that end on.
+            # Use a new session: torchrun kills a worker's process group, but the forwarder must
+            # survive to tell the peers.
             self.process = subprocess.Popen(
                 [sys.executable, "-I", "-S", "-c", program],
                 stdin=theirs.fileno(),
@@ -46,13 +47,13 @@ class Child:
             raise OSError(f"{module} exited with code {self.process.wait()}")
 
     def give(self, text: str, sockets: Sequence[socket.socket]) -> None:
-        """Pass these sockets to the child, and close them here."""
+        """Send `text` and the sockets to the child process, then close the local copies."""
         socket.send_fds(self._channel, [text.encode()], [one.fileno() for one in sockets])
         for one in sockets:
             one.close()
 
     def dismiss(self) -> None:
-        """Let the child end before this process does, and wait until it has freed its port."""
+        """Tell the child process to exit, and wait until it has released its port."""
         if os.getpid() == self._parent:
             with suppress(OSError), self._channel:
                 self._channel.shutdown(socket.SHUT_WR)
@@ -62,12 +63,12 @@ class Child:
 
 
 class Parent:
-    """A child's view of the process that has started it."""
+    """The child process's end of the control channel to its parent process."""
 
     def __init__(self) -> None:
         self._pid = os.getppid()
         self._channel = socket.socket(fileno=0)
-        # Slurm signals all processes of a job, whose workers may then still save together.
+        # Slurm signals every process of a job, but the workers may still need to save a checkpoint.
         for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"):
             signal.signal(getattr(signal, name), signal.SIG_IGN)
         with suppress(OSError, ValueError):
@@ -75,10 +76,10 @@ class Parent:
             resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
     def messages(self) -> Iterator[tuple[str, list[socket.socket]]]:
-        """Yield the arguments of each `Child.give`, until the parent has ended."""
+        """Yield the text and sockets of each `Child.give` call until the parent exits."""
         with suppress(OSError):
             self._channel.send(b".")
-            # The parent's forks, such as its loaders, keep the channel open after its death.
+            # Forked processes, such as data loaders, keep the channel open after the parent dies.
             while os.getppid() == self._pid:
                 if select.select([self._channel], [], [], _LOOK_SECONDS)[0]:
                     text, files, *_ = socket.recv_fds(self._channel, _MESSAGE_BYTES, _MOST_SOCKETS)
@@ -90,5 +91,5 @@ class Parent:
                     yield text.decode(), sockets
 
     def close(self) -> None:
-        """Let `Child.dismiss` return."""
+        """Close the control channel, which unblocks `Child.dismiss` in the parent."""
         self._channel.close()

@@ -1,4 +1,4 @@
-"""A worker's forwarder, which joins connections on loopback with connections to the relay."""
+"""A helper process that forwards a worker's loopback connections to the master port's relay."""
 
 from __future__ import annotations
 
@@ -31,12 +31,14 @@ _UNREACHABLE = errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ETIMEDOUT
 
 
 class Forwarder:
-    """The worker's side of its forwarder. All methods raise an OSError if the relay is gone.
+    """Starts and controls the process that forwards a worker's connections to the relay.
+
+    All methods raise an OSError if the relay is unreachable.
 
     Args:
-        host: this worker's host, if it is the one that reports a broken connection for it.
-        way: the name of the connection in that report.
-        seconds: the time after which a silent link counts as lost.
+        host: this worker's host if this worker reports its connection problems, else empty.
+        way: a description of the connection, for those reports.
+        seconds: the time after which an unresponsive connection is considered lost.
     """
 
     def __init__(self, relay: tuple[str, int], host: str, way: str, seconds: float) -> None:
@@ -50,13 +52,19 @@ class Forwarder:
         self.child.give(json.dumps([way if host else "", seconds]), [heartbeat])
 
     def forward(self, local: socket.socket, pair: str) -> None:
-        """Join a connection, or the first one to a listener, with the other end named `pair`."""
+        """Connect a local socket through the relay to the remote socket with the same `pair` name.
+
+        If `local` is a listening socket, its first incoming connection is forwarded.
+        """
         with local:
             remote = self._dial(Greeting(self._name, pair), self._seconds)
             self.child.give(pair, [local, remote])
 
     def _dial(self, greeting: Greeting, seconds: float) -> socket.socket:
-        """Our launcher has tried this way, so only an outage can make the relay unreachable."""
+        """Connect to the relay, retrying during a network outage if the ssh launcher is in use.
+
+        The launcher has already tested the route, so an unreachable relay means an outage.
+        """
         deadline = time.monotonic() + seconds
         while True:
             try:
@@ -71,7 +79,7 @@ class Forwarder:
 
 
 def main() -> None:
-    """Keep the heartbeat, and join each pair of sockets that the parent passes."""
+    """Run the forwarder: send heartbeats, and copy data between the sockets from the parent."""
     streams = Streams(serves_others=False)
     remote_ends: WeakSet[socket.socket] = WeakSet()
 

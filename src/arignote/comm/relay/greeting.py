@@ -1,4 +1,4 @@
-"""The first bytes of a connection to the relay, by which it differs from a client of the store."""
+"""The handshake that lets the relay distinguish worker connections from TCPStore clients."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ BYTES = 512
 
 
 class Greeting(NamedTuple):
-    """It opens a worker's heartbeat, or one of its connections. An empty one is only answered."""
+    """The handshake message that opens a heartbeat or data connection to the relay.
+
+    An empty greeting only checks that the relay responds.
+    """
 
     worker: str = ""
     """A random name of the worker."""
@@ -22,11 +25,11 @@ class Greeting(NamedTuple):
     host: str = ""
     """The host to name if the heartbeat stops; empty if another worker of that host does it."""
     seconds: float = 0.0
-    """How long the heartbeat may stop."""
+    """How long the heartbeat may be silent before the worker is considered lost."""
 
 
 def dial(relay: tuple[str, int], greeting: Greeting, seconds: float) -> socket.socket:
-    """Return a connection that the relay has accepted.
+    """Connect to the relay, perform the handshake, and return the socket.
 
     Raises:
         ConnectionError: the connection was refused or closed.
@@ -51,7 +54,7 @@ def dial(relay: tuple[str, int], greeting: Greeting, seconds: float) -> socket.s
 
 
 def parse(data: bytes) -> Greeting:
-    """Return the greeting in `data`; raise a ValueError if it has none of this version."""
+    """Parse a handshake message, and raise a ValueError if it is not valid for this version."""
     match json.loads(data.removeprefix(ANSWER)):
         case [str(worker), str(pair), str(host), float(seconds)]:
             return Greeting(worker, pair, host, seconds)

@@ -1,4 +1,4 @@
-"""The relay, which shares the master port between torch's store and the workers' connections."""
+"""The relay server, which shares the master port between PyTorch's TCPStore and worker traffic."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from arignote.comm.relay.child import Parent
 from arignote.comm.relay.streams import NOTICE_SECONDS, Streams, in_thread, say, shut_down
 
 ADMIT_SECONDS = 60.0
-"""The time in which a connection must show what it is. Before the first bytes of the store's
-client, torch looks up host names, which takes several timeouts where DNS does not answer."""
+"""The time that a new connection has to identify itself. PyTorch's store client resolves host names
+before it sends anything, which takes several timeouts if DNS does not respond."""
 MOST_UNKNOWN = 256
-"""If more connections have not shown that yet, the oldest is dropped."""
+"""The maximum number of unidentified connections. Beyond this, the oldest is dropped."""
 ABOUT_PORT = "the master port "
-"""The launcher shows those lines of torchrun and its relay that begin so."""
+"""The launcher displays the messages from torchrun and its relay that start with this text."""
 HEARS_NOTHING, HEARS_AGAIN = "has received nothing from", "is again receiving data from"
 _MOST_NAMED = 3
-"""So many strangers get a line."""
+"""The maximum number of rejected addresses to warn about."""
 _RETRY_SECONDS = 0.1
 
 
 class Relay:
-    """Serves the connections to the master port, each in a thread.
+    """Accepts connections on the master port, and proxies each to the store or another worker.
 
     Args:
         admitted: the addresses that may connect besides loopback. If there are none, all may.
@@ -44,7 +44,7 @@ class Relay:
         self._unknown: list[socket.socket] = []
         self._workers: dict[str, WeakSet[socket.socket]] = {}
         self._waiting: dict[str, socket.socket] = {}
-        """By their name, the connections whose other end has not come yet."""
+        """Connections that are waiting for their other end, keyed by pair name."""
 
     def serve(self, listener: socket.socket) -> None:
         """Accept connections until `listener` is shut down."""
@@ -56,7 +56,7 @@ class Relay:
                 else:
                     in_thread(self._admit, client)
             except (OSError, RuntimeError):
-                # Files or threads have run out.
+                # The process has run out of file descriptors or threads.
                 time.sleep(_RETRY_SECONDS)
 
     def _refuses(self, source: IPv4Address | IPv6Address) -> bool:
@@ -88,7 +88,7 @@ class Relay:
             client.close()
 
     def _identify(self, client: socket.socket) -> greeting.Greeting | socket.socket:
-        """Return the client's greeting, or a connection on which the store has answered it."""
+        """Return a worker's handshake message, or a socket to the store for a TCPStore client."""
         deadline = time.monotonic() + ADMIT_SECONDS
         with self._lock:
             self._unknown.append(client)
@@ -107,7 +107,10 @@ class Relay:
                 self._unknown.remove(client)
 
     def _ask_store(self, client: socket.socket, data: bytes, deadline: float) -> socket.socket:
-        """The store answers the first bytes of its own clients, and ignores anything else."""
+        """Forward a client's first bytes to the store, and return the socket once it replies.
+
+        The store replies only to real TCPStore clients.
+        """
         store = socket.create_connection(self._store, ADMIT_SECONDS)
         with store, selectors.PollSelector() as selector:
             store.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -133,7 +136,7 @@ class Relay:
         self._streams.join(client, other)
 
     def _watch(self, client: socket.socket, said: greeting.Greeting) -> None:
-        """Follow a worker's heartbeat, and forget that worker afterward."""
+        """Monitor a worker's heartbeat, and clean up the worker's state when the heartbeat ends."""
         connections = self._workers[said.worker] = WeakSet()
         with suppress(OSError):
             client.sendall(greeting.ANSWER)
@@ -155,7 +158,7 @@ class Relay:
             )
         if problem:
             shut_down(connections)
-        # The other end of its last connection may still be on its way.
+        # The other end of the worker's last connection may not have connected yet.
         time.sleep(ADMIT_SECONDS)
         with self._lock:
             del self._workers[said.worker]
@@ -164,13 +167,13 @@ class Relay:
 
 
 def _parse_address(text: str) -> IPv4Address | IPv6Address:
-    """A socket for both families shows an address of IPv4 as one of IPv6."""
+    """Parse an IP address, converting IPv4-mapped IPv6 addresses to IPv4."""
     address = ip_address(text.partition("%")[0])
     return getattr(address, "ipv4_mapped", None) or address
 
 
 def _receive(client: socket.socket, so_far: bytes, deadline: float) -> bytes:
-    """Return the next of a client's first bytes; raise an OSError if none come, or too many."""
+    """Read more of a client's handshake; raise an OSError on timeout, EOF or excess data."""
     seconds = deadline - time.monotonic()
     if seconds > 0 and len(so_far) < greeting.BYTES:
         client.settimeout(seconds)
@@ -180,7 +183,7 @@ def _receive(client: socket.socket, so_far: bytes, deadline: float) -> bytes:
 
 
 def main() -> None:
-    """Serve the parent's listening sockets. It names its store's port, and whom to admit."""
+    """Run the relay server on the listening sockets passed by the parent process."""
     parent = Parent()
     streams = Streams(serves_others=True)
     listeners = []

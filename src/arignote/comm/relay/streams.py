@@ -1,4 +1,4 @@
-"""What the relay and the forwarders do alike: copy bytes, send heartbeats, and end."""
+"""Socket copying, heartbeats and shutdown logic shared by the relay and the forwarders."""
 
 from __future__ import annotations
 
@@ -23,36 +23,36 @@ _MOST_PROBES = 127
 """This is Linux's limit. The heartbeat decides when a host is lost, not the kernel."""
 _BEAT_SECONDS = 1.0
 NOTICE_SECONDS = 20.0
-"""A longer silence gets a line, and so does its end."""
+"""Print a message when a peer has been silent for this long, and again when it recovers."""
 _BEAT = b"."
 _GOODBYE = b"!"
-"""It says that the sender's parent has ended, so that the connection will close."""
+"""Signals that the sender's parent has exited, so the connection is about to close."""
 _CLOSE_SECONDS = 0.5
 """How long the receiver of the last bytes gets to close its own side first."""
 _IDLE_SECONDS = 20.0
-"""After its parent's end, a process gives up if no byte has moved for this long."""
+"""After its parent has exited, a process gives up if no data has moved for this long."""
 HAS_LAUNCHER = "ARIGNOTE_HOST_NAMES" in os.environ
-"""Whether our launcher over ssh runs the workers. It names a silent host, and ends us in time."""
+"""Whether the ssh launcher runs the workers. If so, it reports silent hosts and stops us."""
 _LOOK_SECONDS = 0.01
 _ONE_SECOND = struct.pack("ll", 1, 0)
 
 
 def in_thread(function: Callable[..., object], *arguments: object) -> threading.Thread:
-    """Call `function` in the background."""
+    """Run `function` in a new daemon thread, and return the thread."""
     thread = threading.Thread(target=function, args=arguments, daemon=True)
     thread.start()
     return thread
 
 
 def shut_down(connections: Iterable[socket.socket], how: int = socket.SHUT_RDWR) -> None:
-    """End connections in a way that wakes the threads that use them."""
+    """Shut down sockets, which also wakes any threads that are blocked on them."""
     for connection in list(connections):
         with suppress(OSError):
             connection.shutdown(how)
 
 
 def end_with_parent(connection: socket.socket) -> None:
-    """Let a connection to the parent count as ended if it is silent after the parent's end.
+    """Set a receive timeout, so that an idle socket counts as closed once the parent has exited.
 
     The parent's forks, such as its loaders, would keep it open. A shutdown would lose the bytes
     that the kernel still holds for the parent.
@@ -61,13 +61,13 @@ def end_with_parent(connection: socket.socket) -> None:
 
 
 def say(line: str) -> None:
-    """Print a line where the parent prints its errors."""
+    """Write a message to stderr, which is shared with the parent process."""
     with suppress(OSError):
         os.write(2, f"arignote: {line}\n".encode())
 
 
 class Streams:
-    """The connections of one process.
+    """Manages the proxied connections and heartbeats of a relay or forwarder process.
 
     Args:
         serves_others: whether workers other than its parent may need them.
@@ -81,7 +81,7 @@ class Streams:
         self._has_parent_ended = False
 
     def join(self, one: socket.socket, other: socket.socket) -> None:
-        """Copy both ways until one side has ended and the other has its last bytes; close both."""
+        """Copy data between two sockets in both directions until one closes, then close both."""
         self._joined.add(one)
         try:
             with one, other:
@@ -105,8 +105,8 @@ class Streams:
         buffer = memoryview(bytearray(_BUFFER_BYTES))
         with suppress(OSError):
             while count := self._receive(source, buffer):
-                # If the target has ended, we read on. Closing with unread bytes would send a reset,
-                # which discards what the target has sent last.
+                # Keep reading even if the target has closed. Closing with unread bytes would send a
+                # reset, which discards the last data that the target sent.
                 with suppress(OSError):
                     target.sendall(buffer[:count])
                     self._active_at = time.monotonic()
@@ -127,9 +127,9 @@ class Streams:
     def beat(
         self, connection: socket.socket, seconds: float, notify: Callable[[bool], None]
     ) -> str:
-        """Exchange heartbeats until they end; return what went wrong, or nothing after a goodbye.
+        """Exchange heartbeats with a peer, and return the failure reason, or "" on a clean exit.
 
-        TCP's keepalive would not do, because only the near end of a tunnel answers it.
+        TCP keepalive is not enough, because only the near end of a tunnel answers it.
 
         Args:
             notify: is called with True when a long silence has begun, and with False at its end.
@@ -164,7 +164,7 @@ class Streams:
         return problem
 
     def end(self) -> NoReturn:
-        """The parent has ended: deliver what is under way, and exit."""
+        """Deliver the data still in flight and exit. Call this once the parent has exited."""
         self._has_parent_ended = True
         for connection in list(self._heartbeats):
             with suppress(OSError):
