@@ -1,1 +1,1 @@
-"""How a flat vector is averaged over the workers: a route (the path) x a codec (the format)."""
+"""Average flat vectors across workers with an all-reduce algorithm (route) and a codec."""

@@ -31,13 +31,13 @@ ALIGN = 1024
 
 
 def host_zeros(*shape: int) -> torch.Tensor:
-    """Return zeros in float32 on the CPU, whatever defaults a script has set for torch."""
+    """Return a float32 CPU tensor of zeros, regardless of PyTorch's default dtype and device."""
     return torch.zeros(shape, dtype=torch.float32, device="cpu")
 
 
 @dataclass
 class State:
-    """The state of a codec between rounds, for one vector on one worker."""
+    """A codec's state for one vector on one worker, such as error feedback, kept between steps."""
 
     worker: torch.Tensor = field(default_factory=lambda: host_zeros(0, 0))
     """(worker_rows, elements that this worker encodes): state for its own values."""
@@ -48,7 +48,7 @@ class State:
 
 
 class Codec(ABC):
-    """The number format of a vector on the wire.
+    """Base class for compression formats that encode a vector for sending over the network.
 
     Each worker owns one slice. The others encode their values for the owner, which decodes and
     averages them and encodes the mean for all workers. So most codecs only define `encode` and
@@ -64,11 +64,11 @@ class Codec(ABC):
     lossless: ClassVar[bool] = False
     """Whether values arrive unchanged; routes then send the vector's own memory."""
     carries_weights: ClassVar[bool] = False
-    """Whether its error is small enough for weights, not only for gradients."""
+    """Whether the codec is accurate enough for parameters, and not only for gradients."""
     block: ClassVar[int] = 1
     """Elements that are encoded together; vectors are split at multiples of it."""
     chunk: ClassVar[int] = 1 << 16
-    """Elements per message, a multiple of `block`. At a high compression ratio, more save time."""
+    """Elements per message, a multiple of `block`. Use more for a high compression ratio."""
     worker_rows: int = 0
     """Vectors of state that a worker keeps for its own values, such as error feedback."""
     owner_rows: int = 0
@@ -79,31 +79,31 @@ class Codec(ABC):
 
     @property
     def on_devices(self) -> bool:
-        """Whether it keeps no state, and also takes tensors on a GPU."""
+        """Whether the codec is stateless and can encode tensors directly on a GPU."""
         return self.lossless or self.name in ("fp16", "bf16")
 
     def __str__(self) -> str:
-        """Return its name, and the options that differ from their defaults."""
+        """Return the codec's name, followed by any options that differ from their defaults."""
         given = self.options.model_dump(exclude_defaults=True).items()
         texts = [f"{k}={v:g}" if isinstance(v, float) else f"{k}={v!s}" for k, v in given]
         return ",".join([self.name, *texts])
 
     def check(self, elements: int) -> None:  # noqa: B027 (most codecs fit any size)
-        """Raise a UserError if the options do not fit a vector of `elements`."""
+        """Raise a UserError if the codec's options are invalid for a vector of this length."""
 
     @abstractmethod
     def wire_bytes(self, elements: int) -> int:
-        """Size of the message for `elements` values of one worker."""
+        """Return the size in bytes of one worker's encoded message for `elements` values."""
 
     def mean_wire_bytes(self, elements: int, workers: int) -> int:
-        """Size of the message for the mean over `workers`."""
+        """Return the size in bytes of the encoded mean over `workers` workers."""
         return self.wire_bytes(elements)
 
     @abstractmethod
     def encode(
         self, values: torch.Tensor, wire: torch.Tensor, state: torch.Tensor, seed: int
     ) -> None:
-        """Write `values`, which must not change, to `wire`.
+        """Encode `values` into the byte buffer `wire`, without modifying `values`.
 
         Args:
             state: (worker_rows, elements), or (owner_rows, elements) if `values` are a mean; zero
@@ -140,11 +140,11 @@ class BlockCodec(Codec):
     bits: ClassVar[int]
 
     def wire_bytes(self, elements: int) -> int:
-        """Four bytes per block, `bits` bits per element."""
+        """Return the encoded size in bytes: one float32 per block plus `bits` bits per element."""
         return 4 * (-(-elements // self.block) + -(-elements * self.bits // 32))
 
     def parts(self, wire: torch.Tensor, elements: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Views of `wire`: the scales, shape (blocks,), and the bytes of the elements.
+        """Split the encoded buffer `wire` into views of the per-block scales and the data bytes.
 
         (The compiled kernels compute these views themselves, which is much faster.)
         """
@@ -154,7 +154,7 @@ class BlockCodec(Codec):
 
 
 class Route(ABC):
-    """The path that vectors take between the workers.
+    """Base class for all-reduce algorithms, which Arignote calls routes.
 
     Raises:
         UserError: the route does not work for these workers; the message names one that does.
@@ -172,13 +172,13 @@ class Route(ABC):
     device_reason: str = "it sums in host memory"
     """Why it can or cannot read the memory of an accelerator."""
     needs_sync: ClassVar[bool] = True
-    """Whether all workers must synchronize before each exchange, which `Exchange` sees to."""
+    """Whether `Exchange` must synchronize all workers before each all-reduce."""
     splittable: bool = False
     """Whether exchanging a vector in parts is bitwise identical (with a lossless codec)."""
     between_hosts: ClassVar[str] = ""
     """What to use instead between hosts, if this route works within one host only."""
     follows_link: ClassVar[bool] = False
-    """Whether the link rate may choose algorithms that round a mean differently."""
+    """Whether the bandwidth selects between algorithms that round the mean differently."""
     is_queued: ClassVar[bool] = False
     """Whether its operations are only queued on the device, so that the host does not wait."""
     shares_memory: ClassVar[bool] = False
@@ -213,37 +213,38 @@ class Route(ABC):
             )
 
     def reads(self, vector: torch.Tensor, codec: Codec) -> bool:
-        """Whether it can exchange `vector` where it is, with `codec`."""
-        # For short vectors, `device` would take as long as the exchange.
+        """Return whether this route can use `vector` with `codec` without copying it to the CPU."""
+        # Check `is_cpu` first, because `vector.device` is slow compared with a small all-reduce.
         return ("cpu" if vector.is_cpu else vector.device.type) in self.devices
 
     def connect(self, device: torch.device) -> None:  # noqa: B027 (most routes need nothing)
-        """Prepare for vectors on this worker's `device`, so that problems appear now; collective.
+        """Set up the route for `device`, so that errors appear early. All ranks must call this.
 
         Raises:
-            UserError: on all workers, if the route cannot serve their devices.
+            UserError: on all workers, if the route does not support their devices.
         """
 
     def allocate(self, elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         """Allocate a zeroed vector of shape (elements,) that this route will exchange.
 
-        Collective: all workers allocate the same vectors in the same order.
+        All ranks must allocate the same vectors in the same order.
         """
         return torch.zeros(elements, dtype=dtype, device=device)
 
     def make_common(self, vector: torch.Tensor) -> CommonVector | None:
-        """Replace the workers' copies of an allocated vector, which are equal, by one; collective.
+        """Replace the workers' identical copies of a vector with one copy in shared memory.
 
-        `all_gather_` then only waits for the others. None: this route cannot.
+        All ranks must call this. `all_gather_` is then only a barrier. Return None if the route
+        does not support this.
         """
         return None
 
     def rows(self, vector: torch.Tensor) -> Any:
-        """All workers' copies of an allocated vector, as an array; None: this route sees one."""
+        """Return all workers' copies of an allocated vector as an array, or None if unsupported."""
         return None
 
     def spread(self, part: torch.Tensor) -> None:
-        """Copy a part of an allocated vector into the vectors of the others, if `shares_memory`."""
+        """Copy part of a vector to the other workers on this host, if the route shares memory."""
         return
 
     @abstractmethod
@@ -258,15 +259,15 @@ class Route(ABC):
         """
 
     def new_state(self, elements: int, codec: Codec) -> State:
-        """Zeroed state of `codec` for a vector of `elements`."""
+        """Return the initial state of `codec` for a vector of length `elements`."""
         return State()
 
     def own_slice(self, elements: int) -> slice:
-        """The slice of a vector in which `reduce_scatter_` leaves the mean on this worker."""
+        """Return the slice of a vector that this worker owns after `reduce_scatter_`."""
         return cut(elements, self.comm.size, ALIGN)[self.comm.rank]
 
     def reduce_scatter_(self, vector: torch.Tensor, what: str) -> int:
-        """Replace this worker's slice of `vector` by the mean; the rest is undefined."""
+        """Reduce-scatter `vector` in place. Only this worker's slice holds the mean afterward."""
         raise NotImplementedError
 
     def all_gather_(self, vector: torch.Tensor, what: str) -> int:
@@ -274,7 +275,7 @@ class Route(ABC):
         raise NotImplementedError
 
     def require_gpus(self, problem: str) -> None:
-        """Check that every worker has a usable GPU; collective.
+        """Check that every worker has a usable GPU. All ranks must call this.
 
         Args:
             problem: why this worker has none; empty if it has one.
@@ -292,20 +293,20 @@ class Route(ABC):
                 )
 
     def for_thread(self, comm: Communicator) -> Route:
-        """The same route for another thread, over `comm` (same workers)."""
+        """Return a copy of this route for another thread, using that thread's communicator."""
         return type(self)(comm)
 
     def close(self) -> None:  # noqa: B027 (most routes hold nothing)
-        """Free all resources, after the last round."""
+        """Release the route's resources after the last all-reduce."""
 
 
 def size_text(size_bytes: int) -> str:
-    """Return a number of bytes in kB or MB."""
+    """Format a number of bytes as kB or MB."""
     return f"{size_bytes / 1e6:,.1f} MB" if size_bytes >= 1e6 else f"{size_bytes / 1e3:.1f} kB"
 
 
 def weight_of(samples: float, total: float, squares: float, workers: int) -> float | None:
-    """Return a worker's samples divided by their mean over the workers; None if all are equal.
+    """Return a worker's sample count relative to the average, or None if all counts are equal.
 
     Args:
         total, squares: the sums of all workers' samples and of their squares.
@@ -315,7 +316,7 @@ def weight_of(samples: float, total: float, squares: float, workers: int) -> flo
 
 @cache
 def cut(elements: int, parts: int, block: int = 1) -> tuple[slice, ...]:
-    """Split `elements` into `parts` slices of similar length that start at multiples of `block`."""
+    """Split `range(elements)` into `parts` similar-sized slices aligned to multiples of `block`."""
     blocks = -(-elements // block)
     borders = [min(elements, part * blocks // parts * block) for part in range(parts + 1)]
     return tuple(slice(a, b) for a, b in pairwise(borders))

@@ -24,11 +24,14 @@ from arignote.replica.constants import local_checksum
 Buffers: TypeAlias = "Mapping[str, torch.Tensor]"
 _SMALL = 1 << 16
 _MIXER = 0x61C8864680B583EB
-"""An odd number. Every bit of a factor changes the upper bits of its product with it."""
+"""An odd multiplier for hashing, so that every input bit affects the upper bits of the product."""
 
 
 def all_equal(total: float, squares: float, workers: int) -> bool:
-    """Return whether integers below 2**20 are all equal, from their sum and that of the squares."""
+    """Return whether the workers' integers are all equal, given their sum and sum of squares.
+
+    The integers must be below 2**20, so that the floating-point sums are exact.
+    """
     return squares * workers == total**2
 
 
@@ -52,7 +55,7 @@ class BufferMean:
         """For each constant buffer on a GPU, its checksum there and that on the host."""
 
     def checksum(self, buffers: Buffers) -> int:
-        """Return a number below 2**20 that is equal on all workers unless `survey` is needed."""
+        """Return a 20-bit checksum of the buffers. If it differs between workers, call `survey`."""
         described = repr(sorted(self._describe(buffers).items())) if buffers else ""
         return xxhash.xxh3_64_intdigest(described.encode()) % (1 << 20)
 
@@ -76,7 +79,10 @@ class BufferMean:
         return self._on_device[name][1]
 
     def survey(self, buffers: Buffers, what: str) -> set[str]:
-        """Find the buffers that differ, and return those that cannot be averaged; collective."""
+        """Compare the buffers across workers, and return the names that cannot be averaged.
+
+        This also records which buffers differ in their values. All ranks must call this.
+        """
         everyone = self._comm.allgather_object(self._describe(buffers), what)
         unfit = set()
         for name in sorted({name for described in everyone for name in described}):
@@ -98,10 +104,10 @@ class BufferMean:
     def average(
         self, buffers: Buffers, what: str, *, weight: float | None = None, agreed: bool = False
     ) -> None:
-        """Replace the buffers by their means; collective.
+        """Average the buffers across workers in place. All ranks must call this.
 
         Args:
-            weight: that of this worker, where the mean over the workers is 1; None means 1.
+            weight: this worker's weight, normalized to a mean of 1 across workers. None means 1.
             agreed: the caller has just found that `checksum` is equal on all workers.
         """
         unfit = set() if agreed else self.survey(buffers, what)
@@ -120,7 +126,7 @@ class BufferMean:
             buffer.copy_(mean.view(buffer.shape))
 
     def _mean(self, own: torch.Tensor, weight: float | None, what: str) -> torch.Tensor:
-        # A 40-bit hash travels beside each value, and its sum is exact. If that sum is n times the
+        # A 40-bit hash is sent with each value, and its sum is exact. If that sum is n times the
         # hash of this worker's value, all workers have that value.
         bits = own.view(torch.int64)
         hashes = ((bits ^ bits >> 32) * _MIXER >> 24).double()

@@ -1,6 +1,7 @@
-"""The link rate decides the size of the buckets, and which layers send sufficient factors.
+"""Cost models that choose bucket sizes and per-layer communication from the network bandwidth.
 
-These are functions of sizes alone, so a run can be repeated, and `arignote predict` can use them.
+A layer sends either its gradient or its sufficient factors (see `factors.py`). These functions use
+no timings, so runs are reproducible and `arignote predict` can call them.
 """
 
 from __future__ import annotations
@@ -11,41 +12,47 @@ from dataclasses import dataclass
 BUCKET = 1 << 20
 """Minimum number of elements in a bucket (a vector's first one may have fewer), on a fast link."""
 GPU_BUCKET = 25 << 18
-"""The same for a GPU whose vectors cross a link through host memory: 25 MiB, as in DDP. Its
-backward pass is too short to hide much, and each bucket waits for round trips."""
+"""The bucket size for GPU gradients that are staged through host memory: 25 MiB, as in DDP. A GPU's
+backward pass is too short to hide much communication, and each bucket adds round trips."""
 _BUCKET_SECONDS = 0.01
-"""On a slower link, a bucket is as small as it can be without the link idling much between two."""
+"""The transfer time of a bucket on a slow link: short, but long enough to keep the link busy."""
 LEAST_ELEMENTS = 1 << 15
-"""Smaller weights save less time than the workers need to agree on them."""
+"""Smaller weights save less time than the workers need to agree on sending factors."""
 THREAD_FLOPS = 40e9
-"""What we assume of a thread. A measured speed would let the result depend on timings."""
+"""The assumed speed of one thread. A measured speed would make results depend on timings."""
 _SEARCH_SECONDS = 1e-9
 """The time for each element of an embedding, to find the used rows and to clear the others."""
 
 
 def bucket_elements(link_mbit: int) -> int:
-    """Return the minimum number of elements in a bucket, for a link rate that may be 0."""
+    """Return the minimum number of elements per gradient bucket for the given bandwidth.
+
+    A `link_mbit` of 0 selects the default size.
+    """
     return min(BUCKET, int(link_mbit * 1e6 * _BUCKET_SECONDS / 32) or BUCKET)
 
 
 def nap_seconds(link_mbit: int) -> float:
-    """Return how long the exchange thread may sleep while the messages under way fill the link."""
+    """Return how long the communication thread can sleep between polls without idling the link."""
     return min(0.0005, 2 / link_mbit) if link_mbit else 0.0
 
 
 @dataclass(frozen=True)
 class Choice:
-    """Everything that decides which layers travel as factors, besides their sizes."""
+    """A cost model that compares all-reducing a layer's gradient with sending its factors.
+
+    The factors are the layer's inputs and output gradients.
+    """
 
     link_mbit: int
     workers: int
     hosts: int
     sharing: int
-    """The number of workers that divide a product, on the host that has the fewest."""
+    """The number of workers that share a matrix product, on the host that has the fewest."""
     threads: int
 
     def most_rows(self, shape: Sequence[int], itemsize: int, *, is_dense: bool) -> float:
-        """Return up to how many rows per worker the factors are faster than the gradient."""
+        """Return the most rows per worker for which sending factors beats a gradient all-reduce."""
         elements = shape[0] * shape[1]
         if elements < LEAST_ELEMENTS or not self.link_mbit or self.hosts == 1:
             return 0.0
@@ -57,10 +64,10 @@ class Choice:
         return (whole - elements * _SEARCH_SECONDS) / row
 
     def product_seconds(self, elements: int) -> float:
-        """Return how much longer the product takes than a worker's own, for each row per worker."""
+        """Estimate the extra compute time, per row sent, of rebuilding a gradient from factors."""
         return 2 * elements * (self.workers / self.sharing - 1) / (THREAD_FLOPS * self.threads)
 
 
 def row_bytes(shape: Sequence[int], itemsize: int, *, is_dense: bool) -> int:
-    """Return the size of one row of [X, dY], or of one row of an embedding with its index."""
+    """Return the bytes sent per row: input plus output gradient, or embedding row plus index."""
     return (shape[0] + shape[1]) * itemsize if is_dense else shape[1] * itemsize + 8

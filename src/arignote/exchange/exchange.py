@@ -1,4 +1,4 @@
-"""An exchange averages flat vectors over the workers, with a route, a codec and the codec's state.
+"""Average flat vectors across workers by combining an all-reduce algorithm (route) with a codec.
 
 `auto` chooses the best lossless route for the workers' devices and hosts.
 """
@@ -37,7 +37,7 @@ def open_exchange(
     is_mixed: bool = False,
     measures_link: bool = True,
 ) -> Exchange:
-    """Open the exchange given by `spec`, as for `--exchange`; collective.
+    """Create the `Exchange` for a `route:codec` specification. All ranks must call this.
 
     Args:
         device: the device of the vectors; None means the CPU.
@@ -59,7 +59,7 @@ def open_exchange(
         if is_known:
             exchange.route.connect(device)
     exchange.is_on_gpus = accelerator.is_gpu(device)
-    # A rate changes the rounding, so a route that the user has named for GPUs goes without one.
+    # Using the bandwidth changes the rounding, so skip it for a GPU route that the user chose.
     if exchange.route.follows_link and (spec.is_auto or device.type == "cpu"):
         exchange.route.link = find_link_rate(comm, may_measure=measures_link)
     return exchange
@@ -72,7 +72,7 @@ def _open_named(spec: ExchangeSpec, comm: Communicator) -> Exchange:
 
 
 def _open_mixed(spec: ExchangeSpec, comm: Communicator) -> Exchange:
-    """Open an exchange for workers of which only some have a GPU: all work in host memory."""
+    """Create an exchange for a mix of GPU and CPU workers, which communicates in host memory."""
     spec = ExchangeSpec("asa") if spec.is_auto else spec
     if spec.route_type.name not in ("asa", "ring", "allreduce"):
         raise UserError(
@@ -86,7 +86,10 @@ def _open_mixed(spec: ExchangeSpec, comm: Communicator) -> Exchange:
 
 
 def candidates(comm: Communicator, device: torch.device) -> list[str]:
-    """Return the routes that `auto` tries, best first; the last one always works."""
+    """Return the all-reduce algorithms that `--exchange auto` tries, in order of preference.
+
+    The last candidate always works.
+    """
     if device.type != "cpu":
         # asa waits for more round trips than a ring.
         return ["nccl", "ipc", "allreduce", "asa" if comm.host_count == 1 else "ring"]
@@ -121,23 +124,25 @@ class Exchange:
     is_on_gpus = False
     """Whether all workers compute on GPUs."""
     is_mixed = False
-    """Whether only some do. Then no choice may depend on a worker's own device."""
+    """Whether only some workers have GPUs. If so, no decision may depend on the local device."""
     factors_by_class = False
-    """Whether only the layers of version 0.2.0 send factors, because the run began with it."""
+    """Whether to select factor layers as version 0.2.0 did, for runs that started on that version.
+    """
     tree: TreeSum | None = None
-    """With logical workers, it adds their gradients instead of `mean_`."""
+    """With logical workers, this sums their gradients in place of `mean_`."""
 
     def __init__(self, route: Route, codec: Codec) -> None:
         self.route = route
         self._for_cpu = route if "cpu" in route.devices else ASA(route.comm)
-        """The route of vectors in host memory, which a model on a GPU may have too."""
+        """The route for CPU vectors, which a model on a GPU may also have."""
         self.codec = codec
         self.report: dict[str, Any] = {}
         """Facts about the exchange for the event log."""
         self.traffic: tuple[int, int] | None = None
-        """The layers that traveled as factors in the last step, and the bytes that it sent."""
+        """The number of layers sent as factors in the last step, and the bytes sent in that step.
+        """
         self.announcement: dict[str, Any] | None = None
-        """A rule that sends messages of its own puts here what `announce` is to say next."""
+        """A rule that does its own communication sets this to the next result of `announce`."""
         self.has_thread = False
         """Whether a background thread exchanges too, at times that differ between the workers."""
         self._has_announced = False
@@ -152,18 +157,18 @@ class Exchange:
 
     @property
     def link(self) -> LinkRate:
-        """The rate between the hosts, which buckets, routes and factors follow."""
+        """The bandwidth between hosts, used to choose bucket sizes and all-reduce algorithms."""
         return self.route.link
 
     @property
     def bucket_elements(self) -> int:
-        """The minimum number of elements in a bucket of the overlap."""
-        # The state and the error of a lossy codec depend on the buckets, so they follow no link.
+        """The minimum number of elements per bucket when communication overlaps with backward."""
+        # A lossy codec's state and error depend on the buckets, so ignore the bandwidth for it.
         mbit = self.link.mbit if self.route.follows_link and self.codec.lossless else 0
         return GPU_BUCKET if mbit and self.is_on_gpus else bucket_elements(mbit)
 
     def resume_link(self, stored: int, *, same_workers: bool) -> bool:
-        """Take the rate of a checkpoint, as `LinkRate.resume` does; return whether it changed."""
+        """Restore the bandwidth stored in a checkpoint, and return whether it changed."""
         if self.is_on_gpus and same_workers and not stored and self.link.mbit:
             # Up to version 0.5.0, GPUs ignored even a rate that was set.
             self.link.mbit, self.link.source = 0, ""
@@ -171,7 +176,7 @@ class Exchange:
         return self.link.resume(stored, same_workers=same_workers)
 
     def announce(self) -> dict[str, Any]:
-        """After the first step, say once what crosses the network; empty if nothing does."""
+        """Return a one-time summary of the network traffic to log, or an empty dict."""
         if self.announcement is not None:
             own, self.announcement = self.announcement, {}
             return own
@@ -188,7 +193,7 @@ class Exchange:
         return {"message": " · ".join(parts), **facts} if parts else {}
 
     def prepare(self, vectors: Sequence[torch.Tensor], shapes: Shapes) -> None:
-        """Register the vectors that will be exchanged, whole or in parts; collective.
+        """Register the vectors that will be averaged. All ranks must call this.
 
         Args:
             shapes: for each vector, the shapes of the tensors in it, in order.
@@ -224,7 +229,9 @@ class Exchange:
         what: str,
         synchronized: bool = False,
     ) -> int:
-        """Replace `vector` by the mean over workers of weight * vector; collective.
+        """Replace `vector` with the mean of `weight * vector` across workers.
+
+        All ranks must call this.
 
         Args:
             weight: this worker's samples / the mean over the workers; None, on all workers, if
@@ -254,7 +261,7 @@ class Exchange:
     def make_readable(
         self, vector: torch.Tensor, weight: float | None, what: str, *, synchronized: bool
     ) -> None:
-        """Multiply `vector` by `weight`, and wait for all workers if the route reads in place."""
+        """Scale `vector` by `weight`, and synchronize the workers if the route requires it."""
         if weight is not None:
             vector.mul_(weight)
         if self.route.needs_sync and (weight is not None or not synchronized):
@@ -275,7 +282,7 @@ class Exchange:
         return self._staging[vector.device].through(vector, dtype, exchange, in_chunks=in_chunks)
 
     def _carry(self, carried: torch.Tensor, key: str, what: str) -> int:
-        """Average `carried`: the vector `key`, or a copy in a dtype that route and codec accept."""
+        """Average the tensor `carried` in place, using the codec state stored under `key`."""
         route = self._for_cpu if carried.is_cpu else self.route
         if key not in self._states:
             self._states[key] = route.new_state(carried.numel(), self.codec)
@@ -285,7 +292,7 @@ class Exchange:
         return wire_bytes
 
     def _key(self, vector: torch.Tensor) -> str:
-        """The key of its codec state: `number.start.stop` for a part of a prepared vector."""
+        """Return the key for a vector's codec state: `number.start.stop` if it was registered."""
         for number, whole in enumerate(self._prepared):
             start = (vector.data_ptr() - whole.data_ptr()) // whole.element_size()
             if vector.dtype == whole.dtype and 0 <= start < whole.numel():
@@ -293,7 +300,7 @@ class Exchange:
         return f"other.{vector.dtype}.{vector.numel()}"
 
     def reason_not_to_shard(self, vectors: Sequence[torch.Tensor]) -> str:
-        """Why workers cannot update slices of these vectors; empty if they can."""
+        """Return why the optimizer update cannot be sharded across workers, or "" if it can."""
         if self.is_mixed:
             return "only some workers have a GPU"
         if not self.route.shards:
@@ -308,7 +315,7 @@ class Exchange:
         return ""
 
     def lossless(self) -> Exchange:
-        """The same route with full precision, for vectors without error feedback."""
+        """Return an exchange that uses the same route without compression."""
         return self if self.codec.lossless else self._alike(Exchange(self.route, FP32()))
 
     def _alike(self, other: Exchange) -> Exchange:
@@ -317,35 +324,35 @@ class Exchange:
 
     @property
     def sum_on_device_(self) -> Callable[[torch.Tensor, str], None] | None:
-        """What sums a small tensor on a GPU in place, without a wait; None if the route cannot."""
+        """The route's asynchronous in-place all-reduce for GPU tensors, or None if it has none."""
         return getattr(self.route, "sum_", None) if self.route.comm.size > 1 else None
 
     def close(self) -> None:
-        """Free the route's resources; collective, after the last round."""
+        """Release the route's resources. All ranks must call this after the last all-reduce."""
         self.route.close()
 
     def for_thread(self, comm: Communicator) -> Exchange:
-        """The same exchange for another thread, over `comm` (same workers); shares the state."""
+        """Return a copy for another thread that communicates over `comm` and shares codec state."""
         other = self._alike(type(self)(self.route.for_thread(comm), self.codec))
         other._prepared, other._states = self._prepared, self._states
         other.route.link = self.link
         return other
 
     def state_dict(self) -> dict[str, Any]:
-        """The codec's state by vector; empty if it is lossless."""
+        """Return the codec's state for each vector, or an empty dict for a lossless codec."""
         if self.codec.lossless:
             return {}
         return {key: vars(state).copy() for key, state in self._states.items()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore `state`, saved by the same worker in a run with as many workers."""
+        """Restore the codec state that this rank saved in a run with the same world size."""
         # In place, because another thread's exchange may share it.
         self._states.clear()
         self._states.update({key: State(**fields) for key, fields in state.items()})
 
 
 class Staging:
-    """Copies a device's vectors through pinned host memory, for routes that cannot read the device.
+    """Stages GPU vectors through pinned host memory, for all-reduce algorithms that need CPU data.
 
     Copies run in chunks on two streams of their own: while one chunk is exchanged, later ones are
     still being copied from the device, and earlier ones back to it.
@@ -359,7 +366,8 @@ class Staging:
         self._device = device
         self._down, self._up = SideStream(device), SideStream(device)
         self._host: dict[torch.dtype, torch.Tensor] = {}
-        """Vectors of all lengths share these, since the lengths may vary from step to step."""
+        """One buffer per dtype, shared by vectors of all lengths, since lengths may vary by step.
+        """
 
     def through(
         self,
@@ -390,7 +398,7 @@ class Staging:
         step = CHUNK if in_chunks else max(elements, 1)
         chunks = [slice(a, min(a + step, elements)) for a in range(0, elements, step)]
         self._down.follow()
-        # The last vector must have left that memory, even if its caller had another stream.
+        # Wait for the previous copy out of this buffer, even if its caller used another stream.
         with self._up.inside():
             self._down.follow()
         arrivals = [self._down.copy_(host[chunk], vector[chunk]) for chunk in chunks]

@@ -1,4 +1,6 @@
-"""Send the sufficient factors of a layer's gradient where that is faster than an all-reduce.
+"""Send a layer's inputs and output gradients (its sufficient factors) instead of its gradient.
+
+This is used for the layers where it is faster than an all-reduce:
 
     dense layer   dW = sum_i (w_i / p) dY_i^T X_i      all workers gather X and dY, and multiply
     embedding     dW = sum_i (w_i / p) dW_i            all workers gather the rows that are not 0
@@ -41,7 +43,10 @@ _NO_FACTORS = -1
 
 
 def reason_products_differ(comm: Communicator) -> str:
-    """Say why a matrix product may not be bitwise identical on all workers; collective."""
+    """Check that matrix multiplication is bitwise identical on all workers.
+
+    Return the reason why it may not be, or "" if it is. All ranks must call this.
+    """
     from arignote.base.checksums import checksum_of
 
     matrix = torch.arange(1 << 15, dtype=torch.float32, device="cpu").view(128, 256)
@@ -59,7 +64,7 @@ def reason_products_differ(comm: Communicator) -> str:
 
 
 class _Counts(NamedTuple):
-    """What one worker would send for a layer; `_NO_FACTORS` if it cannot."""
+    """The number of rows that one worker would send for a layer, or `_NO_FACTORS` if it cannot."""
 
     product_rows: int = 0
     table_rows: int = 0
@@ -68,11 +73,11 @@ class _Counts(NamedTuple):
 
 
 class _Layer:
-    """A weight whose gradient may travel as sufficient factors, or as the rows of an embedding.
+    """A weight whose gradient can be sent as inputs and output gradients, or as embedding rows.
 
     Args:
-        factors: records the products with the weight, if these may travel.
-        most_table_rows: how many rows of an embedding may travel; 0 for other weights.
+        factors: records the layer's inputs and output gradients, if they may be sent.
+        most_table_rows: the maximum number of embedding rows to send; 0 for other weights.
     """
 
     def __init__(
@@ -89,7 +94,10 @@ class _Layer:
 
     @property
     def _offer(self) -> Offer:
-        """The thread of backward has sealed it before it has released the bucket."""
+        """The inputs and output gradients that this worker recorded for the layer in this step.
+
+        The backward thread finalizes them before it releases the bucket.
+        """
         from arignote.replica.gradients.factors import Offer
 
         offer = Offer([]) if self.factors is None else self.factors.offer
@@ -97,7 +105,7 @@ class _Layer:
         return offer
 
     def count_rows(self) -> _Counts:
-        """Return what this worker has."""
+        """Return the number of factor rows and embedding rows that this worker would send."""
         rows, base, _, is_blank = self._offer
         table_rows = 0
         if self._most_table_rows:
@@ -107,12 +115,12 @@ class _Layer:
             table_rows = (
                 len(self._used) if len(self._used) <= self._most_table_rows else _NO_FACTORS
             )
-        # A script may change its threads at any time, and with them the rounding of a product.
+        # A script may change its thread count at any time, which affects a product's rounding.
         alike = (base + 2 * self.threads) % (1 << 52)
         return _Counts(_NO_FACTORS if rows is None else sum(map(len, rows)), table_rows, alike)
 
     def gather_table(self, counts: list[int], scale: float, route: Route, what: str) -> int:
-        """Replace an embedding's gradient by the mean, and return the bytes that were sent."""
+        """Average an embedding's gradient by all-gathering nonzero rows; return the bytes sent."""
         if not self._most_table_rows:
             return 0
         comm, gradient = route.comm, self.gradient
@@ -127,7 +135,7 @@ class _Layer:
         return sent
 
     def gather_products(self, counts: list[int], scale: float, route: Route, what: str) -> int:
-        """Exchange the factors of all workers, and return the bytes that this one sent."""
+        """All-gather the layer's inputs and output gradients, and return the bytes sent."""
         if self._most_table_rows and not any(counts):
             return 0
         self.gathered = self.gradient.new_empty(sum(counts), sum(self.gradient.shape))
@@ -138,7 +146,7 @@ class _Layer:
         return ring_allgather_(route.comm, parts, route.link.mbit, what)
 
     def write_own(self) -> None:
-        """Make sure that the view of the flat vector holds this worker's gradient."""
+        """Compute any deferred part of the local gradient, so that it can be all-reduced."""
         from arignote.replica.gradients.factors import product
 
         offer = self._offer
@@ -146,7 +154,10 @@ class _Layer:
             product(offer.missing, self.gradient, add=not offer.is_blank)
 
     def multiply(self, blocks: Sequence[slice], route: Route) -> None:
-        """Compute some blocks of rows of the mean, for all workers that share memory."""
+        """Compute row blocks of the mean gradient from the gathered factors, and share them.
+
+        The blocks are copied to the other workers on this host if the route uses shared memory.
+        """
         assert self.gathered is not None
         inputs, gradients = self.gathered.split_with_sizes(self.gradient.shape[::-1], dim=1)
         has_base = self._offer.base != 0 or self._most_table_rows > 0
@@ -156,15 +167,15 @@ class _Layer:
 
 
 class Factors:
-    """The layers of a replica whose gradients may travel as sufficient factors.
+    """Averages eligible layers' gradients by sending inputs and output gradients (factors).
 
     Args:
-        always: wherever that is exact, and not only where it is faster.
+        always: send factors whenever the result is exact, even if it is not faster.
         dense: whether all workers compute bitwise identical matrix products.
         by_class: see `Replica.layer_places`.
 
     Attributes:
-        count: the number of layers that traveled as factors in the last step.
+        count: the number of layers that were sent as factors in the last step.
     """
 
     def __init__(
@@ -173,8 +184,8 @@ class Factors:
         self._route, comm = route, route.comm
         hosts = Counter(peer.host for peer in comm.peers)
         sharing = hosts if route.shares_memory else dict.fromkeys(hosts, 1)
-        # All hosts cut a product alike, however many workers they have, so that their results are
-        # bitwise identical.
+        # All hosts split a product the same way, regardless of their number of workers, so that
+        # their results are bitwise identical.
         self._blocks, here = max(sharing.values()), sharing[comm.peers[comm.rank].host]
         self._own_blocks = slice(comm.local_rank % here, None, here)
         choice = Choice(
@@ -208,14 +219,14 @@ class Factors:
         self.count = self._running_count = 0
 
     def begin(self) -> None:
-        """Call this before the first bucket of a step, in the thread that calls `multiply`."""
+        """Record the thread count before a step. Call this in the thread that calls `multiply`."""
         for layer in self._recorded:
             layer.threads = torch.get_num_threads()
 
     def exchange(
         self, vector: int, part: slice, weight: float | None, exchange: Exchange, what: str
     ) -> tuple[int, list[slice]]:
-        """Send the factors of the layers in a part of a vector; collective.
+        """All-gather the factors of the layers in one gradient bucket. All ranks must call this.
 
         Returns:
             The bytes that this worker sent, and the ranges of the part that are left to average.
@@ -241,7 +252,7 @@ class Factors:
         return sent, [slice(start, stop) for start, stop in ranges if stop > start]
 
     def multiply(self, vector: int, part: slice) -> None:
-        """Compute the means of the dense layers whose factors `exchange` has gathered."""
+        """Compute the mean gradients of a bucket's dense layers from their gathered factors."""
         for layer in self._within(vector, part):
             if layer.gathered is not None and not layer.is_multiplied:
                 layer.multiply(
@@ -250,7 +261,7 @@ class Factors:
                 layer.is_multiplied = True
 
     def end(self, what: Callable[[], str]) -> None:
-        """Call this after the last bucket of a step; collective."""
+        """Reset the per-step state after the last bucket. All ranks must call this."""
         if self._blocks > 1 and any(layer.gathered is not None for layer in self._recorded):
             # Other workers of this host may still write their blocks.
             self._route.comm.synchronize(what())
@@ -260,7 +271,7 @@ class Factors:
         self.count, self._running_count = self._running_count, 0
 
     def close(self) -> None:
-        """Let torch compute all gradients again."""
+        """Stop recording factors, so that autograd computes all weight gradients normally again."""
         for factors in self._recorded.values():
             factors.close()
 

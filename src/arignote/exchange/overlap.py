@@ -34,7 +34,7 @@ from arignote.exchange.factors import Factors
 
 @dataclass
 class Bucket:
-    """A part of a vector, split at parameter boundaries."""
+    """A gradient bucket: a contiguous range of a flat vector that contains whole parameters."""
 
     vector: int
     start: int
@@ -45,12 +45,12 @@ class Bucket:
 
     @property
     def part(self) -> slice:
-        """Its elements of the vector."""
+        """The slice of the flat vector that this bucket covers."""
         return slice(self.start, self.stop)
 
 
 def buckets_of(shapes: Shapes, least: int = 0) -> list[Bucket]:
-    """The buckets of all vectors, in the order in which backward fills them."""
+    """Split the flat vectors into buckets, in the order in which the backward pass fills them."""
     found: list[Bucket] = []
     least = least or bucket_elements(0)
     for vector, members in enumerate(shapes):
@@ -69,10 +69,10 @@ def buckets_of(shapes: Shapes, least: int = 0) -> list[Bucket]:
 
 
 class BackgroundExchange:
-    """A thread that runs exchanges in the order in which they start.
+    """Runs communication jobs on a background thread, in the order in which they are submitted.
 
-    It has its own communicator, so its messages never mix with those of other threads. Creating it
-    is collective.
+    It has its own communicator, so its messages never mix with messages from other threads. All
+    ranks must construct it together.
 
     Args:
         vectors: the vectors to exchange. On a GPU, a job follows the work that was queued
@@ -83,7 +83,8 @@ class BackgroundExchange:
         self._device = next((v.device for v in vectors if not v.is_cpu), torch.device("cpu"))
         self._stream = SideStream(self._device)
         self.is_queued = exchange.route.is_queued and accelerator.is_gpu(self._device)
-        """Whether a job only launches collectives of NCCL, which need one order."""
+        """Whether jobs only launch NCCL collectives, which all ranks must launch in the same order.
+        """
         self._ends: WeakKeyDictionary[Future[int], Mark] = WeakKeyDictionary()
         self._main, exchange.has_thread = exchange.route.comm, True
         self._comm = self._main.split(0)
@@ -94,7 +95,7 @@ class BackgroundExchange:
         self._thread = JobThread("exchange", ends_after_error=True)
 
     def start(self, job: Callable[[Exchange], int]) -> Future[int]:
-        """Run `job`, which returns the number of bytes that this worker sent, in the thread.
+        """Run `job` on the background thread, and return a future for the bytes that it sent.
 
         If a job fails, the thread ends, and later jobs do not run. With NCCL, this returns when the
         job has launched its collectives, so that the caller's next launch comes after them.
@@ -108,7 +109,7 @@ class BackgroundExchange:
         return future
 
     def submit(self, job: Callable[[Exchange], int]) -> Future[int]:
-        """Like `start`, but return at once. Nothing else may launch on NCCL before `wait`."""
+        """Queue `job` and return immediately. Do not launch other NCCL calls before `wait`."""
         future: Future[int] = Future()
         if self.is_queued:
             nccl_order.follow_all()
@@ -155,7 +156,10 @@ class BackgroundExchange:
 
     @contextmanager
     def hurried(self) -> Iterator[None]:
-        """Let the thread poll often. Otherwise each poll would interrupt a computation."""
+        """Make the background thread poll more often while the caller is waiting for it.
+
+        At other times, frequent polling would interrupt computation.
+        """
         self._comm.nap_seconds = 0.0
         try:
             yield
@@ -163,7 +167,7 @@ class BackgroundExchange:
             self._comm.nap_seconds = self._nap_seconds
 
     def close(self) -> None:
-        """End the thread after the last job; collective."""
+        """Stop the thread after its last job. All ranks must call this."""
         self._thread.stop()
         self._thread.join()
         self._exchange.route.close()
@@ -171,13 +175,13 @@ class BackgroundExchange:
 
 
 class Overlap:
-    """Exchanges the buckets of `vectors` as their gradients become ready.
+    """Averages gradient buckets in the background as the backward pass produces them.
 
     Args:
         exchange: prepared for `vectors`; its state is shared.
         buckets: see `buckets_of`.
         what: names the current step's exchange in errors.
-        factors: the layers that may travel as factors; they are closed with this object.
+        factors: the layers that may be sent as factors; they are closed with this object.
     """
 
     def __init__(
@@ -196,15 +200,16 @@ class Overlap:
         self._begun: float | None = None
         self._weight: float | None = None
         self._rounds: list[Future[int]] = []
-        """Started in this step: the sum of the samples, then the buckets, in order."""
+        """The jobs started in this step: the sum of the sample counts, then the buckets in order.
+        """
         self._starts_early = True
         self._starting = threading.Lock()
-        """Autograd has a thread for each device of a model."""
+        """Needed because autograd runs one thread per device."""
         if self._background.is_queued:
             nccl_order.overlaps.add(self)
 
     def begin(self, samples: float) -> None:
-        """Call this before the last backward of a step.
+        """Start a step with `samples` local samples. Call this before the step's last backward.
 
         Raises:
             UserError: `begin` was already called in this step.
@@ -221,7 +226,7 @@ class Overlap:
         self._rounds = [self._background.submit(partial(self._weigh, samples, self._what()))]
 
     def ready(self, vector: int, start: int) -> None:
-        """The gradient of the parameter at index `start` of `vector` is ready.
+        """Mark a parameter's gradient as ready, and start averaging the buckets that are complete.
 
         Raises:
             UserError: this gradient was already ready, and may already have been sent.
@@ -247,7 +252,7 @@ class Overlap:
 
     @contextmanager
     def meanwhile(self) -> Iterator[None]:
-        """Multiply the factors that have arrived; then hurry the thread while this one waits."""
+        """Process the sufficient factors received so far, then poll faster inside the block."""
         for future, bucket in zip(self._rounds[1:], self._buckets, strict=False):
             if self._factors is None or not future.done() or future.exception() is not None:
                 break
@@ -302,7 +307,7 @@ class Overlap:
         self._background.close()
 
     def _weigh(self, samples: float, what: str, exchange: Exchange) -> int:
-        """Compute this worker's weight in the mean, while backward runs."""
+        """Compute this worker's weight in the gradient average from all workers' sample counts."""
         comm = exchange.route.comm
         total, squares = comm.allreduce_scalars([samples, samples**2], what).tolist()
         self._weight = weight_of(samples, total, squares, comm.size)

@@ -1,4 +1,4 @@
-"""powersgd: send a low-rank approximation of every layer's gradient, with error feedback.
+"""PowerSGD: send a low-rank approximation of each layer's gradient, with error feedback.
 
     D = w g + e                           g as an n x m matrix, e: error of the last round
     P <- mean(D Q),  P <- orthonormal columns
@@ -38,7 +38,7 @@ from arignote.exchange.exchange import Exchange, Shapes
 
 
 class PowerSGDOptions(Options):
-    """Options of powersgd."""
+    """Options for the PowerSGD low-rank compression codec."""
 
     rank: Annotated[int, Field(ge=1, le=1024)] = 4
     """Rank of the approximation of every layer's matrix."""
@@ -59,7 +59,7 @@ DEPENDENT = 1e-14
 
 @jit
 def four(row: Floats, k: int) -> Any:
-    """row[k : k + 4], zeros where it ends."""
+    """Return the four elements `row[k : k + 4]` as a tuple, padded with zeros."""
     zero = np.float32(0)
     return (
         row[k],
@@ -71,7 +71,7 @@ def four(row: Floats, k: int) -> Any:
 
 @jit
 def four_rows(matrix: Floats, k: int, start: int, stop: int) -> Any:
-    """matrix[k : k + 4, start : stop], the last row again where it ends."""
+    """Return the four rows `matrix[k : k + 4, start:stop]`, repeating the last row as padding."""
     last = matrix.shape[0] - 1
     return (
         matrix[k, start:stop],
@@ -83,7 +83,7 @@ def four_rows(matrix: Floats, k: int, start: int, stop: int) -> Any:
 
 @jit
 def combine(weights: Any, rows: Any, out: Floats, fresh: bool) -> None:
-    """out <- the weighted sum of four rows (and, unless `fresh`, out)."""
+    """Add the weighted sum of four rows to `out`, or overwrite `out` if `fresh` is true."""
     a, b, c, d = weights
     w, x, y, z = rows
     if fresh:
@@ -98,7 +98,10 @@ def combine(weights: Any, rows: Any, out: Floats, fresh: bool) -> None:
 def replace(
     row: Floats, weight: np.float32, gradient: Floats, weights: Any, rows: Any, low: Floats
 ) -> None:
-    """row <- weight * gradient + (row - weighted sum of four rows (and low, unless empty))."""
+    """Subtract the last low-rank approximation from a row, and add the weighted gradient.
+
+    row <- weight * gradient + (row - weighted sum of four rows (and low, unless empty))
+    """
     a, b, c, d = weights
     w, x, y, z = rows
     if low.size == 0:
@@ -113,7 +116,7 @@ def replace(
 
 @jit
 def products(row: Floats, others: Any, sums: Floats) -> None:
-    """sums[i] <- sums[i] + row * others[i], in lanes; shape (4, LANES)."""
+    """Accumulate the dot products of `row` with four other rows, as partial sums in `sums`."""
     w, x, y, z = others
     a, b, c, d = sums[0], sums[1], sums[2], sums[3]
     full = row.size // LANES * LANES
@@ -134,7 +137,10 @@ def products(row: Floats, others: Any, sums: Floats) -> None:
 
 @jit
 def absorb(g: Floats, weight: np.float32, d: Floats, p: Floats, low_q: Floats, q: Floats) -> None:
-    """D <- w g + (D - P low_Q^T), P <- D Q; low_q and q: (r, m), p: (n, r)."""
+    """Add the gradient to the error-feedback matrix, and compute PowerSGD's left factor `p`.
+
+    D <- w g + (D - P low_Q^T), P <- D Q. `low_q` and `q` have shape (r, m), and `p` has (n, r).
+    """
     m, rank = d.shape[1], q.shape[0]
     last = (rank - 1) // 4 * 4
     low = np.empty(m if last else 0, np.float32)
@@ -155,7 +161,7 @@ def absorb(g: Floats, weight: np.float32, d: Floats, p: Floats, low_q: Floats, q
 
 @jit
 def project(d: Floats, p: Floats, q: Floats) -> None:
-    """Q <- D^T P; p: (n, r), q: (r, m)."""
+    """Compute PowerSGD's right factor, q = p^T d, where `p` is (n, r) and `q` is (r, m)."""
     n, m = d.shape
     columns = np.ascontiguousarray(p.T)
     for top in range(0, n, 4):
@@ -168,7 +174,7 @@ def project(d: Floats, p: Floats, q: Floats) -> None:
 
 @jit
 def expand(p: Floats, q: Floats, out: Floats) -> None:
-    """out <- P Q^T; p: (n, r), q: (r, m)."""
+    """Write the matrix product of the low-rank factors `p` (n, r) and `q` (r, m) to `out`."""
     for i in range(p.shape[0]):
         for k in range(0, q.shape[0], 4):
             combine(four(p[i], k), four_rows(q, k, 0, q.shape[1]), out[i], k == 0)
@@ -176,9 +182,9 @@ def expand(p: Floats, q: Floats, out: Floats) -> None:
 
 @jit
 def orthogonalize(p: Floats) -> bool:
-    """Make the columns of p (n, r) orthonormal or zero; return False if p is not finite.
+    """Orthonormalize the columns of `p` in place, and return False if `p` is not finite.
 
-    Gram-Schmidt in float64, each column twice.
+    This runs Gram-Schmidt twice per column in float64. Linearly dependent columns become zero.
     """
     n, rank = p.shape
     wide = p.astype(np.float64)
@@ -208,7 +214,7 @@ def orthogonalize(p: Floats) -> bool:
 
 
 def orthogonalize_on_device(p: torch.Tensor) -> None:
-    """The same without waiting for the device; if p is not finite, it becomes NaN."""
+    """Orthonormalize the columns of `p` without a device sync. A non-finite `p` becomes NaN."""
     wide = p.double()
     for k in range(p.shape[1]):
         column, earlier = wide[:, k], wide[:, :k]
@@ -223,12 +229,12 @@ def orthogonalize_on_device(p: torch.Tensor) -> None:
 
 
 class Matrix:
-    """A tensor to compress, with its state, on the device of its vector.
+    """The PowerSGD state of one weight matrix: its error feedback and low-rank factors P and Q.
 
     Args:
         vector: index of its vector.
         start: index of its first element there.
-        seed: of its first Q, which is the same on all workers.
+        seed: the seed for the initial Q, which is the same on all workers.
     """
 
     def __init__(
@@ -247,7 +253,7 @@ class Matrix:
         """The Q that the next round starts from."""
 
     def absorb(self, gradient: torch.Tensor, weight: float) -> None:
-        """Compute D and this worker's P."""
+        """Add the weighted gradient to the error feedback, and compute the local left factor P."""
         if self.compiled:
             factors = self.p.numpy(), self.low_q.numpy(), self.q.numpy()
             absorb(gradient.numpy(), np.float32(weight), self.d.numpy(), *factors)
@@ -256,7 +262,10 @@ class Matrix:
             torch.mm(self.d.add_(gradient, alpha=weight), self.q.t(), out=self.p)
 
     def project(self) -> None:
-        """Orthogonalize the mean of P, and compute this worker's Q; NaN if P is not finite."""
+        """Orthogonalize the averaged left factor P, and compute the local right factor Q.
+
+        Q becomes NaN if P is not finite.
+        """
         if not self.compiled:
             orthogonalize_on_device(self.p)
             torch.mm(self.p.t(), self.d, out=self.low_q)
@@ -266,33 +275,33 @@ class Matrix:
             self.low_q.fill_(torch.nan)
 
     def finish(self, gradient: torch.Tensor) -> None:
-        """With the mean of Q: gradient <- P Q^T, and prepare Q for the next round."""
+        """Write the low-rank approximation to `gradient`, and warm-start the next iteration."""
         largest = self.low_q.abs().amax(1, keepdim=True)
         failed = ~largest.isfinite().all()
         torch.where((largest == 0) | failed, self.first_q, self.low_q / largest, out=self.q)
         self.expand(gradient)
-        # To look at `failed` on a GPU would take longer than to write nothing.
+        # On a GPU, reading `failed` would force a sync, which is slower than a no-op fill.
         if not self.compiled or failed:
             gradient.masked_fill_(failed, torch.nan)
             for tensor in (self.d, self.p, self.low_q):
                 tensor.masked_fill_(failed, 0)
 
     def expand(self, out: torch.Tensor) -> None:
-        """out <- P Q^T."""
+        """Write the low-rank approximation P Q^T to `out`."""
         if self.compiled:
             expand(self.p.numpy(), self.low_q.numpy(), out.numpy())
         else:
             torch.mm(self.p, self.low_q, out=out)
 
     def explicit_error(self) -> torch.Tensor:
-        """Subtract P Q^T from D, which then is the error itself; changes no result."""
+        """Apply the deferred subtraction of the low-rank approximation, and return the residual."""
         low = torch.empty_like(self.d)
         self.expand(low)
         self.p.zero_()
         return self.d.sub_(low)
 
     def restart(self, error: torch.Tensor | None = None, q: torch.Tensor | None = None) -> None:
-        """Reset the state, or set it to this error and Q if they have the same shapes."""
+        """Reset the state, then load the saved `error` and factor `q` if their shapes match."""
         for tensor in (self.d, self.p, self.low_q):
             tensor.zero_()
         if error is not None and error.shape == self.d.shape:
@@ -301,7 +310,7 @@ class Matrix:
 
 
 def matrices_of(vectors: Sequence[torch.Tensor], shapes: Shapes, rank: int) -> dict[str, Matrix]:
-    """The tensors worth compressing, by `vector.start.stop`."""
+    """Create PowerSGD state for each tensor worth compressing, keyed by `vector.start.stop`."""
     found = {}
     seed = 0
     for number, (vector, members) in enumerate(zip(vectors, shapes, strict=True)):
@@ -320,7 +329,7 @@ def matrices_of(vectors: Sequence[torch.Tensor], shapes: Shapes, rank: int) -> d
 
 @dataclass
 class Part:
-    """The send buffers for a vector, or for a part of one that consists of whole tensors."""
+    """The two PowerSGD all-reduce buffers for a flat gradient vector or one of its buckets."""
 
     first: torch.Tensor
     """Sent first: all P, and the uncompressed tensors."""
@@ -333,7 +342,7 @@ class Part:
 
 
 class PowerSGDExchange(Exchange):
-    """Averages twice per round: first all P and uncompressed tensors, then all Q."""
+    """Averages gradients with PowerSGD, using one all-reduce per low-rank factor (P, then Q)."""
 
     def __init__(self, route: Route, codec: Codec) -> None:
         super().__init__(route, codec)
@@ -371,7 +380,7 @@ class PowerSGDExchange(Exchange):
         what: str,
         synchronized: bool = False,
     ) -> int:
-        """Compress prepared vectors, or parts of whole tensors; send others in full."""
+        """Average `vector` with PowerSGD, or uncompressed if it was not registered by `prepare`."""
         key = self._key(vector)
         if self.route.comm.size == 1 or not vector.numel() or key.startswith("other"):
             return self.lossless().mean_(
@@ -411,7 +420,7 @@ class PowerSGDExchange(Exchange):
         return self._plain.mean_(flat, what=what)
 
     def _part(self, vector: torch.Tensor, key: str) -> Part:
-        """Create the send buffers for the part `key`; collective, as the route allocates them."""
+        """Allocate the all-reduce buffers for the bucket `key`. All ranks must call this."""
         number, begin, end = (int(number) for number in key.split("."))
         inside = [
             matrix
@@ -435,14 +444,14 @@ class PowerSGDExchange(Exchange):
         return Part(first, second, matrices, list(zip(plain, ps[len(inside) :], strict=True)))
 
     def for_thread(self, comm: Communicator) -> Exchange:
-        """Shares the matrices, but not the send buffers."""
+        """Return a copy for another thread, with shared PowerSGD state but separate buffers."""
         other = super().for_thread(comm)
         assert isinstance(other, PowerSGDExchange)
         other._matrices = self._matrices
         return other
 
     def state_dict(self) -> dict[str, Any]:
-        """The error and the Q of every matrix."""
+        """Return the error feedback and the warm-start factor Q of every compressed matrix."""
         return {key: {"error": m.explicit_error(), "q": m.q} for key, m in self._matrices.items()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -451,7 +460,7 @@ class PowerSGDExchange(Exchange):
 
 
 class PowerSGD(FP32):
-    """Sends P and Q in full precision."""
+    """The PowerSGD codec, which sends the low-rank factors of each gradient in full precision."""
 
     name = "powersgd"
     options_type = PowerSGDOptions

@@ -1,4 +1,6 @@
-"""Add the gradients of K logical workers in one order, whichever processes hold them.
+"""Sum the gradients of K logical (virtual) workers in a fixed tree order.
+
+The result does not depend on how the logical workers are assigned to processes:
 
     sum(a, b) = sum(a, m) + sum(m, b),   m = ceil((a + b) / 2),   sum(j, j + 1) = g_j
     mean      = sum(0, K) * (1 / K)
@@ -25,7 +27,7 @@ _TAG = 6
 
 
 def halves(node: range) -> tuple[range, range]:
-    """Return the two children of a node of the tree."""
+    """Split a node of the summation tree, given as a range of leaves, into its two children."""
     middle = (len(node) + 1) // 2
     return node[:middle], node[middle:]
 
@@ -45,7 +47,7 @@ def subtrees(held: range, node: range) -> tuple[range, ...]:
 
 
 class TreeSum:
-    """Averages the gradients of `count` logical workers, which pass through the same vectors."""
+    """Averages the gradients of `count` logical (virtual) workers in a reproducible order."""
 
     def __init__(self, route: Route, count: int) -> None:
         self._route, self._comm, self._root = route, route.comm, range(count)
@@ -57,7 +59,10 @@ class TreeSum:
         self._received: dict[tuple[int, range], torch.Tensor] = {}
 
     def assign(self, shares: Sequence[range], gradients: Sequence[torch.Tensor]) -> None:
-        """Make room for the partial sums of these shares; collective."""
+        """Assign logical workers to processes, and allocate buffers for the partial sums.
+
+        All ranks must call this.
+        """
         self.shares, self._gradients = shares, gradients
         self._received.clear()
         # A process keeps the sums of all its gradients but the last while it computes that one.
@@ -68,7 +73,7 @@ class TreeSum:
             self._stack.append([allocate(v.numel(), v.dtype, v.device) for v in gradients])
 
     def add(self, worker: int) -> None:
-        """Take the gradient of a logical worker from the vectors; the workers come in order."""
+        """Add a logical worker's gradient to the partial sums. Call this in worker order."""
         held = self.shares[self._comm.rank]
         before = len(subtrees(range(held.start, worker), self._root))
         after = len(subtrees(range(held.start, worker + 1), self._root))
@@ -79,10 +84,10 @@ class TreeSum:
                 self._stack[before][number].copy_(total)
 
     def _partial_sums(self, rank: int, number: int) -> dict[range, torch.Tensor]:
-        """Return the vector of this process in whose counterpart `rank` has each partial sum."""
+        """Map each subtree held by `rank` to the local counterpart of the buffer with its sum."""
         nodes = subtrees(self.shares[rank], self._root)
         sums = {node: level[number] for node, level in zip(nodes, self._stack, strict=False)}
-        # A last gradient that has nothing to be added to stays where backward has put it.
+        # A final gradient that forms a subtree by itself stays in the gradient vector.
         return sums | ({nodes[-1]: self._gradients[number]} if len(nodes[-1]) == 1 else {})
 
     def _is_shared(self, vector: torch.Tensor) -> bool:
@@ -90,7 +95,7 @@ class TreeSum:
         return is_plain and self._route.shares_memory and self._comm.size > 1
 
     def reduce_scatter_(self, what: str) -> int:
-        """Leave the mean in this process's slice of the gradients, and return the bytes it sent.
+        """Compute the mean of this process's slice of the gradients, and return the bytes sent.
 
         All processes must have synchronized since their last `add`.
         """
@@ -122,7 +127,7 @@ class TreeSum:
         return sent
 
     def all_gather_(self, what: str) -> int:
-        """Give all processes the whole mean after `reduce_scatter_`, and return the bytes sent."""
+        """All-gather the averaged slices after `reduce_scatter_`, and return the bytes sent."""
         if self._comm.size == 1:
             return 0
         sent = 0

@@ -42,7 +42,7 @@ class WireFormat:
         ).numpy()
 
     def size(self, elements: int) -> int:
-        """Number of bytes for `elements`."""
+        """Return the encoded size in bytes of an array with `elements` values."""
         if self.lossless:
             return elements * self._dtype.itemsize
         return self._codec.wire_bytes(elements)
@@ -60,7 +60,7 @@ class WireFormat:
             self._codec.encode(narrow, wire, _NO_STATE, 0)
 
     def decode(self, wire: torch.Tensor, elements: int) -> Array:
-        """Return the values in `wire`. You may modify them; they are valid until the next call."""
+        """Decode `wire` into a writable array that is valid until the next call."""
         wire = wire[: self.size(elements)]
         if self.lossless:
             return wire.view(self._dtype).numpy()
@@ -71,7 +71,9 @@ class WireFormat:
 
 
 class VectorMailbox(Mailbox):
-    """A mailbox for messages that each carry several vectors, encoded; collective to create.
+    """Sends and receives point-to-point messages that each contain several encoded vectors.
+
+    All ranks must construct it together.
 
     Args:
         vectors: examples of the vectors to send: on the CPU, float32 or float64.
@@ -104,7 +106,10 @@ class VectorMailbox(Mailbox):
     def send_vectors(
         self, to: int, numbers: Sequence[float], vectors: Sequence[Array]
     ) -> list[Array]:
-        """Send `vectors`; return what the receiver will decode, valid until the next message."""
+        """Send `vectors`, and return them as the receiver will decode them.
+
+        The returned arrays are valid until the next message.
+        """
         payload = self.buffer(self.size)
         for (codec, place, _), values in zip(self._parts, vectors, strict=True):
             codec.encode(values, payload[place])
@@ -112,7 +117,7 @@ class VectorMailbox(Mailbox):
         return self._decode(payload)
 
     def open(self, message: PeerMessage) -> list[Array]:
-        """Return a message's vectors. You may modify them; they are valid until the next `open`."""
+        """Decode a message into writable arrays that are valid until the next call to `open`."""
         assert message.payload is not None
         self.recycle(self._opened)
         self._opened = message.payload
@@ -123,9 +128,9 @@ class VectorMailbox(Mailbox):
 
 
 def random_partners(workers: int, number: int, seed: int = 0) -> list[int]:
-    """The partner of each worker in round `number`, shape (workers,); equal on all workers.
+    """Pair up the workers at random for round `number`, and return each worker's partner.
 
-    The pairs are a random perfect matching. With an odd number of workers, one is its own partner.
+    All workers compute the same pairs. With an odd number of workers, one is its own partner.
     """
     order = np.random.default_rng([_STREAM, seed, number]).permutation(workers).tolist()
     partners = list(range(workers))
@@ -142,10 +147,10 @@ def sendrecv(
     what: str,
     source: int | None = None,
 ) -> tuple[torch.Tensor, int]:
-    """Send `vector` to worker `to`, and receive that of worker `source` at the same time.
+    """Send `vector` to rank `to` while receiving a vector from rank `source`.
 
     Args:
-        source: None: `to` as well.
+        source: defaults to `to`.
         codec: one with `carries_weights`; these are stateless.
         what: names the operation in errors.
 

@@ -1,4 +1,4 @@
-"""The number formats that a vector can have on the wire; one file a codec.
+"""Codecs that compress vectors for sending between workers, one codec per module.
 
-PowerSGD is in `exchange/powersgd.py`, since it needs an exchange of its own, with two means.
+PowerSGD is in `exchange/powersgd.py`, because it needs its own `Exchange` with two all-reduces.
 """

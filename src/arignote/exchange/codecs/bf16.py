@@ -1,4 +1,4 @@
-"""bf16: the upper 16 bits of a float32, rounded to nearest (ties to even).
+"""The `bf16` codec, which rounds float32 values to bfloat16 (to nearest, ties to even).
 
     |decoded - x| <= 2^-8 |x|
 
@@ -13,7 +13,7 @@ from arignote.exchange.base import Codec
 
 
 class BF16(Codec):
-    """Two bytes per element."""
+    """A codec that casts values to bfloat16, using two bytes per element."""
 
     name = "bf16"
     carries_weights = True

@@ -1,4 +1,4 @@
-"""fp16: IEEE half precision, with a power-of-two scale per block to prevent overflow.
+"""The `fp16` codec: half precision, with a power-of-two scale per block to prevent overflow.
 
     s = 2^(14 - floor(log2 max|x|))       over a block of 1024
     wire = half(s x), 1/s
@@ -31,7 +31,7 @@ SHRINK = np.float32(2.0**-112)
 
 @jit
 def to_halves(values: Floats, scale: np.float32, halves: Any) -> None:
-    """halves <- bits of half(scale * values), rounded to nearest, ties to even."""
+    """Convert `scale * values` to float16 bit patterns in `halves`, rounding to nearest even."""
     for j in range(values.size):
         value = np.float32(values[j] * scale)
         bits = value.view(np.uint32)
@@ -47,7 +47,7 @@ def to_halves(values: Floats, scale: np.float32, halves: Any) -> None:
 
 @jit
 def from_halves(halves: Any, factor: np.float32, values: Floats) -> None:
-    """values <- factor * halves, given as bits."""
+    """Convert the float16 bit patterns in `halves` to float32 `values`, scaled by `factor`."""
     for j in range(values.size):
         bits = np.uint32(np.uint32(halves[j]) << np.uint32(16))
         twice = np.uint32(bits << np.uint32(1))
@@ -61,7 +61,7 @@ def from_halves(halves: Any, factor: np.float32, values: Floats) -> None:
 
 @jit
 def encode(values: Floats, wire: Any) -> None:
-    """Write 1/s of every block, then the halves."""
+    """Encode `values` into `wire` as per-block inverse scales, followed by float16 values."""
     border = 4 * -(-values.size // BLOCK)
     factors, halves = wire[:border].view(np.float32), wire[border:].view(np.uint16)
     halves[values.size :] = 0
@@ -78,7 +78,7 @@ def encode(values: Floats, wire: Any) -> None:
 
 @jit
 def decode(wire: Any, values: Floats) -> None:
-    """The inverse of `encode`."""
+    """Decode the scaled float16 blocks in `wire` into float32 `values`."""
     border = 4 * -(-values.size // BLOCK)
     factors, halves = wire[:border].view(np.float32), wire[border:].view(np.uint16)
     for block in range(factors.size):
@@ -92,7 +92,7 @@ def _blocks(values: torch.Tensor) -> torch.Tensor:
 
 
 def encode_with_torch(values: torch.Tensor, factors: torch.Tensor, halves: torch.Tensor) -> None:
-    """The same as `encode`, on any device."""
+    """Encode `values` as scaled float16 blocks, using PyTorch operations on any device."""
     blocks = _blocks(values)
     exponents = (blocks.view(torch.int32) & 0x7FFFFFFF).amax(1) >> 23
     scales = ((268 - exponents).clamp_(max=253) << 23).view(torch.float32)
@@ -102,7 +102,7 @@ def encode_with_torch(values: torch.Tensor, factors: torch.Tensor, halves: torch
 
 
 class FP16(BlockCodec):
-    """Two bytes per element and four per block."""
+    """A codec that sends float16 values, with one float32 scale per block to prevent overflow."""
 
     name = "fp16"
     carries_weights = True

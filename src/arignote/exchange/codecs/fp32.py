@@ -1,4 +1,4 @@
-"""fp32: full precision, lossless.
+"""The `fp32` codec, which sends values in full precision without compression.
 
 float32 and float64 vectors are sent unchanged. Narrower ones (bf16 and fp16 models) are converted
 to float32 for the sum and rounded once at the end.
@@ -11,7 +11,7 @@ from arignote.exchange.base import Codec
 
 
 class FP32(Codec):
-    """No encoding: routes send and receive the vector's own memory."""
+    """The identity codec, which sends values uncompressed."""
 
     name = "fp32"
     lossless = True

@@ -1,4 +1,4 @@
-"""int8: 127 levels on each side of zero, with one scale per block and unbiased random rounding.
+"""The `int8` codec: 8-bit quantization with per-block scales and unbiased stochastic rounding.
 
     s = max|x| / 127                      over a block of 512
     q = floor(x/s) + [u < x/s - floor(x/s)],  u uniform in [0, 1)
@@ -30,7 +30,7 @@ INFINITY = np.int32(0x7F800000)
 
 @jit
 def hashed(index: Any, key: np.uint32) -> Any:
-    """32 pseudorandom bits from an index and a key (Chris Wellons' lowbias32)."""
+    """Hash an index and a key into 32 pseudorandom bits (Chris Wellons' lowbias32)."""
     bits = np.uint32(np.uint32(index) ^ key)
     bits = np.uint32((bits ^ np.uint32(bits >> np.uint32(16))) * np.uint32(0x7FEB352D))
     bits = np.uint32((bits ^ np.uint32(bits >> np.uint32(15))) * np.uint32(0x846CA68B))
@@ -39,7 +39,10 @@ def hashed(index: Any, key: np.uint32) -> Any:
 
 @jit
 def quantize(values: Floats, inverse: np.float32, first: int, key: np.uint32, levels: Any) -> None:
-    """levels <- values * inverse, randomly rounded; `first` is the index of values[0]."""
+    """Stochastically round `values * inverse` to int8 `levels`.
+
+    `first` is the index of `values[0]` in the whole message, and seeds the rounding with `key`.
+    """
     for j in range(values.size):
         chance = np.float32(np.int32(hashed(first + j, key) >> np.uint32(8))) * STEP
         level = min(max(values[j] * inverse, -LEVELS), LEVELS)
@@ -49,7 +52,7 @@ def quantize(values: Floats, inverse: np.float32, first: int, key: np.uint32, le
 
 @jit
 def encode(values: Floats, wire: Any, key: np.uint32) -> None:
-    """Write the scales of all blocks, then the levels."""
+    """Quantize `values` into `wire` as per-block scales, followed by int8 values."""
     border = 4 * -(-values.size // BLOCK)
     scales, levels = wire[:border].view(np.float32), wire[border:].view(np.int8)
     levels[values.size :] = 0
@@ -71,7 +74,7 @@ def encode(values: Floats, wire: Any, key: np.uint32) -> None:
 
 @jit
 def decode(wire: Any, values: Floats) -> None:
-    """values <- scale * level."""
+    """Dequantize the int8 blocks in `wire` into float32 `values`."""
     border = 4 * -(-values.size // BLOCK)
     scales, levels = wire[:border].view(np.float32), wire[border:].view(np.int8)
     for block in range(scales.size):
@@ -82,7 +85,7 @@ def decode(wire: Any, values: Floats) -> None:
 
 
 class INT8(BlockCodec):
-    """One byte per element and four per block."""
+    """A codec that stochastically quantizes values to int8, with one float32 scale per block."""
 
     name = "int8"
     block = BLOCK

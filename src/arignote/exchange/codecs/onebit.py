@@ -1,4 +1,4 @@
-"""onebit: the sign of every element and one scale per block, with error feedback.
+"""The `onebit` codec: sign compression with per-block scales and error feedback.
 
     u = x + e                             e: error of the last round
     s = mean|u|                           over a block of 1024
@@ -34,7 +34,7 @@ SIGN = np.uint32(0x80000000)
 
 @jit
 def add_error(values: Floats, error: Floats, lanes: Floats) -> Any:
-    """error <- values + error (at most a block); returns its mean magnitude.
+    """Add one block of `values` to `error` in place, and return the mean magnitude of the result.
 
     The sum uses 64 lanes, which fixes the order of summation, and divides by the block size first,
     so that it cannot overflow if the mean fits into float32.
@@ -60,7 +60,7 @@ def add_error(values: Floats, error: Floats, lanes: Floats) -> Any:
 
 @jit
 def pack(error: Floats, scale: np.float32, words: Any) -> None:
-    """words <- signs of a block; error <- error - scale * sign."""
+    """Pack the signs of one block into `words`, and subtract the quantized values from `error`."""
     words[:] = 0
     size, count = np.float32(scale).view(np.uint32), words.size
     for bit in range(32):
@@ -74,7 +74,7 @@ def pack(error: Floats, scale: np.float32, words: Any) -> None:
 
 @jit
 def unpack(words: Any, scale: np.float32, values: Floats) -> None:
-    """values <- scale * sign of a block."""
+    """Unpack one block of sign bits from `words` into `values`, as `+scale` or `-scale`."""
     size, count = np.float32(scale).view(np.uint32), words.size
     for bit in range(32):
         shift = np.uint32((31 - bit) & 31)
@@ -85,7 +85,7 @@ def unpack(words: Any, scale: np.float32, values: Floats) -> None:
 
 @jit
 def encode(values: Floats, error: Floats, wire: Any) -> None:
-    """Write the scales, then the words, in one pass over blocks that fit into the L1 cache."""
+    """Encode `values + error` into `wire` as per-block scales and sign bits, and update `error`."""
     border = 4 * -(-values.size // BLOCK)
     scales, words = wire[:border].view(np.float32), wire[border:].view(np.uint32)
     lanes = np.empty(LANES, np.float32)
@@ -104,7 +104,7 @@ def encode(values: Floats, error: Floats, wire: Any) -> None:
 
 @jit
 def decode(wire: Any, values: Floats) -> None:
-    """The inverse of `encode`."""
+    """Decode the per-block scales and sign bits in `wire` into float32 `values`."""
     border = 4 * -(-values.size // BLOCK)
     scales, words = wire[:border].view(np.float32), wire[border:].view(np.uint32)
     for block in range(scales.size):
@@ -113,7 +113,7 @@ def decode(wire: Any, values: Floats) -> None:
 
 
 class OneBit(BlockCodec):
-    """One bit per element (in words of 32) and four bytes per block."""
+    """A codec that sends one sign bit per element and one scale per block, with error feedback."""
 
     name = "onebit"
     block = BLOCK

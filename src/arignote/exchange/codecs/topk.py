@@ -1,4 +1,4 @@
-"""topk: send only the elements of largest magnitude, and accumulate the rest.
+"""The `topk` codec, which sends the largest-magnitude elements and accumulates the rest locally.
 
     v <- v + g                            v: accumulated and not yet sent
     send v at the k largest |v|,  v <- 0 there
@@ -36,7 +36,7 @@ INFINITY = np.int32(0x7F800000)
 
 
 class TopKOptions(Options):
-    """Options of topk."""
+    """Options for the top-k sparsification codec."""
 
     k: Annotated[float, Field(gt=0, allow_inf_nan=False)] = 0.01
     """Elements to send: a fraction of the vector if below 1, else a number of elements."""
@@ -53,7 +53,7 @@ class TopKOptions(Options):
 
 @jit
 def accumulate(gradient: Floats, error: Floats, velocity: Floats, momentum: np.float32) -> None:
-    """u <- m u + g, v <- v + u; without a velocity, v <- v + g."""
+    """Add `gradient` to the error-feedback buffer, with momentum unless `velocity` is empty."""
     if velocity.size == 0:
         for j in range(gradient.size):
             error[j] += gradient[j]
@@ -65,7 +65,7 @@ def accumulate(gradient: Floats, error: Floats, velocity: Floats, momentum: np.f
 
 @jit
 def at_least(values: Floats, low: np.int32) -> Any:
-    """The indices of all `values` of magnitude `low` or more, ascending."""
+    """Return the indices of all values whose magnitude is at least `low` (as float32 bits)."""
     count = np.int32(0)
     for j in range(values.size):
         count = np.int32(count + np.int32(magnitude(values[j]) >= low))
@@ -79,7 +79,7 @@ def at_least(values: Floats, low: np.int32) -> Any:
 
 @jit
 def guess(values: Floats, slots: int) -> Any:
-    """Estimate, from a sample, a magnitude that slightly more than `slots` elements reach."""
+    """Estimate from a sample the magnitude threshold that keeps just over `slots` elements."""
     step = max(1, values.size // SAMPLE)
     sample = np.empty(values.size // step, np.int32)
     for j in range(sample.size):
@@ -91,7 +91,7 @@ def guess(values: Floats, slots: int) -> Any:
 
 @jit
 def select(values: Floats, slots: int) -> Any:
-    """The indices of the `slots` largest magnitudes, ascending; fewer if the rest is zero."""
+    """Return the sorted indices of the `slots` values of largest magnitude, skipping zeros."""
     low = max(guess(values, slots), np.int32(1))
     places = at_least(values, low)
     if places.size < slots:
@@ -118,7 +118,7 @@ def select(values: Floats, slots: int) -> Any:
 
 @jit
 def take(error: Floats, velocity: Floats, places: Any) -> Any:
-    """Return the error at `places`, and set it (and the velocity) to zero there."""
+    """Return the accumulated values at the indices `places`, and zero their error and velocity."""
     taken = np.empty(places.size, np.float32)
     broken = False
     for i in range(places.size):
@@ -136,7 +136,7 @@ def take(error: Floats, velocity: Floats, places: Any) -> Any:
 
 
 def write_pairs(places: Any, taken: Any, wire: torch.Tensor, elements: int) -> None:
-    """Write the values `taken` from `places` as a dense vector or as (index, value) pairs.
+    """Write the selected values to `wire`, as (index, value) pairs or as a dense vector.
 
     Unused pairs repeat the element at index 0.
 
@@ -162,7 +162,7 @@ def write_pairs(places: Any, taken: Any, wire: torch.Tensor, elements: int) -> N
 
 
 class TopK(Codec):
-    """Sends eight bytes per selected element: an int32 index and a float32 value."""
+    """A top-k sparsification codec that sends an int32 index and a float32 value per element."""
 
     name = "topk"
     options_type = TopKOptions
@@ -174,7 +174,7 @@ class TopK(Codec):
         self.worker_rows = 2 if self.options.momentum else 1
 
     def check(self, elements: int) -> None:
-        """Remember the size of the largest vector, to which a number k refers.
+        """Validate `k`, and record the largest vector size, to which an absolute `k` applies.
 
         Raises:
             UserError: k is larger than the vector.
@@ -187,24 +187,24 @@ class TopK(Codec):
         self._elements = max(self._elements, elements)
 
     def slots(self, elements: int) -> int:
-        """Number of elements of a slice to send."""
+        """Return how many elements to select from a slice of length `elements`."""
         k = self.options.k
         share = k if k < 1 else k / (self._elements or elements or 1)
         # The factor compensates for rounding errors that push a product above a whole number.
         return min(elements, max(1, math.ceil(share * elements * (1 - 1e-12))))
 
     def wire_bytes(self, elements: int) -> int:
-        """Size of the indices and values, or of the dense vector if that is smaller."""
+        """Return the encoded size in bytes, using a dense vector if that is smaller."""
         return min(8 * self.slots(elements), 4 * elements)
 
     def mean_wire_bytes(self, elements: int, workers: int) -> int:
-        """Like `wire_bytes`, for all elements that any worker may have sent."""
+        """Return the encoded size of the mean, which can contain every worker's selection."""
         return min(8 * min(elements, self.slots(elements) * workers), 4 * elements)
 
     def encode(
         self, values: torch.Tensor, wire: torch.Tensor, state: torch.Tensor, seed: int
     ) -> None:
-        """Write the largest of values + state, or, without state (a mean), all nonzero values."""
+        """Encode the top-k elements with error feedback, or all nonzeros if `state` is empty."""
         array, elements = values.numpy(), values.numel()
         if not elements:
             return

@@ -1,1 +1,1 @@
-"""The paths that the bytes of a vector can take; one file per route."""
+"""All-reduce algorithms, which Arignote calls routes, with one algorithm per module."""

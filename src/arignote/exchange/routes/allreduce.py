@@ -1,4 +1,4 @@
-"""allreduce: the MPI library's own all-reduce of the whole flat vector.
+"""The `allreduce` route, which averages a flat vector with the MPI library's built-in all-reduce.
 
 Theano-MPI's `ar`. An optimal all-reduce sends 2 (p-1)/p * n values per worker (Rabenseifner;
 Patarasuk and Yuan 2009). The library chooses the algorithm, so this lower bound is what we report;
@@ -17,7 +17,7 @@ from arignote.exchange.base import Codec, Route, State
 
 
 class Allreduce(Route):
-    """MPI_Allreduce, directly from a GPU's memory if the MPI is CUDA-aware."""
+    """Averages with MPI_Allreduce, directly from GPU memory if the MPI library is CUDA-aware."""
 
     name = "allreduce"
     codecs = ("fp32", "powersgd")
@@ -50,7 +50,7 @@ class Allreduce(Route):
             self.comm.allreduce_(vector, what)
         else:
             accelerator.wait_for_stream(vector.device)
-            # Torch only shows mpi4py the memory of the current device.
+            # PyTorch exports a tensor to mpi4py only if it is on the current device.
             with accelerator.using(vector.device):
                 self.comm.allreduce_(vector, what)
         vector.mul_(1 / workers)

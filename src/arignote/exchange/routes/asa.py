@@ -1,4 +1,4 @@
-"""asa: reduce-scatter + all-gather (all-to-all, sum, all-gather), pipelined in chunks.
+"""The `asa` (all-to-all, sum, all-gather) route: an all-reduce that is pipelined in chunks.
 
 Worker r owns the r-th of p slices. All workers send it their values of that slice (all-to-all). It
 sums them in float32, in the order of ranks, and sends the mean to all workers (all-gather):
@@ -28,7 +28,7 @@ _SCATTER, _GATHER = 1, 2
 
 
 class ASA(Route):
-    """Reduce-scatter and all-gather with point-to-point messages."""
+    """An all-reduce built from a reduce-scatter and an all-gather of point-to-point messages."""
 
     name = "asa"
     codecs = ("*",)
@@ -58,11 +58,11 @@ class ASA(Route):
         return other
 
     def slices(self, elements: int, codec: Codec) -> tuple[slice, ...]:
-        """The slice of each worker, in whole blocks of the codec."""
+        """Return the slice of the vector that each worker owns, aligned to the codec's blocks."""
         return cut(elements, self.comm.size, math.lcm(ALIGN, codec.block))
 
     def new_state(self, elements: int, codec: Codec) -> State:
-        """Each worker encodes the whole vector and, as an owner, its slice of the mean."""
+        """Allocate codec state for the local vector and for this worker's slice of the mean."""
         own = self.slices(elements, codec)[self.comm.rank]
         return State(
             worker=host_zeros(codec.worker_rows, elements),
@@ -86,14 +86,14 @@ class ASA(Route):
         return RoundOnDevice(self.comm, vector, self.slices(len(vector), codec), codec, what)
 
     def buffer(self, size: int, dtype: torch.dtype, *key: object) -> torch.Tensor:
-        """Memory that is reused in every round."""
+        """Return a CPU scratch buffer that is cached under `key` and reused between calls."""
         if (dtype, key) not in self._buffers or self._buffers[dtype, key].numel() < size:
             self._buffers[dtype, key] = torch.empty(size, dtype=dtype, device="cpu")
         return self._buffers[dtype, key][:size]
 
 
 class _Round:
-    """One exchange of a vector. Every worker processes the chunks in the same order.
+    """One pipelined all-reduce of a vector. Every worker processes the chunks in the same order.
 
     With a lossless codec, the vector's own memory is sent.
     """
@@ -112,7 +112,10 @@ class _Round:
         self.wire_bytes: int = 0
 
     def run(self, *, scatter: bool = True, gather: bool = True) -> int:
-        """In turn t: scatter chunk t, sum chunk t - AHEAD, finish chunk t - 2 AHEAD."""
+        """Run the pipelined reduce-scatter and all-gather, and return the number of bytes sent.
+
+        Iteration t scatters chunk t, sums chunk t - AHEAD, and finishes chunk t - 2 AHEAD.
+        """
         try:
             return self._turns(scatter=scatter, gather=gather)
         except BaseException:
@@ -140,12 +143,12 @@ class _Round:
         return slice(start, min(start + self.codec.chunk, part.stop))
 
     def _owners(self, number: int) -> list[int]:
-        """The other workers whose slice has a chunk `number`."""
+        """Return the other ranks whose slice is long enough to have a chunk with this index."""
         chunks = [(rank, self._chunk(rank, number)) for rank in self.others]
         return [rank for rank, chunk in chunks if chunk.stop > chunk.start]
 
     def _buffer(self, kind: str, rank: int, number: int, size: int) -> torch.Tensor:
-        """Memory for a chunk on the wire."""
+        """Return a reusable buffer for sending or receiving one chunk."""
         dtype = self.vector.dtype if self.codec.lossless else torch.uint8
         return self.route.buffer(size, dtype, kind, rank, number % (2 * AHEAD + 1))
 
@@ -154,7 +157,7 @@ class _Round:
         self.wire_bytes += wire.numel() * wire.element_size()
 
     def _seed(self, chunk: slice, stage: int) -> int:
-        """Different for every round, chunk, worker and stage."""
+        """Return a stochastic rounding seed that differs for every round, chunk, rank and stage."""
         mixed: int = (self.state.rounds * 1_000_003 + chunk.start) * 1_000_003 + self.comm.rank
         return (2 * mixed + stage) & (2**63 - 1)
 
@@ -170,7 +173,7 @@ class _Round:
             self._send(self._encoded(rank, number), rank, _SCATTER, number)
 
     def _arriving(self, rank: int, number: int) -> torch.Tensor:
-        """The buffer for worker `rank`'s values of this worker's chunk."""
+        """Return the receive buffer for `rank`'s contribution to a chunk that this worker owns."""
         own = self._chunk(self.comm.rank, number)
         size = own.stop - own.start
         if not self.codec.lossless:
@@ -178,7 +181,7 @@ class _Round:
         return self._buffer("in", rank, number, size)
 
     def _encoded(self, rank: int, number: int) -> torch.Tensor:
-        """This worker's values of worker `rank`'s chunk, encoded."""
+        """Encode this worker's contribution to a chunk that `rank` owns."""
         chunk = self._chunk(rank, number)
         if self.codec.lossless:
             return self.vector[chunk]
@@ -201,7 +204,7 @@ class _Round:
         torch.mul(total, 1 / self.comm.size, out=self.vector[own])
 
     def _values(self, rank: int, number: int) -> torch.Tensor:
-        """Worker `rank`'s values of this worker's chunk, decoded."""
+        """Return `rank`'s decoded contribution to a chunk that this worker owns."""
         own = self._chunk(self.comm.rank, number)
         if rank != self.comm.rank:
             wire = self._arriving(rank, number)
@@ -217,7 +220,7 @@ class _Round:
         return values
 
     def _gather(self, number: int) -> None:
-        """Send the mean of this worker's chunk to all workers, and receive theirs."""
+        """Send this worker's averaged chunk to all workers, and start receiving their chunks."""
         # MPI forbids receiving into memory that is still being sent.
         self.comm.wait(self.sent.pop(number, []), self.what)
         own = self._chunk(self.comm.rank, number)
@@ -237,7 +240,7 @@ class _Round:
         ]
 
     def _mean_wire(self, rank: int, number: int) -> torch.Tensor:
-        """The buffer from which the mean of worker `rank`'s chunk is sent, or where it arrives."""
+        """Return the buffer for sending or receiving the averaged chunk that `rank` owns."""
         chunk = self._chunk(rank, number)
         if self.codec.lossless:
             return self.vector[chunk]
@@ -245,7 +248,7 @@ class _Round:
         return self._buffer("mean", rank, number, size)
 
     def _finish(self, number: int) -> None:
-        """Wait for the means of the other slices' chunks, and decode them."""
+        """Wait for the averaged chunks from the other workers, and decode them."""
         self.comm.wait(self.gathered.pop(number), self.what)
         if self.codec.lossless:
             return  # The means have arrived in the vector itself.

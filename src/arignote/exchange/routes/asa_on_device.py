@@ -1,4 +1,4 @@
-"""asa for a vector on a GPU: all-to-all, sum and all-gather through a CUDA-aware MPI.
+"""The GPU version of the `asa` all-reduce (all-to-all, sum, all-gather), using CUDA-aware MPI.
 
 This is the exchange of Theano-MPI (arXiv 1605.08325, section 3.2). MPI moves device memory, and the
 GPU converts and sums. The slices and the order of summation are those of `asa` in host memory, so
@@ -19,7 +19,7 @@ _SCATTER, _GATHER = 1, 2
 
 
 class RoundOnDevice:
-    """One exchange of `vector`, of which worker r owns `slices[r]`; the codec keeps no state."""
+    """One all-reduce of a GPU vector with a stateless codec, in which rank r sums `slices[r]`."""
 
     def __init__(
         self,
@@ -35,7 +35,7 @@ class RoundOnDevice:
         self._others = comm.others
 
     def run(self, *, scatter: bool = True, gather: bool = True) -> int:
-        """Return the number of bytes that this worker sent."""
+        """Run the reduce-scatter and all-gather, and return the number of bytes sent."""
         try:
             return (self._reduce_scatter() if scatter else 0) + (self._gather() if gather else 0)
         except BaseException:
@@ -94,7 +94,7 @@ class RoundOnDevice:
     ) -> int:
         comm, self._in_use = self._comm, (leaving, arriving)
         accelerator.wait_for_stream(self._own.device)
-        # Torch only shows mpi4py the memory of the current device.
+        # PyTorch exports a tensor to mpi4py only if it is on the current device.
         with accelerator.using(self._own.device):
             requests = [comm.receive(one, rank, tag) for rank, one in arriving.items() if len(one)]
             requests += [comm.send(one, rank, tag) for rank, one in leaving.items() if len(one)]

@@ -1,4 +1,4 @@
-"""hier: shared memory within each host, and a ring or asa between hosts.
+"""The `hier` route: a hierarchical all-reduce that uses shared memory within each host.
 
 There are p workers on h hosts, at least l on each. The vector is split into l columns. On each
 host, worker c sums column c over the host's workers, in the order of ranks. Then the workers c of
@@ -31,7 +31,7 @@ from arignote.exchange.routes.shm import SharedMemory, mean_of_rows
 
 
 class Hierarchical(Route):
-    """A reduction in two levels: within each host, then between hosts."""
+    """A two-level all-reduce: first within each host, then between hosts."""
 
     name = "hier"
     codecs = ("*",)
@@ -55,14 +55,18 @@ class Hierarchical(Route):
 
     @property
     def splittable(self) -> bool:  # type: ignore[override]
-        """Unless the hosts form a ring, whose order of summation depends on the parts."""
+        """Whether averaging a vector in parts gives bitwise the same result as averaging it whole.
+
+        This is false for a ring of three or more hosts, where the summation order depends on the
+        parts.
+        """
         return self._hosts < 3 or not self.link.mbit
 
     def spread(self, part: torch.Tensor) -> None:
         self._memory.spread(part)
 
     def new_state(self, elements: int, codec: Codec) -> State:
-        """The state of asa for this worker's column; empty if it has none."""
+        """Return the codec state for the slice that this worker exchanges with other hosts."""
         part = self._part(elements, codec)
         return self._across.new_state(part.stop - part.start, codec)
 
@@ -87,13 +91,13 @@ class Hierarchical(Route):
         return sent
 
     def _part(self, elements: int, codec: Codec) -> slice:
-        """This worker's column of a vector; empty if it has none."""
+        """Return the slice that this worker exchanges with other hosts, which may be empty."""
         if not self._sums:
             return slice(0, 0)
         return cut(elements, self._columns, math.lcm(ALIGN, codec.block))[self._column]
 
     def _exchange(self, column: torch.Tensor, codec: Codec, state: State, what: str) -> int:
-        """Average this worker's column between hosts."""
+        """Average this worker's slice of the vector across hosts, and return the bytes sent."""
         # Each column counts rounds differently, which seeds their random rounding differently.
         rounds = state.rounds * self._columns + self._column
         self._across.link = self.link

@@ -1,4 +1,4 @@
-"""ipc: the workers of one host read and write each other's GPU memory.
+"""The `ipc` route: an all-reduce within one host that accesses GPU memory through CUDA IPC.
 
 Each worker opens the CUDA IPC handles of the other workers' gradients, so it can read and write all
 of them, even if several workers share one GPU. Worker r reads the r-th slice of all vectors, sums
@@ -45,7 +45,7 @@ def mean_into_(
 
 
 class IPC(Route):
-    """In-place averaging in the GPU memory of one host."""
+    """An in-place all-reduce for GPU workers on one host, using CUDA IPC."""
 
     name = "ipc"
     why_not = "workers on the same host share memory and gain nothing from compression"
@@ -68,14 +68,14 @@ class IPC(Route):
         self.allocate(1, torch.float32, device)
 
     def allocate(self, elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        """GPU memory that the other workers can access."""
+        """Allocate a zeroed vector, and share it with the other workers if it is on a GPU."""
         vector = super().allocate(elements, dtype, device)
         if self.comm.size > 1 and elements and device.type in self.devices:
             self._blocks.append(share(self.comm, vector))
         return vector
 
     def mean_(self, vector: torch.Tensor, codec: Codec, state: State, what: str) -> int:
-        """Average this worker's slice of all vectors, into all of them."""
+        """All-reduce in place: each worker averages one slice and writes it to every vector."""
         vectors = self._find(vector)
         staged = vectors or self._stage(vector)
         self._sync(vector.device, what)
@@ -87,7 +87,7 @@ class IPC(Route):
         return 0
 
     def reduce_scatter_(self, vector: torch.Tensor, what: str) -> int:
-        """Average this worker's slice of all vectors, into its own."""
+        """Average this worker's slice across all workers, and store it only in the local vector."""
         vectors = self._find(vector)
         assert vectors is not None
         self._sync(vector.device, what)
@@ -97,7 +97,7 @@ class IPC(Route):
         return 0
 
     def all_gather_(self, vector: torch.Tensor, what: str) -> int:
-        """Copy this worker's slice into all vectors."""
+        """Copy this worker's slice into every other worker's vector."""
         vectors = self._find(vector)
         assert vectors is not None
         own = vector[self.own_slice(vector.numel())]
@@ -108,7 +108,7 @@ class IPC(Route):
         return 0
 
     def _find(self, vector: torch.Tensor) -> list[torch.Tensor] | None:
-        """All workers' `vector`, by rank; None if it was not allocated by `allocate`."""
+        """Return every worker's copy of `vector`, or None if it did not come from `allocate`."""
         for block in self._blocks:
             own = block[self.comm.rank]
             start = (vector.data_ptr() - own.data_ptr()) // own.element_size()
@@ -145,13 +145,13 @@ class IPC(Route):
         return other
 
     def close(self) -> None:
-        """Close the other workers' memory once all have finished."""
+        """Wait for all workers, then release the handles to their GPU memory."""
         self.comm.synchronize("the end of ipc")
         self._blocks, self._staging = [], {}
 
 
 def share(comm: Communicator, vector: torch.Tensor) -> list[torch.Tensor]:
-    """Open all workers' `vector`, by rank; collective.
+    """Share `vector` through CUDA IPC, and return every rank's vector. All ranks must call this.
 
     Raises:
         UserError: a worker cannot access the GPU of another.

@@ -1,4 +1,4 @@
-"""nccl: NVIDIA's collectives between GPUs, within a host and between hosts.
+"""The `nccl` route, which averages GPU vectors with NCCL, within and between hosts.
 
 One all-reduce of the whole flat vector, directly from the GPUs' memory. NCCL chooses the order of
 summation, so the last digit may differ from other routes:
@@ -44,7 +44,7 @@ _START = "NCCL initialization"
 
 
 class NCCL(Route):
-    """NCCL's collectives; every worker needs its own GPU."""
+    """Averages vectors with NCCL collectives. Every worker needs its own GPU."""
 
     name = "nccl"
     codecs = ("fp32", "fp16", "bf16", "powersgd")
@@ -94,7 +94,7 @@ class NCCL(Route):
             )
 
     def connect(self, device: torch.device) -> None:
-        """Open the process group."""
+        """Check the GPUs and the network, and create the NCCL process group on first use."""
         if self._groups is not None or self.comm.size == 1:
             return
         self._check(device)
@@ -129,7 +129,7 @@ class NCCL(Route):
 
     def for_thread(self, comm: Communicator) -> Route:
         other = copy.copy(self)
-        # Without the store, it leaves the end of the group to this route.
+        # The copy has no store, so only the original route shuts down the process group.
         other.comm, other._store, other._is_in_thread = comm, None, True
         return other
 
@@ -138,7 +138,7 @@ class NCCL(Route):
         self._run(values.device, what, lambda group: group.allreduce([values]))
 
     def own_slice(self, elements: int) -> slice:
-        """The rank-th of p parts, split as by NCCL: the last ones may be shorter."""
+        """Return this worker's slice in NCCL's reduce-scatter. The last slices may be shorter."""
         share = -(-elements // self.comm.size)
         start = min(self.comm.rank * share, elements)
         return slice(start, min(start + share, elements))
@@ -155,7 +155,7 @@ class NCCL(Route):
         return 2 * (workers - 1) * wire.numel() * wire.element_size() // workers
 
     def reduce_scatter_(self, vector: torch.Tensor, what: str) -> int:
-        """NCCL's reduce-scatter, on a padded copy if p does not divide n."""
+        """Reduce-scatter with NCCL, padding the vector to a multiple of the world size."""
         own, whole = self.own_slice(vector.numel()), self._padded(vector)
         part = whole.new_empty(whole.numel() // self.comm.size)
         self._run(vector.device, what, methodcaller(internals.REDUCE_SCATTER_METHOD, part, whole))
@@ -163,7 +163,7 @@ class NCCL(Route):
         return (self.comm.size - 1) * part.numel() * part.element_size()
 
     def all_gather_(self, vector: torch.Tensor, what: str) -> int:
-        """NCCL's all-gather, on a padded copy if p does not divide n."""
+        """All-gather with NCCL, padding the vector to a multiple of the world size."""
         own, whole = self.own_slice(vector.numel()), self._padded(vector)
         part = whole.new_zeros(whole.numel() // self.comm.size)
         part[: own.stop - own.start] = vector[own]
@@ -177,14 +177,14 @@ class NCCL(Route):
         return torch.nn.functional.pad(vector, (0, rest)) if rest else vector
 
     def _run(self, device: torch.device, what: str, call: Callable[[Any], Any]) -> None:
-        """Queue one collective; later work on the current stream waits for it, but not the host."""
+        """Launch a collective. The current CUDA stream waits for it, but the CPU does not block."""
         self.connect(device)
         try:
-            # A thread's job follows the other communicators from the moment of its start.
+            # A background job was already ordered after the other communicators when it started.
             if not self._is_in_thread:
                 nccl_order.follow_all()
             group = self._group_on(device)
-            # Over ssh, the time for files comes and goes.
+            # Over ssh, the extra timeout for fetching files changes during the run.
             if self.comm.seconds_for_files != self._seconds_for_files.get(device, 0):
                 self._seconds_for_files[device] = self.comm.seconds_for_files
                 set_timeout(group, timedelta(seconds=self.comm.longest_wait_seconds))
@@ -193,7 +193,7 @@ class NCCL(Route):
             raise LostWorkerError(f"{self.name}: {what} failed: {_cause(error)}") from error
 
     def _check(self, device: torch.device) -> None:
-        """Check that every worker has its own GPU; collective."""
+        """Check that every worker has its own GPU. All ranks must call this."""
         self.require_gpus("" if device.type in self.devices else f"its tensors are on {device}")
         here = self.comm.peers[self.comm.rank].host
         names = self.comm.allgather_object(f"{accelerator.identity(device)} of host {here}", _START)
@@ -206,7 +206,9 @@ class NCCL(Route):
                 )
 
     def _check_network(self) -> str:
-        """Choose NCCL's interface, and return advice for a wait; collective.
+        """Choose NCCL's network interface, and return advice to print if initialization hangs.
+
+        All ranks must call this.
 
         Raises:
             UserError: NCCL would retry for an hour.
@@ -250,5 +252,5 @@ class NCCL(Route):
 
 
 def _cause(error: RuntimeError) -> str:
-    """Return torch's message in one line; NCCL's own reason is at its end."""
+    """Return PyTorch's error message on a single line, without the C++ traceback."""
     return " ".join(str(error).partition("Exception raised from")[0].split())

@@ -24,7 +24,7 @@ _CONNECT_SECONDS = 5.0
 
 
 def open_store(comm: Communicator, name: str) -> tuple[Any, str]:
-    """Open a key-value store for all workers; collective.
+    """Open a TCPStore on worker 0, and connect all workers to it. All ranks must call this.
 
     Returns:
         The store, and the address at which other workers can reach this one.
@@ -75,7 +75,7 @@ def open_store(comm: Communicator, name: str) -> tuple[Any, str]:
 
 
 def _listen(places: list[str]) -> dict[str, socket.socket]:
-    """A listening socket on a free port of each of these addresses."""
+    """Open a listening socket on a free port for each address that can be bound."""
     listeners = {}
     for address in places:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
@@ -85,7 +85,7 @@ def _listen(places: list[str]) -> dict[str, socket.socket]:
 
 
 def addresses() -> list[str]:
-    """This host's non-local addresses, IPv4 first."""
+    """Return this host's IP addresses, IPv4 first, excluding loopback and IPv6 link-local."""
     found: dict[int, list[str]] = {socket.AF_INET: [], socket.AF_INET6: []}
     for name, entries in psutil.net_if_addrs().items():
         for entry in entries:
@@ -96,7 +96,7 @@ def addresses() -> list[str]:
 
 
 def _reach(candidates: list[list[Any]]) -> tuple[list[Any], str]:
-    """The first [address, port] that works, and our local address; empty if none works."""
+    """Return the first reachable [address, port] and the local address used, or empty values."""
     for address, port in candidates:
         try:
             with socket.create_connection((address, port), _CONNECT_SECONDS) as probe:

@@ -1,4 +1,4 @@
-"""ring: each worker sends only to the next one, which adds its own values and passes the sum on.
+"""The `ring` route: a ring all-reduce, in which each worker passes partial sums to the next rank.
 
     slice s  <-  (x_s + x_(s+1) + ... + x_(s-1)) * (1/p)
     sends 2 (p-1)/p * n values per worker, as asa does
@@ -25,7 +25,7 @@ from arignote.exchange.routes.asa import ASA
 
 
 class Ring(ASA):
-    """A ring all-reduce; it shares the buffers of asa."""
+    """A ring all-reduce in host memory, with optional compression by a stateless codec."""
 
     name = "ring"
     codecs = ("fp32", "fp16", "bf16", "int8", "powersgd")  # type: ignore[assignment]
@@ -35,7 +35,7 @@ class Ring(ASA):
     follows_link = True
 
     def connect(self, device: torch.device) -> None:
-        """A ring has many small messages, so it always works in host memory."""
+        """Do nothing, because the ring sends many small messages and always uses host memory."""
 
     def mean_(self, vector: torch.Tensor, codec: Codec, state: State, what: str) -> int:
         if not codec.lossless:
@@ -55,7 +55,7 @@ class Ring(ASA):
         ratio = 4 * codec.chunk // codec.wire_bytes(codec.chunk)
         most_bytes = message_bytes(self.link.mbit)
         if codec.block == 1:
-            # It rounds each element by itself, so longer messages change no bit.
+            # This codec rounds each element independently, so message size cannot affect results.
             most_bytes = plain_bytes(comm, self.link.mbit, vector.nbytes // ratio // comm.size)
         pieces = Pieces(comm, vector.tensor_split(comm.size), ratio * most_bytes)
 
@@ -84,7 +84,8 @@ class Ring(ASA):
                     own.mul_(1 / comm.size)
                 wire = encoded(hop + 1, piece)
             if hop >= last:
-                # Also the worker that has encoded the mean goes on with what the others decode.
+                # The worker that encoded the mean also decodes it, so that all workers match
+                # exactly.
                 codec.decode(wire, own)
             return wire
 
@@ -96,13 +97,16 @@ class Ring(ASA):
 
 
 class RingOrASA(Ring):
-    """What `auto` and hier use between hosts: a ring for long vectors without a codec, else asa."""
+    """Uses a ring for large uncompressed vectors, and reduce-scatter plus all-gather otherwise.
+
+    `auto` and `hier` use this route between hosts.
+    """
 
     shards = True
 
     @property
     def name(self) -> str:  # type: ignore[override]
-        """The route that long vectors take."""
+        """The name of the all-reduce algorithm that is used for large vectors."""
         return Ring.name if self.link.mbit else ASA.name
 
     def mean_(self, vector: torch.Tensor, codec: Codec, state: State, what: str) -> int:

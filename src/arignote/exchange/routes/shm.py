@@ -1,4 +1,4 @@
-"""shm: the workers of one host sum in shared memory, in place.
+"""The `shm` route: an in-place all-reduce in shared memory, for workers on one host.
 
 The gradients are in memory shared by all workers of the host, one row per worker. Worker r reads
 the r-th slice of every row, block by block, and writes the mean back into all rows. Every byte is
@@ -27,7 +27,7 @@ from arignote.exchange.base import Codec, Route, State
 
 @jit
 def mean_of_rows(rows: Any, start: int, stop: int, scale: Any, to: int) -> None:
-    """Write (rows[0] + rows[1] + ...) * scale over [start, stop) to row `to`, or to all if -1."""
+    """Sum and scale `rows[:, start:stop]`, and store the result in row `to` (-1: every row)."""
     count = rows.shape[0]
     if count == 2:
         # The most common case, in one pass with all values in registers: 20 % faster.
@@ -53,7 +53,7 @@ def mean_of_rows(rows: Any, start: int, stop: int, scale: Any, to: int) -> None:
 
 
 class SharedMemory(Route):
-    """In-place averaging in shared memory."""
+    """An in-place all-reduce through shared memory, for workers on one host."""
 
     name = "shm"
     why_not = "workers on the same host share memory and gain nothing from compression"
@@ -68,7 +68,7 @@ class SharedMemory(Route):
         self._staging: dict[tuple[int, torch.dtype], SharedRows] = {}
 
     def allocate(self, elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        """Return this worker's row of shared memory, or plain memory on a GPU or if it is alone."""
+        """Allocate a zeroed vector, in shared memory if it is on the CPU and there are peers."""
         if device.type != "cpu" or self.comm.size == 1:
             return torch.zeros(elements, dtype=dtype, device=device)
         self._blocks.append(SharedRows(self.comm, elements, dtype))
@@ -79,7 +79,7 @@ class SharedMemory(Route):
         return self._blocks[-1].own_row
 
     def find(self, vector: torch.Tensor) -> tuple[SharedRows, int] | None:
-        """Return the shared block that contains `vector` and its offset there, or else None."""
+        """Return the shared-memory block that contains `vector` and the offset in it, or None."""
         for block in self._blocks:
             offset = block.offset(vector)
             if offset is not None:
@@ -87,7 +87,7 @@ class SharedMemory(Route):
         return None
 
     def make_common(self, vector: torch.Tensor) -> CommonVector:
-        """Replace the block of `vector` by one copy for all workers."""
+        """Replace the per-worker copies of `vector` with a single copy in shared memory."""
         found = self.find(vector)
         assert found is not None
         self._blocks.remove(found[0])
@@ -95,7 +95,10 @@ class SharedMemory(Route):
 
     @contextmanager
     def place(self, vector: torch.Tensor, what: str) -> Iterator[tuple[SharedRows, int]]:
-        """Yield what `find` returns. Other vectors are copied there and back, collectively."""
+        """Yield the shared-memory block and offset of `vector`, staging it there if necessary.
+
+        Staging copies the vector in and out, and all ranks must take part.
+        """
         found = self.find(vector)
         if found:
             yield found
@@ -123,26 +126,26 @@ class SharedMemory(Route):
         return found[0].rows
 
     def mean_(self, vector: torch.Tensor, codec: Codec, state: State, what: str) -> int:
-        """Average this worker's slice of all vectors, into all of them."""
+        """All-reduce in place: each worker averages one slice and writes it to every vector."""
         if found := self.find(vector):
             self._reduce(*found, vector.numel(), to=-1)
             self.comm.barrier(what)
             return 0
-        # `place` could do both, but a context manager is slow beside a short vector's exchange.
+        # `place` handles both cases, but a context manager is slow relative to a small all-reduce.
         with self.place(vector, what) as staged:
             self._reduce(*staged, vector.numel(), to=-1)
             self.comm.barrier(what)
         return 0
 
     def reduce_scatter_(self, vector: torch.Tensor, what: str) -> int:
-        """Average this worker's slice of all vectors, into its own."""
+        """Average this worker's slice across all workers, and store it only in the local vector."""
         found = self.find(vector)
         assert found is not None
         self._reduce(*found, vector.numel(), to=self.comm.rank)
         return 0
 
     def all_gather_(self, vector: torch.Tensor, what: str) -> int:
-        """Copy this worker's slice into all vectors, unless they are one (`make_common`).
+        """Copy this worker's slice to the other workers, unless they all share a single copy.
 
         The synchronization at the end also guarantees that `reduce_scatter_` has finished reading
         the other workers' gradients.
@@ -158,5 +161,5 @@ class SharedMemory(Route):
         mean_of_rows(rows, offset + part.start, offset + part.stop, scale, to)
 
     def for_thread(self, comm: Communicator) -> SharedMemory:
-        """Share the allocated vectors with another thread, but not the buffers for others."""
+        """Return a copy for another thread, with the same vectors but separate staging buffers."""
         return SharedMemory(comm, self._blocks)

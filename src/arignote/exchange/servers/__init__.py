@@ -1,1 +1,1 @@
-"""Parameter servers, which live in the shared memory of one host or in processes of their own."""
+"""Parameter servers, which keep the weights in shared memory or in a server process or thread."""

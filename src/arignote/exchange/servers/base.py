@@ -1,4 +1,4 @@
-"""Parameter servers: vectors that workers push to and pull from, asynchronously.
+"""The interface for asynchronous parameter servers, and a shared-memory implementation.
 
     push_pull: the worker sends a payload; the rule's `server_update` updates the weights and
     overwrites the payload with the reply, which goes back to the worker.
@@ -36,13 +36,13 @@ _REGION_ELEMENTS = 1 << 20
 
 
 class ServerSide(Protocol):
-    """The part of a rule that runs on the parameter server."""
+    """The interface for the update that a training rule applies on the parameter server."""
 
     loops: Sequence[Any]
     """Compiled loops that `push_pull` uses, on workers and servers."""
 
     def state_rows(self, workers: int) -> int:
-        """Return the number of rows that the rule keeps beside the weights. They start as zeros."""
+        """Return how many zero-initialized state vectors the server keeps besides the weights."""
 
     def server_update(
         self,
@@ -65,7 +65,7 @@ class ServerSide(Protocol):
 
 @dataclass(frozen=True)
 class PushPull:
-    """Statistics of one `push_pull`."""
+    """Statistics about one round trip to the parameter server."""
 
     staleness: int
     """Number of updates by other workers since this worker's last one."""
@@ -76,7 +76,7 @@ class PushPull:
 
 
 class ParameterServer(ABC):
-    """A worker's interface to one vector."""
+    """A worker's interface to one flat parameter vector on a parameter server."""
 
     @abstractmethod
     def push_pull(
@@ -101,11 +101,11 @@ class ParameterServer(ABC):
 
     @abstractmethod
     def read(self, row: int = 0) -> torch.Tensor:
-        """Return a copy of the weights, or of another row. No worker may push meanwhile."""
+        """Return a copy of the weights (row 0) or a state vector. No worker may push meanwhile."""
 
     @abstractmethod
     def write(self, values: torch.Tensor, row: int = 0) -> None:
-        """Replace the weights, or another row; no other worker may use that row meanwhile."""
+        """Overwrite the weights (row 0) or a state vector while no other worker is using it."""
 
     @abstractmethod
     def close(self) -> None:
@@ -113,7 +113,9 @@ class ParameterServer(ABC):
 
 
 class SharedParameterServer(ParameterServer):
-    """Weights in the shared memory of one host. They start as zeros. The constructor is collective.
+    """A parameter server that keeps zero-initialized weights in the shared memory of one host.
+
+    All ranks must construct it together.
 
     There are no servers and no messages: a worker processes its own vector and the weights in one
     pass (`fused`), or in blocks that fit into the cache. It locks one region at a time, and each

@@ -1,4 +1,4 @@
-"""Parameter servers that communicate by messages: dedicated ranks, or a thread of worker 0.
+"""Message-based parameter servers, which run on dedicated ranks or in a thread of worker 0.
 
 Each server holds a slice of every vector. A worker talks to all servers at once, in chunks: while
 one chunk is being sent, another is updated, and a third is read. So both ends only need memory for
@@ -40,13 +40,13 @@ _START = "the start of the parameter server"
 
 
 def chunks(part: slice) -> list[slice]:
-    """Return the chunks in which a slice of a vector is sent."""
+    """Split a slice of a vector into chunks that are each sent as one message."""
     starts = range(part.start, part.stop, CHUNK_ELEMENTS)
     return [slice(start, min(start + CHUNK_ELEMENTS, part.stop)) for start in starts]
 
 
 class Shard:
-    """A server's slice of one vector."""
+    """One parameter server's shard of a flat parameter vector."""
 
     def __init__(
         self, elements: int, dtype: torch.dtype, rule: ServerSide, codec: Codec, workers: int
@@ -68,7 +68,7 @@ class Shard:
         return self._chunks[chunk][0].nbytes if operation == _WRITE else 0
 
     def handle(self, source: int, numbers: Sequence[float], wire: torch.Tensor | None) -> Reply:
-        """Answer a request.
+        """Handle a read, write or push-pull request for one chunk, and return the reply.
 
         Args:
             numbers: the operation and the chunk, then the numbers of the rule, or the row to
@@ -108,7 +108,7 @@ class Shard:
 
 
 class RemoteParameterServer(ParameterServer):
-    """A worker's connection to one vector, which is split over all servers.
+    """A worker's client for one parameter vector that is sharded across the parameter servers.
 
     Args:
         number: index of the vector.
@@ -181,7 +181,7 @@ class RemoteParameterServer(ParameterServer):
         send: Callable[[slice], tuple[torch.Tensor | None, torch.Tensor | None]],
         receive: Callable[[slice, Any, Any], None] = lambda place, sent, reply: None,
     ) -> dict[int, list[float]]:
-        """Send and receive all chunks; return the numbers of each server's last reply.
+        """Send a pipelined request for every chunk, and return each server's last reply header.
 
         Args:
             send: returns the payload of a request, and a buffer for the reply.
@@ -218,7 +218,7 @@ def open_parameter_servers(
     rule: ServerSide,
     codec: Codec,
 ) -> list[ParameterServer]:
-    """Return a parameter server for each vector, with zeros as weights. This call is collective.
+    """Create a zero-initialized parameter server for each vector. All ranks must call this.
 
     The vectors must be float32 or float64 and on the CPU. On one host without dedicated servers,
     the weights are in shared memory.
@@ -257,7 +257,9 @@ def open_parameter_servers(
 
 
 def serve(groups: ProcessGroups, find: Callable[[Any, str], tuple[ServerSide, Codec]]) -> None:
-    """Run a dedicated server until the last worker has disconnected; collective.
+    """Run a dedicated parameter server until the last worker has disconnected.
+
+    All server ranks must call this while the workers call `open_parameter_servers`.
 
     Args:
         find: returns the rule and the codec, given the rule's description and the codec's name.
@@ -273,7 +275,7 @@ def serve(groups: ProcessGroups, find: Callable[[Any, str], tuple[ServerSide, Co
 
 
 def _connect(groups: ProcessGroups, sizes: _Sizes) -> Communicator:
-    """Return a new communicator of all ranks, which only the servers' messages use."""
+    """Create a separate communicator over all ranks for parameter server traffic."""
     least = min(elements for elements, _ in sizes)
     if groups.servers > least:
         raise UserError(
