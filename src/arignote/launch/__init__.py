@@ -1,12 +1,12 @@
-"""The launcher for MPI and Slurm: from hosts and devices to running processes.
+"""The launcher that starts, monitors and restarts workers with MPI or Slurm.
 
-It imports neither torch nor MPI. `launch_common/` has what it shares with the launcher over ssh.
+It imports neither torch nor MPI. Code shared with the ssh launcher is in `launch_common/`.
 
-`hostcheck.py` asks the hosts for their `host_facts.py`, through `remote_shell.py`. `command.py`
-builds the command, and `supervise.py` runs it, with `connecting.py`, `output.py`, `keyboard.py` and
-`family.py`.
+`hostcheck.py` collects information about each host (`host_facts.py`) through `remote_shell.py`.
+`command.py` builds the launch command, and `supervise.py` runs it, using `connecting.py`,
+`output.py`, `keyboard.py` and `family.py`.
 
-If a worker dies under MPI, `recovery.py` ends the others, and the host's fork server forks new ones
-(`forkserver/`). They inherit the states that it keeps in memory. When the workers have ended,
-`supervise.py` collects how each one did, and `cause.py` tells the cause from its effects.
+If a worker dies, the others are terminated and `recovery.py` starts new workers. These are forked
+by each host's fork server (`forkserver/`) and inherit the snapshots that it keeps in memory. Once
+the workers have exited, `cause.py` determines the root cause of the failure.
 """

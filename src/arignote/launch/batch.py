@@ -1,8 +1,8 @@
-"""A run as a Slurm job: the script for sbatch.
+"""Generate the sbatch script with which `arignote submit` runs training as a Slurm job.
 
-Before the time limit Slurm sends USR1 to the script, which forwards it: all workers save after the
-same step and exit. Then the script puts the job back into the queue, and the next time the run
-continues from there.
+Shortly before the time limit, Slurm sends USR1 to the script, which forwards it to the run. All
+workers save a checkpoint after the same step and exit. The script then requeues the job, which
+resumes from that checkpoint.
 """
 
 from __future__ import annotations
@@ -48,25 +48,25 @@ def script(
     save_before_seconds: int,
     more: Sequence[str] = (),
 ) -> str:
-    """The text of the script.
+    """Return the text of an sbatch script that runs `command` and requeues at the time limit.
 
     Args:
-        command: starts or resumes the run.
-        options: sbatch's, by name; those without a value are left out.
+        command: the command that starts or resumes the run.
+        options: sbatch options by name. Options without a value are omitted.
         save_before_seconds: how long before the time limit the run saves.
-        more: further options of sbatch, as on its command line.
+        more: additional sbatch options, in command-line form.
 
     Raises:
-        UserError: an option has a character that would end its line in the script.
+        UserError: an option contains a newline or another non-printable character.
     """
-    # sbatch cannot read every name of a folder from a comment, but the shell can.
+    # An #SBATCH line cannot express every directory name, so unusual names need a `cd` instead.
     folder = str(Path.cwd())
     is_plain = folder.isprintable() and "\\" not in folder
     given = {
         **options,
         "chdir": folder if is_plain else None,
         "signal": f"B:USR1@{save_before_seconds}",
-        # Keep the output of earlier parts.
+        # Keep the earlier output when the job is requeued.
         "open-mode": "append",
     }
     lines = [f"--{name}={value}" for name, value in given.items() if value]

@@ -1,8 +1,8 @@
-"""Why the processes of a run ended: a pure function of what the supervisor has seen.
+"""Determine the root cause of a run's termination from what the supervisor observed.
 
-One failure ends all workers, so most of what they and the MPI launcher say is only its effect. We
-must find the cause to name it, and because a restart helps after a death, but would repeat an error
-of the script.
+One failure brings down all workers, so most errors from the workers and the MPI launcher are only
+side effects. We need the root cause both to report it and to decide on a restart, which helps if a
+worker was killed but would only repeat an error in the script.
 """
 
 from __future__ import annotations
@@ -20,31 +20,31 @@ _KILLED_EXIT_CODE = 128 + signal.SIGKILL
 
 
 class How(Enum):
-    """The ways in which a worker ends early."""
+    """The ways in which a worker process can terminate early."""
 
     DIED = auto()
     """A signal killed it, or its code called `os._exit`."""
     EXITED = auto()
     """Its script called `sys.exit`."""
     FAILED = auto()
-    """Its script, on another host, printed an error of its own."""
+    """The script printed an error on a remote host."""
     LOST = auto()
-    """Others noticed that it is gone."""
+    """Other processes noticed that the worker is gone."""
 
 
 @dataclass(frozen=True)
 class WorkerEnd:
-    """How one worker ended. Workers that we cannot tell apart and that ended alike share one."""
+    """Describes how a worker terminated, as recorded by a marker file."""
 
     how: How
     death: Death | None = None
-    """Its rank and the signal, if it died."""
+    """The worker's rank and the signal, if it died."""
     exit_code: int | None = None
     """The argument of `sys.exit`, if it exited."""
 
     @classmethod
     def from_mark(cls, name: str) -> WorkerEnd | None:
-        """Return what a file of this name in the control folder says, if it tells of an end."""
+        """Parse a marker file's name, or return None if it does not report a worker's exit."""
         if name.startswith(control.DIED):
             rank, number = name.removeprefix(control.DIED).split("-")
             return cls(How.DIED, death=Death(int(number), rank=int(rank)))
@@ -56,29 +56,29 @@ class WorkerEnd:
 
 @dataclass(frozen=True)
 class RunEnd:
-    """What is known of the run as a whole. Without an MPI launcher, the worker stands for it."""
+    """Observations about how the MPI launcher (or the only worker, without MPI) exited."""
 
     exit_code: int
-    """That of the MPI launcher; it is negative if a signal ended it."""
+    """The MPI launcher's exit code, which is negative if a signal killed it."""
     by_itself: bool = True
-    """Whether the MPI launcher ended before the supervisor ended it."""
+    """Whether the MPI launcher exited before the supervisor terminated it."""
     has_launcher: bool = True
     named: Death | None = None
     """The process that the MPI launcher's messages name as killed."""
     names_first_failure: bool = False
     """Whether this MPI launcher never names a process that it has killed itself."""
     report: Report | None = None
-    """The first error that a worker reported in the control folder."""
+    """The first error that a worker reported in the control directory."""
     asked_to_stop: bool = False
     script_joined: bool = False
-    """Whether the workers run a user's script and have joined, so any exit code may be theirs."""
+    """Whether the workers run a user's script and have joined, so it may have set the exit code."""
     workers_vanished: bool = False
     """Whether this host's fork server lost all its workers before the run was over."""
 
 
 @dataclass(frozen=True)
 class Cause:
-    """Why a run ended. If it ended well, or nobody knows why not, there is only the exit code."""
+    """Why a run ended. After a success or an unexplained failure, it has only an exit code."""
 
     exit_code: int
     death: Death | None = None
@@ -88,14 +88,14 @@ class Cause:
 
 
 def find_cause(workers: Sequence[WorkerEnd], run: RunEnd) -> Cause:
-    """Return why the run ended.
+    """Return the root cause of the run's termination, ignoring follow-on failures.
 
     Args:
         workers: the workers that ended early, the earliest first.
     """
     first = workers[0].how if workers else None
     if run.names_first_failure and run.named is not None and run.named.signal:
-        # The others may have answered the MPI launcher's clean-up before its message reached us.
+        # Other workers may have reacted to the MPI launcher's cleanup before its message arrived.
         first = How.LOST
     by_script = first in (How.EXITED, How.FAILED)
     if by_script:
@@ -111,7 +111,7 @@ def find_cause(workers: Sequence[WorkerEnd], run: RunEnd) -> Cause:
 
 
 def _exit_code_of_script(workers: Sequence[WorkerEnd], run: RunEnd) -> int:
-    """Return the code of the first `sys.exit`, since the MPI launcher may return another's."""
+    """Return the code of the first `sys.exit`, since mpirun may report another worker's code."""
     if run.exit_code == 0:
         return 0
     codes = (worker.exit_code for worker in workers if worker.exit_code is not None)
@@ -119,7 +119,7 @@ def _exit_code_of_script(workers: Sequence[WorkerEnd], run: RunEnd) -> int:
 
 
 def _death(workers: Sequence[WorkerEnd], run: RunEnd, *, is_lost: bool) -> Death | None:
-    """Return the process that was killed from outside, from the most exact source that has one."""
+    """Identify the process that was killed, using the most precise information available."""
     for worker in workers:
         if worker.death is not None:
             return worker.death
@@ -127,7 +127,7 @@ def _death(workers: Sequence[WorkerEnd], run: RunEnd, *, is_lost: bool) -> Death
         return run.named
     if run.exit_code < 0 and run.by_itself and not run.asked_to_stop:
         return Death(-run.exit_code, launcher=run.has_launcher)
-    # If a worker is killed at once, Open MPI's exit code is all that says so.
+    # If a worker is killed right after it starts, Open MPI's exit code is the only evidence.
     code_is_explained = run.script_joined or run.asked_to_stop or run.report is not None
     if run.exit_code == _KILLED_EXIT_CODE and not code_is_explained:
         return Death(signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""Notice that MPI does not connect the hosts, and say why."""
+"""Detect when MPI fails to connect the hosts at startup, and explain the likely cause."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from arignote.launch_common.hosts import find_allocation
 from arignote.launch_common.sentences import join_sentences
 
 CONNECT_SECONDS = 20.0
-"""If MPI has not connected the hosts by then, a line says so."""
+"""How long MPI may take to connect the hosts before a warning is printed."""
 _NOT_CONNECTED = "MPI could not connect the hosts"
 STALLED = f"MPI has not connected the hosts after {CONNECT_SECONDS:g} s"
 _NO_CAUSE = (
@@ -23,7 +23,7 @@ _OR_SSH = "Add --set launch.launcher=ssh to launch over ssh, which needs no othe
 
 
 class Connecting:
-    """Follows the start by the marks in the control folder."""
+    """Tracks the progress of MPI startup through the marker files that workers create."""
 
     def __init__(self, launched: Launched, screen: Screen) -> None:
         self._launched = launched
@@ -32,7 +32,7 @@ class Connecting:
         self._could_use_ssh = is_script_on_hosts and find_allocation() is None
         is_trainer = env_vars.LAUNCHER_VARIABLE in launched.variables
         self._may_stall = is_script_on_hosts or (is_trainer and not launched.local_processes)
-        """Whether workers on several hosts tell how far their start is, and no line has yet."""
+        """Whether workers on several hosts report their progress, and we have not warned yet."""
 
     def goes_on(self, folder: Path) -> bool:
         """Return whether MPI's daemons or the workers are trying to reach each other."""
@@ -41,22 +41,22 @@ class Connecting:
         return not self._all_have(control.STARTED, folder) or any(folder.glob(control.joining("*")))
 
     def is_cut_off(self, folder: Path) -> bool:
-        """Return whether a trial has failed, and no late worker explains that none has joined."""
+        """Return whether the network test failed and appears to be why no worker has joined."""
         if not (self._may_stall and self._launched.problem) or (folder / control.JOINED).exists():
             return False
         have_started = self._all_have(control.STARTED, folder)
         return not have_started or self._all_have(control.joining(""), folder)
 
     def error(self) -> UserError:
-        """Return the error for a start that `is_cut_off`."""
+        """Return the error to report when the hosts cannot reach each other."""
         return UserError(self._with_way_out(f"{_NOT_CONNECTED}, because {self._launched.problem}"))
 
     def explain_stall(self) -> None:
-        """Say that the hosts are not connected after `CONNECT_SECONDS`."""
+        """Warn that MPI has not connected the hosts within `CONNECT_SECONDS`."""
         self._explain(f"{STALLED}. {self._launched.doubt or _NO_CAUSE}")
 
     def explain_failure(self, folder: Path) -> None:
-        """Advise ssh if MPI's launcher has failed before it has started any worker."""
+        """Suggest launching over ssh if the MPI launcher failed before starting any worker."""
         if self._could_use_ssh and not any(folder.glob(f"{control.STARTED}*")):
             self._explain(
                 "MPI failed before it started any worker. It requires all ports to be open between "
@@ -68,7 +68,7 @@ class Connecting:
         return job is not None and len([*folder.glob(f"{mark}*")]) >= job.placement.processes
 
     def _explain(self, problem: str) -> None:
-        """Say once why the start does not get further."""
+        """Print why startup is stuck, unless a reason has already been printed."""
         if self._may_stall:
             self._may_stall = False
             self._screen.line(f"arignote: {self._with_way_out(problem)}", error=True)

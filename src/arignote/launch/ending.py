@@ -1,4 +1,4 @@
-"""How a run ended, in one line and an exit code."""
+"""Turn the outcome of an MPI or Slurm run into a final message and an exit code."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def conclude(outcome: Outcome, run_folder: Path, settings: Launch) -> int:
 
 
 def _stopped_where(summary: Summary | None, run_folder: Path) -> str:
-    """From which step a stopped run can go on: `, saved at step 7`."""
+    """Return a phrase about the last saved step of a stopped run, such as `, saved at step 7`."""
     if summary is not None and not summary.not_saved:
         return f", saved at step {summary.steps}"
     if summary is not None:
@@ -70,7 +70,7 @@ def _stopped_where(summary: Summary | None, run_folder: Path) -> str:
 
 
 def _not_saved(summary: Summary, run_folder: Path) -> str:
-    """Why the last step is not on disk, and what is."""
+    """Explain why the final checkpoint was not written, and name the latest saved checkpoint."""
     step = newest_step(run_folder)
     newest = (
         "There is no earlier checkpoint on disk"
@@ -81,7 +81,7 @@ def _not_saved(summary: Summary, run_folder: Path) -> str:
 
 
 def reason(outcome: Outcome, run_folder: Path | None, settings: Launch) -> str:
-    """Return one line that says why the processes ended early."""
+    """Return a one-line explanation of why the processes exited early."""
     if outcome.report is not None:
         return outcome.report.message.rstrip().rpartition("\n")[2]
     if outcome.overdue:
@@ -98,7 +98,7 @@ def reason(outcome: Outcome, run_folder: Path | None, settings: Launch) -> str:
             )
         return f"{late}. Run `arignote doctor`, and check whether this machine is overloaded."
     if outcome.death is not None:
-        # Until they have joined, the run's events name their predecessors.
+        # Until the new workers have joined, the event log still describes the previous workers.
         return who(outcome.death, run_folder if outcome.joined else None, settings.workers)
     if outcome.exit_code:
         return f"the launcher exited with code {outcome.exit_code}"
@@ -106,7 +106,7 @@ def reason(outcome: Outcome, run_folder: Path | None, settings: Launch) -> str:
 
 
 def _resume_hint(run_folder: Path) -> str:
-    """The command that resumes the run, if anything was saved."""
+    """Return a hint on how to resume the run, or a note that there is no checkpoint."""
     if any((run_folder / "checkpoints").glob("step-*")):
         return f"To resume, run: arignote train --resume {for_shell(run_folder)}"
     return "No checkpoint was saved yet, so you need to start the run again."
@@ -122,10 +122,10 @@ def raise_report(outcome: Outcome) -> None:
 
 
 def who(death: Death, run_folder: Path | None, workers: int) -> str:
-    """`worker 1 (host a, pid 7) was killed by SIGKILL`, as far as it is known.
+    """Describe a worker's death, for example `worker 1 (host a, pid 7) was killed by SIGKILL`.
 
     Args:
-        workers: their number; the ranks after them are servers.
+        workers: the number of workers. Higher ranks are parameter servers.
     """
     if death.signal is None:
         how = "was killed, or its host or network failed (the connections to it were lost)"
@@ -149,7 +149,7 @@ def who(death: Death, run_folder: Path | None, workers: int) -> str:
 
 
 def _peers(run_folder: Path | None) -> list[dict[str, Any]]:
-    """The workers and servers that were started last."""
+    """Return the workers and servers listed in the run's most recent `start` event."""
     if run_folder is None:
         return []
     starts = [event for event in stream_events(run_folder) if event["event"] == "start"]
@@ -157,7 +157,7 @@ def _peers(run_folder: Path | None) -> list[dict[str, Any]]:
 
 
 def _may_be(death: Death, peer: dict[str, Any]) -> bool:
-    """Whether `peer` may be the process that died."""
+    """Return whether `peer` could be the process that died."""
     if death.rank is not None:
         return bool(death.rank == peer["rank"])
     if death.pid is not None:

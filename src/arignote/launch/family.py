@@ -1,4 +1,4 @@
-"""The processes of a run on this host, of which none may outlive it."""
+"""Track a run's processes on the local host, so that none is left running when the run ends."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _TERMINATE_SECONDS = 1.5
 
 
 class Family:
-    """Remembers the descendants of MPI's launcher and of the fork server, and ends them.
+    """Tracks and kills the descendants of the MPI launcher and of the fork server.
 
     Args:
         asked, fork_server: as for `Supervisor`.
@@ -36,38 +36,38 @@ class Family:
         self.workers_left = True
         """Whether this host's fork server, if there is one, still has workers."""
         self._open_to_all = launched.flavor.stays_on_host and launched.local_processes > 0
-        """Whether the MPI launcher listens on all interfaces without need."""
+        """Whether the MPI launcher is listening on all network interfaces unnecessarily."""
 
     def note(self, process: subprocess.Popen[bytes], leftovers: Leftovers) -> None:
-        """Remember all descendants, since some outlive their parent."""
+        """Record all current descendant processes, since some may outlive their parent."""
         with suppress(psutil.Error):
             if self._fork_server is not None:
                 server = psutil.Process(self._fork_server)
                 servers = server.children()
                 workers = [child for one in servers for child in one.children(recursive=True)]
                 self._forked |= {child.pid: child for child in workers}
-                # If it was killed before it had workers, a stub has started another. A stub that
-                # cannot use it becomes the worker itself.
+                # If the server was killed before it had workers, a stub has started another server.
+                # A stub that cannot use the server becomes the worker itself.
                 self._has_forked |= bool(workers)
                 self.workers_left = bool(workers) or not (self._has_forked and _is_alive(server))
             for child in psutil.Process(process.pid).children(recursive=True):
                 self._started[child.pid] = child
                 with suppress(psutil.Error):  # this child has ended
-                    # Only after its daemon, if it has one, has connected and started a worker.
+                    # Wait until the launcher's daemon, if any, has connected and started a worker.
                     if self._open_to_all and not child.name().startswith("hydra"):
                         self._open_to_all = False
                         move_to_loopback(process.pid)
         leftovers.note([*self._forked, *self._started])
 
     def end(self, process: subprocess.Popen[bytes], leftovers: Leftovers) -> None:
-        """End what is left: first through mpirun if it reaches other hosts, then one by one."""
+        """Kill all remaining processes, first giving mpirun a chance to stop any remote ones."""
         self.note(process, leftovers)
         if process.poll() is None and not self._launched.local_processes:
             process.terminate()
             with suppress(subprocess.TimeoutExpired):
                 process.wait(_TERMINATE_SECONDS)
-        # Fork servers end by themselves, unless there are workers to replace. They are told apart
-        # only now, because before its exec a server has the command line of its parent.
+        # Fork servers exit on their own unless there are workers to replace. We identify them only
+        # now because a server has its parent's command line until it calls exec.
         others = [child for child in self._started.values() if not _is_fork_server(child)]
         family = [*self._forked.values(), *others]
         trackers = list(filter(is_tracker, family))
@@ -79,7 +79,7 @@ class Family:
         _kill(trackers)
 
     def _wait_for(self, processes: list[psutil.Process], seconds: float) -> None:
-        """Return when these processes have ended, after `seconds`, or at a further signal."""
+        """Wait until the processes exit, `seconds` pass, or another stop signal arrives."""
         deadline, signals = time.monotonic() + seconds, len(self._asked)
         while any(map(_is_alive, processes)) and time.monotonic() < deadline:
             if len(self._asked) > signals:
@@ -88,7 +88,7 @@ class Family:
 
 
 def _kill(processes: list[psutil.Process]) -> list[psutil.Process]:
-    """Kill these processes, and return those that have got the signal."""
+    """Send SIGKILL to the processes, and return those that were signaled successfully."""
     killed = []
     for process in processes:
         with suppress(psutil.Error):
@@ -104,9 +104,10 @@ def _is_fork_server(process: psutil.Process) -> bool:
 
 
 def _is_alive(process: psutil.Process) -> bool:
-    """Whether it still runs; a zombie does not, and may stay if its parent has gone."""
+    """Return whether the process is still running. A zombie process counts as dead."""
     with suppress(psutil.Error):
-        # It looks like one as soon as its first thread has ended, but the last frees its memory.
+        # A process looks like a zombie once its main thread exits, but its last thread frees
+        # memory.
         is_zombie = process.status() == psutil.STATUS_ZOMBIE and process.num_threads() <= 1
         return process.is_running() and not is_zombie
     return False

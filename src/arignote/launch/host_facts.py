@@ -1,4 +1,4 @@
-"""What one host has: its software, interfaces, cores, memory and GPUs."""
+"""Collect a host's software versions, network interfaces, CPU cores, memory and GPUs."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ _TORCH = "from arignote.base import accelerator; print(accelerator.why_unusable(
 
 
 class HostFacts(BaseModel):
-    """What one host has."""
+    """The hardware, software and network configuration of a host."""
 
     model_config = ConfigDict(extra="forbid")
 
     node: str
-    """The host's own name."""
+    """The hostname that the host itself reports."""
     software: dict[str, str]
     """Versions by name, including Python, the MPI library and a hash of arignote's code."""
     interfaces: list[str]
@@ -49,11 +49,11 @@ class HostFacts(BaseModel):
     """Physical cores that a process may use."""
     free_memory_gib: float
     free_shared_memory_gib: float
-    """In /dev/shm; 0 if there is none."""
+    """Free space in /dev/shm, or 0 if it does not exist."""
     gpus: list[dict[str, Any]]
-    """NVIDIA's: `name`, `free_gib`, `gib`."""
+    """The NVIDIA GPUs, each with `name`, `free_gib` and `gib`."""
     has_gpu: bool = False
-    """Whether there is one, even without a driver."""
+    """Whether the host has a GPU, even if no driver is installed."""
     gpu_problem: str = ""
     """Why torch cannot use a GPU; empty if it can, or was not asked."""
     executable: str = ""
@@ -64,15 +64,15 @@ class HostFacts(BaseModel):
     """The interface that leads to each other host; None if its name or route is unknown."""
     topology: dict[str, str] = {}
     clock_seconds: float | None = None
-    """How far its clock is ahead of the first host's; None if that was not measured."""
+    """How far this host's clock is ahead of the first host's, or None if it was not measured."""
     user: str = ""
-    """The account to which the login has led."""
+    """The user account under which the check ran."""
     c_compiler: str = ""
     """The compiler that Triton would use, or `unusable (REASON)`; empty if it was not tried."""
 
 
 def collect_facts(*, with_torch: bool = False, others: Sequence[str] = ()) -> HostFacts:
-    """The facts of this host.
+    """Collect the hardware, software and network configuration of this host.
 
     Args:
         with_torch: import torch too, which takes seconds.
@@ -119,7 +119,7 @@ def _user() -> str:
 
 
 def find_c_compiler() -> str:
-    """Return the C compiler that Triton would use, after a trial, or `unusable (REASON)`."""
+    """Find and test the C compiler that Triton would use. Return it, or `unusable (REASON)`."""
     if problem := c_compiler.problem(os.environ):
         return f"unusable ({problem})"
     compiler, headers = str(c_compiler.find(os.environ)), sysconfig.get_path("include")
@@ -136,7 +136,10 @@ def run_child(
     environment: Mapping[str, str] = os.environ,
     timeout_seconds: float = ANSWER_SECONDS,
 ) -> str:
-    """What a command prints, or `unusable (REASON)`. Importing a broken MPI or torch may crash."""
+    """Run a command and return its output, or `unusable (REASON)` if it fails or times out.
+
+    Checks run in a subprocess because importing a broken MPI or torch may crash.
+    """
     with subprocess.Popen(
         command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as child:

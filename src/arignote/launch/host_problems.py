@@ -1,4 +1,4 @@
-"""Judge the facts of the hosts: what differs between them, and what they are short of."""
+"""Find software mismatches between hosts, and hosts that are short of cores or memory."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Lack(str):
 
 
 def differences(hosts: Mapping[str, HostFacts]) -> Iterator[Lack]:
-    """A line for each difference from the first host that would break or change a run."""
+    """Yield a message for each software version that differs from the first host's version."""
     first, reference = next(iter(hosts.items()))
     others: dict[str, list[str]] = {}
     for host, facts in hosts.items():
@@ -41,7 +41,7 @@ def differences(hosts: Mapping[str, HostFacts]) -> Iterator[Lack]:
 
 
 def shortages(hosts: Mapping[str, HostFacts], slots: Mapping[str, int]) -> Iterator[str]:
-    """A line for each host with too little memory or too few cores for its workers.
+    """Yield a message for each host that has too few cores, too little memory or unusable GPUs.
 
     Args:
         slots: the number of workers by host.
@@ -68,7 +68,7 @@ def shortages(hosts: Mapping[str, HostFacts], slots: Mapping[str, int]) -> Itera
 
 
 def unusable_gpus(hosts: Mapping[str, HostFacts]) -> Iterator[str]:
-    """A line for each host that has a GPU which torch cannot use."""
+    """Yield a message for each host with a GPU that torch cannot use."""
     for host, facts in hosts.items():
         if (facts.gpus or facts.has_gpu) and facts.gpu_problem:
             yield f"torch cannot use the GPUs on {host}: {facts.gpu_problem}"

@@ -1,9 +1,10 @@
-"""Fit an MPI job to its hosts: the interfaces that join them, and a current folder that each has.
+"""Choose the network interfaces and working directories for a multi-host MPI job.
 
-By itself, Open MPI uses every interface, and waits forever if one leads nowhere, as Docker's bridge
-does. It also prefers an interface's IPv6 address, which we have not tried. MPICH's daemons look up
-the launcher's host by a name that other hosts may not know, and they end if their host lacks the
-current folder, as with another user's name.
+By default, Open MPI uses every interface, and hangs if one of them (such as Docker's bridge) does
+not reach the other hosts. It also prefers an interface's IPv6 address, which we do not test.
+MPICH's daemons look up the launcher's host by a name that other hosts may not resolve, and they
+exit if the working directory does not exist on their host, for example because the username
+differs.
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ from arignote.launch_common.hosts import Allocation, find_allocation, is_here
 
 
 class Mpi(NamedTuple):
-    """How an MPI is told its interfaces."""
+    """The settings through which an MPI implementation selects its network interfaces."""
 
     variables: tuple[str, ...]
-    """Those that we set to the interface between the workers."""
+    """The environment variables that we set to the interface that connects the workers."""
     of_workers: str
     """A pattern for the settings by which a user chooses that interface."""
     of_daemons: str
-    """The same for the interface between the launcher and its daemons."""
+    """A pattern for the settings that choose the interface between the launcher and its daemons."""
 
 
 OPEN_MPI = Mpi(("OMPI_MCA_btl_tcp_if_include",), "btl_tcp_if_", "(prte|oob_tcp)_if_")
@@ -55,28 +56,28 @@ _ENTER = (
     "os.chdir(folder or os.curdir); "
     "os.execvpe(sys.argv[3], sys.argv[3:], (variables or {}) | dict(os.environ))"
 )
-"""It runs before each worker, because launchers give all hosts the same folder and variables."""
+"""Wrapper that sets a per-host directory and environment, which MPI launchers cannot do."""
 
 
 @dataclass(frozen=True)
 class HostSetup:
-    """What a trial on a job's hosts has found. Without a trial it is empty."""
+    """The per-host settings and problems found by the network test. Empty if no test was run."""
 
     variables: dict[str, dict[str, str]] = field(default_factory=dict)
-    """Those for the workers, by the own name of their host."""
+    """The workers' environment variables, by hostname."""
     folders: dict[str, str] = field(default_factory=dict)
-    """The workers' current folder on each host; empty if all have the launcher's."""
+    """The workers' working directory on each host. Empty if all hosts have the launcher's."""
     daemons: tuple[IPv4Interface, ...] = ()
-    """The addresses at which the daemons of MPI's launcher meet; its own comes first."""
+    """The addresses on which the MPI launcher (first) and its daemons communicate."""
     chosen: str = ""
     """The names of the user's own settings for MPI's network."""
     problem: str = ""
-    """Why the hosts do not reach each other, and what to do."""
+    """Why the hosts cannot reach each other, and how to fix it."""
     doubt: str = ""
-    """What else may keep MPI from connecting them."""
+    """Another possible reason why MPI might fail to connect the hosts."""
 
     def given_to(self, launched: Launched) -> Launched:
-        """Return what starts the same job with this setup."""
+        """Return a copy of the launch command with these per-host settings applied."""
         if launched.job is None:
             return launched
         job = replace(
@@ -95,7 +96,7 @@ NO_ANSWER = HostSetup(doubt="One of the hosts did not respond when Arignote test
 
 
 def find_setup(settings: Launch, launched: Launched) -> HostSetup | None:
-    """Try the hosts of a job, if it has several. Return None if one does not answer."""
+    """Test a multi-host job's network and return its setup, or None if a host does not respond."""
     job = launched.job
     if job is None or job.on_one_host or not settings.check_hosts:
         return HostSetup()
@@ -121,7 +122,7 @@ def find_setup(settings: Launch, launched: Launched) -> HostSetup | None:
     except NoAnswerError:
         return None
     folders = {host.node: host.folder for host in probes.hosts}
-    # A script was looked for where MPI would start it.
+    # A script's path was already checked in the directory in which MPI starts it.
     stays = RELAY_VARIABLE in launched.variables or _OF_FOLDER.intersection(job.extra)
     if not stays and set(folders.values()) != {str(Path.cwd())}:
         setup = replace(setup, folders=folders)
@@ -129,7 +130,10 @@ def find_setup(settings: Launch, launched: Launched) -> HostSetup | None:
 
 
 def _is_worth_trying(allocation: Allocation, hosts: int) -> bool:
-    """Each probe costs a job step of Slurm, and other schedulers may allow no ssh."""
+    """Return whether to test the network inside a scheduler's allocation.
+
+    Each probe costs a Slurm job step, and other schedulers may not allow ssh.
+    """
     addresses = (ip_address(one) for its in interface_addresses().values() for one in its)
     has_choice = sum(one.version == 4 and not one.is_loopback for one in addresses) > 1
     return allocation.scheduler == "Slurm" and has_choice and hosts <= _MOST_STEPS
@@ -170,10 +174,10 @@ def _variables(
     hosts: Sequence[Probed], between: Candidate, mpi: Mpi, chosen: str
 ) -> dict[str, dict[str, str]]:
     names = [*mpi.variables, "GLOO_SOCKET_IFNAME"]
-    # It would keep UCX from using a card.
+    # Setting UCX_NET_DEVICES would prevent UCX from using an RDMA adapter.
     if any(host.has_card for host in hosts) or not all(one.suits_ucx for one in between):
         names = [name for name in names if not name.startswith("UCX")]
-    # Other hosts may not know the name by which ssh knows the first.
+    # The first host's ssh name may not resolve on the other hosts, so use its address.
     common = {"MASTER_ADDR": str(between[0].address.ip)}
     if mpi is OPEN_MPI and _FAMILY not in chosen:
         common[f"OMPI_MCA_{_FAMILY}"] = "6"

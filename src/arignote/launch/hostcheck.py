@@ -1,9 +1,9 @@
-"""Check the hosts of a run: ask each for its facts, and compare them.
+"""Check that all hosts of an MPI run are reachable and have the same software.
 
-`python -m arignote.launch.hostcheck` prints the facts of one host. The launcher runs it on all
-hosts at once, through the remote shell that MPI will use. It does so before a run starts, because
-mpirun reports an unreachable host late and a different version not at all. `arignote doctor` prints
-all facts, looks at memory, cores and GPUs as well, and starts an MPI job.
+`python -m arignote.launch.hostcheck` prints the configuration (`HostFacts`) of one host. Before a
+run starts, the launcher runs it on all hosts in parallel, through the remote shell that MPI will
+use, because mpirun reports an unreachable host late and never reports a version mismatch. `arignote
+doctor` also checks memory, cores and GPUs, and starts a test MPI job.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ def ask_hosts(
     with_torch: bool = False,
     needed: Sequence[str] = (),
 ) -> dict[str, HostFacts | str]:
-    """The facts of each host, or one line on why there are none.
+    """Query the hosts in parallel, and return each host's configuration or an error message.
 
     Args:
         environment: the variables that workers there will have.
-        with_torch: also ask torch, and look up the routes to the other hosts.
+        with_torch: also check torch, and look up the routes to the other hosts.
         needed: the paths that a worker must find.
     """
 
@@ -88,7 +88,7 @@ def ask_hosts(
 
 
 class LackError(UserError):
-    """All hosts answer, but one lacks the files or the software that a run over MPI needs."""
+    """Raised if all hosts respond, but a host is missing files or software that MPI runs need."""
 
     what = ""
     """The first such problem, without its advice."""
@@ -97,7 +97,7 @@ class LackError(UserError):
 def check_hosts(
     settings: Launch, environment: Mapping[str, str], needed: Sequence[str] = ()
 ) -> None:
-    """Before a run starts: refuse hosts that do not answer or have other software.
+    """Before a run starts, check that all hosts respond and have the same software versions.
 
     Args:
         environment: the variables that workers on other hosts will have.
@@ -129,9 +129,9 @@ def check_hosts(
 
 
 def silent_hosts(settings: Launch) -> dict[str, str]:
-    """The hosts that cannot be used now, after a failure; each with a line that says why.
+    """Return the hosts that are unusable after a failure, each mapped to the reason.
 
-    They do not answer, or have been replaced by others with other software.
+    A host is unusable if it does not respond, or was replaced by a host with different software.
     """
     hosts = _hosts_to_ask(settings)
     if not hosts:
@@ -145,10 +145,10 @@ def silent_hosts(settings: Launch) -> dict[str, str]:
 
 
 def with_first_host_at(folder: Path, settings: Launch) -> Launch:
-    """Return the settings with this host first, if the first one does not see the run's folder.
+    """Move the local host to the front if the first host cannot see the run directory.
 
-    Worker 0 writes the events that the launcher follows. With a shared folder the order stays,
-    because the rounding may depend on it.
+    Worker 0 writes the event log that the launcher reads. If the directory is shared, the order is
+    kept, because floating-point rounding may depend on it.
     """
     names = _hosts_to_ask(settings) if settings.check_hosts else []
     # A list of devices belongs to the order that the user has given.
@@ -163,7 +163,7 @@ def with_first_host_at(folder: Path, settings: Launch) -> Launch:
 
 
 def _may_see(host: str, folder: Path) -> bool:
-    """Return False if `host` answers that it does not see a new file in `folder`."""
+    """Return whether `host` can see a new file in `folder`, assuming so if the test fails."""
     with (
         suppress(OSError, subprocess.TimeoutExpired),
         tempfile.NamedTemporaryFile(dir=folder.resolve(), prefix=".") as file,
@@ -180,7 +180,7 @@ def _may_see(host: str, folder: Path) -> bool:
 
 
 def _hosts_to_ask(settings: Launch) -> list[str]:
-    """The hosts that the user has named; none if all are this one, or there may be no ssh."""
+    """Return the hosts to check, or none if all are local or the scheduler may not allow ssh."""
     hosts = [host.name for host in named_hosts(settings)]
     allocation = find_allocation()
     if allocation is not None and allocation.scheduler != "Slurm":

@@ -1,4 +1,4 @@
-"""Pass what the user types to MPI's launcher, which cannot read from the terminal itself."""
+"""Forward keyboard input to the MPI launcher, which cannot read from the terminal itself."""
 
 from __future__ import annotations
 

@@ -1,10 +1,11 @@
-"""Remove what killed workers leave on this host, even if the launcher is killed too.
+"""Clean up the shared memory and temporary files of killed workers, even if the launcher dies.
 
-MPICH and Open MPI delete their segments in /dev/shm at the end of a run. Killed workers never get
-there, and after a few crashes the host's memory is full. So the launcher notes which segments its
-workers map, and removes those that are left after all processes have ended. That misses a worker
-that is killed as it starts, so on one host Open MPI gets a folder of its own there. All other files
-are in the run's control folder, or are named there (`base/claims.py`).
+MPICH and Open MPI delete their segments in /dev/shm at the end of a run. Killed workers never reach
+that point, so a few crashes can fill the host's memory. The launcher therefore records which
+segments its workers map, and removes the remaining ones after all processes have exited. This
+misses a worker that is killed during startup, so single-host Open MPI runs get a dedicated
+directory in /dev/shm. All other files are in the run's control directory, or are listed there (see
+`base/claims.py`).
 """
 
 from __future__ import annotations
@@ -34,12 +35,13 @@ rm -rf "$@"
 
 
 class Leftovers:
-    """The segments of one run, and a shell that removes them if this process is killed.
+    """Tracks a run's shared memory segments and removes them, even if this process is killed.
 
-    The shell reads their names from a pipe that only this process keeps open.
+    A background shell reads the segment names from a pipe that only this process keeps open, and
+    removes the segments if the pipe closes.
 
     Attributes:
-        variables: tell Open MPI to put its segments into a folder that exists on this host only.
+        variables: environment variables that make Open MPI put its segments in a local directory.
     """
 
     def __init__(self, control_folder: Path) -> None:
@@ -60,7 +62,7 @@ class Leftovers:
             self.variables = {_FOLDER_VARIABLE: str(self._folder)}
 
     def note(self, pids: Iterable[int]) -> None:
-        """Add the segments that these processes map now."""
+        """Record the shared memory segments that these processes currently have mapped."""
         new = {segment for pid in pids for segment in mapped_segments(pid)} - self._segments
         self._segments |= new
         assert self._shell.stdin is not None
@@ -69,7 +71,7 @@ class Leftovers:
             self._shell.stdin.flush()
 
     def close(self) -> None:
-        """Remove the segments and the claimed files that still exist; all processes have ended."""
+        """Remove leftover shared memory and temporary files after all processes have exited."""
         self._shell.kill()
         with suppress(BrokenPipeError):
             self._shell.communicate()

@@ -21,15 +21,15 @@ _LISTENING = "0A"
 
 
 def move_to_loopback(pid: int) -> None:
-    """Bind all sockets on which `pid`, a child of this process, listens publicly to loopback.
+    """Rebind the publicly listening sockets of child process `pid` to the loopback interface.
 
-    Some containers do not permit it; then nothing changes.
+    Does nothing if this is not permitted, as in some containers.
     """
     if (process := ctypes.CDLL(None).syscall(_PIDFD_OPEN, pid, 0)) < 0:
         return
     with suppress(OSError):
         try:
-            # It must not notice that a socket stops listening for a moment.
+            # Pause the process so that it does not notice the socket briefly not listening.
             os.kill(pid, signal.SIGSTOP)
             os.waitid(os.P_PID, pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             for number in _open_to_all(pid):
@@ -52,7 +52,7 @@ def _rebind(process: int, number: int) -> None:
 
 
 def _open_to_all(pid: int) -> Iterator[int]:
-    """The file descriptors of the sockets on which `pid` listens on all interfaces."""
+    """Yield the file descriptors of the sockets on which `pid` listens on all interfaces."""
     inodes = set()
     for table in ("tcp", "tcp6"):
         for line in Path(f"/proc/{pid}/net/{table}").read_text().splitlines()[1:]:

@@ -1,4 +1,4 @@
-"""The routes of a host, and what `arignote doctor` advises about routes, interfaces and links."""
+"""Network checks for `arignote doctor`: route lookup, missing interfaces and slow links."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _LEAST_MBIT = 500
 
 
 def interface_to(host: str, addresses: Addresses) -> str | None:
-    """The interface through which packets leave for `host`; None if no route is known."""
+    """Return the network interface that routes to `host`, or None if there is no known route."""
     route = route_to(host)
     if route is None:
         return None
@@ -36,10 +36,10 @@ def missing_interfaces(
     arguments: Sequence[str],
     variables: Sequence[str] = _INTERFACE_VARIABLES,
 ) -> Iterator[str]:
-    """A line for each host that has none of the interfaces that a setting names.
+    """Yield a message for each host that is missing the network interface a setting selects.
 
     Args:
-        arguments: those of mpirun, where `--mca NAME VALUE` overrides a variable.
+        arguments: mpirun's arguments, where `--mca NAME VALUE` overrides an environment variable.
     """
     for variable in variables:
         setting, value = variable, os.environ.get(variable, "")
@@ -67,7 +67,10 @@ def _has(addresses: Addresses, name: str, setting: str) -> bool:
 
 
 def slow_links(rates: Mapping[tuple[str, str], float]) -> Iterator[str]:
-    """A line for each slow host or link; `rates` has the Mbit/s of each link's slower direction."""
+    """Yield warnings about slow hosts and links, given each link's bandwidth in Mbit/s.
+
+    `rates` holds the bandwidth of each link's slower direction.
+    """
     # Hosts are judged by their best links, as one slow host of three slows two links of three.
     best: dict[str, float] = {}
     for pair, rate in rates.items():

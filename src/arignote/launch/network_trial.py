@@ -1,7 +1,7 @@
-"""Find the interfaces through which all hosts reach each other, with `host_probe.py` on each.
+"""Find network interfaces over which all hosts can connect, by running a probe on each host.
 
-Every address of the first host is a candidate, together with the interface that leads to it on each
-other host. The candidate with the fastest cables is tried first.
+The probe is `host_probe.py`. Every address of the first host is a candidate, together with the
+interface that routes to it on each other host. The candidate with the fastest links is tried first.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ from arignote.launch import host_probe
 from arignote.launch.remote_shell import remote_python, start_program
 
 _SECONDS = 30.0
-"""A trial that takes longer has no result."""
+"""The timeout for the whole network test."""
 _RUN_FIRST_LINE = "import json; exec(json.loads(input()))"
 
 
 class Interface(NamedTuple):
-    """One address of a host."""
+    """A network interface of a host, with one of its IPv4 addresses."""
 
     name: str
     address: IPv4Interface
     mbit: int
-    """Its speed; 1 for a cable that states none, and 0 for Wi-Fi or a VPN."""
+    """The speed in Mbit/s: 1 for a wired interface of unknown speed, and 0 for Wi-Fi or a VPN."""
     suits_ucx: bool = True
-    """UCX leaves out bridges and aliases."""
+    """Whether UCX can use the interface. It ignores bridges and aliases."""
 
     def __str__(self) -> str:
         return f"{self.address.ip} ({self.name})"
@@ -43,21 +43,21 @@ class Interface(NamedTuple):
 
 @dataclass(frozen=True)
 class Probed:
-    """What the probe on a host has said."""
+    """The information that the network probe reported about its host."""
 
     name: str
     """The host's name, as the user has given it."""
     node: str
-    """Its own name."""
+    """The hostname that the host itself reports."""
     port: int
     word: str
     interfaces: list[Interface]
     settings: list[str]
     """The user's settings there that choose an interface."""
     folder: str
-    """The launcher's current folder if it has that, else the one that takes its place."""
+    """The launcher's working directory if it exists on the host, or else a substitute."""
     has_card: bool
-    """Whether it has InfiniBand or another card for RDMA."""
+    """Whether the host has an InfiniBand or other RDMA adapter."""
 
 
 Candidate = list[Interface]
@@ -65,11 +65,11 @@ Candidate = list[Interface]
 
 
 class NoAnswerError(Exception):
-    """A probe has ended, or has not answered in time."""
+    """Raised if a host's network probe exits or does not respond in time."""
 
 
 class Probes:
-    """The running probes, by the names of their hosts."""
+    """Communicates with the network probe processes that run on the hosts."""
 
     def __init__(self, processes: Mapping[str, subprocess.Popen[str]], program: str) -> None:
         self._processes = processes
@@ -86,7 +86,7 @@ class Probes:
         self._sources = self._ask({host.name: anchors for host in self.hosts})
 
     def _ask(self, questions: Mapping[str, Any]) -> dict[str, Any]:
-        """Send each host its line, and return the answers."""
+        """Send a JSON request to each host's probe, and return the responses by host."""
         for name, question in questions.items():
             stdin = self._processes[name].stdin
             assert stdin is not None
@@ -96,10 +96,10 @@ class Probes:
         return {name: _next_answer(self._processes[name]) for name in questions}
 
     def best(self, hosts: Sequence[Probed]) -> tuple[Candidate, str]:
-        """Return the best interfaces that join `hosts`, or else a line on why the best do not.
+        """Return the best interfaces that connect `hosts`, and an error message if none work.
 
         Args:
-            hosts: some of `self.hosts`, which begin with its first.
+            hosts: a subset of `self.hosts` that starts with `self.hosts[0]`.
         """
         candidates = sorted(self._candidates(hosts), key=_merit, reverse=True)
         problems = []
@@ -123,7 +123,7 @@ class Probes:
                 yield found
 
     def _try(self, hosts: Sequence[Probed], candidates: Sequence[Candidate]) -> list[str]:
-        """Return why each candidate fails; an empty line for one that works."""
+        """Test each candidate set of interfaces, and return its error message ("" if it works)."""
         pairs = list(permutations(range(len(hosts)), 2))
         questions: dict[str, list[Any]] = {host.name: [] for host in hosts}
         for one in candidates:
@@ -149,7 +149,7 @@ def _with_address(host: Probed, address: str) -> Interface | None:
 
 
 def _merit(candidate: Candidate) -> tuple[int, bool]:
-    """The slowest cable counts first, and then whether the packets need no router."""
+    """Return a sort key that ranks by slowest link speed, then prefers a single subnet."""
     subnets = {one.address.network for one in candidate}
     return min(one.mbit for one in candidate), len(subnets) == 1
 
@@ -166,7 +166,7 @@ def _next_answer(process: subprocess.Popen[str]) -> Any:
 def probes_on(
     hosts: Sequence[str], environment: Mapping[str, str], command: Sequence[str]
 ) -> Iterator[Probes]:
-    """Start a probe on each host, and end all afterwards.
+    """Start a network probe on each host, and stop the probes when the context exits.
 
     Args:
         environment: the variables that workers there will have.

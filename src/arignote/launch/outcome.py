@@ -1,4 +1,4 @@
-"""What the launcher knows once the processes of a run have ended."""
+"""The result that the MPI supervisor returns once all processes of a run have exited."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class Outcome:
 
     exit_code: int
     asked_to_stop: int = 0
-    """The signal that the launcher was sent; 0: none."""
+    """The stop signal that the launcher received, or 0."""
     report: failure.Report | None = None
     """The error of the worker that failed first."""
     death: Death | None = None
@@ -22,20 +22,20 @@ class Outcome:
     overdue: bool = False
     """The workers did not all join in time."""
     missing: str = ""
-    """Those that have not begun to join, as in `worker 1, worker 3`, if all run on this host."""
+    """The workers that never began to join, as in `worker 1, worker 3`. Single-host runs only."""
     cut_short: bool = False
     """Whether the launcher killed the workers because it was asked to stop."""
     loaded: bool = False
     """Whether a worker has called `arignote.load`."""
     copied: bool = False
-    """Whether a worker has left a copy with `arignote.snapshot`."""
+    """Whether a worker has taken an in-memory snapshot with `arignote.snapshot`."""
     taken_over: bool = False
     """Whether a DDP module has trained with the rule of `arignote run --rule`."""
     weights_agree: bool | None = None
     """Whether a script has ended with equal weights, if it has exchanged its tensors itself."""
     divided: bool = False
-    """Whether shares have changed the script's batches."""
+    """Whether `--shares` has changed how the script's batches are split among the workers."""
     joined: bool = False
-    """Whether all workers had joined; then the run's events name them."""
+    """Whether all workers had joined, in which case the event log lists them."""
     ended_at: float = 0.0
     """When the first process was seen to have ended, in seconds since 1970."""

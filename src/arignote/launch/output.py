@@ -1,4 +1,4 @@
-"""What the processes of a run print: workers' lines are shown, the MPI launcher's are kept."""
+"""Filter a run's output: show what workers print, and hold back the MPI launcher's messages."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from arignote.launch.outcome import Outcome
 
 
 class Screen(Protocol):
-    """Where a run is shown, and what it knows from the run's events."""
+    """Interface for displaying a run's output and tracking whether it has started or ended."""
 
     joined: bool
     """All workers have joined."""
@@ -26,11 +26,11 @@ class Screen(Protocol):
         """Show a line that a worker printed."""
 
     def refresh(self) -> None:
-        """Called many times a second while the run goes on."""
+        """Update the display. Called many times per second during the run."""
 
 
 class Output:
-    """Shows lines as they come, except messages of the MPI launcher (see `Flavor`)."""
+    """Displays worker output as it arrives, and holds back the MPI launcher's own messages."""
 
     def __init__(self, flavor: Flavor, screen: Screen) -> None:
         self._flavor = flavor
@@ -38,10 +38,14 @@ class Output:
         self.noise: list[str] = []
         """Lines of the MPI launcher's messages."""
         self.errors: list[str] = []
-        """Errors printed by workers on other hosts, which do not see the control folder."""
+        """Errors printed by remote workers, which cannot write to the control directory."""
 
     def read(self, stream: Iterable[bytes], error: bool, folder: Path | None = None) -> None:
-        """Read stdout, or with `error` stderr, to its end; `folder` is the control folder."""
+        """Read stdout (or stderr, if `error`) until EOF, and display the workers' lines.
+
+        Status markers that remote workers print are saved as files in the control directory
+        `folder`.
+        """
         held: list[str] = []
         sifted = error or self._flavor.noise_on_stdout
         for raw in stream:
@@ -49,7 +53,8 @@ class Output:
             text = raw.decode(errors="replace").rstrip("\n").strip("\0")
             if folder is not None and (mark := re.search(RELAYED + r"([\w-]+)$", text)):
                 _touch(folder / mark[1])
-                # The empty line before a mark may look like the start of a launcher's message.
+                # The empty line before a relayed marker may look like the start of a launcher
+                # message.
                 text, held = text[: mark.start()], held if any(held) else []
                 if not text:
                     continue
@@ -68,7 +73,7 @@ class Output:
             held = self._release(held, error)
 
     def show_held_lines(self, outcome: Outcome, *, by_script: bool) -> None:
-        """Print the errors of the processes that `outcome` does not contain."""
+        """Print the held-back error messages that `outcome` does not already report."""
         reported = outcome.report.text() if outcome.report is not None else None
         # Several workers may report the same error.
         for line in dict.fromkeys(self.errors):
@@ -81,7 +86,7 @@ class Output:
                 self._screen.line(line, error=True)
 
     def _release(self, lines: list[str], error: bool) -> list[str]:
-        """Keep a launcher's message, or show the lines if they are the user's.
+        """Store the buffered lines if they are a launcher message, and display them otherwise.
 
         Returns the last line if it may begin a message.
         """
@@ -95,6 +100,6 @@ class Output:
 
 
 def _touch(mark: Path) -> None:
-    """Leave a file in the control folder. Its first time stays, to tell cause from effect."""
+    """Create a marker file, keeping any earlier timestamp so that failures can be ordered."""
     with suppress(OSError):
         mark.touch(exist_ok=False)

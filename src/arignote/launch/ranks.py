@@ -1,9 +1,10 @@
-"""Give one worker the variables that `env://` of torch.distributed reads, then become its command.
+"""Set RANK, WORLD_SIZE and related variables under MPI or Slurm, then exec the worker's command.
 
     python ranks.py ADDRESS PORT WORKERS COMMAND...
 
-MPI's launchers start the same command for all workers, and each tells ranks in variables of its
-own. Runs before every script, so it only imports what starts quickly.
+MPI launchers start the same command for all workers, and each launcher reports the rank in
+different environment variables. This module runs before every script, so it keeps its imports
+minimal.
 """
 
 import os
@@ -16,12 +17,12 @@ _LOCAL_SIZE = ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS")
 
 
 def first(names: "tuple[str, ...]", environment: "dict[str, str]") -> "str | None":
-    """The value of the first of these variables that is set."""
+    """Return the value of the first environment variable in `names` that is set."""
     return next((environment[name] for name in names if name in environment), None)
 
 
 def tasks_here(text: str, node: int) -> str:
-    """The number of tasks on a node, from Slurm's list.
+    """Return the number of tasks on a node, given Slurm's compressed list of task counts.
 
     >>> tasks_here("2(x3),1", 3)
     '1'
@@ -37,7 +38,7 @@ def tasks_here(text: str, node: int) -> str:
 def variables(
     address: str, port: str, workers: str, environment: "dict[str, str]"
 ) -> "dict[str, str]":
-    """What this worker needs; a MASTER_ADDR and MASTER_PORT of the user's stay."""
+    """Return this worker's `env://` variables, keeping a user-set MASTER_ADDR and MASTER_PORT."""
     local = first(_LOCAL_SIZE, environment)
     if local is None and "SLURM_STEP_TASKS_PER_NODE" in environment:
         node = int(environment.get("SLURM_NODEID", "0"))
@@ -58,7 +59,8 @@ if __name__ == "__main__":
     os.environ.update(variables(address, port, workers, dict(os.environ)))
     place = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
     os.environ["ARIGNOTE_MASTER"] = " ".join(os.environ[name] for name in place)
-    # By this the script's child processes know that they are not the worker (session/children.py).
+    # This lets the script's child processes detect that they are not the worker
+    # (session/children.py).
     os.environ["ARIGNOTE_STARTED"] = str(os.getpid())
     if "ARIGNOTE_RELAY" in os.environ:
         # This is what `control.mark` does with STARTED.

@@ -1,8 +1,8 @@
-"""The restart loop, by which `arignote train` and `arignote run` go on after a process has died.
+"""The restart loop that lets an MPI or Slurm run continue after a process dies.
 
-Nothing is repaired: the remaining processes are ended, and new workers go on from the newest state.
-That is quick, because a process on each host has imported torch, and holds a recent state in memory
-(`forkserver`). The steps since then are repeated, and give bitwise identical results.
+The remaining processes are terminated, and new workers resume from the latest state. This is fast
+because each host's fork server (`forkserver`) has already imported torch and holds a recent
+snapshot in memory. The steps since that snapshot are repeated and give bitwise identical results.
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ _ENDING_SECONDS = 10
 
 
 class ForkServer:
-    """Starts and ends the fork server: one on this host, or one on each node of a Slurm job."""
+    """Starts and stops the fork server on the local host, or on every node of a Slurm job."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._process: subprocess.Popen[bytes] | None = None
         self._environment: dict[str, str] = {}
-        """That with which the server on this host was started."""
+        """The environment with which the local server was started."""
         self._srun: subprocess.Popen[str] | None = None
         """The job step with a fork server on each node."""
         self._can_have_step = "SLURM_NNODES" in os.environ and shutil.which("srun") is not None
 
     def ensure(self, launched: Launched) -> int | None:
-        """Start the fork server if the workers need one; return its process id if it is here."""
+        """Start the fork server if the workers need it, and return its PID if it is local."""
         keeps_state = REPLACEABLE in launched.argv or RUN_VARIABLE in launched.environment
         if STUB not in launched.argv and RUN_VARIABLE not in launched.environment:
             return None
@@ -66,7 +66,7 @@ class ForkServer:
         return self._process.pid
 
     def _ensure_step(self, launched: Launched) -> bool:
-        """Start it on all nodes, in a job step that outlives the workers'; False if it cannot."""
+        """Start a fork server on each node in a separate Slurm step. Return False on failure."""
         if launched.local_processes:
             return False
         if self._can_have_step and (self._srun is None or self._srun.poll() is not None):
@@ -82,7 +82,7 @@ class ForkServer:
         return self._can_have_step
 
     def close(self) -> None:
-        """End the fork servers."""
+        """Stop the fork servers."""
         if self._srun is not None:
             try:
                 # This closes its stdin, and so ends it on all nodes.
@@ -95,10 +95,10 @@ class ForkServer:
 
 
 def without_lost_hosts(settings: Launch) -> Launch:
-    """Return the settings for the hosts that still answer, and as many workers as fit there.
+    """Return the settings without unusable hosts, reducing the number of workers if needed.
 
     Raises:
-        ArignoteError: these are fewer than `min_workers`.
+        ArignoteError: fewer than `min_workers` workers would remain.
     """
     silent = silent_hosts(settings)
     if not silent:
@@ -121,11 +121,11 @@ def without_lost_hosts(settings: Launch) -> Launch:
 
 
 class Recovery(ABC):
-    """Starts the workers of a run, again and again while that can help.
+    """Base class that launches a run's workers and restarts them after recoverable failures.
 
     Args:
         folder: where restarts are recorded, if anywhere.
-        asked: the list of an enclosing `stop_signals`.
+        asked: the list in which an enclosing `stop_signals` collects the received signals.
     """
 
     is_script = False
@@ -147,10 +147,13 @@ class Recovery(ABC):
         self._setup, self._needs_trial = NO_ANSWER, True
 
     def run(self, launched: Launched, name: str) -> Outcome:
-        """Return how the last workers ended; `name` tells this run's fork server from others."""
+        """Launch and restart the workers, and return the outcome of the last attempt.
+
+        `name` identifies this run's fork server.
+        """
         with closing(ForkServer(name)) as server:
             while True:
-                # It imports torch while the hosts are tried.
+                # Start the server first, so that it imports torch during the network test.
                 fork_server = server.ensure(launched)
                 outcome = Supervisor(
                     self._set_up(launched),
@@ -166,7 +169,7 @@ class Recovery(ABC):
                 if not self.goes_on(outcome):
                     return outcome
                 launched = self.prepare(outcome, launched)
-                # After the death of a mere worker, another trial would only cost time.
+                # If only a worker was killed, repeating the network test would waste time.
                 self._needs_trial = outcome.death is None or not outcome.death.signal
                 if self.settings != before:
                     self._setup, self._needs_trial = NO_ANSWER, True
@@ -180,11 +183,11 @@ class Recovery(ABC):
         return self._setup.given_to(launched)
 
     def must_leave(self) -> bool:
-        """Return whether the workers must save and exit now, for another reason than a signal."""
+        """Return whether the workers must save and exit now for a reason other than a signal."""
         return False
 
     def goes_on(self, outcome: Outcome) -> bool:
-        """Return whether to restart; if so, record it, and drop lost hosts from `settings`.
+        """Return whether to restart. If so, log the restart and drop lost hosts from `settings`.
 
         Raises:
             ArignoteError: a host is lost, and too few workers would be left.
@@ -208,8 +211,8 @@ class Recovery(ABC):
 
     @abstractmethod
     def may_help(self, outcome: Outcome) -> bool:
-        """Return whether new workers may get further than those that have ended."""
+        """Return whether restarting the workers could get the run past this failure."""
 
     @abstractmethod
     def prepare(self, outcome: Outcome, before: Launched) -> Launched:
-        """Return what starts the next workers with `settings`."""
+        """Return the launch command for the next attempt, using the current `settings`."""

@@ -29,9 +29,9 @@ os.execv(sys.executable, [sys.executable, "-m", {module!r}, *{options!r}])
 def start_program(
     module: str, options: Sequence[str], environment: Mapping[str, str], needed: Sequence[str] = ()
 ) -> str:
-    """Return a program for `remote_python` that runs `module` as a worker there would be run.
+    """Return Python source that runs `module` on a remote host in a worker's environment.
 
-    The variables are in the program, since other users can read a command line.
+    The environment variables are embedded in the source, since other users can read a command line.
     """
     return _START.format(
         module=module,
@@ -43,7 +43,7 @@ def start_program(
 
 
 def remote_python(host: str, words: Sequence[str] = ("-",)) -> list[str]:
-    """The command line that runs Python on `host`, by default with a program from stdin.
+    """Return the command that runs Python on `host`, by default reading a program from stdin.
 
     It uses srun in a Slurm allocation, else the remote shell that the user has set for MPI, or ssh.
     """

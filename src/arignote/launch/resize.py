@@ -1,7 +1,7 @@
-"""`arignote resize`: workers join and leave while a run goes on.
+"""Implementation of `arignote resize`, which adds or removes workers during a run.
 
-1. The command writes a request into the run's folder: settings in [launch] that change.
-2. The run's launcher refuses it, which does not disturb the run, or lets the workers finish their
+1. The command writes a request with the changed [launch] settings to the run directory.
+2. The run's launcher rejects it, which does not disturb the run, or lets the workers finish their
    step, save and exit, as SIGUSR1 does.
 3. It resumes the run with the new settings. If the new workers fail before their first step, it
    returns to the old settings, once.
@@ -37,13 +37,13 @@ from arignote.recorder.events import append_event
 from arignote.recorder.summary import read_summary
 
 REQUEST, ANSWER = RESIZE_REQUEST, ".resize-answer.json"
-"""Files in the run's folder. The launcher removes a request when it answers."""
+"""Files in the run directory. The launcher removes the request when it responds."""
 _POLL_SECONDS = 0.1
 _MOST_BYTES = 2**20
 
 
 class Request(BaseModel):
-    """What `arignote resize` asks for."""
+    """A request from `arignote resize` to change the launch settings of a running job."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -53,7 +53,7 @@ class Request(BaseModel):
 
 
 class Answer(BaseModel):
-    """The result of the request with this id."""
+    """The launcher's response to the resize request with the same `id`."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -66,7 +66,7 @@ M = TypeVar("M", bound=BaseModel)
 
 
 def _read(path: Path, kind: type[M]) -> M | None:
-    """The content of a file; None if there is none, or it is damaged."""
+    """Parse a JSON file as `kind`, or return None if the file is missing or invalid."""
     try:
         return kind.model_validate_json(read_bytes(path))
     except (OSError, ValidationError):
@@ -74,7 +74,7 @@ def _read(path: Path, kind: type[M]) -> M | None:
 
 
 def _write_temporary(path: Path, content: BaseModel) -> Path:
-    """A file beside `path` that can be moved there atomically."""
+    """Write `content` to a temporary file next to `path`, ready for an atomic rename."""
     temporary = path.with_name(f"{path.name}.{uuid.uuid4().hex}")
     # Whatever the umask is, nobody else may change what this user asks for.
     temporary.touch(mode=0o644)
@@ -93,7 +93,7 @@ def _may_resize(owner: int, run_folder: Path) -> bool:
 
 
 def ask(run_folder: Path, launch: dict[str, Any], *, timeout_seconds: float) -> str:
-    """Ask a run's launcher to go on with other settings in [launch]; its answer in one line.
+    """Ask a run's launcher to apply new `[launch]` settings, and return its one-line response.
 
     Raises:
         UserError: the run is not running, another request is pending, or it was refused.
@@ -120,7 +120,7 @@ def ask(run_folder: Path, launch: dict[str, Any], *, timeout_seconds: float) -> 
 
 
 def _post(run_folder: Path, request: Request) -> None:
-    """Write the request, unless another one is pending."""
+    """Write the request file, or raise a UserError if another resize request is pending."""
     try:
         temporary = _write_temporary(run_folder / REQUEST, request)
         try:
@@ -164,7 +164,7 @@ def _wait(run_folder: Path, request: Request, timeout_seconds: float) -> Answer:
 
 
 def forget_requests(run_folder: Path) -> None:
-    """Remove the files of a launcher that was killed."""
+    """Remove stale resize request and response files left by a killed launcher."""
     for name in (REQUEST, ANSWER):
         (run_folder / name).unlink(missing_ok=True)
 
@@ -180,11 +180,11 @@ class _Stage(Enum):
 
 
 class Resizer:
-    """The launcher's side: takes requests, and keeps the settings with which the run continues.
+    """Handles resize requests in the launcher, and tracks the run's current settings.
 
     Args:
-        settings: those that the run is started with.
-        display: knows since when the workers train, and prints messages.
+        settings: the run's initial settings.
+        display: reports when training has begun, and prints messages.
         check: raises a UserError if a run cannot be started with these settings.
     """
 
@@ -196,7 +196,7 @@ class Resizer:
         check: Callable[[Settings], object],
     ) -> None:
         self.settings = settings
-        """Those of the current workers, or of the next ones between two starts."""
+        """The settings of the current workers or, during a restart, of the next workers."""
         self._run_folder = run_folder
         self._display = display
         self._check = check
@@ -208,7 +208,7 @@ class Resizer:
         self._begun_at = 0.0
 
     def must_stop(self) -> bool:
-        """Whether the workers must save and exit now; called many times per second."""
+        """Poll for a resize request, and return whether the workers must save and exit now."""
         self._answer_if_training()
         begun = self._display.begun
         if begun is None or self._stage is not _Stage.IDLE or not self._take():
@@ -225,7 +225,7 @@ class Resizer:
         return True
 
     def without_saving(self) -> Launch | None:
-        """After a failure, take a pending request for fewer workers, and return its settings."""
+        """After a failure, accept a pending request for fewer workers and return its settings."""
         if self._display.begun is None or not self._take():
             return None
         try:
@@ -241,10 +241,10 @@ class Resizer:
         return wanted.launch
 
     def goes_on(self, outcome: Outcome) -> bool:
-        """Whether to start the run again after its processes have ended.
+        """Return whether to restart the run for a resize, now that its processes have exited.
 
-        Not if it finished before the workers saw the request, if Ctrl-C came in the meantime, if a
-        worker died while it saved, or if the new workers failed after their first step.
+        Returns False if the run finished before the workers saw the request, if the user pressed
+        Ctrl-C, if a worker died while saving, or if the new workers failed after their first step.
         """
         self._answer_if_training()
         summary = read_summary(self._run_folder)
@@ -276,7 +276,7 @@ class Resizer:
         return True
 
     def _take(self) -> bool:
-        """Read a pending request; False if there is none."""
+        """Read the pending resize request, and return whether there is a valid, permitted one."""
         path = self._run_folder / REQUEST
         if not path.exists():
             return False
@@ -295,7 +295,7 @@ class Resizer:
         return True
 
     def _merged(self, begun: dict[str, Any]) -> Settings:
-        """The settings with the request's changes.
+        """Return the current settings with the requested changes applied.
 
         Raises:
             UserError: the run cannot go on with them.
@@ -328,7 +328,7 @@ class Resizer:
         return merged
 
     def _answer_if_training(self) -> None:
-        """Answer the request once the new workers train."""
+        """Respond to the resize request once the restarted workers have begun training."""
         if self._display.begun is None or self._stage not in (_Stage.STARTING, _Stage.REVERTING):
             return
         reverted, self._stage = self._stage is _Stage.REVERTING, _Stage.IDLE
@@ -357,7 +357,7 @@ class Resizer:
 
     @staticmethod
     def _change(before: Settings, after: Settings) -> str:
-        """`2 -> 4 workers`, or `4 workers on different hosts or devices`."""
+        """Describe a resize for the user, for example `2 -> 4 workers`."""
         old, new = before.launch.workers, after.launch
         return (
             f"{_workers(new)} on different hosts or devices"

@@ -1,4 +1,4 @@
-"""A run's folder as the launcher sees it: its settings, and which code it may name."""
+"""Set up the run directory for `arignote train`, and check that its settings are safe to use."""
 
 from __future__ import annotations
 
@@ -29,12 +29,13 @@ CODE_SETTINGS = ("run.model", "run.rule", "run.exchange", "run.data", "train.aug
 def make_run_folder(
     run_folder: Path, settings: Settings, *, resume: bool, again: bool = False
 ) -> None:
-    """Create the folder and write the resolved settings for the workers; `again`: see `train`.
+    """Create the run directory and write the resolved settings for the workers to read.
 
-    The settings and events of a resumed run stay as they are until its workers begin to train.
+    A resumed run keeps its previous settings and events until its workers begin training. `again`
+    allows overwriting a run that saved nothing.
 
     Raises:
-        UserError: it cannot be written, or another run has begun in it.
+        UserError: the directory is not writable, or already contains a run.
     """
     files = [NEXT_CONFIG_FILE]
     try:
@@ -60,15 +61,15 @@ def make_run_folder(
 
 
 def has_begun(run_folder: Path) -> bool:
-    """Whether the workers that were started last began to train."""
-    # By listing: after a rename on another host, NFS may go on finding the file by name.
+    """Return whether the most recently launched workers began training."""
+    # List the directory: after a rename on another host, NFS may still find the file by name.
     files = run_folder.iterdir() if run_folder.is_dir() else ()
     return all(path.name != NEXT_CONFIG_FILE for path in files)
 
 
 @contextmanager
 def restored_unless_begun(run_folder: Path, *, resume: bool = True) -> Iterator[None]:
-    """Restore the folder if the workers that are started in this context never begin to train.
+    """Roll back the run directory if the workers started in this context never begin training.
 
     Args:
         resume: whether the workers append to the events that are there.
@@ -93,13 +94,13 @@ def _restore(run_folder: Path, events_bytes: int | None) -> None:
 
 
 def newest_step(run_folder: Path) -> int | None:
-    """The step of the newest checkpoint; None if there is none."""
+    """Return the step of the latest checkpoint, or None if there is no checkpoint."""
     steps = [path.name.removeprefix("step-") for path in run_folder.glob("checkpoints/step-*")]
     return max((int(step) for step in steps if step.isdecimal()), default=None)
 
 
 def refuse_begun(run_folder: Path) -> None:
-    """Raise a UserError if a run has begun in this folder."""
+    """Raise a UserError if the directory already contains a run that began training."""
     if any(event["event"] == "begin" for event in stream_events(run_folder)):
         saved = newest_step(run_folder) is not None
         way_out = (
@@ -114,9 +115,9 @@ def refuse_begun(run_folder: Path) -> None:
 
 
 def without_programs(layer: Layer) -> tuple[Layer, dict[str, Any]]:
-    """(a run's settings without `PROGRAM_SETTINGS`, those that were set).
+    """Strip the settings that can run programs, and return the remaining and the removed settings.
 
-    A run's folder may come from somebody else, so it must not decide which programs are started.
+    A run directory may come from someone else, so it must not control which programs are started.
     """
     launch = layer.get("launch")
     if not isinstance(launch, dict):
@@ -127,7 +128,7 @@ def without_programs(layer: Layer) -> tuple[Layer, dict[str, Any]]:
 
 
 def text_setting(name: str, *layers: Layer) -> str:
-    """Return `section.key` from the last layer in which it is text, or else an empty string."""
+    """Return the last string value that the config layers give `section.key`, or "" if none."""
     section, _, key = name.partition(".")
     found = ""
     for layer in layers:
@@ -137,15 +138,16 @@ def text_setting(name: str, *layers: Layer) -> str:
 
 
 def refuse_foreign_code(run_folder: Path, named: Mapping[str, str]) -> None:
-    """Refuse files of code that a run names and that may not be the user's own.
+    """Raise a UserError if a run's stored settings would execute an untrusted Python file.
 
-    Trusted are installed modules, and files below the current folder but not in the run's folder.
+    Installed modules and files under the working directory are trusted, unless they are inside the
+    run directory.
 
     Args:
         named: the run's `CODE_SETTINGS`, or some of them.
 
     Raises:
-        UserError: there is such a file, or a setting names none that exists.
+        UserError: a file is untrusted, or a setting refers to code that does not exist.
     """
     run = run_folder.resolve()
     for source in _code_sources({name: text for name, text in named.items() if text}):
@@ -162,7 +164,7 @@ def refuse_foreign_code(run_folder: Path, named: Mapping[str, str]) -> None:
 
 
 def _code_sources(named: Mapping[str, str]) -> Iterator[ClassSource]:
-    """Where the code is that these settings name."""
+    """Yield the source location of each model, rule or other plug-in that the settings name."""
     if "run.model" in named:
         yield MODELS.find(named["run.model"])
     if "run.rule" in named:

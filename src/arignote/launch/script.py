@@ -1,4 +1,4 @@
-"""Run a user's script, or a bench, as all workers."""
+"""Launch a user's script or a benchmark on all workers with MPI or Slurm."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ from arignote.launch_common.sentences import join_sentences
 
 
 class _Plain:
-    """Prints the workers' lines as they are."""
+    """A display that prints worker output unchanged."""
 
-    joined = ended = False  # a script's workers leave files when they have joined
+    joined = ended = False  # a script's workers report this through marker files instead
 
     def line(self, text: str, *, error: bool) -> None:
         (sys.stderr if error else sys.stdout).write(text + "\n")
@@ -46,7 +46,7 @@ class _Plain:
 
 
 def with_ranks(command: list[str], placement: Placement) -> list[str]:
-    """Return `command`, started with the variables that `env://` of torch.distributed reads."""
+    """Wrap `command` so that it starts with torch.distributed's `env://` variables set."""
     address = placement.hosts[0].name if len(placement.hosts) > 1 else "127.0.0.1"
     if is_loopback_name(address) and len(placement.hosts) > 1:
         route = route_to(placement.hosts[1].name)
@@ -58,7 +58,7 @@ def with_ranks(command: list[str], placement: Placement) -> list[str]:
 
 
 def prepare_bench(name: str, settings: Settings, options: dict[str, Any]) -> Launched:
-    """Return what starts the module `arignote.tools.bench.NAME` as all workers."""
+    """Return the launch command that runs `arignote.tools.bench.NAME` on all workers."""
     argument = json.dumps({**options, "settings": settings.model_dump()})
     return prepare(
         settings.launch, [sys.executable, "-m", f"arignote.tools.bench.{name}", argument]
@@ -68,10 +68,10 @@ def prepare_bench(name: str, settings: Settings, options: dict[str, Any]) -> Lau
 def prepare_script(
     settings: Launch, words: list[str], variables: Mapping[str, str], *, forked: bool = False
 ) -> Launched:
-    """Return what starts a script with its arguments as all workers.
+    """Return the launch command that runs a script and its arguments on all workers.
 
     Args:
-        variables: are set for the workers.
+        variables: environment variables to set for the workers.
         forked: whether the fork servers start the workers.
     """
     placement = place(settings)
@@ -120,7 +120,7 @@ class Script(Recovery):
         self.was_taken_over |= outcome.taken_over
         if self._words is None:
             return before
-        # Workers on other hosts cannot tell us whether they have made copies.
+        # Remote workers cannot tell us whether they have taken snapshots.
         self._has_copies |= outcome.copied or not before.here
         variables = {**before.variables, RESTARTED_VARIABLE: "1"}
         # It depends on the hosts, which may have changed.
@@ -131,7 +131,7 @@ class Script(Recovery):
 def run_recorded(
     settings: Launch, launched: Launched, folder: Path, log: str, words: list[str] | None = None
 ) -> int:
-    """Like `run_script`, for a script whose events go to `folder`, and on to the logger `log`."""
+    """Call `run_script`, recording events in `folder` and forwarding them to the logger `log`."""
     return record(folder, log, lambda asked: run_script(settings, launched, folder, asked, words))
 
 
@@ -142,12 +142,12 @@ def run_script(
     asked: list[int] | None = None,
     words: list[str] | None = None,
 ) -> int:
-    """Start a script as all workers; returns its exit code.
+    """Run a script on all workers, and return its exit code.
 
     Args:
-        launched: what `prepare` made of these settings.
+        launched: the launch command that `prepare` built from `settings`.
         folder: where to record restarts.
-        asked: gets the signals that ask the run to stop.
+        asked: a list that collects the stop signals received.
         words: see `Script`.
 
     Raises:
@@ -179,7 +179,7 @@ def run_script(
         )
     shares = as_likely_cause(f"--shares {launched.environment.get(SHARES_VARIABLE, '')}")
     if outcome.death is not None:
-        # A script that does not call arignote.load may only begin anew.
+        # A script that does not call arignote.load might restart from scratch.
         can_go_on = outcome.loaded and not settings.restarts
         hint = (
             " Add --restarts N to restart the script automatically after such a failure."

@@ -2,8 +2,8 @@
 
     caller (spawn)  ->  launcher (launch)  ->  mpirun  ->  workers (spawned.work)
 
-The launcher is a process of its own. So the caller keeps its signal handlers and may be any thread,
-and if the caller is killed, the launcher is still there to end the workers and remove their files.
+The launcher is a separate process, so the caller keeps its signal handlers and can be any thread.
+If the caller is killed, the launcher still terminates the workers and removes their files.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _GRACE_SECONDS = 1.0
 _LAUNCHER_SECONDS = 10.0
 """After an interrupt, the caller kills the launcher if it is still there after this time."""
 _SCHEDULERS = ("SLURM_", "LSB_", "PBS_", "PMI_", "PMIX_")
-"""With these variables, workers could start on other hosts, which do not see the folder."""
+"""With these variables, workers could start on other hosts, which cannot see the temp directory."""
 
 
 def spawn(function: Callable[..., T], *args: Any, workers: int = 2) -> list[T]:
@@ -110,7 +110,7 @@ def _check_call(function: object, workers: Any) -> None:
 
 
 class _CallPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Notes the classes that it pickles, so that the workers' answers can refer to them."""
+    """A pickler that records the classes it pickles, so that workers' results can refer to them."""
 
     def __init__(self, file: IO[bytes], workers: int) -> None:
         super().__init__(file)
@@ -129,7 +129,7 @@ class _CallPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 class _AnswerUnpickler(pickle.Unpickler):
-    """Reads a worker's result or exception, whose objects get the caller's own classes."""
+    """Unpickles a worker's result or exception, reusing the caller's original classes."""
 
     def __init__(self, file: IO[bytes], classes: list[type]) -> None:
         super().__init__(file)
@@ -142,8 +142,8 @@ class _AnswerUnpickler(pickle.Unpickler):
 def _write_call(
     folder: Path, function: object, arguments: tuple[Any, ...], workers: int
 ) -> list[type]:
-    """Pickle the call for the workers, and return the classes that it contains."""
-    # Tracebacks need the source of the cells. It is in no file, so its entries have no time.
+    """Pickle the function and its arguments for the workers, and return the classes they use."""
+    # Tracebacks need the source of notebook cells, which are linecache entries without an mtime.
     cached = linecache.cache.copy()
     sources = {name: entry for name, entry in cached.items() if entry[1:2] == (None,)}
     with (folder / CALL).open("wb") as file:
@@ -184,7 +184,7 @@ def _worker_error(folder: Path, classes: list[type]) -> BaseException:
 
 
 def _python_calling(function: Callable[..., None], *arguments: str | int) -> list[str]:
-    """Return the command of a Python that has this process's `sys.path` and calls `function`."""
+    """Return a command that calls `function` in a new interpreter with the current `sys.path`."""
     paths = [str(Path(entry).absolute()) for entry in sys.path if isinstance(entry, str)]
     module, name = function.__module__, function.__name__
     code = f"import sys; sys.path[:] = {paths!a}; import {module}; {module}.{name}(*{arguments!a})"
@@ -192,7 +192,7 @@ def _python_calling(function: Callable[..., None], *arguments: str | int) -> lis
 
 
 class _Tail:
-    """Copies what is appended to a file to the stream of `sys` that has the same name."""
+    """Follows a file like `tail -f`, copying new text to `sys.stdout` or `sys.stderr`."""
 
     def __init__(self, file: IO[bytes], stream_name: str) -> None:
         self._file, self._stream_name = file, stream_name
@@ -207,7 +207,7 @@ class _Tail:
 
 
 def _run_launcher(folder: Path, workers: int) -> int:
-    """Show the output of the launcher and its workers until it ends, and return its exit code."""
+    """Run the launcher process, stream all output to the caller, and return the exit code."""
     with ExitStack() as files:
         stdout, stderr = (files.enter_context((folder / name).open("ab")) for name in STREAMS)
         tails = [_Tail(files.enter_context((folder / name).open("rb")), name) for name in STREAMS]
@@ -233,7 +233,7 @@ def _run_launcher(folder: Path, workers: int) -> int:
 
 
 def _end(launcher: subprocess.Popen[bytes]) -> None:
-    """Let the launcher end its workers, if it still runs. A second interrupt kills it."""
+    """Stop the launcher gracefully, and kill it after a timeout or a second interrupt."""
     try:
         launcher.terminate()
         with suppress(subprocess.TimeoutExpired):
@@ -244,7 +244,7 @@ def _end(launcher: subprocess.Popen[bytes]) -> None:
 
 
 def launch(shared: str, workers: int, caller_pid: int) -> None:
-    """Be the launcher: run the workers until they end, or until the caller does."""
+    """Entry point of the launcher process: run the workers until they or the caller exit."""
     try:
         # While the workers run, `run_script` handles this signal by ending them.
         signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))

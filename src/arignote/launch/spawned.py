@@ -1,7 +1,7 @@
-"""What a worker of `arignote.spawn` does, and the files that it shares with the caller.
+"""The worker side of `arignote.spawn`, and the files that workers share with the caller.
 
-The files are in a temporary folder that only the user can read. So the caller and its workers
-unpickle only what one of them has written.
+The files are in a temporary directory that only the user can read, so the caller and its workers
+only unpickle data that one of them wrote.
 """
 
 from __future__ import annotations
@@ -34,9 +34,10 @@ STREAMS = ("stdout", "stderr")
 
 
 class StateOfOneProcess:
-    """Stands for Accelerate's state of the caller, with which each worker would train alone.
+    """Placeholder for the caller's single-process Accelerate state, which raises an error if used.
 
-    A function may still read hyperparameters from the `TrainingArguments` that hold it.
+    With the real state, each worker would train alone. The function can still read hyperparameters
+    from a `TrainingArguments` that holds this placeholder.
     """
 
     def __getattr__(self, name: str) -> Any:
@@ -51,7 +52,7 @@ class StateOfOneProcess:
 
 
 class _AnswerPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles the classes that came from the caller as their positions in `classes`.
+    """Pickles a worker's result, referring to the caller's classes by their index in `classes`.
 
     If such a class went back by value, cloudpickle would replace the methods of the caller's class
     with copies that no longer see the variables of the notebook.
@@ -71,7 +72,7 @@ def one_line(error: BaseException) -> str:
 
 
 def work(shared: str) -> None:
-    """Join the run, call the function in the folder `shared`, and leave its result there."""
+    """Join the run, call the function pickled in the directory `shared`, and save its result."""
     folder = Path(shared)
     # MPI's launchers forward only whole lines, which would hold back progress bars.
     for name in STREAMS:
@@ -123,7 +124,7 @@ def _write_result(folder: Path, rank: int, result: Any, classes: list[type]) -> 
 
 
 def _write_error(folder: Path, rank: int, error: BaseException, classes: list[type]) -> None:
-    """Leave `error` for the caller, unless another worker has failed before."""
+    """Save the exception for the calling process, unless another worker failed first."""
     frames = error.__traceback__
     while frames is not None and frames.tb_next and frames.tb_frame.f_globals is globals():
         frames = frames.tb_next

@@ -1,4 +1,4 @@
-"""Start the processes of a run and watch them: forward signals, and decide when they must end."""
+"""Start and monitor a run's processes, forward signals to them, and decide when to kill them."""
 
 from __future__ import annotations
 
@@ -35,17 +35,19 @@ _LATE, _ASKED, _ASKED_AGAIN = "not all workers have joined", "asked to stop", "a
 
 
 class Supervisor:
-    """Runs one command line to its end. Workers save and exit on SIGUSR1.
+    """Runs a launch command and monitors its processes until they have all exited.
+
+    Workers save a checkpoint and exit on SIGUSR1.
 
     Args:
-        script: they run a user's script. It gets Ctrl-C as a KeyboardInterrupt, and may read from
-            stdin. Its start timeout begins when the first worker begins to join MPI.
+        script: whether the workers run a user's script. A script gets Ctrl-C as a KeyboardInterrupt
+            and may read stdin. Its start timeout begins when the first worker starts to join MPI.
         must_leave: whether the workers must save and exit for another reason than a signal.
-        asked: the list of an enclosing `stop_signals`.
+        asked: the list in which an enclosing `stop_signals` collects the received signals.
         fork_server: the process id of this host's fork server, if it can be watched. The workers
             are its descendants, not mpirun's.
-        recovers: the workers go on from a state that is only in memory, so a request to stop lets
-            them start and save it.
+        recovers: whether the workers resume from a state that exists only in memory. If so, a stop
+            request still lets them start and save that state.
     """
 
     def __init__(
@@ -144,7 +146,7 @@ class Supervisor:
         return outcome
 
     def _stdin(self) -> int | None:
-        """The stdin of the MPI launcher, which passes it on to worker 0."""
+        """Return the `stdin` argument for the MPI launcher, which forwards input to worker 0."""
         if not self._script:
             return subprocess.DEVNULL
         # In another session it cannot read from the terminal.
@@ -155,7 +157,7 @@ class Supervisor:
             self._output.read(stream, error, folder)
 
     def _watch(self, process: subprocess.Popen[bytes], folder: Path) -> str:
-        """Wait until the process ends, or return why it must be ended."""
+        """Monitor the launcher until it exits, or return the reason why it must be terminated."""
         forwarded, joined, look_again = 0, False, 0.0
         since: dict[str, float] = {}  # when each reason to end the processes was first seen
         connected_at = time.monotonic()
@@ -192,7 +194,7 @@ class Supervisor:
         return ""
 
     def _reasons_to_end(self, folder: Path, joined: bool, asked_again: bool) -> dict[str, float]:
-        """Why the processes must end; for each reason, how many seconds they have left."""
+        """Return the current reasons to kill the processes, each with a grace period in seconds."""
         report = failure.read(folder)
         # After a death, the MPI launcher needs a moment to name the process.
         is_clear = self._launched.local_processes and not (report and report.follows_death)
@@ -236,21 +238,21 @@ class Supervisor:
         )
 
     def _refusal_elsewhere(self, exit_code: int) -> failure.Report | None:
-        """Return the user's mistake that only workers on other hosts have seen, and printed."""
+        """Return a report for a `UserError` that only remote workers raised and printed."""
         if self._script or exit_code != UserError.exit_code or not self._output.errors:
             return None
         message = self._output.errors[0].removeprefix(failure.ERROR_PREFIX)
         return failure.describe(UserError(message), 0)
 
     def _missing(self, folder: Path) -> str:
-        """Name the workers that have not begun to join, if all run on this host."""
+        """List the workers that have not started to join. Empty unless all workers are local."""
         ranks = range(self._launched.local_processes)
         missing = [rank for rank in ranks if not (folder / control.joining(rank)).exists()]
         return ", ".join(f"worker {rank}" for rank in missing)
 
 
 def _control_folder() -> tempfile.TemporaryDirectory[str]:
-    """Create a temporary folder that workers accept as their user's (see `control.folder`)."""
+    """Create the temporary directory for the workers' marker files, owned by the current user."""
     folder = tempfile.TemporaryDirectory(prefix="arignote-")
     if control.is_own_folder(Path(folder.name)):
         return folder
@@ -260,7 +262,7 @@ def _control_folder() -> tempfile.TemporaryDirectory[str]:
 
 
 def _worker_ends(folder: Path) -> list[WorkerEnd]:
-    """Return the ends of workers that the control folder tells of, the earliest first."""
+    """Return the worker exits recorded by marker files in `folder`, earliest first."""
     ends = {path: end for path in folder.iterdir() if (end := WorkerEnd.from_mark(path.name))}
     # All files are made on this host, also those for other hosts, so their times are comparable.
     return [ends[path] for path in sorted(ends, key=lambda path: path.stat().st_mtime_ns)]

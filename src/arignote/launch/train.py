@@ -1,4 +1,4 @@
-"""A training run from its settings to its end, restarted for every change of its workers."""
+"""The launcher side of `arignote train`: validate the settings, then start and restart workers."""
 
 from __future__ import annotations
 
@@ -49,17 +49,17 @@ from arignote.recorder.loggers import logged, require_package
 _PAUSES = (0.0, 0.0, 1.0, 2.0, 5.0)
 """Seconds to wait before each restart from the same step; after the last one the run ends."""
 _LAUNCHER_ID = uuid.uuid4().hex
-"""It is the same for all starts, so that new workers find the fork servers of the old ones."""
+"""Stays the same across restarts, so that new workers find the existing fork servers."""
 
 
 def train(
     settings: Settings, run_folder: Path, *, resume: bool, again: bool = False, named: bool = True
 ) -> int:
-    """Run a training to its end; returns the exit code.
+    """Launch a training run, wait for it to end, and return the exit code.
 
     Args:
-        again: overwrite a run that has begun in this folder but saved nothing.
-        named: whether the user has chosen the folder; else it gets a number if its name is taken.
+        again: overwrite a run that began in this directory but saved nothing.
+        named: whether the user chose the directory. If not, a number is appended if it exists.
 
     Raises:
         UserError: a mistake in the settings, or the run folder cannot be used.
@@ -93,7 +93,7 @@ def train(
 
 
 class Training(Recovery):
-    """Restarts the workers of our trainer after a failure, and for `arignote resize`."""
+    """Restarts the workers of `arignote train` after a failure or for `arignote resize`."""
 
     def __init__(
         self, run_folder: Path, settings: Settings, display: Display, asked: list[int]
@@ -107,7 +107,7 @@ class Training(Recovery):
         self._step = -1
         """The step from which the last workers trained; -1 if none have trained yet."""
         self._repeats = 0
-        """How often in a row the workers have failed without getting further than that."""
+        """The number of consecutive failures without progress beyond `_step`."""
 
     def must_leave(self) -> bool:
         return self._resizer.must_stop()
@@ -124,7 +124,10 @@ class Training(Recovery):
         return True
 
     def may_help(self, outcome: Outcome) -> bool:
-        """Not after the end, after a mistake of the user's, or if workers never get further."""
+        """Return whether a restart could help, and if so, pause after repeated failures.
+
+        It cannot help if the run is over, the user made a mistake, or the workers make no progress.
+        """
         begun = self._display.begun
         if outcome.cut_short or self._display.ended:
             return False
@@ -149,9 +152,9 @@ class Training(Recovery):
         return True
 
     def _may_pass(self, report: Report) -> bool:
-        """Return whether the run may get further although a worker has reported an error.
+        """Return whether an error reported by a worker may be transient, so a restart could help.
 
-        An error of the user's code may pass, unless it comes back, or comes when the run begins.
+        An exception in the user's code counts as transient unless it repeats or occurs at startup.
         """
         if report.expected:
             return report.may_pass
@@ -190,8 +193,8 @@ def prepare_run(
 
     Args:
         recover: the workers go on from the state in memory, if there is one.
-        sends_settings: other hosts get them in a variable, and all get the launcher's id;
-            `--dry-run` shows neither.
+        sends_settings: pass the settings to remote hosts, and the launcher's ID to all hosts, in
+            environment variables. `--dry-run` shows neither.
 
     Raises:
         UserError: the placement does not fit, or there is no MPI.
@@ -237,7 +240,7 @@ def _check_shares(settings: Settings) -> None:
 
 
 def check(settings: Settings, *, resume: bool = False) -> None:
-    """Find the mistakes in the settings that can be found without starting a process.
+    """Validate the settings as far as possible without starting any workers.
 
     Args:
         resume: whether the settings are those of a run that is resumed.
@@ -267,7 +270,7 @@ def check(settings: Settings, *, resume: bool = False) -> None:
     hosts = max(1, len(placement.hosts))
     devices = devices_here(settings.launch)
     if not devices and placement.hosts:
-        # A login node does not know the GPUs of other hosts. Their workers refuse if they lack any.
+        # A login node cannot see other hosts' GPUs. Workers there raise an error if they have none.
         devices = [ACCELERATOR]
     settings.run.exchange.check(devices=devices, hosts=hosts)
     if settings.train.weights and not resume:
@@ -291,7 +294,7 @@ def _check_weights(settings: Settings) -> None:
 
 
 def _check_data(settings: Settings) -> None:
-    """Let the data set check its spec, and its files if the workers run on this machine."""
+    """Validate the dataset spec, and also the dataset's files if the workers run locally."""
     data, model = settings.run.data, settings.run.model
     spec = parse_data_spec(data)
     if spec.name not in DATA and Path(data).exists():
@@ -321,9 +324,9 @@ def _check_data(settings: Settings) -> None:
 
 
 def _worker_module(settings: Launch) -> str:
-    """Return the module that runs as a worker.
+    """Return the name of the module that each worker process runs.
 
-    Workers are forked from a process that has imported torch, so that others can replace
-    them within a second, and many on a host do not wait for one another's imports.
+    With `fork_workers`, workers are forked from a process that has already imported torch. They can
+    then be replaced within a second, and do not all have to import torch at once.
     """
     return STUB if settings.fork_workers else "arignote.trainer.worker"

@@ -1,1 +1,1 @@
-"""Each MPI's launcher: its command line, and how to read what it says; one file a launcher."""
+"""Command-line builders and error parsers for the Open MPI, MPICH and Slurm launchers."""

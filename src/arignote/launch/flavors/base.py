@@ -1,4 +1,4 @@
-"""What a launcher flavor (an MPI's mpirun, or srun) must provide."""
+"""The common interface for process launchers ("flavors"), such as mpirun and srun."""
 
 from __future__ import annotations
 
@@ -18,107 +18,109 @@ LOOPBACK = "lo"
 
 @dataclass(frozen=True)
 class Job:
-    """What is to be started."""
+    """A description of the processes to launch, from which the launcher's command line is built."""
 
     program: str
-    """The mpirun, mpiexec or srun."""
+    """The path of mpirun, mpiexec or srun."""
     placement: Placement
     bind: bool
     """Bind workers to cores."""
     command: tuple[str, ...]
     """The command line of one worker."""
     environment: dict[str, str] = field(default_factory=dict)
-    """Variables that the workers need on every host."""
+    """The environment variables that the workers need on every host."""
     extra: tuple[str, ...] = ()
-    """Further arguments for the program, from the user."""
+    """Extra launcher arguments from the user."""
     as_root: bool = False
     tune_ethernet: bool = False
-    """Set what makes Open MPI's TCP transport fast, unless the user has set it."""
+    """Whether to tune Open MPI's TCP transport. The user's own settings take precedence."""
     on_one_host: bool = False
     """All workers run on this host."""
     launcher_environment: dict[str, str] = field(default_factory=dict)
-    """All variables that the program itself is started with."""
+    """The full environment of the launcher process."""
     daemons: tuple[IPv4Interface, ...] = ()
-    """The addresses at which the program and its daemons meet, its own first; empty: any."""
+    """The addresses of the launcher (first) and its daemons. If empty, any address may be used."""
     chosen: str = ""
-    """The names of the user's own settings for MPI's network, on any host."""
+    """The names of the MPI network settings that the user has set on any host."""
     lacks_folder: bool = False
-    """Whether a host lacks the current folder, so that `command` enters one itself."""
+    """Whether the working directory is missing on a host, so `command` changes directory itself."""
 
 
 @dataclass(frozen=True)
 class Death:
-    """A process that was killed, as a launcher or another worker reported it."""
+    """A killed process, as reported by the launcher or by another worker."""
 
     signal: int | None
-    """None: only known is that its connections broke. 0: it exited by itself."""
+    """The signal number: 0 if the process exited, and None if we only know it disconnected.
+    """
     rank: int | None = None
     pid: int | None = None
     host: str | None = None
     launcher: bool = False
-    """It was the launcher itself."""
+    """Whether the killed process was the launcher itself."""
 
 
 class Flavor(ABC):
-    """One launcher.
+    """Base class for launchers such as mpirun: builds the command and parses error output.
 
-    Launchers print long messages about failed processes. The supervisor holds these back and prints
-    one line of its own. To recognize them it asks `starts_noise` and `ends_noise` for each line and
-    then `is_noise` for the whole, since a user's program may print something similar.
+    Launchers print long messages about failed processes ("noise"). The supervisor suppresses them
+    and prints a short message instead. To recognize them, it calls `starts_noise` and `ends_noise`
+    on each line and then `is_noise` on the whole message, since a user's program may print
+    something similar.
     """
 
     has_launcher: bool = True
     """Whether a launcher process runs besides the workers."""
     environment: Mapping[str, str] = MappingProxyType({})
-    """Variables for the program itself, unless the user has set them."""
+    """Default environment variables for the launcher process."""
     libraries: tuple[str, ...] = ()
-    """File names of the MPI library that belongs to it."""
+    """The possible file names of the matching MPI library."""
     stays_on_host: bool = False
-    """Whether it needs only the loopback interface if all workers run on its host."""
+    """Whether the launcher needs only the loopback interface when all workers are local."""
     forwards_all: bool = False
-    """Whether it gives its whole environment to the workers on all hosts."""
+    """Whether the launcher forwards its whole environment to the workers on all hosts."""
     names_first_failure: bool = False
-    """Whether `death` never names a process that it has killed itself after another one failed."""
+    """Whether `death` never names a process that the launcher killed after another one failed."""
     noise_on_stdout: bool = False
-    """Whether it may print its messages on stdout too."""
+    """Whether the launcher may also print its messages to stdout."""
     interrupt: signal.Signals = control.INTERRUPT
-    """What to send it on Ctrl-C so that it passes a signal on to a script's workers."""
+    """The signal to send to the launcher on Ctrl-C so that it signals a script's workers."""
 
     @abstractmethod
     def argv(self, job: Job) -> list[str]:
-        """The whole command line."""
+        """Return the full command line that launches `job`."""
 
     def starts_noise(self, line: str) -> bool:
-        """Whether this line may begin a message of the launcher."""
+        """Return whether this output line could be the start of a message from the launcher."""
         return False
 
     def ends_noise(self, lines: list[str]) -> bool:
-        """Whether the message is complete, or turned out to be the user's."""
+        """Return whether the buffered lines are a complete launcher message or are user output."""
         return True
 
     def is_noise(self, lines: list[str]) -> bool:
-        """Whether a complete message is the launcher's."""
+        """Return whether a complete message came from the launcher and not from the user's code."""
         return True
 
     def has_failed(self, noise: Sequence[str]) -> bool:
-        """Whether its messages say that a process has failed, and it leaves the others alone."""
+        """Return whether the launcher reported a failed process but left the others running."""
         return False
 
     def death(self, noise: str) -> Death | None:
-        """The process that was killed, if the messages name it."""
+        """Return the killed process that the launcher's error output names, if any."""
         return None
 
 
 class Direct(Flavor):
-    """One worker, started without MPI."""
+    """Starts a single worker directly, without an MPI launcher."""
 
     has_launcher = False
 
     def argv(self, job: Job) -> list[str]:
-        """The worker's own command."""
+        """Return the worker's command unchanged."""
         return list(job.command)
 
 
 def search(noise: str, pattern: str) -> re.Match[str] | None:
-    """Search a message whose lines may be broken anywhere."""
+    """Search launcher output for a regular expression, ignoring how its lines are wrapped."""
     return re.search(pattern, " ".join(noise.split()))

@@ -1,4 +1,4 @@
-"""MPICH and Intel MPI, which share the Hydra launcher."""
+"""Launcher support for MPICH and Intel MPI, which both use the Hydra process manager."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ _INTERRUPTED = re.compile(r"\[mpiexec@\S+\] (Sending|Press) Ctrl-C ")
 RENAMED_MPICH = "libmpich.so.12"
 """The name of MPICH's libmpi.so.12 on Debian and Ubuntu."""
 _INTERFACES = ("UCX_NET_DEVICES", "FI_TCP_IFACE", "FI_SOCKETS_IFACE")
-"""Variables for the interfaces on which MPICH's transports listen."""
+"""Environment variables that select the network interfaces of MPICH's transports."""
 
 
 class MPICH(Flavor):
-    """`mpiexec` of MPICH (Hydra)."""
+    """Launches workers with MPICH's `mpiexec` (Hydra)."""
 
-    # Otherwise it writes the topology to a file in /tmp, and leaves it there if it is killed. With
-    # an empty name, hwloc asks the system.
+    # Hydra otherwise writes the topology to a file in /tmp, which is left behind if Hydra is
+    # killed. An empty file name makes hwloc query the system instead.
     environment = MappingProxyType({"HWLOC_XMLFILE": ""})
     libraries = ("libmpi.so.12", RENAMED_MPICH)
     stays_on_host = True
     noise_on_stdout = True
-    # SIGUSR2 would end it.
+    # SIGUSR2 would terminate mpiexec.
     interrupt = signal.SIGINT
 
     def argv(self, job: Job) -> list[str]:
@@ -57,12 +57,12 @@ class MPICH(Flavor):
         return ["-bind-to", f"core:{job.placement.threads}", "-map-by", "numa"]
 
     def starts_noise(self, line: str) -> bool:
-        """An empty line and `=====...` begin a message; all others have fixed lengths."""
+        """Return whether the line could start a Hydra message, such as its `=====` error banner."""
         alone = _INTERRUPTED.match(line) is not None
         return alone or not line.strip() or line.startswith((_RULE, _ABORT, _EPILOGUE))
 
     def ends_noise(self, lines: list[str]) -> bool:
-        """At the second `=====...`; an Abort has one line, the epilogue three."""
+        """Return whether the buffered lines are a complete Hydra message or are user output."""
         body = _body(lines)
         if not body:
             return False
@@ -73,7 +73,7 @@ class MPICH(Flavor):
         return len(body) > 1 and (_TITLE not in body[1] or body[-1].startswith(_RULE))
 
     def is_noise(self, lines: list[str]) -> bool:
-        """A user may print empty lines and lines of equal signs too."""
+        """Return whether the lines are a Hydra message and not similar-looking user output."""
         body = _body(lines)
         if not body:
             return False
@@ -82,7 +82,7 @@ class MPICH(Flavor):
         return len(body) > 1 and _TITLE in body[1]
 
     def death(self, noise: str) -> Death | None:
-        """`PID 2374 RUNNING AT a ... EXIT CODE: 9 ... Killed (signal 9)`."""
+        """Parse the killed process from `PID 2374 RUNNING AT host ... Killed (signal 9)`."""
         match = search(noise, r"PID (\d+) RUNNING AT .*? \(signal (\d+)\)")
         return Death(int(match.group(2)), pid=int(match.group(1))) if match else None
 
@@ -92,17 +92,17 @@ def _body(lines: list[str]) -> list[str]:
 
 
 class IntelMPI(MPICH):
-    """`mpirun` of Intel MPI: Hydra with its own binding, and hosts as sections."""
+    """Launches workers with Intel MPI's `mpirun`, a Hydra variant with different options."""
 
     stays_on_host = False
 
     def argv(self, job: Job) -> list[str]:
-        """Return the command line, with one `-host` section per host: their slots may differ."""
+        """Return the command line, with a `-host` section per host since slot counts may differ."""
         place = job.placement
         argv = [job.program, *self._binding(job), *job.extra]
         if not place.hosts:
             return [*argv, "-n", str(place.processes), *job.command]
-        # Only names, since other users can read a command line.
+        # Pass only the variables' names, since other users can read a command line.
         argv += ["-genvlist", ",".join(job.environment)]
         for index, host in enumerate(fill(place.hosts, place.processes)):
             section = ["-host", host.name, "-n", str(host.slots), *job.command]
@@ -115,7 +115,7 @@ class IntelMPI(MPICH):
         return ["-genv", "I_MPI_PIN", "0"]
 
     def death(self, noise: str) -> Death | None:
-        """`RANK 1 PID 2374 RUNNING AT a = KILLED BY SIGNAL: 9 (Killed)`."""
+        """Parse the killed process from `RANK 1 PID 2374 RUNNING AT host = KILLED BY SIGNAL: 9`."""
         match = search(noise, r"RANK (\d+) PID (\d+) RUNNING AT \S+ = KILLED BY SIGNAL: (\d+)")
         if match is None:
             return super().death(noise)

@@ -1,4 +1,4 @@
-"""Open MPI 4 and 5: command line, MCA parameters, and the messages of its launcher."""
+"""Launcher support for Open MPI 4 and 5: command line, MCA parameters and error parsing."""
 
 from __future__ import annotations
 
@@ -32,30 +32,32 @@ _ETHERNET = {
     # Not btl_tcp_sndbuf: the kernel clamps it to net.core.wmem_max, which cost 18 %.
     "btl_tcp_rdma_pipeline_frag_size": "131072",
 }
-"""For jobs on several hosts that use TCP."""
+"""MCA parameters for multi-host jobs that use TCP."""
 _ONE_HOST = {
     # ofi makes MPI_Init sleep for a second where it finds no network; tcp listens on all
     # interfaces, whatever btl_tcp_if_include says. Debian's own settings exclude uct and openib.
     "btl": "^ofi,openib,tcp,uct",
 }
-"""For jobs on one host."""
+"""MCA parameters for single-host jobs."""
 _SHARED_CORES = {"mpi_yield_when_idle": "1"}
-"""If workers share cores, one that waits in MPI must yield."""
+"""When workers share cores, a worker that is waiting in MPI must yield the CPU."""
 _DAEMONS_NETWORK = ("PRTE_MCA_prte_if_include", "OMPI_MCA_oob_tcp_if_include")
-"""These are for versions 5 and 4, which have no argument in common."""
+"""The variables that select the daemons' network in Open MPI 5 and 4, respectively.
+"""
 _NO_IPV6 = "PMIX_MCA_pif=^linux_ipv6"
 _ONLY_IPV4 = {
-    # Version 5 knows an interface by its first address, and finds IPv6 first. It lists them before
-    # it reads its arguments, so the daemons on other hosts need the variable too.
+    # Open MPI 5 identifies an interface by its first address, and finds IPv6 first. It lists the
+    # interfaces before it reads its arguments, so remote daemons need the variable too.
     _NO_IPV6: "pif|ipv4_family",
     f"PRTE_MCA_prte_launch_agent=env {_NO_IPV6} prted": "pif|ipv4_family|launch.agent",
     "OMPI_MCA_oob_tcp_disable_ipv6_family=1": "ipv._family",
 }
-"""The variables for the daemons, each with a pattern for the user's settings that rule it out."""
+"""Environment variables for the daemons, each with a regex for conflicting user settings.
+"""
 
 
 class OpenMPI(Flavor):
-    """`mpirun` of Open MPI."""
+    """Launches workers with Open MPI's `mpirun`."""
 
     libraries = ("libmpi.so.40",)
     stays_on_host = names_first_failure = True
@@ -78,11 +80,11 @@ class OpenMPI(Flavor):
         return [*argv, *job.extra, *job.command]
 
     def starts_noise(self, line: str) -> bool:
-        """A message is framed by lines of dashes, except that of an aborting worker."""
+        """Return whether the line could start an Open MPI message (dashes or an abort notice)."""
         return line.strip().startswith(_RULE) or _ABORTING.match(line) is not None
 
     def ends_noise(self, lines: list[str]) -> bool:
-        """At the second line of dashes, or once the first two lines name no program of its."""
+        """Return whether the buffered lines are a complete Open MPI message or are user output."""
         if _ABORTING.match(lines[0]):
             return True
         if len(lines) > 1 and lines[-1].strip().startswith(_RULE):
@@ -90,13 +92,13 @@ class OpenMPI(Flavor):
         return len(lines) > 2 and not self.is_noise(lines)
 
     def is_noise(self, lines: list[str]) -> bool:
-        """Its messages name the program that prints them."""
+        """Return whether the lines are an Open MPI message, judging by the names they mention."""
         if _ABORTING.match(lines[0]):
             return True
         return any(name in line for line in lines for name in _SPEAKERS)
 
     def death(self, noise: str) -> Death | None:
-        """`process rank 1 with PID 0 on node a exited on signal 9 (Killed).`
+        """Parse the killed process from messages like `process rank 1 ... exited on signal 9`.
 
         If worker 1 on host b is killed, worker 0 on host a may notice the broken connection and
         abort before mpirun hears of worker 1. Then mpirun blames worker 0, but worker 0's MPI names
@@ -117,10 +119,13 @@ class OpenMPI(Flavor):
 
 
 def _for_daemons(job: Job) -> list[str]:
-    """Return the start of a command that keeps the daemons on IPv4, and on their only subnet."""
+    """Return an `env` command prefix that restricts Open MPI's daemons to IPv4.
+
+    If all daemons are on the same subnet, it also restricts them to that subnet.
+    """
     if not job.daemons:
         return []
-    # Of several subnets, each host would warn about those that it lacks.
+    # If we listed several subnets, each host would warn about the subnets that it is not on.
     subnet, *others = {address.network for address in job.daemons}
     variables = [] if others else [f"{name}={subnet}" for name in _DAEMONS_NETWORK]
     variables += [one for one, users in _ONLY_IPV4.items() if not re.search(users, job.chosen)]
@@ -128,10 +133,10 @@ def _for_daemons(job: Job) -> list[str]:
 
 
 def parameters(job: Job, *, by_mpirun: bool) -> dict[str, str]:
-    """MCA parameters by name, without those that the user has set as arguments or variables.
+    """Return the MCA parameters for `job`, omitting any that the user has already set.
 
     Args:
-        by_mpirun: the program is Open MPI's own mpirun.
+        by_mpirun: whether the launcher is Open MPI's mpirun, as opposed to srun.
     """
     several = len(job.placement.hosts) > 1
     wanted = dict(_ETHERNET) if several and job.tune_ethernet else {}

@@ -1,4 +1,4 @@
-"""Slurm's srun, inside an allocation, and the PMI by which the workers find each other."""
+"""Launcher support for Slurm's srun, including the choice of PMI plugin for MPI startup."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _USE_MPIRUN = "Add --set launch.launcher=mpirun to launch with mpirun instead"
 _SECONDS = 20
 _STEP_SECONDS = 60
 _OUTLIVE_TASKS = ("--kill-on-bad-exit=0", "--wait=0")
-"""Without these, a site's KillOnBadExit or WaitTime ends a step after one of its tasks has."""
+"""Without these options, a site's KillOnBadExit or WaitTime ends a step when one task exits."""
 _FAILED = re.compile(r"srun: error: (\S+: tasks? [\d,-]+: |Node failure)")
 _SIGNALS = {
     **dict.fromkeys(("Killed", "Out Of Memory"), signal.SIGKILL),
@@ -29,7 +29,7 @@ _SIGNALS = {
     "Illegal instruction": signal.SIGILL,
     "Floating point exception": signal.SIGFPE,
 }
-"""How srun says that a task has crashed, or was killed."""
+"""The signal that corresponds to each of srun's messages about a crashed or killed task."""
 _NOISE = (
     "srun: error:",
     "srun: Job step",
@@ -45,10 +45,10 @@ _NOISE = (
 
 
 class Slurm(Flavor):
-    """`srun`, which starts the workers through the site's PMI.
+    """Launches workers with Slurm's `srun`, using one of the cluster's PMI plugins.
 
     Args:
-        pmi: the plugin for `--mpi` that the MPI of mpi4py supports; `none` for one worker.
+        pmi: the `--mpi` plugin that mpi4py's MPI library supports, or `none` for a single worker.
     """
 
     forwards_all = True
@@ -57,7 +57,7 @@ class Slurm(Flavor):
         self.pmi = pmi
 
     def argv(self, job: Job) -> list[str]:
-        """The whole command line; srun forwards the whole environment by itself."""
+        """Return the srun command line for `job`. srun forwards the whole environment itself."""
         place = job.placement
         argv = [job.program, f"--ntasks={place.processes}", f"--cpus-per-task={place.threads}"]
         # `sbatch --export=NONE` is about the user's shell, not about our variables.
@@ -83,7 +83,7 @@ class Slurm(Flavor):
         return [*argv, *self._where(job), *job.extra, *job.command]
 
     def _where(self, job: Job) -> list[str]:
-        """Tell srun how many workers each host takes; by default it fills the first ones."""
+        """Return the srun options that place the requested number of workers on each host."""
         hosts = job.placement.hosts
         if not hosts:
             return []
@@ -97,15 +97,15 @@ class Slurm(Flavor):
         return ["--distribution=arbitrary", f"--nodelist={every}"]
 
     def starts_noise(self, line: str) -> bool:
-        """`srun: error: ...`, one line each, and its messages when it is stopped."""
+        """Return whether the line is an error or status message from srun or slurmstepd."""
         return line.startswith(_NOISE)
 
     def has_failed(self, noise: Sequence[str]) -> bool:
-        """After `srun: error: node1: task 1: Killed`, or `Exited with exit code 2`."""
+        """Return whether srun reported a failed task or node."""
         return any(map(_FAILED.match, noise))
 
     def death(self, noise: str) -> Death | None:
-        """`srun: error: node1: task 1: Killed`, also `tasks 0-1`: then the first of them."""
+        """Parse the failed node or first killed task, as in `srun: error: n1: task 1: Killed`."""
         if match := search(noise, r"srun: error: Node failure on (\S+)"):
             return Death(None, host=match[1])
         match = search(noise, rf"srun: error: \S+: tasks? (\d+)[\d,-]*: ({'|'.join(_SIGNALS)})")
@@ -113,7 +113,7 @@ class Slurm(Flavor):
 
 
 def wanted_pmi(version: str, environment: Mapping[str, str]) -> str:
-    """The plugin for `srun --mpi` that an MPI needs, from what its `mpirun --version` prints.
+    """Return the `srun --mpi` plugin that an MPI needs, given its `mpirun --version` output.
 
     Raises:
         UserError: Intel MPI has not been told where Slurm's PMI library is.
@@ -137,13 +137,13 @@ def wanted_pmi(version: str, environment: Mapping[str, str]) -> str:
 
 
 def usable_pmi(srun: str, wanted: str) -> str:
-    """The name of a PMI plugin for `srun --mpi` that this Slurm can load.
+    """Return the name of an `srun --mpi` plugin that matches `wanted` and that Slurm can load.
 
     Args:
         wanted: see `wanted_pmi`.
 
     Raises:
-        UserError: there is none of that kind, or it cannot be loaded.
+        UserError: there is no matching plugin, or it cannot be loaded.
     """
     names = re.findall(r"\b(?:pmi|cray)[a-z0-9_]*", _srun(srun, "--mpi=list"))
     fits = [name for name in names if re.fullmatch(rf"{re.escape(wanted)}(_v\d+)?", name)]
@@ -170,12 +170,13 @@ def usable_pmi(srun: str, wanted: str) -> str:
 def start_beside(
     command: list[str], environment: Mapping[str, str], ready: str
 ) -> subprocess.Popen[str]:
-    """Start `command` as each task of this job, beside the workers' step, which loses nothing.
+    """Run `command` in a second Slurm job step that takes no resources from the workers.
 
-    Returns srun once a task on each node has printed `ready`. It passes its stdin on to all tasks.
+    Returns the srun process once a task on each node has printed `ready`. srun forwards its stdin
+    to all tasks.
 
     Raises:
-        UserError: srun cannot do that.
+        UserError: Slurm is too old, or the job step did not start.
     """
     version = re.search(r"\d+\.\d+", _srun("srun", "--version"))
     if version is None or float(version[0]) < 22.05:
@@ -213,7 +214,7 @@ def start_beside(
 
 
 def _srun(srun: str, *arguments: str) -> str:
-    """What srun prints."""
+    """Run srun with `arguments` and return its combined stdout and stderr."""
     try:
         done = subprocess.run(
             [srun, *arguments],

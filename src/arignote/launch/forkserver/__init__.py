@@ -1,1 +1,1 @@
-"""Fork many workers of one host from a process that has imported torch once."""
+"""The fork server, which imports torch once per host and forks workers so that they start fast."""

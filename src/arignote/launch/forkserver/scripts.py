@@ -25,15 +25,15 @@ from arignote.session.children import STARTED
 
 
 def run_script(words: list[str], *, warm: bool) -> NoReturn:
-    """Run a script with its arguments, and end as the interpreter does.
+    """Run a user's script in this process and then exit, as `python SCRIPT ARGS` would.
 
     Args:
         words: what follows `python`: a file, or `-m` and a module, and then the arguments.
-        warm: whether it may use the modules that this process has imported. Otherwise a new
-            interpreter replaces it, and only inherits the copies in memory.
+        warm: whether the script may reuse the modules that this process has imported. Otherwise we
+            exec a new interpreter, which inherits only the in-memory snapshots.
     """
     os.environ[STARTED] = str(os.getpid())
-    # The server of a Slurm job ignores these.
+    # The fork server of a Slurm job ignores these signals, so restore the default handlers.
     for number in (signal.SIGTERM, signal.SIGUSR1):
         signal.signal(number, signal.SIG_DFL)
     if not warm:
@@ -41,9 +41,9 @@ def run_script(words: list[str], *, warm: bool) -> NoReturn:
             os.set_inheritable(file, True)
         os.environ[FILES_VARIABLE] = json.dumps(held_files())
         os.execv(sys.executable, [sys.executable, *words])
-    # The server has imported torch before it knew of a run, so torch's import has not done this.
+    # Importing torch normally does this, but the server imported torch before the run existed.
     detach_trackers()
-    # Workers that set no seed must not all draw the server's numbers.
+    # Reseed, or workers that set no seed would all inherit the server's random state.
     torch.seed()
     np.random.seed()
     if isinstance(sys.stdout, io.TextIOWrapper):

@@ -1,12 +1,15 @@
-"""Forks the workers of one host: `python -m arignote.launch.forkserver.server FD [LAUNCHER]`.
+"""The fork server, which starts a host's workers by forking a process with torch preloaded.
 
-These are two processes. The parent imports what workers need, and holds the memory in which workers
-leave their state for those that replace them. Its child forks a worker for each stub that connects
-to the listening socket FD, and reports the worker's exit code to it. If the child is killed, the
-parent forks another.
+Usage: `python -m arignote.launch.forkserver.server FD [LAUNCHER]`
 
-Forking is safe because both have one thread, and initialize neither MPI nor CUDA. They end with the
-process LAUNCHER. Without it they end when no stub is left, but wait a while if a worker has failed.
+The server consists of two processes. The parent imports what workers need, and owns the memory in
+which workers keep snapshots for their replacements. Its child forks a worker for each stub (the
+placeholder process that MPI starts, see `stub.py`) that connects to the listening socket FD, and
+reports the worker's exit code to the stub. If the child is killed, the parent forks a new child.
+
+Forking is safe because both processes are single-threaded and initialize neither MPI nor CUDA. They
+exit with the process LAUNCHER. If none is given, they exit when no stub is left, after a delay if a
+worker has failed.
 """
 
 from __future__ import annotations
@@ -44,17 +47,17 @@ _IDLE_SECONDS = 5.0
 _RESTART_SECONDS = 30.0
 """How long to wait for the next stub after a worker has failed, if others may replace it."""
 IMPORTED = ("arignote.trainer.worker", "arignote.script.checkpoint", COMPILER_MODULE)
-"""What workers need; torch imports the last one itself when an optimizer is created."""
+"""The modules to preload. torch would import the last one when an optimizer is created."""
 
 
 def main(file: int, launcher: int | None = None) -> None:
-    """Let a child serve until `launcher` ends, or no stub is left."""
+    """Run the fork server until `launcher` exits or, without a launcher, no client is left."""
     if launcher is not None:
         die_with_parent(parent=launcher)
     listener = socket.socket(fileno=file)
     for module in IMPORTED:
         import_module(module)
-    # Compile it once for all workers.
+    # Compile this kernel once for all workers.
     rows = np.zeros((2, 1), np.float32)
     mean_of_rows(rows, 0, 0, np.float32(1), -1)
     # So that garbage collection in a child does not copy all shared pages.
@@ -81,12 +84,12 @@ def main(file: int, launcher: int | None = None) -> None:
 
 
 class Server:
-    """Forks workers, and reports their exit codes.
+    """Forks a worker for each client request and reports the worker's exit code to the client.
 
     Args:
         parent: the channel to the process that keeps the workers' memory.
         wait_seconds: how long to wait for the first stub.
-        lasts: whether it waits for further stubs when none is left.
+        lasts: whether to keep running when no stub is left.
     """
 
     def __init__(
@@ -94,15 +97,15 @@ class Server:
     ) -> None:
         self._listener, self._parent, self._lasts = listener, parent, lasts
         self._workers: dict[int, socket.socket] = {}
-        """The channel to its stub, by process id."""
+        """The socket to each worker's stub, by the worker's process ID."""
         self._dying: dict[int, float] = {}
-        """Until when new workers wait for each killed one, by process id."""
+        """For each killed worker's process ID, the deadline until which new workers wait for it."""
         self._wait_seconds = wait_seconds
         """How long to wait for the next stub when none is left."""
         self._restart_seconds = 0.0
-        """The same after a worker has failed."""
+        """How long to wait for the next stub after a worker has failed."""
         self._warm: set[tuple[str, int]] = set()
-        """The run and the rank of each script's worker that may start with torch imported."""
+        """The (run, rank) pairs of script workers that may start with torch already imported."""
         self._selector = selectors.PollSelector()
         self._selector.register(listener, selectors.EVENT_READ)
         # The end of a child wakes the selector.
@@ -113,7 +116,7 @@ class Server:
         signal.set_wakeup_fd(wake)
 
     def run(self) -> None:
-        """Serve until no stub is left; never returns in a forked worker."""
+        """Handle requests until the idle timeout expires. Never returns in a forked worker."""
         while ready := self._selector.select(self._timeout()):
             for key, _ in ready:
                 if key.fileobj is self._listener:
@@ -139,7 +142,7 @@ class Server:
             channel.close()
 
     def _receive(self, channel: Any) -> None:
-        """Start the worker that a stub asks for; if the stub has gone, kill its worker."""
+        """Handle a client's request, or kill the client's worker if the client has disconnected."""
         received = receive(channel)
         if received is not None:
             if "arguments" in received[0]:
@@ -156,7 +159,10 @@ class Server:
         channel.close()
 
     def _keep(self, message: Message, files: list[int]) -> None:
-        """Keep the memory of a script that we did not fork; an empty message is its goodbye."""
+        """Keep the in-memory snapshots of a worker that this server did not fork.
+
+        An empty message means that the worker is exiting.
+        """
         self._wait_seconds = _RESTART_SECONDS if message else 0.0
         if message:
             send(self._parent, message, reserve(message["run"], message["rank"], files))
@@ -183,7 +189,7 @@ class Server:
             send(channel, {"pid": pid})
 
     def _run_worker(self, message: Message, files: list[int], server: int) -> None:
-        """In the forked process: run the worker, and exit."""
+        """Set up the forked child process, run the worker in it, and exit."""
         die_with_parent(parent=server)
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)

@@ -1,7 +1,8 @@
-"""`python -m arignote.launch.forkserver.step RUN_FOLDER`: starts this host's server in a Slurm job.
+"""Entry point that starts the fork server on each node of a Slurm job.
 
-It runs in a job step of its own, because Slurm ends all processes of a step together, and the
-server must outlive the workers. Only the first task of each node stays.
+`python -m arignote.launch.forkserver.step RUN_FOLDER` runs in a separate job step, because Slurm
+terminates all processes of a step together and the server must outlive the workers. Only the first
+task on each node keeps running.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ import sys
 from arignote.base.fork_server import end_server, start_server
 
 READY = "ready"
-"""The line that it prints once workers can connect."""
+"""The line that this program prints once workers can connect."""
 
 
 def main(run_folder: str) -> None:
-    """Start the server, and end it when the launcher closes stdin."""
+    """Start the fork server, and stop it when the launcher closes stdin."""
     # Slurm sends these signals to all steps, but the workers need the server while they save.
     for number in (signal.SIGTERM, signal.SIGUSR1):
         signal.signal(number, signal.SIG_IGN)

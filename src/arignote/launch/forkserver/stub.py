@@ -1,9 +1,9 @@
-"""`python -m arignote.launch.forkserver.stub RUN [FLAGS]` stands in for a worker.
+"""A lightweight placeholder process that MPI starts in place of each worker.
 
-MPI's launcher starts this small program for each worker. It asks the host's server to fork the
-worker. Otherwise 64 workers on 2 cores would need more than two minutes to import torch, and a run
-that has lost a worker several seconds to go on. Our launcher starts the server of its own host; on
-each other host, the first stub does.
+`python -m arignote.launch.forkserver.stub RUN [FLAGS]` asks the host's fork server to fork the real
+worker. Otherwise, 64 workers on 2 cores would need more than two minutes to import torch, and
+recovering from a lost worker would take several seconds. Arignote's launcher starts the server on
+the local host. On each remote host, the first stub starts it.
 
 The stub forwards signals and exits as the worker does. If the stub is killed, the server kills the
 worker. If the server cannot be used, the stub becomes an ordinary worker.
@@ -31,11 +31,11 @@ REPLACEABLE = "--replaceable"
 SCRIPT = "--script"
 """After this flag come a user's script and its arguments, which run instead of our trainer."""
 PMI_FILE = "PMI_FD"
-"""The variable with the number of the open file through which MPICH connects a worker."""
+"""The environment variable that holds the file descriptor of a worker's PMI connection in MPICH."""
 
 
 def main(arguments: list[str]) -> None:
-    """Run one worker."""
+    """Ask the fork server for a worker, forward signals to it, and exit with its status."""
     mark(f"{STARTED}{own_rank()}")
     # Long environments do not fit into one message. A forked worker would stay in the server's
     # cgroup, where the numbers of the GPUs that Slurm has bound this task to mean other GPUs.
@@ -65,12 +65,12 @@ def main(arguments: list[str]) -> None:
 
 
 def script_of(arguments: list[str]) -> list[str]:
-    """Return the user's script with its arguments; nothing for a worker of our trainer."""
+    """Return the user's script and its arguments, or an empty list for `arignote train`."""
     return arguments[arguments.index(SCRIPT) + 1 :] if SCRIPT in arguments else []
 
 
 def _begin(channel: socket.socket, arguments: list[str]) -> int | None:
-    """Ask the server for the worker; returns its process id, or None if the server has ended."""
+    """Ask the server to fork the worker. Return its process ID, or None if the server is gone."""
     try:
         files = [0, 1, 2]
         if PMI_FILE in os.environ:
@@ -83,7 +83,7 @@ def _begin(channel: socket.socket, arguments: list[str]) -> int | None:
 
 
 def _description(arguments: list[str]) -> Message:
-    """Return what the worker takes over from this process."""
+    """Return the arguments, rank, environment, directory and CPU affinity for the forked worker."""
     return {
         "arguments": arguments,
         "rank": int(own_rank()),
