@@ -1,5 +1,5 @@
-"""The loop, its schedule, and the replica for loops that users already have.
+"""The training loop of `arignote train`, with its data loading, validation and checkpointing.
 
-The trainer is no loop over `attach`. That promises the averaged `.grad` after backward, which rules
-out the faster updates. The trainer also serves models that are no PyTorch modules.
+The trainer is not built on `arignote.attach`, because `attach` guarantees an averaged `.grad` after
+backward, which rules out the faster updates. It also supports models that are not PyTorch modules.
 """

@@ -1,7 +1,8 @@
-"""The state that a `Model` keeps in its own attributes, such as an EMA or a patience counter.
+"""Checkpoint the state that a `Model` keeps in attributes, such as an EMA or a patience counter.
 
-Only what has changed since the model was built is saved. So a large constant costs no space, and
-a value that the user edits in the file before a resume takes effect. Nothing is stored as a pickle.
+Only attributes that changed since the model was built are saved, so a large constant takes no
+space, and a constant that the user edits before resuming takes effect. Nothing is stored as a
+pickle.
 """
 
 from __future__ import annotations
@@ -34,16 +35,16 @@ _SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, deque)}
 _CODE = (type, types.FunctionType, types.BuiltinFunctionType, types.ModuleType)
 _OPAQUE = (*_CODE, io.IOBase)
 _DEPTH, _MOST_OBJECTS = 4, 1000
-"""We look for objects with a state this deep in containers, and in containers of this length."""
+"""The maximum nesting depth and container length when searching for stateful objects."""
 _SMALL_BYTES = 100_000
 
 
 class _UnsavableError(Exception):
-    """Its text says what the value is."""
+    """Raised for a value that cannot be stored in a checkpoint. The message describes the value."""
 
 
 def _accessors(value: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] | None:
-    """Return how the state of an object is read and written, if it has one."""
+    """Return the functions that get and set an object's state, or None if it has none."""
     if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
         return value.state_dict, value.load_state_dict
     if isinstance(value, torch.Generator | np.random.RandomState):
@@ -63,13 +64,13 @@ def _items(value: Any) -> list[tuple[Any, Any]]:
 
 
 def _is_plain_object(value: Any) -> bool:
-    """Return whether `value` may keep a state in attributes, as an `EarlyStopping` does."""
+    """Return whether `value` is a plain object with state in attributes, like `EarlyStopping`."""
     is_special = isinstance(value, (*_OPAQUE, torch.Tensor, torch.nn.Module, Mapping, enum.Enum))
     return hasattr(value, "__dict__") and not is_special and _accessors(value) is None
 
 
 def _with_state(value: Any, path: _Path, seen: set[int]) -> Iterator[tuple[_Path, Any]]:
-    """Yield the objects in `value` that only `build` can create, with their paths."""
+    """Yield the path and value of each nested object that must be restored in place."""
     if _accessors(value) is not None or isinstance(value, defaultdict) or _is_plain_object(value):
         yield path, value
     if id(value) not in seen and len(path) < _DEPTH:
@@ -84,10 +85,10 @@ def _is_short(value: Any) -> bool:
 
 
 def _encode(value: Any, path: _Path, built: Mapping[_Path, Any]) -> Any:
-    """Return `value` as a checkpoint holds it: a plain value, or its kind and its content.
+    """Encode `value` for a checkpoint, either as a plain value or as a type tag and content.
 
     Args:
-        built: the objects with a state that a restarted model has too.
+        built: the stateful objects that `Model.build` creates, which also exist after a restart.
     """
     kind = type(value).__name__
     if (accessors := _accessors(value)) is not None:
@@ -112,7 +113,7 @@ def _encode(value: Any, path: _Path, built: Mapping[_Path, Any]) -> Any:
 
 
 def _decode(saved: Any, present: Any, device: torch.device) -> Any:
-    """Invert `_encode`. Where it can, it changes `present`, to which others may refer."""
+    """Decode a value from `_encode`, updating the object `present` in place if possible."""
     if not isinstance(saved, list):
         return saved
     kind, content, *more = saved
@@ -148,7 +149,7 @@ def _decode(saved: Any, present: Any, device: torch.device) -> Any:
 
 
 class _Digest(pickle.Pickler):
-    """Hashes a value by pickling it; objects whose ids are in `shared` count as unchanged."""
+    """Hashes a value by pickling it, ignoring objects whose IDs are in `shared`."""
 
     def __init__(self, shared: set[int]) -> None:
         self.hash, self.size, self._shared = xxhash.xxh3_64(), 0, shared
@@ -176,13 +177,13 @@ class _Digest(pickle.Pickler):
 def _checksum(tensor: torch.Tensor) -> object:
     if tensor.is_cpu:
         return checksum_of([tensor])
-    # A frozen teacher should not leave its GPU for every checkpoint.
+    # Compute the checksum on the GPU, so that a frozen teacher is not copied for every checkpoint.
     values = real(tensor.detach()).double()
     return torch.stack([values.sum(), values.square().sum()]).tolist()
 
 
 class Attributes:
-    """The attributes of a model that has just been built, and the floats in those of its layers.
+    """Saves and restores changes to a model's attributes and to its layers' float attributes.
 
     Args:
         optimizer: returns the optimizer, which is saved elsewhere.
@@ -197,7 +198,7 @@ class Attributes:
         self._note_built()
 
     def _note_built(self) -> None:
-        """Note the objects that a restarted model will have too."""
+        """Record the stateful objects that exist after `build`, and so also after a restart."""
         for name, value in self._values().items():
             self._built.update(_with_state(value, (name,), set()))
 
@@ -205,7 +206,7 @@ class Attributes:
         return {name: value for name, value in self._values().items() if torch.is_tensor(value)}
 
     def _state_of(self, values: dict[str, Any], tensors: Mapping[str, Any]) -> dict[str, Any]:
-        """Add to encoded `values` where they belong, given the `tensors` that were there before."""
+        """Bundle encoded attribute values with information on how to restore each of them."""
         now = self._own_tensors()
         return {
             "values": values,
@@ -214,7 +215,7 @@ class Attributes:
         }
 
     def _values(self) -> dict[str, Any]:
-        """Return the attributes of the instance, and those of its class, such as `seen = []`."""
+        """Return the model's instance attributes and class attributes, such as `seen = []`."""
         found: dict[str, Any] = {}
         for kind in reversed(type(self._model).__mro__):
             own = vars(kind).items()
@@ -223,7 +224,7 @@ class Attributes:
         return {name: value for name, value in found.items() if name not in OURS}
 
     def _layers(self) -> dict[str, torch.nn.Module]:
-        """Return the layers of the module, and those of others, such as a loss function."""
+        """Return the layers of every `nn.Module` attribute of the model, including loss modules."""
         modules = {n: v for n, v in vars(self._model).items() if isinstance(v, torch.nn.Module)}
         return {
             f"{owner}.{name}": layer
@@ -232,7 +233,10 @@ class Attributes:
         }
 
     def _floats_of_layers(self) -> dict[tuple[str, str], float]:
-        """Other attributes of layers often describe a cache, which a restarted layer lacks."""
+        """Return the float attributes of all layers, such as dropout probabilities.
+
+        Other attributes are skipped: they often describe a cache that is gone after a restart.
+        """
         return {
             (name, key): float(value) if isinstance(value, float) else value
             for name, layer in self._layers().items()
@@ -241,7 +245,7 @@ class Attributes:
         }
 
     def digests(self) -> dict[str, tuple[int, int]]:
-        """Return a number for each attribute, which changes if the attribute does, and its size."""
+        """Return a hash and a size in bytes for each attribute, to detect changes later."""
         model, module = self._model, self._model.module
         elsewhere = (model, model.settings, model.dataset, self._optimizer())
         shared = set(map(id, (*elsewhere, *module.modules(), *module.parameters())))
@@ -249,18 +253,18 @@ class Attributes:
         digests = {}
         for name, value in self._values().items():
             digest = _Digest(shared)
-            # A value that cannot be pickled, such as a lock, counts up to that point.
+            # If a value such as a lock cannot be pickled, hash whatever was pickled before it.
             with suppress(Exception):
                 digest.dump(value)
             digests[name] = digest.hash.intdigest(), digest.size
         return digests
 
     def changed_since(self, digests: Mapping[str, object]) -> list[str]:
-        """Return the names of the attributes that have changed since `digests`."""
+        """Return the names of the attributes whose hashes differ from the earlier `digests`."""
         return [name for name, digest in self.digests().items() if digests.get(name) != digest]
 
     def state_dict(self) -> tuple[dict[str, Any], list[str]]:
-        """Return what has changed, and a warning for each change that cannot be saved."""
+        """Return the changed attributes, and a warning for each change that cannot be saved."""
         values, problems = self._encoded(self.changed_since(self._digests))
         floats = self._floats_of_layers().items()
         layers = {place: value for place, value in floats if self._floats.get(place) != value}
@@ -283,10 +287,10 @@ class Attributes:
         return encoded, problems
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore what `state_dict` has returned.
+        """Restore the attributes saved by `state_dict`.
 
         Raises:
-            CheckpointError: an object does not take its state.
+            CheckpointError: a saved value does not match the model's current attribute.
         """
         for name, saved in state["values"].items():
             present: Any = getattr(self._model, name, None)
@@ -311,9 +315,9 @@ class Attributes:
                 setattr(layers[name], key, value)
 
     def snapshot(self) -> Callable[[], None]:
-        """Return a function that gives the attributes their present values back."""
+        """Return a function that restores the model's attributes to their current values."""
         digests, floats, tensors = self.digests(), self._floats_of_layers(), self._own_tensors()
-        # What is large and has never changed is not worth a copy.
+        # Do not copy large values that have never changed.
         is_new = {name: digest != self._digests.get(name) for name, digest in digests.items()}
         names = [name for name, (_, size) in digests.items() if is_new[name] or size < _SMALL_BYTES]
         module = self._model.module
@@ -325,7 +329,7 @@ class Attributes:
         def restore() -> None:
             for name in vars(self._model).keys() - had:
                 value = vars(self._model)[name]
-                # What we cannot save, such as an open file, is better not created twice.
+                # Keep values that we cannot save, such as open files, to avoid creating them twice.
                 with suppress(_UnsavableError, RecursionError):
                     _encode(value, (name,), {})
                     delattr(self._model, name)
@@ -336,7 +340,7 @@ class Attributes:
 
     @contextmanager
     def unchanged(self) -> Iterator[None]:
-        """Undo what the block does to the attributes."""
+        """Restore the model's attributes when the context exits."""
         restore = self.snapshot()
         yield
         restore()

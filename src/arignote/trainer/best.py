@@ -1,4 +1,4 @@
-"""Which of two validations is the better one."""
+"""Compare validation results to choose the best checkpoint."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ _HIGHER = re.compile(
     r"|ndcg|mrr|reward"
 )
 _TURNED = re.compile(r"neg|negated|negative|minus|inv|inverse|drop|gap")
-"""These may turn a metric around, as in `neg_f1`, or may not, as in `recall_negative`."""
+"""Words that may reverse a metric's direction (`neg_f1`) or may not (`recall_negative`)."""
 _OF_SCORES = ("error", "error_top5", "accuracy")
-"""The built-in metrics that are NaN for a model whose outputs are no class scores."""
+"""The built-in metrics that are NaN if the model's outputs are not class scores."""
 
 
 def is_higher_better(name: str) -> bool | None:
-    """Return the direction of a metric with a common name, and None for other names.
+    """Infer from a metric's name whether higher is better. Return None for unknown names.
 
     >>> [is_higher_better(name) for name in ("val_f1", "mAP@50", "dice_loss", "neg_f1", "score")]
     [True, True, False, None, None]
@@ -36,10 +36,10 @@ def is_higher_better(name: str) -> bool | None:
 
 
 class Ranking:
-    """Ranks validations by the metric `name`.
+    """Compares validation results by the metric `name`.
 
     Args:
-        higher_is_better: None if the name is to tell.
+        higher_is_better: None to infer the direction from the name.
     """
 
     def __init__(self, name: str, higher_is_better: bool | None, warn: Callable[[str], None]):
@@ -47,11 +47,11 @@ class Ranking:
         self._higher = is_higher_better(name) if higher_is_better is None else higher_is_better
 
     def metric_in(self, validation: Mapping[str, float]) -> str:
-        """Return the metric that decides: the loss, if the validation lacks the chosen one."""
+        """Return the name of the metric to compare, falling back to the loss if it is missing."""
         name = self._name
         known = [n for n, value in validation.items() if n not in _OF_SCORES or value == value]
         if name not in known:
-            # The default also serves models that classify nothing.
+            # Do not warn about the default, which also applies to models that are not classifiers.
             if name != "error":
                 self._warn(
                     f"best_by = {name!r} is not a metric of this model, so the best checkpoint is "
@@ -67,7 +67,7 @@ class Ranking:
         return name
 
     def is_better(self, metric: str, value: float, best: float) -> bool:
-        """Return whether `value` of `metric` beats `best`, which is NaN before the first."""
+        """Return whether `value` improves on `best`, which is NaN if there is no result yet."""
         if not math.isfinite(value):
             return False
         if math.isnan(best):

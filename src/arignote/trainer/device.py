@@ -1,4 +1,4 @@
-"""Defaults that depend on the device, and the error if its memory is full.
+"""Device-dependent training defaults, and clearer out-of-memory and determinism errors.
 
 | setting | CPU | GPU |
 |---|---|---|
@@ -42,7 +42,7 @@ _ADVICE = (
 def with_device_defaults(
     settings: Settings, device: torch.device, workers: int, module: nn.Module | None = None
 ) -> Settings:
-    """`settings` with the values of the table above for `device`, and for `module` if it exists."""
+    """Return `settings` with automatic values, such as the precision, resolved for `device`."""
     train, optimizer = settings.train, settings.optimizer
     if train.precision == "auto":
         fast = accelerator.is_gpu(device) and accelerator.computes_bf16(device)
@@ -63,19 +63,19 @@ def with_device_defaults(
 
 
 def recurrent_layers(module: nn.Module) -> list[nn.RNNBase]:
-    """Return the layers of `module` that cuDNN's recurrent kernels compute on a GPU."""
+    """Return the RNN, LSTM and GRU layers of `module`, which use cuDNN kernels on a GPU."""
     return [layer for layer in module.modules() if isinstance(layer, nn.RNNBase)]
 
 
 def wants_channels_last(settings: Settings, module: nn.Module) -> bool:
-    """Whether `module` gets images in the memory format `torch.channels_last`."""
+    """Return whether to pass images to `module` in the `torch.channels_last` memory format."""
     if settings.train.channels_last is not None:
         return settings.train.channels_last
     return any(isinstance(layer, nn.Conv2d) for layer in module.modules())
 
 
 def explain_nondeterminism(error: BaseException) -> BaseException:
-    """Turn torch's refusal of a nondeterministic kernel into a `UserError`; keep other errors."""
+    """Convert torch's nondeterministic-op error to a `UserError`. Return other errors as is."""
     found = re.match(r"(.+?) does not have a deterministic implementation", str(error))
     if found is None or not isinstance(error, RuntimeError):
         return error
@@ -89,7 +89,7 @@ def explain_nondeterminism(error: BaseException) -> BaseException:
 def explain_out_of_memory(
     error: BaseException, where: Sequence[Location], rank: int
 ) -> BaseException:
-    """Turn an out-of-memory error into a `UserError` of one line; return others unchanged."""
+    """Convert an out-of-memory error to a short `UserError`. Return other errors unchanged."""
     # Servers have no location, nor do workers that have not joined the run yet.
     if rank >= len(where) or not where[rank].name or not accelerator.is_out_of_memory(error):
         return error

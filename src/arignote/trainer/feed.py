@@ -1,6 +1,6 @@
 """Load a worker's batches and move them to its device.
 
-    data set   --load-->   host memory   --copy, transform-->   device
+    dataset    --load-->   host memory   --copy, transform-->   device
 
 Either the worker loads its batches itself, or loader processes do so ahead of time
 (`data.loading.pool`). Their batches are bitwise identical.
@@ -37,11 +37,11 @@ from arignote.trainer.device import wants_channels_last
 
 
 class Feed(ABC):
-    """Provides the batches of one worker. Each is valid until the next one is loaded."""
+    """Base class for loading a worker's batches. A batch is valid until the next is loaded."""
 
     @abstractmethod
     def load(self, request: SampleRequest) -> Batch:
-        """Return the requested batch; with loader processes, it is already on the device."""
+        """Return the requested batch, which is already on the device if loaders are used."""
 
     def prefetch(self, split: Split, requests: Iterable[SampleRequest]) -> None:  # noqa: B027
         """Load these batches in the background, in this order, and drop earlier requests.
@@ -52,7 +52,7 @@ class Feed(ABC):
 
     @abstractmethod
     def costs(self) -> dict[str, Any]:
-        """`loaders`, their `restarts`, and the `seconds` spent on loading so far, by stage."""
+        """Return the number of loader processes, their restarts, and the time spent per stage."""
 
     def close(self) -> None:  # noqa: B027
         """Stop the loader processes."""
@@ -63,13 +63,13 @@ class OwnFeed(Feed):
 
     def __init__(self, dataset: Dataset, seed: int) -> None:
         self._dataset, self._seed = dataset, seed
-        # Discard the time spent on opening the data set.
+        # Discard the time spent on opening the dataset.
         stages.take_seconds()
 
     def load(self, request: SampleRequest) -> Batch:
         if request.split == "validation":
             return as_batch(self._dataset.validation_batch(request.indices))
-        # A copy, since a data set may change its indices, and these are part of the epoch's order.
+        # Copy the indices, since a dataset may modify them and they are part of the epoch's order.
         indices = request.indices.copy()
         return as_batch(self._dataset.train_batch(indices, seed=self._seed, epoch=request.epoch))
 
@@ -78,7 +78,7 @@ class OwnFeed(Feed):
 
 
 class LoaderFeed(Feed):
-    """Loader processes load batches ahead of time; the worker uses them in shared memory."""
+    """Reads batches from shared memory, where background loader processes prefetch them."""
 
     def __init__(self, pool: Pool) -> None:
         self.pool = pool
@@ -102,7 +102,7 @@ class LoaderFeed(Feed):
 
 
 class DeviceFeed(LoaderFeed):
-    """Copies batches from loader processes to an accelerator, one batch ahead of training:
+    """Copies batches from loader processes to an accelerator, one batch ahead of training.
 
     loaders        load batch i + 2 and later ones
     copy stream    copies batch i + 1 from shared memory to the device
@@ -126,7 +126,7 @@ class DeviceFeed(LoaderFeed):
         return self._copy(request).use()
 
     def prefetch(self, split: Split, requests: Iterable[SampleRequest]) -> None:
-        """Also start to copy the first batch if it is already loaded."""
+        """Prefetch batches, and start copying the first to the device if it is already loaded."""
         while self._copies and self._copies[0].done():
             self._release()
         requests = list(islice(requests, self.pool.max_batches))
@@ -156,7 +156,7 @@ class DeviceFeed(LoaderFeed):
 
 
 class Copier:
-    """Copies batches to a device on a stream of its own.
+    """Copies batches to a device asynchronously on a side stream.
 
     Args:
         memory: shared memory that holds all batches. We pin it if the driver allows that;
@@ -168,7 +168,7 @@ class Copier:
         self._memory = PinnedMemory(memory)
 
     def copy(self, batch: Batch) -> Copy:
-        """Start to copy a batch, which must not change until the copy is `done`."""
+        """Start copying a batch to the device. The source must not change during the copy."""
         if not self._memory.is_pinned:
             batch = Batch(*(tensor.pin_memory() for tensor in batch))
         with self._stream.inside():
@@ -191,7 +191,7 @@ class Copy:
         self._order_after = end.precede
 
     def use(self) -> Batch:
-        """Return the batch on the device, for work queued on the current stream from now on."""
+        """Make the current stream wait for the copy, and return the batch on the device."""
         self._order_after()
         for tensor in self._batch:
             # The copy stream allocated it, and must not reuse it while this stream needs it.
@@ -232,13 +232,13 @@ def open_feed(
     device: torch.device,
     worker: int,
 ) -> Feed:
-    """Open the feed for the given settings and device.
+    """Create the batch loader (`Feed`) that suits the given settings and device.
 
     Args:
         server: forks the loaders; if None, the worker loads its batches itself.
-        own_data: whether the model's `data` method opened the data set. In this case, loaders are
+        own_data: whether the model's `data` method opened the dataset. In this case, loaders are
             only used if `loading.loaders` is set.
-        has_dicts: whether the samples are dicts, which loaders cannot carry.
+        has_dicts: whether the samples are dicts, which loader processes do not support.
         samples: size of the largest batch.
         worker: the worker's rank.
 
@@ -296,7 +296,7 @@ class DeviceTransform:
 def open_device_transform(
     settings: Settings, dataset: Dataset, module: nn.Module, device: torch.device
 ) -> DeviceTransform:
-    """The transform from batches of `fed_dataset(dataset, settings)` to inputs of `module`."""
+    """Create the on-device transform that turns loaded batches into inputs for `module`."""
     statistics = None
     if settings.loading.normalize == "device":
         mean, deviation = (

@@ -1,4 +1,4 @@
-"""The training loop: epochs of steps, validation, checkpoints; for every rule and framework."""
+"""The main loop of `arignote train`, which runs training steps, validation and checkpointing."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from arignote.trainer.verdict import no_better_than_chance
 
 @dataclass
 class Trainer:
-    """One worker's part of a training run."""
+    """Runs the training loop on one worker."""
 
     settings: Settings
     task: Task
@@ -37,7 +37,7 @@ class Trainer:
 
     @property
     def rule(self) -> Rule:
-        """The engine's rule, which is replaced if the model freezes or unfreezes layers."""
+        """The synchronization rule, which is replaced if the model freezes or unfreezes layers."""
         return self.engine.rule
 
     def run(self) -> None:
@@ -48,7 +48,7 @@ class Trainer:
             self.event_log.close()
 
     def begin(self) -> None:
-        """Start the rule, load the state of a resumed run, and record that it begins."""
+        """Start the synchronization rule, restore any saved state, and log the run's start."""
         task, event_log = self.task, self.event_log
         self.rule.start(task.replica)
         if self.engine.logical is not None:
@@ -107,7 +107,7 @@ class Trainer:
         task.close()
 
     def _warn_if_too_short(self) -> list[str]:
-        """Return a warning if the run has no round, or too few for the options of its rule."""
+        """Return a warning if the run is too short for the workers to synchronize often enough."""
         task, options = self.task, self.rule.options
         steps = task.n_epochs * -(-task.train_size // task.after(0, 1))
         steps = min(steps, self.settings.train.steps or steps)
@@ -135,7 +135,7 @@ class Trainer:
         position, stopped = self.position, False
         left = self.task.start_epoch(position.epoch, position.consumed)
         if not left:
-            # A run that was resumed with a larger batch may have no full one left.
+            # A run that was resumed with a larger batch size may have no full batch left.
             position.consumed = self.task.train_size
         while left and not stopped and not self._is_done():
             steps, stopped = self.scheduler.run(min(left, self._steps_to_next_stop()), self._train)
@@ -155,7 +155,7 @@ class Trainer:
         return stopped
 
     def _steps_to_next_stop(self) -> int:
-        """Return the steps until all workers must synchronize, to save or to end the run."""
+        """Return the number of steps until the next checkpoint, snapshot or step limit."""
         done, every = self.position.steps, self.settings.checkpoint.every_steps
         limit = self.settings.train.steps
         stops = [max(1, self.saver.memory.due - done)]
@@ -164,7 +164,10 @@ class Trainer:
         return min(stops)
 
     def _train(self, step: int, part: int) -> bool:
-        """Train on one part of the step `step` steps after `position`; return whether to stop."""
+        """Train on shard `part` of one global batch, and return whether to stop.
+
+        `step` is counted from `self.position`.
+        """
         position, recorder, task = self.position, self.recorder, self.task
         recorder.start()
         consumed = task.after(position.consumed, step)
@@ -193,7 +196,7 @@ class Trainer:
         return self.engine.stopping
 
     def _end_epoch(self) -> bool:
-        """Validate and save if due; return whether a stop request interrupted the validation.
+        """Validate and checkpoint if due. Return whether a stop request interrupted validation.
 
         In that case the epoch is not complete yet, and a resumed run validates again.
         """
@@ -237,7 +240,7 @@ class Trainer:
             self._record(self._validate())
 
     def _validate(self) -> tuple[Validated, float] | None:
-        """Return the results of a validation and its seconds; None if it was interrupted."""
+        """Run validation and return its results and duration, or None if it was interrupted."""
         begun = time.perf_counter()
         with self.engine.consensus(self.task.replica):
             validated = self.task.validate(self.recorder, lambda: self.stop.is_set)
@@ -253,7 +256,7 @@ class Trainer:
             self.saver.note_best(self.position)
 
     def _any(self, flag: bool) -> bool:
-        """Return whether `flag` is set on any worker; collective."""
+        """Return whether `flag` is set on any worker. All ranks must call this."""
         return bool(self.comm.allreduce_scalars([flag], "the end of an epoch")[0] > 0)
 
     def _save(self) -> None:

@@ -1,8 +1,8 @@
-"""Which layers are in training mode while a model trains.
+"""Decide which layers are in training mode and which stay in eval mode during training.
 
-What `build` leaves in eval mode stays so, such as a frozen backbone with its batch norm. The
-exception is a block that is wholly in eval mode but has trained parameters, as `from_pretrained`
-returns it: it trains, except for its frozen parts. From then on, the modes are part of the state.
+Layers that `build` leaves in eval mode, such as a frozen backbone's batch norm, stay in eval mode.
+The exception is a block that is entirely in eval mode but has trainable parameters, as returned by
+`from_pretrained`: all but its frozen parts are put in training mode. The modes are checkpointed.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def set_modes(module: nn.Module, in_eval: Collection[str]) -> None:
 
 
 def begin_training(module: nn.Module) -> None:
-    """Turn the modes that `build` has left into those of training."""
+    """Put `module` in training mode, except for layers deliberately left in eval mode."""
     staying = set(_staying_in_eval(module, is_root=True))
     # A module's own `train` may keep further layers in eval mode.
     module.train()
@@ -59,7 +59,7 @@ def begin_training(module: nn.Module) -> None:
 
 
 def in_frozen_parts(module: nn.Module, trained_before: Collection[str]) -> list[str]:
-    """Return the layers of those parts of `module` that had trained parameters, and have none."""
+    """Return the names of the layers in submodules that were trainable but are now fully frozen."""
     before = {id(module.get_parameter(name)) for name in trained_before}
     parts = (part for part in module.modules() if _is_frozen(part))
     changed = (part for part in parts if any(id(p) in before for p in part.parameters()))

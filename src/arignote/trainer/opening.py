@@ -1,8 +1,8 @@
-"""Open a model's data set on all workers, and check that they have the same one.
+"""Open a model's dataset on all workers, and check that they all see the same data.
 
-A user's `data()` may download or convert files, which only one worker on each disk must do. So
-worker 0 calls it first, then the first worker of each other host, and then the rest. A
-collective in it ends a turn early (`comm/turns.py`).
+A user's `data()` may download or convert files, which only one worker per disk should do. Worker 0
+therefore calls it first, then the first worker of each other host, and then the rest. If `data()`
+calls a collective, the waiting workers are released early (see `comm/turns.py`).
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ _ADVICE = (
 )
 _COMPARED_SAMPLES = 8
 _TOLERANCE = 1e-3
-"""Two kinds of processor may resize an image slightly differently."""
+"""Different CPU models may resize an image slightly differently."""
 
 
 def open_on_all(
     model: Model, data: Callable[[], Dataset], comm: Communicator
 ) -> tuple[Dataset, list[str]]:
-    """Return the model's data set, which `data` opens, and the warnings about it; collective.
+    """Open the dataset with `data()`, and return it with any warnings. All ranks must call this.
 
     Raises:
         UserError: the workers have different numbers of samples, or different classes.
@@ -68,7 +68,7 @@ def open_on_all(
         with reading_own_files(comm, _WHAT, alone=leader_waits), turns.leading():
             dataset = data()
         turns.close()
-    # Answer those who have asked meanwhile, because UCX warns at the end about unread messages.
+    # Answer any pending status queries, because UCX warns about unread messages at exit.
     comm.still_waiting(_WHAT, time.monotonic() - ANSWER_AFTER_SECONDS)
     joined = list(_join_shards(dataset, comm))
     _compare_sizes(dataset, comm)
@@ -78,7 +78,7 @@ def open_on_all(
 
 
 def _is_ours(model: Model) -> bool:
-    """Return whether Arignote's own code opens the data, which only reads."""
+    """Return whether the dataset is opened by Arignote's built-in code, which writes no files."""
     if not type(model).data.__module__.startswith("arignote."):
         return False
     data = model.settings.run.data
@@ -87,7 +87,7 @@ def _is_ours(model: Model) -> bool:
 
 @contextmanager
 def _without_deadline(comm: Communicator) -> Iterator[None]:
-    """Let waits last as long as a download does, and say early for whom they are."""
+    """Disable the communication timeout to allow for downloads, and report long waits early."""
     before = comm.timeout_seconds, comm.long_wait_seconds, comm.nap_seconds
     comm.timeout_seconds, comm.long_wait_seconds = threading.TIMEOUT_MAX, _LINE_SECONDS
     comm.nap_seconds, comm.long_wait_advice = _NAP_SECONDS, _ADVICE
@@ -99,7 +99,7 @@ def _without_deadline(comm: Communicator) -> Iterator[None]:
 
 
 def _join_shards(dataset: Dataset, comm: Communicator) -> Iterator[str]:
-    """Ignore each sampler that only divides its set among the workers, and yield a line for it."""
+    """Disable samplers that only shard the data by rank, and yield a warning for each."""
     what = "the comparison of the samplers"
     for split in ("train", "validation"):
         _, subset = selections(dataset).get(split, (None, None))
@@ -133,10 +133,10 @@ def _compare_sizes(dataset: Dataset, comm: Communicator) -> None:
 def _other_classes(
     dataset: Dataset, comm: Communicator, *, has_same_samples: bool
 ) -> Iterator[str]:
-    """Yield a warning if only the order of the names differs, as that of a `set` does.
+    """Yield a warning if the workers have the same class names in a different order.
 
     Raises:
-        UserError: the names differ otherwise, or the labels may differ with them.
+        UserError: the class names differ, or the labels may differ along with their order.
     """
     classes = [*map(str, getattr(dataset, "classes", ()))]
     first, *others = comm.allgather_object(classes, "the comparison of the classes")
@@ -155,7 +155,7 @@ def _other_classes(
 
 
 def _other_samples(dataset: Dataset, comm: Communicator) -> Iterator[str]:
-    """Yield a warning if a worker finds other samples than worker 0 at the same indices."""
+    """Yield a warning if a worker's samples differ from worker 0's at the same indices."""
     first, *others = comm.allgather_object(_sums(dataset), "the comparison of the samples")
     for peer, its in zip(comm.peers[1:], others, strict=True):
         pairs = zip(first, its, strict=False)
@@ -171,9 +171,9 @@ def _other_samples(dataset: Dataset, comm: Communicator) -> Iterator[str]:
 
 
 def _sums(dataset: Dataset) -> list[float]:
-    """Return sums over a few samples. The training's inputs are left out, as they may be random."""
+    """Return checksums of a few samples, skipping training inputs since they may be random."""
     tensors: list[Any] = []
-    # A broken sample is reported when its turn comes.
+    # A broken sample is reported when training reaches it.
     with suppress(Exception):
         for index in _some_indices(dataset.train_size):
             tensors += tensors_in(as_batch(dataset.train_batch(index, seed=0, epoch=0)).targets)
@@ -186,5 +186,5 @@ def _sums(dataset: Dataset) -> list[float]:
 
 
 def _some_indices(size: int) -> Any:
-    """Return batches of one index each, which are spread evenly."""
+    """Return a few evenly spaced sample indices, each as a batch of size 1."""
     return np.linspace(0, size - 1, min(size, _COMPARED_SAMPLES)).astype(np.int64)[:, None]

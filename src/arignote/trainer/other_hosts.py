@@ -1,4 +1,4 @@
-"""What differs for a worker on another host, which has its own user, code and data."""
+"""Handle workers on remote hosts, whose home directory, code and data files may differ."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from arignote.comm.base import Communicator
 
 
 def own_run_folder(folder: Path) -> Path:
-    """Return the run's folder, or the same path below this user's home if it cannot be written."""
+    """Return the run directory, remapped to this user's home directory if it is not writable."""
     home = os.environ.get(HOME_VARIABLE)
     if home and folder.is_relative_to(home) and why_unwritable(folder):
         return Path.home() / folder.relative_to(home)
@@ -24,12 +24,12 @@ def own_run_folder(folder: Path) -> Path:
 
 @contextmanager
 def reading_own_files(comm: Communicator, what: str, *, alone: bool = False) -> Iterator[None]:
-    """Raise another host's error about its files on all workers, with that host; collective.
+    """Re-raise a remote host's file error on all workers. All ranks must enter this context.
 
-    If only that worker ended, MPICH might crash the others, and the launcher would restart them.
+    If only the failing worker exited, MPICH might crash the others and trigger a pointless restart.
 
     Args:
-        alone: raise it only here, because the others may be waiting for this worker elsewhere.
+        alone: raise the error only on this worker, since the others may be waiting elsewhere.
     """
     problem = ""
     try:
@@ -49,7 +49,7 @@ def reading_own_files(comm: Communicator, what: str, *, alone: bool = False) -> 
 
 
 def other_code(file: Path, comm: Communicator) -> Iterator[str]:
-    """Yield a warning if a host has another version of the model's file; collective."""
+    """Yield a warning if the model's file differs between hosts. All ranks must call this."""
     if comm.host_count == 1:
         return
     first, *others = comm.allgather_object(zlib.crc32(file.read_bytes()), "comparing the code")

@@ -1,8 +1,8 @@
-"""Call `Model.metrics` once, with the outputs and targets of the whole validation set.
+"""Helpers for computing a model's custom metrics over the whole validation set.
 
-An F1 or an AUC is no mean over batches. If the set is too large, or the method works only on one
-batch, it is called for each batch instead: numbers are then averaged, and the metrics of
-torchmetrics are accumulated.
+Metrics such as F1 or AUC cannot be averaged over batches, so `Model.metrics` is called once with
+all outputs and targets. If the set is too large, or the method works only on one batch, it is
+called per batch instead: numbers are then averaged, and torchmetrics metrics are accumulated.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ from arignote.data.base import Batch, DictBatch
 from arignote.models.base import OURS, Model
 
 MOST_BYTES = 256 << 20
-"""The outputs and targets of the whole set may have this size, and so may its inputs."""
+"""The size limit for the whole set's outputs and targets, and separately for its inputs."""
 _MOST_ITEMS = 1000
 
 
 class NotWholeError(Exception):
-    """Its text says why `Model.metrics` cannot see the whole set."""
+    """Raised if `Model.metrics` cannot be computed on the whole validation set at once."""
 
 
 @dataclass
 class Piece:
-    """The outputs and targets of one batch in host memory; None for what is no tensor."""
+    """A CPU copy of one batch's outputs and targets. Non-tensor values are replaced by None."""
 
     samples: int
     leaves: list[torch.Tensor | None]
@@ -47,10 +47,10 @@ class Piece:
 
     @classmethod
     def of(cls, outputs: Any, targets: torch.Tensor, whole_samples: int) -> Piece:
-        """Copy a batch, whose memory the next one may use.
+        """Copy a batch's outputs and targets to the CPU, since the next batch may reuse them.
 
         Raises:
-            NotWholeError: `whole_samples` of these would be too large.
+            NotWholeError: the whole set would be too large, or the outputs cannot be pickled.
         """
         leaves, structure = tree_flatten((targets, outputs))
         tensors = [leaf if isinstance(leaf, torch.Tensor) else None for leaf in leaves]
@@ -68,7 +68,9 @@ class Piece:
 
 
 def concatenated(pieces: Sequence[Piece], classes: int, device: torch.device) -> tuple[Any, Any]:
-    """Return the targets and the outputs of all pieces; None for tensors without a row for each.
+    """Concatenate the targets and outputs of all validation batches.
+
+    An output that does not have one row per sample becomes None.
 
     Raises:
         NotWholeError: the batches do not fit together.
@@ -89,10 +91,10 @@ def concatenated(pieces: Sequence[Piece], classes: int, device: torch.device) ->
 
 
 def _rows(parts: Sequence[Any], samples: list[int], widths: set[int]) -> torch.Tensor | None:
-    """Concatenate `parts` if their first dimension is that of the samples.
+    """Concatenate `parts` if their first dimension is the batch dimension, or else return None.
 
     Args:
-        widths: sizes that the second dimension may have without being that of the samples.
+        widths: sizes of the second dimension that do not suggest that it is the batch dimension.
     """
     if len(parts) == 1:
         only: torch.Tensor | None = parts[0]
@@ -102,7 +104,8 @@ def _rows(parts: Sequence[Any], samples: list[int], widths: set[int]) -> torch.T
     # With several rows for each sample, such as those of two views, their order is unknown.
     if [len(part) for part in parts] != samples:
         return None
-    # Batches of one size hide that (T, N, K) or the similarities (N, N) have other rows.
+    # With equal batch sizes, a (T, N, K) tensor or an (N, N) similarity matrix can look
+    # batch-first.
     second = parts[0].shape[1:2]
     if second and set(samples) == set(second) and second[0] not in widths:
         return None
@@ -110,20 +113,20 @@ def _rows(parts: Sequence[Any], samples: list[int], widths: set[int]) -> torch.T
 
 
 class WholeBatch(DictBatch):
-    """The whole validation set. Few metrics read its inputs, so they are loaded on demand."""
+    """The whole validation set as one batch. Inputs are loaded lazily, as few metrics need them."""
 
     _load: Callable[[], Batch]
 
     @classmethod
     def of(cls, targets: torch.Tensor, load: Callable[[], Batch]) -> WholeBatch:
-        """Return the batch of `targets`, and of the inputs of the batch that `load` returns."""
+        """Create a batch from `targets` whose inputs are loaded on demand by calling `load`."""
         batch = cls(targets, targets)
         batch._load = cache(lambda: load()._replace(targets=targets))
         return batch
 
     @property
     def inputs(self) -> Any:
-        """See `Batch.inputs`."""
+        """The inputs of the whole validation set, loaded on first access."""
         return self._load().inputs
 
     def __iter__(self) -> Iterator[Any]:
@@ -142,9 +145,9 @@ class _OfOneBatch:
 
 
 class Leftovers:
-    """Finds what a loss leaves in variables for `metrics`, such as `self.kl`.
+    """Detects per-batch values that `Model.loss` stores for `Model.metrics`, such as `self.kl`.
 
-    With the whole set, the method would silently report the value of the last batch.
+    When called on the whole validation set, `metrics` would silently report the last batch's value.
     """
 
     def __init__(self, model: Model) -> None:
@@ -155,7 +158,7 @@ class Leftovers:
         self._found: dict[tuple[int, str], dict[str, Any]] = {}
 
     def _contents(self) -> dict[tuple[int, str], tuple[list[Any], list[int]]]:
-        """Return the objects in each variable, and how often its tensors were changed in place."""
+        """Capture the model's attributes and globals, with tensor versions, to detect changes."""
         contents = {}
         for number, space in enumerate(self._spaces):
             for name, value in list(space.items()):
@@ -166,7 +169,7 @@ class Leftovers:
 
     @contextmanager
     def watched(self) -> Iterator[None]:
-        """Note the variables that the block changes."""
+        """Record which attributes and global variables are modified inside the context."""
         before = self._contents()
         yield
         for (number, name), (objects, changes) in self._contents().items():
@@ -177,7 +180,7 @@ class Leftovers:
 
     @contextmanager
     def hidden(self) -> Iterator[None]:
-        """Within the block, any use of these variables fails."""
+        """Temporarily hide the values that the loss stored, so that using them raises an error."""
         kept = [(space, name, space[name]) for (_, name), space in self._found.items()]
         for space, name, _ in kept:
             space[name] = _OfOneBatch()
@@ -219,7 +222,7 @@ def number(model: Model, name: str, value: Any) -> float:
 
 
 class Accumulated:
-    """The metrics of torchmetrics that `Model.metrics` has returned for some batches."""
+    """Accumulates the torchmetrics objects that `Model.metrics` returns across batches."""
 
     def __init__(self) -> None:
         self._metrics: dict[str, list[Any]] = {}
@@ -228,7 +231,7 @@ class Accumulated:
         """After `take`, a copy of each metric."""
 
     def add(self, metrics: Mapping[str, Any], outputs: Any, batch: Batch) -> None:
-        """Keep the metrics, and update with this batch those that the model has not updated."""
+        """Track the metrics, and update any that the model did not update for this batch."""
         before = dict(self._updates)
         for name, metric in metrics.items():
             known = self._metrics.setdefault(name, [])
@@ -241,7 +244,7 @@ class Accumulated:
             self._updates |= {id(one): one.update_count for one in known}
 
     def take(self) -> dict[str, list[list[torch.Tensor]]]:
-        """Return the tensors that each metric would send to other workers, and reset it."""
+        """Return the state tensors of each metric, and reset the metrics."""
         states = {name: list(map(_state_of, known)) for name, known in self._metrics.items()}
         self.examples = {name: copy.deepcopy(known[0]) for name, known in self._metrics.items()}
         for known in self._metrics.values():
@@ -263,7 +266,7 @@ def _state_of(metric: Any) -> list[torch.Tensor]:
 
 
 def computed(metric: Any, states: Sequence[list[torch.Tensor]]) -> Any:
-    """Return the value of `metric` for all `states`, which it combines as those of DDP workers."""
+    """Compute a torchmetrics `metric` from `states`, merging them as it would across DDP ranks."""
     gathered = zip(*states, strict=True)
     metric.dist_sync_fn = lambda own, group: [part.to(own.device) for part in next(gathered)]
     metric.distributed_available_fn = lambda: True

@@ -1,4 +1,4 @@
-"""`train.weights`: load the tensors of a file that match the model by name and shape.
+"""Load pretrained weights from the `train.weights` file, matching tensors by name and shape.
 
 Only worker 0 reads the file. `Rule.start` then broadcasts its weights to all workers.
 """
@@ -24,7 +24,7 @@ _PREFIX = "module."
 
 
 def load_pretrained(path: Path, replica: Replica) -> dict[str, list[str]]:
-    """Copy all matching tensors from a file to the replica; return `match_tensors`.
+    """Load a file's matching tensors into the model, and return the `match_tensors` report.
 
     Raises:
         UserError: the file cannot be read, or no tensor matches.
@@ -46,7 +46,7 @@ def load_pretrained(path: Path, replica: Replica) -> dict[str, list[str]]:
 def match_tensors(
     theirs: Mapping[str, torch.Tensor], ours: Mapping[str, torch.Tensor]
 ) -> dict[str, list[str]]:
-    """Compare the tensors of a file with those of a model: the names in each category."""
+    """Classify a file's and a model's tensors as loaded, mismatched, missing or unknown."""
     common = [name for name in ours if name in theirs]
     fitting = [name for name in common if theirs[name].shape == ours[name].shape]
     return {

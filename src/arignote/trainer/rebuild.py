@@ -1,8 +1,8 @@
-"""Go on with other trained parameters, after a model has frozen or unfrozen layers.
+"""Rebuild the training state after a model freezes or unfreezes layers during training.
 
-Flat vectors, codecs and rules all reserve memory for each trained parameter. So the rule ends, and
-a new one starts from the weights that the workers agree on, without the old one's momentum or error
-feedback. The optimizer keeps its state.
+Flat buffers, codecs and synchronization rules all allocate memory per trainable parameter. The old
+rule is therefore stopped, and a new one starts from the workers' consensus weights, without the old
+rule's momentum or error feedback. The optimizer keeps its state.
 """
 
 from __future__ import annotations
@@ -19,10 +19,12 @@ from arignote.trainer.torch_task import TorchTask
 
 
 def rebuild_if_outdated(settings: Settings, task: Task, engine: Engine) -> None:
-    """Give `task` a new replica and `engine` a new rule, if the layout has changed; collective.
+    """Rebuild the model replica and the synchronization rule if the trainable parameters changed.
+
+    All ranks must call this.
 
     Raises:
-        UserError: the run has parameter servers of its own, which end with the rule.
+        UserError: the run uses separate parameter servers, which exit when the rule stops.
     """
     old, logical = engine.rule, engine.logical
     if not old.comm.allreduce_scalars([task.is_outdated()], "the layers that are trained")[0]:

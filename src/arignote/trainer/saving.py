@@ -40,11 +40,11 @@ class Position:
     validation: dict[str, float] = field(default_factory=dict)
     """Metrics of the last validation."""
     callback_is_due: bool = False
-    """Whether `on_epoch_end` has yet to run for the last epoch; a checkpoint comes before it."""
+    """Whether `on_epoch_end`, which runs after checkpointing, is still due for the last epoch."""
 
 
 def settings_in(common: dict[str, Any], name: str) -> stored_settings.Stored:
-    """Return the settings in the common state of the checkpoint `name`, in today's spelling."""
+    """Return the settings stored in checkpoint `name`, upgraded to the current format."""
     classes = len(common.get("data", {}).get("classes", ()))
     return stored_settings.upgrade(common["settings"], f"checkpoint {name}", lambda: classes)
 
@@ -70,10 +70,10 @@ class Saver:
     """The step whose weights `Position.validation` describes."""
 
     def save(self, position: Position) -> None:
-        """Save a checkpoint; collective. If that fails, warn and continue.
+        """Save a checkpoint, or warn and continue if that fails. All ranks must call this.
 
         Raises:
-            RunFolderError: the run's folder is gone.
+            RunFolderError: the run directory no longer exists.
         """
         begun, step = time.perf_counter(), position.steps
         state = self._state(position, with_weights=self.store.comm.rank == 0)
@@ -86,7 +86,7 @@ class Saver:
             self.note_best(position)
             return
         run_folder = self.store.folder.parent
-        # Other hosts may have no folder of their own yet.
+        # Only worker 0's answer counts, since other hosts may not have a run directory yet.
         if not self.store.comm.allgather_object(run_folder.exists(), "saving a checkpoint")[0]:
             raise RunFolderError(
                 f"the run directory {run_folder} no longer exists, so step {step} cannot be saved "
@@ -99,7 +99,7 @@ class Saver:
         )
 
     def copy_if_due(self, position: Position) -> None:
-        """Copy the state to memory if it is time to; collective."""
+        """Take an in-memory snapshot of the training state if due. All ranks must call this."""
         if position.steps < self.memory.due:
             return
         begun = time.perf_counter()
@@ -112,7 +112,7 @@ class Saver:
             )
 
     def _state(self, position: Position, *, with_weights: bool) -> State:
-        """Return the whole state, without weights that another worker saves; collective."""
+        """Collect the training state, with or without the weights. All ranks must call this."""
         replica, rule = self.task.replica, self.engine.rule
         common: dict[str, Any] = {
             "position": asdict(position),
@@ -143,7 +143,7 @@ class Saver:
         return to_stored(self.settings)
 
     def _own_state(self) -> dict[str, Any]:
-        """Return the state that differs between workers, without the optimizer's; collective."""
+        """Return this worker's local state, excluding the optimizer. All ranks must call this."""
         replica = self.task.replica
         return {
             # The rule comes first: it may finish transfers, which the recorder counts.
@@ -156,7 +156,7 @@ class Saver:
         }
 
     def note_best(self, position: Position) -> None:
-        """If this step is both saved and validated, mark its checkpoint if it is the best."""
+        """Mark this step's checkpoint as the best if its validation metric is the best so far."""
         step, task = position.steps, self.task
         if not self.store.is_owner or not self.settings.checkpoint.keep_best:
             return
@@ -173,12 +173,12 @@ class Saver:
                 task.warn(f"could not mark step {step} as the best checkpoint so far: {error}")
 
     def resume(self) -> Position | None:
-        """Load the newest state and return its position; None for a new run.
+        """Load the latest checkpoint or snapshot and return its position, or None for a new run.
 
         Raises:
-            CheckpointError: there is no undamaged one, or it is from another model; or another
-                host has a newer one than that of worker 0.
-            UserError: a worker cannot write to the run's folder.
+            CheckpointError: there is no intact checkpoint, it is from a different model, or another
+                host has a newer checkpoint than worker 0.
+            UserError: a worker cannot write to the run directory.
         """
         self._refuse_unwritable_folder()
         self._refuse_run_of_other_hosts()
@@ -217,7 +217,10 @@ class Saver:
         return Position(**common["position"])
 
     def _refuse_unwritable_folder(self) -> None:
-        """One such host would prevent every checkpoint; the launcher has only checked its own."""
+        """Raise a UserError if any worker cannot write to the run directory.
+
+        One such host would block every checkpoint, and the launcher only checks the local host.
+        """
         comm, folder = self.store.comm, self.store.folder.parent
         own = why_unwritable(folder) if comm.rank else ""
         for rank, reason in enumerate(comm.allgather_object(own, "checking the run's folder")):
@@ -229,10 +232,10 @@ class Saver:
                 )
 
     def _refuse_run_of_other_hosts(self) -> None:
-        """Refuse a run that has gone on without the folder of worker 0.
+        """Raise a CheckpointError if another host has a newer checkpoint than worker 0.
 
-        The launcher sees only that folder. Its settings, events and best checkpoint would replace
-        the newer ones of the other hosts.
+        The launcher sees only worker 0's run directory, whose settings, events and best checkpoint
+        would overwrite the newer ones on the other hosts.
         """
         comm, folder = self.store.comm, self.store.folder.parent
         own = max(self.store.names(), default="")
@@ -253,7 +256,7 @@ class Saver:
         )
 
     def _load_own(self, saved: Saved) -> list[str]:
-        """Load this worker's state; return descriptions of what has changed."""
+        """Load this worker's state, and return a list of differences from the saved run."""
         engine, replica = self.engine, self.task.replica
         common, states, name, own = saved.common, saved.states, saved.name, saved.own_part
         before, same_workers = int(common["workers"]), saved.same_workers
@@ -303,7 +306,7 @@ class Saver:
                 )
 
     def _check_meanings(self, card: Any, stored: stored_settings.Stored, name: str) -> None:
-        """Refuse data whose spec is the same, but whose classes or words have other numbers now."""
+        """Raise an error if the same dataset now maps classes or tokens to different indices."""
         data = self.settings.run.data
         if with_defaults(stored.settings, stored.defaults)["run"]["data"] != data:
             return
@@ -322,7 +325,7 @@ class Saver:
                     )
 
     def _changes(self, common: Any, stored: stored_settings.Stored) -> list[str]:
-        """Describe what the resumed run does differently."""
+        """List how the resumed run's settings and hardware differ from the checkpoint's."""
         before, now = int(common["workers"]), self.store.comm.size
         changes = [f"{now} worker{'s' * (now > 1)} instead of {before}"] if before != now else []
         settings, old_settings = self.settings.model_dump(), stored.settings

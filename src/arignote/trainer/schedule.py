@@ -1,4 +1,4 @@
-"""The learning rate as a pure function of progress, so that no state needs to be saved.
+"""Learning rate schedules, computed from training progress so that they need no saved state.
 
     rate(e) = base * growth(e) * curve(e)        e = epochs done, including fractions
 
@@ -25,14 +25,14 @@ from arignote.config.settings import Schedule
 
 
 def scale_factor(settings: Schedule, global_batch_size: int) -> float:
-    """The factor by which the global batch size scales the base rate."""
+    """Return the factor by which the learning rate is scaled for the global batch size."""
     ratio = global_batch_size / settings.reference_batch_size
     factor = {"none": 1.0, "linear": ratio, "sqrt": math.sqrt(ratio)}[settings.scaling]
     return min(factor, settings.max_scaling or factor)
 
 
 def growth(settings: Schedule, factor: float, epochs_done: float) -> float:
-    """The scaling that the warm-up has reached; `factor` at its end."""
+    """Return the learning rate multiplier during warm-up, which reaches `factor` at the end."""
     warm = settings.warmup_epochs
     if settings.warmup == "none" or epochs_done >= warm:
         return factor
@@ -45,7 +45,7 @@ def growth(settings: Schedule, factor: float, epochs_done: float) -> float:
 
 
 def curve(settings: Schedule, epochs_done: float, epochs: float) -> float:
-    """The factor of the schedule's curve, 1 at the start."""
+    """Return the learning rate decay factor after `epochs_done` epochs. It starts at 1."""
     progress = min(epochs_done / (settings.horizon_epochs or epochs), 1.0)
     if settings.name == "step":
         passed = sum(milestone <= epochs_done for milestone in settings.milestones)
@@ -60,6 +60,6 @@ def curve(settings: Schedule, epochs_done: float, epochs: float) -> float:
 def learning_rate_factor(
     settings: Schedule, *, epochs_done: float, epochs: float, global_batch_size: int
 ) -> float:
-    """The factor for the base learning rate of every parameter group."""
+    """Return the learning rate multiplier that combines batch size scaling, warm-up and decay."""
     factor = scale_factor(settings, global_batch_size)
     return growth(settings, factor, epochs_done) * curve(settings, epochs_done, epochs)

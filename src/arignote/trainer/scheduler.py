@@ -35,13 +35,13 @@ _MIN_SHARE = 0.25
 
 
 class BatchScheduler:
-    """Distributes the parts of each step: every worker trains on its own part."""
+    """Assigns each worker the shard of the global batch that matches its rank."""
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
 
     def run(self, steps: int, train: TrainPart) -> tuple[int, bool]:
-        """Train for `steps` steps, or fewer if a worker is asked to stop; collective.
+        """Train for `steps` steps, or until a stop is requested. All ranks must call this.
 
         Returns:
             The number of steps, equal on all workers, and whether a worker was asked to stop.
@@ -52,18 +52,18 @@ class BatchScheduler:
         return steps, False
 
     def next_part(self) -> tuple[int, int] | None:
-        """(step, part) that this worker trains on next, if it has already taken one."""
+        """Return the step and shard index of this worker's next batch, if already claimed."""
         return None
 
     def close(self) -> None:
-        """Free all resources after the last step; collective."""
+        """Free all resources after the last step. All ranks must call this."""
 
 
 class DynamicScheduler(BatchScheduler):
-    """Every worker repeatedly takes the next free part.
+    """Lets each worker claim the next free batch shard, so that faster workers process more.
 
     Args:
-        prefetches: whether to take each part one part early, so that loaders can load it ahead.
+        prefetches: whether to claim the next shard early, so that loaders can prefetch it.
     """
 
     def __init__(self, comm: Communicator, recorder: Recorder, *, prefetches: bool = False) -> None:
@@ -95,7 +95,7 @@ class DynamicScheduler(BatchScheduler):
         return done, bool(stopped)
 
     def _take(self, limit: int, previous: int | None) -> int | None:
-        """Take the next part and return its number; also prefetch the one after it."""
+        """Claim the next batch shard and return its number, or None if no shard is left."""
         self._recorder.start()
         number = self._counter.take(limit)
         if number is not None:
@@ -117,14 +117,14 @@ class DynamicScheduler(BatchScheduler):
 def open_scheduler(
     rule: Rule, comm: Communicator, recorder: Recorder, *, prefetches: bool = False
 ) -> BatchScheduler:
-    """Open the scheduler for `rule`; collective. See `DynamicScheduler` for `prefetches`."""
+    """Create the batch scheduler that suits the synchronization rule. All ranks must call this."""
     if rule.options.asynchronous:
         return DynamicScheduler(comm, recorder, prefetches=prefetches)
     return BatchScheduler(comm)
 
 
 class Sampler:
-    """Determines the samples in each part of a step.
+    """Splits each global batch into per-worker shards ("parts") of sample indices.
 
     A position in an epoch is the number of samples that all workers together have `consumed`.
     """
@@ -144,11 +144,11 @@ class Sampler:
         self._is_synchronous = not settings.run.rule.options.asynchronous
         self.balance = Balance(comm) if settings.train.balance and logical is None else None
         self.counts: tuple[int, ...] = ()
-        """With shares, each worker's samples in a full step."""
+        """With `--shares`, each worker's number of samples in a full step."""
         self.drops_last = False
-        """Whether an epoch leaves out a last step that is not full, unless it has no other."""
+        """Whether to drop an incomplete last batch, unless it is the epoch's only batch."""
         self._lines = []
-        # A run's settings also serve one process that evaluates it.
+        # A single process that evaluates a run uses the same settings, but must ignore the shares.
         if settings.train.shares and comm.size > 1:
             shares = Shares.parse(settings.train.shares, comm.size)
             self.counts = shares.counts(self.global_batch_size)
@@ -160,19 +160,19 @@ class Sampler:
 
     @property
     def epoch_size(self) -> int:
-        """The position at the end of an epoch, which is the number of its samples."""
+        """The number of samples in an epoch, excluding a dropped last batch."""
         size = self._train_size
         return size - size % self._step if self._has_only_full_steps else size
 
     @property
     def max_samples(self) -> int:
-        """Maximum number of samples in a part."""
+        """The largest number of samples that a worker can get in one step."""
         if self.counts:
             return max(self.counts)
         return -(-self.global_batch_size // (self._workers if self.balance is None else 1))
 
     def warnings(self) -> list[str]:
-        """One line for the shares, and one if the batch is larger than the training set."""
+        """Return messages about uneven batch splits and about a batch larger than the dataset."""
         asked, workers = self._settings.train.batch_size, self._workers
         share = -(-self._train_size // workers)
         if asked <= share:
@@ -186,26 +186,26 @@ class Sampler:
         ]
 
     def steps_left(self, consumed: int) -> int:
-        """Steps until the end of the epoch."""
+        """Return the number of steps left in the epoch after `consumed` samples."""
         left = self._train_size - consumed
         return left // self._step if self._has_only_full_steps else -(-left // self._step)
 
     def after(self, consumed: int, steps: int) -> int:
-        """The position `steps` steps after `consumed`, at most the end of the epoch."""
+        """Return the number of samples consumed after `steps` more steps, up to the epoch size."""
         position = consumed + steps * self._step
         return position if self.steps_left(position) > 0 else self.epoch_size
 
     def samples_at(self, consumed: int) -> int:
-        """The samples of all workers in the step at `consumed`."""
+        """Return the size of the global batch that starts after `consumed` samples."""
         return min(self._step, self._train_size - consumed)
 
     def batch_size_without_single_samples(self) -> int | None:
-        """Return the nearest other batch size with which no worker gets only one sample."""
+        """Return the nearest other batch size that gives every worker at least two samples."""
         asked, workers, size = self._settings.train.batch_size, self._workers, self._train_size
         ratio = [1.0] * workers
         if self.counts:
             ratio = list(Shares.parse(self._settings.train.shares, workers).ratio)
-        # The balance may leave a worker only its least share.
+        # Load balancing may shrink a worker's batch to the minimum share.
         least = 2 if self.balance is None else math.ceil(2 / _MIN_SHARE) + 2
 
         def works(batch_size: int) -> bool:
@@ -214,16 +214,16 @@ class Sampler:
             last = 0 if self.drops_last else size % step
             return min(full) >= least and (not last or min(counts_like(full, last)) >= least)
 
-        # A smaller one comes first, because it surely fits into the memory.
+        # Try the smaller size first, because it is sure to fit in memory.
         sizes = (asked + sign * distance for distance in range(1, size) for sign in (-1, 1))
         return next((one for one in sizes if one > 0 and works(one)), None)
 
     def order(self, epoch: int) -> Indices:
-        """The indices of all training samples, in the order of the epoch."""
+        """Return the indices of all training samples in this epoch's shuffled order."""
         return epoch_order(self._train_size, seed=self._settings.run.seed, epoch=epoch)
 
     def indices(self, epoch: int, consumed: int, part: int) -> Indices:
-        """The sample indices of a part of the step at `consumed`; may be empty."""
+        """Return the sample indices (possibly none) in shard `part` of the batch at `consumed`."""
         order, size = self.order(epoch), self._settings.train.batch_size
         batch = order[consumed : consumed + self._step]
         if self.counts:
@@ -237,7 +237,7 @@ class Sampler:
     def upcoming(
         self, epoch: int, consumed: int, part: int, next_part: tuple[int, int] | None
     ) -> Iterator[SampleRequest]:
-        """The batches that this worker needs after this part, as far as known.
+        """Yield this worker's upcoming batches, as far as they are known, for prefetching.
 
         Args:
             next_part: with an asynchronous rule, the (consumed, part) that it has already taken.
@@ -275,7 +275,7 @@ class Balance:
         self._samples, self._seconds, self._steps = 0, 0.0, 0
 
     def add(self, samples: int, seconds: float) -> None:
-        """Add a measurement of this worker; collective, since it regularly updates the shares."""
+        """Record a step's duration and periodically rebalance. All ranks must call this."""
         self._samples += samples
         self._seconds += seconds
         self._steps += 1
@@ -288,7 +288,7 @@ class Balance:
 
 
 def new_shares(old: Sequence[float], speeds: Sequence[float]) -> list[float]:
-    """Compute the next shares, whose sum is 1. Speeds of 0 are unknown, and count as the mean."""
+    """Return each worker's new fraction of the batch. A speed of 0 counts as the mean speed."""
     known = [speed for speed in speeds if speed > 0]
     if not known:
         return list(old)

@@ -1,4 +1,4 @@
-"""The built-in accuracy: which outputs are the scores of a batch, and which targets count."""
+"""Compute the built-in accuracy metrics from the logits that the module produces in `loss`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from torch import nn
 from arignote.data.base import Batch, tensors_in
 
 _KEPT_CALLS = 8
-"""A loss may call the module a thousand times, so we keep only so many calls, and the last."""
+"""The number of forward calls to keep besides the last, since a loss may make thousands."""
 
 
 class _Call(NamedTuple):
@@ -24,13 +24,13 @@ class _Call(NamedTuple):
 
 
 class Scores:
-    """Follows the calls of `module` that a loss makes.
+    """Captures the outputs of `module` during `Model.loss`, so that accuracy can be computed.
 
     Args:
-        mixes: whether targets of floats are class probabilities.
+        mixes: whether floating-point targets are class probabilities.
 
     Attributes:
-        outputs: what the module has returned for the inputs of the last batch.
+        outputs: the module's outputs for the inputs of the last batch.
         is_ambiguous: whether the loss called it several times, and never with those inputs.
     """
 
@@ -42,7 +42,7 @@ class Scores:
         """The values of `ignore_index` in the loss; None before its first call."""
         calls = self._calls = list[_Call]()
 
-        # No method, because a copy of the module, such as an EMA, would copy its object too.
+        # Not a method, because a deep copy of the module (such as an EMA) would copy `self` too.
         def keep(called: nn.Module, args: Any, kwargs: Any, outputs: Any) -> None:
             if called is module:
                 if len(calls) > _KEPT_CALLS:
@@ -53,7 +53,7 @@ class Scores:
 
     @contextmanager
     def following(self, batch: Batch, *, is_own_loss: bool) -> Iterator[Batch]:
-        """Yield the batch on which the block is to call the loss, and set `outputs` after it."""
+        """Yield the batch to pass to the loss, and store the module's outputs on exit."""
         self._calls.clear()
         if is_own_loss and self._ignored is None and batch.targets.dtype == torch.int64:
             self._ignored = set()
@@ -64,7 +64,7 @@ class Scores:
         self._calls.clear()
 
     def counted(self, targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor] | None:
-        """Return the class of each target, and whether it counts; None if there are no scores."""
+        """Return the target classes and a mask of valid targets, or None if no logits match."""
         scores = self._scores()
         if self._mixes and targets.is_floating_point():
             # The class with the larger share of a mixed sample counts as the right one.
@@ -77,7 +77,7 @@ class Scores:
         return targets, counts
 
     def hits(self, targets: torch.Tensor, counts: torch.Tensor, k: int) -> torch.Tensor | float:
-        """Count the targets of `counted` among the k best scores; NaN unless there are more."""
+        """Count the targets in the top-k predictions. Return NaN if there are at most k classes."""
         scores = self._scores()
         if scores is None or scores.shape[-1] <= k:
             return float("nan")
@@ -85,14 +85,14 @@ class Scores:
         return (is_hit & counts[..., None] if self._ignored else is_hit).count_nonzero()
 
     def is_mean_of(self, loss: float, targets: torch.Tensor, counts: torch.Tensor) -> bool:
-        """Return whether `loss` is the mean cross entropy of the targets of `counted`."""
+        """Return whether `loss` equals the mean cross entropy over the targets in mask `counts`."""
         scores = self._scores()
         assert scores is not None
         mean = float(F.cross_entropy(scores[counts].float(), targets[counts]))
         return math.isclose(loss, mean, rel_tol=1e-3) or not counts.any()
 
     def _scores(self) -> torch.Tensor | None:
-        """Scores are (N, K) for targets (N,), or (N, T, K) for the tokens (N, T)."""
+        """Return the captured logits, of shape (N, K) or (N, T, K), or None if there are none."""
         scores, shapes = self.outputs, (2, 3)
         if isinstance(scores, Mapping):
             # Hugging Face's language models shift the labels of tokens, and its taggers do not.
@@ -102,7 +102,10 @@ class Scores:
 
 
 def _outputs_for(batch: Batch, calls: list[_Call]) -> tuple[Any, bool]:
-    """Return the outputs of the first call with the batch's inputs, and whether there is none."""
+    """Select the outputs of the forward call that received the batch's inputs.
+
+    Also returns whether the choice is ambiguous, because none of several calls received them.
+    """
     if len(calls) < 2:
         return calls[0].outputs if calls else None, False
     inputs = tensors_in(batch.inputs)[0]
@@ -122,7 +125,7 @@ def _has_values_of(inputs: torch.Tensor, given: torch.Tensor) -> bool:
 
 
 def _reporting(targets: torch.Tensor, ignored: set[int]) -> torch.Tensor:
-    """Return `targets` as a tensor that adds to `ignored` what torch's losses skip of it."""
+    """Wrap `targets` in a tensor subclass that records the loss's `ignore_index` in `ignored`."""
 
     class Targets(torch.Tensor):
         @classmethod

@@ -14,10 +14,10 @@ _OF_BATCH_NORM = "Expected more than 1 value per channel"
 
 @contextmanager
 def explaining_one_sample(sampler: Sampler, consumed: int) -> Iterator[None]:
-    """Wrap the forward pass of a single sample, in the step after `consumed` samples.
+    """Explain errors that the forward pass raises because a batch has only one sample.
 
     Raises:
-        UserError: batch norm has refused it.
+        UserError: batch norm rejected the batch.
     """
     try:
         yield

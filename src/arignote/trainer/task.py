@@ -1,7 +1,6 @@
-"""`Task`, the interface between the training loop and models, and `ContractTask`.
+"""The `Task` interface between the training loop and a model, and its Theano-MPI adapter.
 
-`ContractTask` is for Theano-MPI's model contract. `TorchTask`, for PyTorch models, is in
-`torch_task`.
+`ContractTask` adapts Theano-MPI-style models. `TorchTask`, for PyTorch models, is in `torch_task`.
 """
 
 # ruff: noqa: B027 (methods that do nothing by default may be overridden)
@@ -37,12 +36,12 @@ class Validated(NamedTuple):
 
     @classmethod
     def of(cls, metrics: Mapping[str, float], samples: int) -> Validated:
-        """Add the accuracy to `metrics`, unless the model has one of its own."""
+        """Create a validation result, adding the accuracy unless the model already reports it."""
         return cls({**metrics, "accuracy": metrics.get("accuracy", 1 - metrics["error"])}, samples)
 
 
 class Task(ABC):
-    """A model and its data on one worker."""
+    """The interface through which the training loop drives a model and its data on one worker."""
 
     replica: Replica
     sample_name: str = "images"
@@ -63,23 +62,21 @@ class Task(ABC):
         self._warned: set[str] = set()
 
     def warn(self, message: str) -> None:
-        """Pass a warning to `on_warning`, unless it was given before."""
+        """Pass a warning to `on_warning`, unless the same warning was already issued."""
         if message not in self._warned:
             self._warned.add(message)
             self.on_warning(message)
 
     def warnings(self) -> list[str]:
-        """Warnings about the data, shown before the first step."""
+        """Return warnings about the data, to be shown before the first step."""
         return []
 
     def describe_data(self) -> dict[str, Any]:
-        """The values of the event `data`; empty if the model loads its own data."""
+        """Return a dataset summary for the event log, or {} if the model loads its own data."""
         return {}
 
     def chance(self) -> tuple[float, int] | None:
-        """The accuracy of the best constant guess in the last validation, and its number of
-        targets; None if that is unknown.
-        """
+        """Return the last validation's majority-class accuracy and target count, if known."""
         return None
 
     def epoch_ended(self, epoch: int, metrics: dict[str, float]) -> bool:
@@ -91,7 +88,10 @@ class Task(ABC):
         """Start or continue an epoch at position `consumed`; return the number of steps left."""
 
     def begin_turns(self, epoch: int, consumed: int) -> None:
-        """Prepare a step in which logical workers `train` one after another; collective."""
+        """Prepare a step that runs several logical (virtual) workers sequentially in each process.
+
+        All ranks must call this.
+        """
 
     @abstractmethod
     def train(
@@ -102,7 +102,7 @@ class Task(ABC):
         recorder: Recorder,
         next_part: tuple[int, int] | None = None,
     ) -> StepInput:
-        """Load a batch and compute its gradient; record the time as wait and calc.
+        """Load a batch and compute its gradient, recording the loading and compute times.
 
         Args:
             consumed: position in the epoch before this step.
@@ -113,43 +113,43 @@ class Task(ABC):
 
     @abstractmethod
     def after(self, consumed: int, steps: int) -> int:
-        """The position `steps` steps after `consumed`."""
+        """Return the position in the epoch after `steps` more steps from position `consumed`."""
 
     def samples_at(self, consumed: int) -> int:
-        """The units of `train_size` in the step at `consumed`."""
+        """Return the size of the global batch at position `consumed`, in units of `train_size`."""
         return self.after(consumed, 1) - consumed
 
     @abstractmethod
     def validate(self, recorder: Recorder, stopping: Callable[[], bool]) -> Validated | None:
-        """Validate on this worker's part of the validation set; collective.
+        """Validate on this worker's shard of the validation set. All ranks must call this.
 
         It ends early once `stopping()` is true, and may return None then.
         """
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this worker's state besides the replica's."""
+        """Return extra state to checkpoint for this worker, besides weights and optimizer."""
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what `state_dict` has returned."""
+        """Restore the state returned by `state_dict`."""
 
     def layout(self) -> dict[str, Any]:
-        """Return what a resumed run must know first, such as which parameters are trained."""
+        """Return metadata to restore before the weights, such as which parameters are trainable."""
         return {}
 
     def load_layout(self, layout: dict[str, Any] | None) -> None:
-        """Take on a stored `layout`, which is None in the checkpoints of 0.2.0 and earlier."""
+        """Restore the metadata from `layout()`, which is None for checkpoints up to 0.2.0."""
 
     def is_outdated(self) -> bool:
-        """Return whether the replica must be built again, because `layout` has changed."""
+        """Return whether the trainable parameters changed, so that the replica must be rebuilt."""
         return False
 
     def loading(self) -> dict[str, Any] | None:
-        """See `Feed.costs`; None if the model loads its own data."""
+        """Return data loading statistics, or None if the model loads its own data."""
         return None
 
     def data_card(self) -> dict[str, Any]:
-        """The facts about the data that are needed to use the weights (`DataCard.as_dict`)."""
+        """Return the dataset metadata needed for inference, such as the class names."""
         return {}
 
     def saved(self, checkpoint: Path) -> None:
@@ -166,7 +166,7 @@ _REQUIRED = (
 
 
 def check_contract(model: object, name: str) -> None:
-    """Check that `model` has all attributes of Theano-MPI's model contract.
+    """Check that `model` has all the attributes that the Theano-MPI model interface requires.
 
     Raises:
         UserError: attributes are missing; the message names them.
@@ -183,7 +183,7 @@ def check_contract(model: object, name: str) -> None:
 
 
 def model_config(settings: Settings, comm: Communicator, device: str = "cpu") -> dict[str, Any]:
-    """The dictionary passed to the constructor of a model with Theano-MPI's contract."""
+    """Return the config dict that is passed to the constructor of a Theano-MPI-style model."""
     return {
         "rank": comm.rank,
         "size": comm.size,
@@ -199,17 +199,17 @@ def model_config(settings: Settings, comm: Communicator, device: str = "cpu") ->
 
 
 def _compile(model: Any) -> None:
-    """Call `compile_iter_fns`, if there is one; some models take Theano-MPI's `sync_type`."""
+    """Call the model's optional `compile_iter_fns`, passing `sync_type` if it is accepted."""
     if hasattr(model, "compile_iter_fns"):
         takes = "sync_type" in inspect.signature(model.compile_iter_fns).parameters
         model.compile_iter_fns(**({"sync_type": "avg"} if takes else {}))
 
 
 class ContractTask(Task):
-    """A model with Theano-MPI's contract, which updates its own parameters.
+    """Adapter for Theano-MPI-style models, which load data and update parameters themselves.
 
-    It also distributes its data itself. The rule exchanges the parameters. Epochs are counted in
-    steps, so a run can only resume in the middle of an epoch with the same number of workers.
+    The model also shards its data, and the rule exchanges the parameters. Epochs are counted in
+    steps, so resuming in the middle of an epoch requires the same number of workers.
     """
 
     can_change_workers = False
@@ -236,7 +236,7 @@ class ContractTask(Task):
         """Batches that this worker has trained on in this epoch."""
 
     def _steps(self) -> int:
-        """Steps per epoch: `n_subb` for each batch that the model loads."""
+        """Return the number of steps per epoch, which is batches times sub-batches (`n_subb`)."""
         return int(self.model.data.n_batch_train) * self._n_subb
 
     @property
@@ -248,7 +248,7 @@ class ContractTask(Task):
             self.model.reset_iter(mode)
 
     def start_epoch(self, epoch: int, consumed: int) -> int:
-        """See `Task.start_epoch`; collective.
+        """Start or resume an epoch, and return the steps left. All ranks must call this.
 
         Raises:
             UserError: the workers have different numbers of batches.
@@ -263,7 +263,8 @@ class ContractTask(Task):
             )
         self.model.epoch = epoch
         if not (consumed and hasattr(self.model, "shared_lr")):
-            # That rate comes from the checkpoint, and some models divide it in certain epochs.
+            # Skipped on a mid-epoch resume: the checkpoint has the rate, which must not decay
+            # twice.
             self.model.adjust_hyperp(epoch)
         self._reset("train")
         self._count = consumed // self._workers
@@ -277,7 +278,7 @@ class ContractTask(Task):
         recorder: Recorder,
         next_part: tuple[int, int] | None = None,
     ) -> StepInput:
-        """Let the model update itself; it may record phases, and other time counts as calc.
+        """Call the model's `train_iter`, which computes gradients and updates the weights.
 
         Each worker has its own batches, and trains on them in order, whichever `part` it takes.
         """
@@ -290,7 +291,7 @@ class ContractTask(Task):
         return consumed + steps * self._workers
 
     def validate(self, recorder: Recorder, stopping: Callable[[], bool]) -> Validated:
-        """Validate; the model's `val_iter` may return 'stop' to skip the rest."""
+        """Run validation through the model's `val_iter`, which may return 'stop' to end early."""
         self._reset("val")
         for count in range(int(self.model.data.n_batch_val) * self._n_subb):
             if stopping() or self.model.val_iter(count // self._n_subb, recorder) == "stop":

@@ -1,4 +1,4 @@
-"""Training of a PyTorch `Model`: build it, load its batches, run forward and backward."""
+"""Train a PyTorch `Model`: build it, load its batches, and run forward and backward passes."""
 
 from __future__ import annotations
 
@@ -52,11 +52,11 @@ from arignote.trainer.task import Task, Validated
 from arignote.trainer.validation import Validation
 
 _INSPECTED_BATCHES = 100
-"""So many batches are searched for padded targets."""
+"""The number of initial batches that are checked for padded targets."""
 
 
 def _numbers(values: list[Any]) -> list[Any]:
-    """Turn tensors of one element into floats; the host waits for a GPU only once."""
+    """Convert one-element tensors to floats with at most one GPU synchronization."""
     away = [i for i, value in enumerate(values) if torch.is_tensor(value) and not value.is_cpu]
     if away:
         read = torch.stack([values[i].reshape(()).double() for i in away]).tolist()
@@ -65,13 +65,13 @@ def _numbers(values: list[Any]) -> list[Any]:
 
 
 class TorchTask(Task):
-    """The training of a `Model` on one worker.
+    """Implements the training and validation steps for a PyTorch `Model` on one worker.
 
     Args:
         server: starts the loader processes; None if there are none.
 
     Raises:
-        UserError: the data set cannot be opened, or has fewer samples than there are workers.
+        UserError: the dataset cannot be opened, or has fewer samples than there are workers.
     """
 
     can_change_workers = True
@@ -132,10 +132,10 @@ class TorchTask(Task):
         self._is_weighted: bool | None = None
         """Whether the model calls `weighted`; None until the workers have told each other."""
         self._counts: list[float] | None = None
-        """The sums of `_weigh`, if logical workers have found them before their turns."""
+        """The global counts for `_weigh`, if they were precomputed for logical workers."""
         self._to_inspect = _INSPECTED_BATCHES
         if settings.train.compile:
-            # Which sizes a process has seen must not decide which code a logical worker gets.
+            # A logical worker's compiled code must not depend on the shapes its process has seen.
             module.compile(dynamic=None if logical is None else False)
         # Before the seed is set, because reading a sample may draw random numbers.
         self._card = DataCard.of(self.dataset).as_dict()
@@ -158,7 +158,7 @@ class TorchTask(Task):
         self.train_size = self.sampler.epoch_size
 
     def _open_data(self) -> Dataset:
-        # A data set that draws random numbers (for a split, say) must draw the same everywhere.
+        # A dataset that uses random numbers (e.g. for a split) must get the same ones on all ranks.
         seed_build(self.settings.run.seed)
         return self.model.data()
 
@@ -196,7 +196,7 @@ class TorchTask(Task):
         self._rates = self._base_rates
 
     def _divide_for_muon(self, output_weights: list[str]) -> None:
-        """Create the optimizer again with these output layers, before it has a state."""
+        """Recreate the Muon optimizer if the set of output-layer weights has changed."""
         model = self.model
         if output_weights != model._output_weights:
             model._output_weights = output_weights
@@ -204,7 +204,7 @@ class TorchTask(Task):
             self._note_optimizer()
 
     def _find_output_weights(self) -> list[str]:
-        """Find the output layers in the graph of a loss, in a pass that leaves no trace."""
+        """Find the output layers' weights by tracing the loss, then undo any side effects."""
         model, module, drawn_from = self.model, self.model.module, random_state()
         buffers = {name: buffer.clone() for name, buffer in buffers_of(module).items()}
         # A frozen head would be missing from the graph.
@@ -237,7 +237,7 @@ class TorchTask(Task):
 
     def load_layout(self, layout: dict[str, Any] | None) -> None:
         module = self.model.module
-        # Runs of 0.9.0 and earlier lack this key, and have ignored `drop_last`.
+        # Runs from 0.9.0 and earlier do not have this key, and ignored `drop_last`.
         follows = (layout or {}).get("follows_drop_last")
         self._follow_drop_last(follows=bool(follows))
         # A checkpoint does not tell 0.9.0 from 0.8.0, whose epochs were whole.
@@ -261,7 +261,7 @@ class TorchTask(Task):
         return self._trained() != self._laid_out
 
     def rebuild(self, route: Route, optimizer_state: dict[str, Any]) -> None:
-        """Build the replica again, and let the new optimizer go on from the old one's state."""
+        """Rebuild the model replica, and carry the optimizer state over to the new optimizer."""
         old = self.replica
         old.disable_flat_gradients()
         # `optimizer` may also create an EMA, which must go on as it was.
@@ -284,7 +284,7 @@ class TorchTask(Task):
         self._in_eval = modes.in_eval_mode(self.model.module)
 
     def _modes(self) -> list[str]:
-        """Return the layers that train in eval mode; a loss may have left all in that mode."""
+        """Return the names of the layers that should stay in eval mode during training."""
         module = self.model.module
         return modes.in_eval_mode(module) if module.training else self._in_eval
 
@@ -298,7 +298,7 @@ class TorchTask(Task):
         return self.loss(batch)
 
     def loss(self, batch: Batch) -> torch.Tensor:
-        """Call the model's `loss`; `scores` then has the outputs of the module."""
+        """Call the model's `loss`, capturing the module's outputs in `self.scores`."""
         with self.scores.following(batch, is_own_loss=self.has_own_loss) as given, self._autocast():
             return self.model.loss(given)
 
@@ -344,9 +344,9 @@ class TorchTask(Task):
         return explaining_one_sample(self.sampler, consumed) if samples == 1 else nullcontext()
 
     def begin_turns(self, epoch: int, consumed: int) -> None:
-        """Count what a weighted loss is a mean over, in a forward pass that leaves no trace.
+        """Precompute the counts (such as tokens) for a weighted loss with an extra forward pass.
 
-        The first backward pass needs the counts of all logical workers, also of later turns.
+        The first backward pass needs the counts of all logical workers, even those that run later.
         """
         assert self.logical is not None
 
@@ -367,7 +367,7 @@ class TorchTask(Task):
             self._counts = self._sum_counts(self.logical.in_turns(count, undo=True))
 
     def _sum_counts(self, rows: list[list[float]]) -> list[float]:
-        """Return the sums of the counts, rows and terms of all workers' batches; collective."""
+        """Sum the counts used for loss weighting across workers. All ranks must call this."""
         if self.logical is not None:
             sums = [sum(column) for column in zip(*self.logical.gather(rows, COUNTS), strict=True)]
         else:
@@ -384,12 +384,12 @@ class TorchTask(Task):
         recorder: Recorder,
         next_part: tuple[int, int] | None = None,
     ) -> StepInput:
-        """Load a batch and compute its gradient; that of an empty batch is zero, with weight 0."""
+        """Load a batch and compute its gradient. An empty batch contributes nothing."""
         sampler = self.sampler
         before = recorder.seconds["wait"] + recorder.seconds["calc"]
         indices = sampler.indices(epoch, consumed, part)
         samples = len(indices)
-        # Data sets never get an empty request, so for an empty batch we load one sample.
+        # Datasets never get an empty request, so for an empty batch we load one sample.
         request = SampleRequest("train", epoch, indices if samples else sampler.order(epoch)[:1])
         batch = self.feed.load(request)
         recorder.end("wait")
@@ -444,7 +444,7 @@ class TorchTask(Task):
         return loss.detach(), terms
 
     def _read(self, loss: torch.Tensor, terms: list[Term], batch: Batch) -> tuple[float, float]:
-        """Return the loss and the error of a batch; all values leave a GPU in one copy."""
+        """Return a batch's loss and error rate, using a single device-to-host copy."""
         targets, counted = batch.targets, self.scores.counted(batch.targets)
         hits = math.nan if counted is None else self.scores.hits(*counted, 1)
         total = 1 if counted is None else counted[1].count_nonzero()
@@ -470,7 +470,10 @@ class TorchTask(Task):
         return value + excess / scale, 1 - hits / total if total else 0.0
 
     def _weigh(self, terms: list[Term], samples: int) -> None:
-        """Set the factors that turn the rule's mean by rows into a mean by counts; collective."""
+        """Rescale loss terms so that gradients are averaged by count (e.g. tokens), not by sample.
+
+        All ranks must call this.
+        """
         sums = [sum(term.count for term in terms) if samples else 0.0, samples, len(terms)]
         if self._counts is not None:
             sums = self._counts
@@ -502,7 +505,7 @@ class TorchTask(Task):
             )
 
     def _train_on_nothing(self, batch: Batch) -> None:
-        """For an empty batch, take part in the collectives of forward and backward."""
+        """Join the collectives of the forward and backward passes when this batch is empty."""
         if self.settings.train.batch_norm == "synchronized" and self.comm.size > 1:
             self._forward_backward(map_batch(lambda tensor: tensor[:0], batch))
             self.replica.zero_grad()
@@ -541,7 +544,7 @@ class TorchTask(Task):
     def epoch_ended(self, epoch: int, metrics: dict[str, float]) -> bool:
         module = self.model.module
         in_eval, groups = set(self._modes()), len(self._base_rates)
-        # It finds the same modes whether or not a validation or a restart came before it.
+        # The callback must see the same modes whether or not a validation or restart preceded it.
         module.eval()
         with nullcontext() if self.logical is None else self.logical.changing_all():
             ends = self._call_back(epoch, metrics)
@@ -549,7 +552,7 @@ class TorchTask(Task):
             self.warn(line)
         left_in_eval = set(modes.in_eval_mode(module))
         if not module.training:
-            # We cannot see a call of `eval` now, so we take freezing for one.
+            # We cannot detect a call to `eval` here, so treat newly frozen layers as set to eval.
             in_eval |= set(modes.in_frozen_parts(module, self._laid_out))
         modes.set_modes(module, left_in_eval if module.training else left_in_eval & in_eval)
         if self.is_outdated():

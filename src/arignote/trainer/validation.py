@@ -1,4 +1,4 @@
-"""The validation of a `Model`: each worker takes a part of the set, and all get the metrics."""
+"""Distributed validation of a `Model`: each worker evaluates a shard, and all get the metrics."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _TOP = {"error": 1, "error_top5": 5}
 
 
 class ValidatedTask(Protocol):
-    """The part of a task that `Validation` uses; `TorchTask` implements it."""
+    """The interface that `Validation` needs from a task, which `TorchTask` implements."""
 
     model: Model
     settings: Settings
@@ -49,22 +49,22 @@ class ValidatedTask(Protocol):
     attributes: Attributes
 
     def loss(self, batch: Batch) -> torch.Tensor:
-        """Call the model's `loss`; `scores` then has the outputs of the module."""
+        """Call the model's `loss`, capturing the module's outputs in `self.scores`."""
 
     def report_bad_input(self, loss: float, batch: Batch, request: SampleRequest) -> None:
         """If a loss is not finite because of a bad sample, warn once and name the sample."""
 
     def warn(self, message: str) -> None:
-        """Give a warning, unless it was given before."""
+        """Issue a warning, unless the same warning was already issued."""
 
 
 @dataclass
 class _Part:
-    """What the validation of one worker's samples has found."""
+    """The partial validation results for one worker's shard."""
 
     is_complete: bool = True
     terms: list[tuple[str, float, float]] = field(default_factory=list)
-    """For each batch and metric, its name, its sum, and the number of what was summed."""
+    """A (metric name, sum, count) tuple for each batch and metric."""
     classes: Counter[str] = field(default_factory=Counter)
     pieces: list[Piece] = field(default_factory=list)
     not_whole: str = ""
@@ -74,7 +74,7 @@ class _Part:
 
 
 class Validation:
-    """Validates the model of `task`, whose module the caller has put into eval mode.
+    """Runs validation for a task's model, which the caller must first put in eval mode.
 
     Attributes:
         classes: how often each class occurred in the last validation.
@@ -91,9 +91,9 @@ class Validation:
 
     @torch.no_grad()
     def run(self, stopping: Callable[[], bool]) -> dict[str, float] | None:
-        """Return the metrics of the validation set, or None if a worker has stopped; collective."""
+        """Return the validation metrics, or None if interrupted. All ranks must call this."""
         tries_whole = self._has_own and not self._not_whole
-        # A second pass must leave what a single one leaves, or a resumed run would differ.
+        # A second pass must leave the same state as a single pass, or a resumed run would differ.
         drawn_from = random_state() if tries_whole else {}
         undo = self._task.attributes.snapshot() if tries_whole and self._is_first else None
         leftovers = Leftovers(self._model) if tries_whole else None
@@ -191,7 +191,10 @@ class Validation:
             part.averages_own = True
 
     def _accumulated(self, parts: list[_Part]) -> dict[str, float]:
-        """Return the values of torchmetrics' metrics, and warn if others are means; collective."""
+        """Compute torchmetrics results, and warn if other metrics were averaged over batches.
+
+        All ranks must call this.
+        """
         if any(part.averages_own for part in parts):
             self._task.warn(
                 f"{type(self._model).__name__}.metrics cannot be computed on the whole validation "
@@ -213,9 +216,9 @@ class Validation:
     def _of_whole_set(
         self, parts: list[_Part], leftovers: Leftovers
     ) -> tuple[dict[str, float], str]:
-        """Return the model's own metrics, or why it cannot have the whole set; collective.
+        """Call `Model.metrics` on the whole validation set, and return its results and any error.
 
-        Every worker calls the method, so that all have what it stores in the model.
+        All ranks must call this, so that they all have any state that the method stores.
         """
         values, why_not = {}, next((part.not_whole for part in parts if part.not_whole), "")
         pieces = [piece for part in parts for piece in part.pieces]
@@ -245,7 +248,10 @@ class Validation:
             raise NotWholeError(f"it raised {' '.join(text.split())[:120]}") from None
 
     def _whole_inputs(self) -> Batch:
-        """Load the inputs again, which is faster than to send them; if too large, only shapes."""
+        """Reload all validation inputs as one batch, which is faster than gathering them.
+
+        Returns meta tensors if the inputs are too large or differ in shape.
+        """
         task, samples = self._task, self._task.dataset.validation_size
         batches: list[Batch] = []
         for request in self._requests(slice(0, samples)):

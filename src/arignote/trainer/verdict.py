@@ -1,4 +1,4 @@
-"""The warning for a run that has learned nothing."""
+"""Warn when a finished run's accuracy is no better than chance, and suggest a likely cause."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from arignote.config.settings import Settings
 
 _FEW_STEPS = 50
 _DIVERGED = 3.0
-"""A loss of so many times that of a uniform guess does not come from learning too little."""
+"""A loss this many times larger than a uniform guess's loss indicates divergence."""
 
 
 def no_better_than_chance(
     settings: Settings, metrics: dict[str, float], chance: tuple[float, int] | None, steps: int
 ) -> str:
-    """Return the warning with the likely cause, or an empty text if the run has learned something.
+    """Return a warning with a likely cause if accuracy is at chance level, or else "".
 
     Args:
         chance: see `Task.chance`.

@@ -1,6 +1,7 @@
-"""The worker process: `python -m arignote.trainer.worker RUN_FOLDER [--resume] [--recover]`.
+"""The entry point of each worker process of `arignote train`.
 
-It reads the settings that the launcher has left, joins the other workers, and trains.
+`python -m arignote.trainer.worker RUN_FOLDER [--resume] [--recover]` reads the launcher's settings,
+joins the other workers, and trains.
 """
 
 from __future__ import annotations
@@ -68,8 +69,8 @@ from arignote.trainer.torch_task import TorchTask
 
 def main(arguments: list[str]) -> None:
     """Train as one worker of a run. If anything fails, report it and exit."""
-    # Modules live to the end. To collect them then would take half a second; later objects are
-    # still finalized, so that the files of the user's code are written.
+    # Freeze the imported modules, since collecting them at exit takes half a second. Later objects
+    # are still finalized, so that files opened by the user's code are flushed.
     gc.freeze()
     die_with_parent()
     mark(f"{STARTED}{own_rank()}")
@@ -126,10 +127,10 @@ def main(arguments: list[str]) -> None:
 
 
 def read_settings(run_folder: Path) -> Settings:
-    """Return the settings that the launcher has sent along, or has written into the run's folder.
+    """Read the run's settings from the launcher's environment variable or the run directory.
 
     Raises:
-        UserError: there are none.
+        UserError: the settings are not available on this host.
     """
     # Programs that the model starts must not inherit them.
     sent = os.environ.pop(SETTINGS_VARIABLE, "")
@@ -141,10 +142,11 @@ def read_settings(run_folder: Path) -> Settings:
 
 
 def _launchers_file(run_folder: Path) -> Path:
-    """Return the file of settings, which is only there if this worker sees the launcher's folder.
+    """Return the path of the settings file that the launcher wrote to the run directory.
 
     Raises:
-        UserError: it does not. Worker 0 must, because the launcher follows its events.
+        UserError: this host cannot see the file. Worker 0 must, since the launcher reads its
+            events.
     """
     config = run_folder / NEXT_CONFIG_FILE
     if not config.is_file():
@@ -167,11 +169,11 @@ def build_trainer(
     resume: bool,
     recover: bool = False,
 ) -> Trainer:
-    """Build everything that one worker needs.
+    """Build a worker's `Trainer`, with its model, data, synchronization rule and checkpointing.
 
     Args:
-        resume: go on from the newest checkpoint.
-        recover: go on from the newest state in memory, if there is one.
+        resume: resume from the latest checkpoint.
+        recover: resume from the latest in-memory snapshot, if there is one.
         where: the location of each worker, by rank.
         server: starts the loader processes; None if there are none.
     """
@@ -194,7 +196,7 @@ def build_trainer(
     rule.warnings += other_code(source.path, comm)
     task = _build_task(model_class, settings, comm, rule.exchange, device, server, logical)
     _refuse_muon_on_mixed_devices(settings, where)
-    # With these, the run can be resumed from the folder of any host.
+    # Copying these files to every host lets the run be resumed from any of them.
     records = {name: run_folder / name for name in (CONFIG_FILE, EVENTS_FILE, f"{FOLDER}/{BEST}")}
     keep_last = settings.checkpoint.keep_last
     store = CheckpointStore(
@@ -236,7 +238,10 @@ def build_trainer(
 
 
 def _refuse_muon_on_mixed_devices(settings: Settings, where: Sequence[Location]) -> None:
-    """Muon multiplies in bfloat16, so its updates differ visibly between kinds of processor."""
+    """Raise a UserError if Muon is used with the `bsp` rule on different kinds of device.
+
+    Muon multiplies in bfloat16, so its updates differ noticeably between devices.
+    """
     kinds = {one.name or f"{one.processor} with {one.threads} threads" for one in where}
     if settings.optimizer.name == "muon" and settings.run.rule.name == "bsp" and len(kinds) > 1:
         raise UserError(
@@ -281,7 +286,7 @@ def _build_task(
 
 
 def _load_pretrained(settings: Settings, task: Task, comm: Communicator) -> dict[str, Any]:
-    """On worker 0, load `train.weights`; returns what was loaded. The rule sends it to all."""
+    """Load `train.weights` on worker 0, which broadcasts them later, and return a summary."""
     if not settings.train.weights:
         return {}
     if not isinstance(task, TorchTask):
