@@ -1,1 +1,1 @@
-"""The API for users' own training loops: `arignote.attach` and small collectives."""
+"""The API for custom training loops: `arignote.attach`, checkpoints and simple collectives."""

@@ -1,4 +1,4 @@
-"""`arignote.save`, `snapshot` and `load`: stop a training loop, and resume it exactly.
+"""Checkpointing for custom training loops: `arignote.save`, `snapshot` and `load`.
 
     state = arignote.load("run", model=model, optimizer=optimizer, loader=loader)
     for epoch in range(state.get("epoch", 0), epochs):
@@ -46,7 +46,7 @@ _SAMPLES = " samples"
 _KEEP = 2
 """How many checkpoints are kept, in case the last one is damaged."""
 _RESTARTS = "TORCHELASTIC_RESTART_COUNT"
-"""The variable in which torchrun counts how often it has started the script again."""
+"""The environment variable in which torchrun counts its restarts."""
 
 
 def _has_state(value: Any) -> bool:
@@ -54,7 +54,7 @@ def _has_state(value: Any) -> bool:
 
 
 def _prefixes(things: dict[str, Any]) -> dict[str, str]:
-    """Return the prefix of each module's names in the weights file; a single module has none."""
+    """Return each module's key prefix in the weights file, which is empty for a single module."""
     modules = [name for name, thing in things.items() if isinstance(thing, nn.Module)]
     if len(modules) == 1:
         return {modules[0]: ""}
@@ -62,7 +62,7 @@ def _prefixes(things: dict[str, Any]) -> dict[str, str]:
 
 
 def _sessions(things: dict[str, Any]) -> dict[str, Session]:
-    """Return the sessions whose modules, or all parts of them, are among `things`.
+    """Return the training sessions of the attached modules that are being saved or loaded.
 
     Raises:
         UserError: a part of an attached module is missing.
@@ -94,12 +94,12 @@ def _open_store(folder: str | Path, caller: str) -> CheckpointStore:
 
 
 def _records() -> dict[str, Path]:
-    """Return the files with the events of `--out`, which the next worker 0 continues."""
+    """Return the event log files under `--out`, which are stored along with checkpoints."""
     out = os.environ.get(OUT_VARIABLE)
     if not out:
         return {}
     names = [EVENTS_FILE]
-    # The events of each further module are in a folder of their own.
+    # Each additional attached module logs its events in a separate directory.
     for number in range(2, process().attached + 1):
         names.append(f"module-{number}/{EVENTS_FILE}")
     return {name: Path(out, name) for name in names}
@@ -110,10 +110,10 @@ def _number(name: str) -> int:
 
 
 def save(folder: str | Path, **things: Any) -> None:
-    """Save the state of a training loop between two steps; collective.
+    """Save a checkpoint of a training loop between two steps. All ranks must call this.
 
     Args:
-        folder: if the hosts do not share it, each gets the whole checkpoint on its own disk.
+        folder: the checkpoint directory. If it is not shared, each host gets a full copy.
         things: objects with a `state_dict` (module, optimizer, scheduler, scaler, sharded loader)
             and plain values (numbers, strings, tensors, and lists and dicts of these), by name.
 
@@ -137,11 +137,11 @@ def save(folder: str | Path, **things: Any) -> None:
 
 
 def snapshot(folder: str | Path, **things: Any) -> None:
-    """Copy the state of a training loop to memory, as often as 1 % of the time allows; collective.
+    """Take an in-memory snapshot of the training state, using at most about 1% of the run time.
 
-    Call it after every step, with the arguments of `save`. If a worker dies under
-    `arignote run --restarts N`, the script starts again, and `load` finds the newest copy. Without
-    `--restarts` it does nothing, and it never writes a file.
+    All ranks must call this after every step, with the same arguments as `save`. If a worker dies
+    under `arignote run --restarts N`, the script restarts and `load` finds the latest snapshot.
+    Without `--restarts`, this does nothing. It never writes a file.
 
     Raises:
         UserError: a value cannot be saved, a module is missing, or it is called for two folders.
@@ -153,7 +153,7 @@ def snapshot(folder: str | Path, **things: Any) -> None:
     store = _open_store(folder, "arignote.snapshot")
     if copies.is_complete(things):
         state = _state(things, "arignote.snapshot")
-        # With these, `load` finds the copy of its folder, and knows which checkpoints are newer.
+        # This lets `load` match the snapshot to its directory and tell which checkpoints are newer.
         state.common["checkpoint"] = [str(store.folder.parent.resolve()), _next_number(store)]
         copies.write(store, state, begun)
 
@@ -163,7 +163,7 @@ def _next_number(store: CheckpointStore) -> int:
 
 
 def _state(things: dict[str, Any], caller: str) -> State:
-    """Return the state of `things`, divided into what is equal on all workers and what is not."""
+    """Collect the objects' state, split into weights, shared state and per-worker state."""
     sessions = _sessions(things)
     states = {name: t.state_dict() if _has_state(t) else t for name, t in things.items()}
     for name, session in sessions.items():
@@ -204,7 +204,7 @@ def _state(things: dict[str, Any], caller: str) -> State:
 
 
 def load(folder: str | Path, **things: Any) -> dict[str, Any]:
-    """Load the newest state that `save` or `snapshot` has left; collective.
+    """Restore the latest checkpoint or in-memory snapshot. All ranks must call this.
 
     Args:
         things: the objects with a `state_dict`, by the same names as in `save`.
@@ -214,7 +214,8 @@ def load(folder: str | Path, **things: Any) -> dict[str, Any]:
 
     Raises:
         UserError: a name is not in the checkpoint.
-        CheckpointError: all checkpoints are damaged, or the hosts hold different trainings.
+        CheckpointError: all checkpoints are damaged, or the hosts' checkpoints are from different
+            runs.
     """
     control.mark(control.LOADED)
     store = _open_store(folder, "arignote.load")

@@ -1,4 +1,4 @@
-"""`replica.shard(loader)`: a data loader whose batches are divided among the workers.
+"""The loader returned by `replica.shard(loader)`, which splits batches across the workers.
 
 With n workers, worker i takes batch k n + i in step k. So in every step, n workers with batches of
 b samples process the same samples as one process with batches of n b, with any sampler. The order
@@ -61,23 +61,23 @@ from arignote.session.samplers import own_batch_sampler
 from arignote.session.shares import Division
 
 _INSPECTED_BATCHES = 100
-"""So many batches of a loader are searched for padded targets. No measurement set this."""
+"""The number of initial batches that are checked for padded targets. The value is not tuned."""
 _UNDIVIDED = (RandomSampler, SequentialSampler, WeightedRandomSampler)
 """These samplers know nothing of ranks, so we need not check whether they divide the data."""
 
 
 class ShardedLoader:
-    """This worker's part of a loader, with the loader's attributes (`dataset`, `batch_size`, ...).
+    """Yields this worker's share of a loader's batches, and forwards attributes like `dataset`.
 
     Args:
         loader: a DataLoader, or any iterable of batches.
-        loops: is told of every batch.
+        loops: the loop tracker, which is notified of every batch.
         training: returns whether the module is in training mode, and gradients are enabled.
         stopping: returns whether the run was asked to stop.
         counter: see `ShardedBatchSampler`.
         name: tells the collective calls of two loaders apart; equal on all workers.
         before_first_epoch: all workers call it when they begin their first loop over this loader.
-        division: None without shares.
+        division: splits batches unevenly for `--shares`, or None without that option.
 
     Raises:
         UserError: `loader` cannot be divided among the workers.
@@ -134,7 +134,7 @@ class ShardedLoader:
             self._shard_sampler(self._given, counter)
 
     def _shard_sampler(self, loader: DataLoader[Any], counter: BatchCounter | None) -> None:
-        """Make a copy of the user's loader that loads only this worker's batches, if we can."""
+        """Copy the user's loader so that it loads only this worker's batches, if possible."""
         # Without automatic batching, each index of the plain sampler is a batch.
         name = "sampler" if loader.batch_sampler is None else "batch_sampler"
         given = getattr(loader, name)
@@ -166,7 +166,7 @@ class ShardedLoader:
             self._loader = KeptIterator(loader, changes)
 
     def outlive(self, comm: Communicator) -> None:
-        """Go on over `comm`, in step, because the replica that made this loader is detached."""
+        """Switch to synchronous sharding over `comm` after the loader's model has been detached."""
         self._comm = comm
         self._synchronous = True
         if self._sampler is not None:
@@ -253,7 +253,10 @@ class ShardedLoader:
                     self._sampler.end_epoch()
 
     def _is_needed(self, needed: bool) -> bool:
-        """Return whether any worker needs the others in this step; collective."""
+        """Return whether any worker needs all ranks to run the epoch's uneven last step.
+
+        All ranks must call this.
+        """
         what = f"the last batch of {self._name}"
         return bool(self._comm.allreduce_scalars([needed], what)[0])
 
@@ -284,7 +287,7 @@ class ShardedLoader:
             raise self._miscounted("fewer")
 
     def _whole_epoch(self, begun: Iterable[Any]) -> Iterator[Any]:
-        """Yield the batches of our copy, and then those that its shorter length has cut off."""
+        """Yield a full epoch, including batches that our shorter copy of the loader leaves out."""
         length = length_of(self._given) or 0
         missing = length
         for batch in begun:
@@ -304,7 +307,7 @@ class ShardedLoader:
     def _streamed(
         self, loop: Loop, begun: Iterable[Any] | None = None
     ) -> Iterator[tuple[BatchInfo, Any]]:
-        """Yield this worker's batches of data that has no sampler for us to replace.
+        """Yield this worker's batches from an iterable whose sampler cannot be replaced.
 
         Every worker reads all batches and keeps its own, unless the data is divided already. In
         each step, the workers tell each other the sizes of their batches.
@@ -362,7 +365,7 @@ class ShardedLoader:
                 yield info, repeatable[0]
 
     def _counted(self, begun: Iterable[Any] | None) -> Iterator[tuple[int, Any]]:
-        """Yield each batch after its number of samples, which is -1 if it is not known."""
+        """Yield (number of samples, batch) pairs, with -1 if the number is unknown."""
         source: Any = self._given if begun is None else begun
         is_plain = isinstance(source, DataLoader) and type(source).__iter__ is DataLoader.__iter__
         collates = is_plain and source.batch_sampler is not None
@@ -377,7 +380,7 @@ class ShardedLoader:
             if collates:
                 yield batch[0], batch[1]
                 continue
-            # The fields of a batch are always as many, but a list of sequences gets shorter.
+            # A batch always has the same number of fields, whereas a list of sequences can shrink.
             found = len(batch) if isinstance(batch, list | tuple) else 0
             if parts is None:
                 parts = found
@@ -387,7 +390,7 @@ class ShardedLoader:
                 yield -1, batch
 
     def _compare(self, samples: int, mark: float, loop: Loop) -> BatchInfo:
-        """Tell all workers the size of this batch, and check that they read the same stream."""
+        """Exchange batch sizes between the workers, and check that they read the same stream."""
         comm = self._comm
         # Each worker fills only its own entry, so that the all-reduce also gathers the sizes.
         own = [0.0] * comm.size
@@ -410,7 +413,7 @@ class ShardedLoader:
         return batch_info(sizes, comm.rank)
 
     def reason_not_exact(self) -> str:
-        """Return why a resume within an epoch might not repeat the same batches; or nothing."""
+        """Return why a mid-epoch resume might not reproduce the batches exactly, or else ""."""
         if self._sampler is not None and self._given.num_workers:
             return (
                 "random augmentations in DataLoader worker processes are not reproduced exactly "
@@ -419,10 +422,10 @@ class ShardedLoader:
         return ""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position in the data, between two steps.
+        """Return the loader's position in the epoch. Call this between two steps.
 
         Raises:
-            UserError: the loop is in the middle of an iterable data set.
+            UserError: the loop is in the middle of an iterable dataset.
         """
         if self._sampler is not None:
             return self._sampler.state_dict()
@@ -435,13 +438,13 @@ class ShardedLoader:
         return {"batches": 0, "random": None}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Start the next iteration at that position."""
+        """Make the next iteration resume from the position saved in `state`."""
         if self._sampler is not None:
             self._sampler.load_state_dict(state)
 
 
 def _generators(loader: DataLoader[Any], batches: Any) -> list[torch.Generator]:
-    """Return the random generators that the loader and its samplers have of their own."""
+    """Return the `torch.Generator` objects that the loader and its samplers use."""
     owners = loader.sampler, loader, batches, getattr(batches, "sampler", None)
     found = (getattr(owner, "generator", None) for owner in owners)
     return list(dict.fromkeys(one for one in found if isinstance(one, torch.Generator)))
@@ -466,7 +469,7 @@ def _refuse_cycle(iterator: object) -> None:
 
 
 def _copied(batch: Any) -> Any:
-    """Return a copy of the tensors of `batch`, since a stream may reuse them for its next one."""
+    """Copy the tensors in `batch`, since a stream may reuse them for its next batch."""
 
     def copy(leaf: Any) -> Any:
         if isinstance(leaf, torch.Tensor) and not leaf.requires_grad:
@@ -482,5 +485,5 @@ def _collate_counted(collate: Callable[[Any], Any], samples: Any) -> tuple[int, 
     batch = collate(samples)
     if isinstance(samples, list):
         return len(samples), batch
-    # A data set with `__getitems__` may return a whole batch instead of a list.
+    # A dataset with `__getitems__` may return a whole batch instead of a list.
     return samples_in(batch) or -1, batch

@@ -1,4 +1,4 @@
-"""`arignote.all_gather`: the rows of all workers in one tensor, with gradients.
+"""The implementation of `arignote.all_gather`, a differentiable all-gather along dimension 0.
 
 Each worker places its rows in a tensor of zeros, and these tensors are summed. So the gradient is
 that of a sum over the workers (`comm.differentiable`), and it is right for both usual forms of a
@@ -106,7 +106,7 @@ def _zeros(like: Tensor, rows: int) -> Tensor:
 
 
 def _allreduce(comm: Communicator, what: str, values: Tensor) -> Tensor:
-    """Return the sum of `values` over the workers; collective."""
+    """Return the sum of `values` over the workers. All ranks must call this."""
     # MPI cannot add booleans, or floats of fewer than 32 bits.
     wide = values.dtype
     if values.is_floating_point() and values.element_size() < 4:

@@ -1,7 +1,7 @@
-"""Loaders that keep one endless iterator, and yield `len(self)` batches of it in each epoch.
+"""Support for sharding DataLoader subclasses that reuse one infinite iterator across epochs.
 
-timm's `MultiEpochsDataLoader` and YOLO's `InfiniteDataLoader` do so to keep their processes. That
-iterator has begun with the whole data, so a sharded loader gives the subclass another one.
+timm's `MultiEpochsDataLoader` and YOLO's `InfiniteDataLoader` do this to keep their processes
+alive. Their iterator has already started on the full data, so sharding must replace it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from arignote.base.internals import PERSISTENT_ITERATOR
 
 
 class OneEpoch:
-    """The next `length` batches of a sampler that may repeat another one forever."""
+    """A view of an infinitely repeating sampler that yields one epoch of `length` batches."""
 
     def __init__(self, repeating: Any, repeated: Any, length: int) -> None:
         self._repeating = repeating
@@ -40,12 +40,12 @@ def length_of(data: Any) -> int | None:
     try:
         return len(data)
     except TypeError:
-        # A DataLoader always has `__len__`, which fails if its data set or sampler has none.
+        # A DataLoader always has `__len__`, which fails if its dataset or sampler has none.
         return None
 
 
 def changed(loader: DataLoader[Any], changes: dict[str, Any], kind: Any = None) -> DataLoader[Any]:
-    """Return a copy of `loader` with other attributes, and perhaps of another class."""
+    """Return a shallow copy of `loader` with `changes` applied, optionally as class `kind`."""
     # DataLoader forbids setting them, but before the first iteration it is safe.
     own: DataLoader[Any] = object.__new__(kind or type(loader))
     vars(own).update(vars(loader), **{PERSISTENT_ITERATOR: None}, **changes)
@@ -53,7 +53,7 @@ def changed(loader: DataLoader[Any], changes: dict[str, Any], kind: Any = None) 
 
 
 def kept_iterators(loader: DataLoader[Any]) -> list[str]:
-    """Return the names of the attributes in which a subclass keeps an iterator."""
+    """Return the names of the attributes in which a DataLoader subclass stores an iterator."""
     if type(loader).__iter__ is DataLoader.__iter__:
         return []
     attributes = {
@@ -63,7 +63,7 @@ def kept_iterators(loader: DataLoader[Any]) -> list[str]:
 
 
 def one_epoch_of(loader: DataLoader[Any], sampler: Any) -> OneEpoch | None:
-    """Return an epoch of the kept iterator's sampler; None if we cannot stand in for it."""
+    """Return a one-epoch view of an infinite loader's sampler, or None if it is unsupported."""
     names = kept_iterators(loader)
     length = length_of(loader)
     is_torchs = [type(vars(loader)[name]).__module__ == DataLoader.__module__ for name in names]
@@ -82,7 +82,7 @@ def one_epoch_of(loader: DataLoader[Any], sampler: Any) -> OneEpoch | None:
 
 
 def counts_by_its_sampler(loader: DataLoader[Any], name: str) -> bool:
-    """Return whether a subclass finds its length inside its endless sampler `name`."""
+    """Return whether the loader's `__len__` reads an attribute of its infinite sampler `name`."""
     if type(loader).__iter__ is DataLoader.__iter__ or isinstance(getattr(loader, name), Sized):
         return False
     # If `__len__` reads an attribute of the sampler, it fails with a tuple in the sampler's place.
@@ -94,11 +94,11 @@ def counts_by_its_sampler(loader: DataLoader[Any], name: str) -> bool:
 
 
 class _EndOfEpochError(Exception):
-    """It ends the loop of the subclass, which expects the batches of all workers."""
+    """Raised to end a loader subclass's loop early, since it expects an unsharded epoch."""
 
 
 class KeptIterator:
-    """Runs the `__iter__` of such a subclass over the batches of another sampler.
+    """Runs an infinite DataLoader subclass's `__iter__` over the batches of a different sampler.
 
     Args:
         changes: the attributes of a plain DataLoader that loads those batches.
@@ -113,7 +113,7 @@ class KeptIterator:
     def __iter__(self) -> Iterator[Any]:
         kept = vars(self._given)[self._name]
         if kept is not self._kept:
-            # The script has reset the loader, so that new processes see a changed data set.
+            # The script has reset the loader, so that new processes see a changed dataset.
             self._kept = kept
             self._plain = changed(self._given, self._changes, DataLoader)
         with suppress(_EndOfEpochError):

@@ -1,4 +1,4 @@
-"""Functions for scripts: `arignote.rank`, `barrier`, `allreduce` and others.
+"""Rank information and collectives for scripts, such as `arignote.rank` and `allreduce`.
 
 The first call joins the run that `arignote run`, mpirun, srun or torchrun started. A script
 started with plain `python` is a run with one worker. All functions also work before

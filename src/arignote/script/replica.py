@@ -1,4 +1,4 @@
-"""`arignote.attach`: train a module from your own loop, with all workers of the run.
+"""`arignote.attach`, which adds data-parallel training to a custom training loop.
 
     replica = arignote.attach(model, optimizer)
     loader = replica.shard(loader)
@@ -58,18 +58,18 @@ CHOICES = Choices(
     names_optimizers=True,
 )
 _EVENT_FIELDS = {"event", "time", "step", "epoch", "elapsed", "sent", "metrics", "samples_done"}
-"""An event has these fields of its own, so no metric may have one of these names."""
+"""The fields that every logged event reserves, which cannot be used as metric names."""
 
 
 class AttachedReplica:
-    """This worker's copy of the model, as `attach` returns it."""
+    """The handle that `attach` returns, which represents this worker's replica of the model."""
 
     def __init__(self, session: Session, optimizers: tuple[torch.optim.Optimizer, ...]) -> None:
         assert session.backward is not None
         self.module = session.module
         self.optimizers = optimizers
         self.recorder = session.recorder
-        """It counts this worker's steps, its bytes, and its seconds in each phase."""
+        """Counts this worker's steps, the bytes it sends, and the time it spends in each phase."""
         self.rank = session.comm.rank
         """This worker's number, 0 <= rank < size."""
         self.size = session.comm.size
@@ -92,7 +92,7 @@ class AttachedReplica:
 
     @property
     def stopping(self) -> bool:
-        """Whether the run was asked to stop (SIGTERM, SIGUSR1). If so, save and leave the loop.
+        """Whether SIGTERM or SIGUSR1 asked the run to stop. If so, save and exit the loop.
 
         Once this has been read, these signals no longer end the script. It becomes True on all
         workers after the same step; with an asynchronous rule, each worker stops on its own.
@@ -103,7 +103,7 @@ class AttachedReplica:
         return self._session.engine.stopping
 
     def shard(self, data: Any, dim: int = 0) -> Any:
-        """Return this worker's share of `data`; collective.
+        """Return this worker's shard of a data loader or tensor. All ranks must call this.
 
         Args:
             data: a DataLoader or any iterable of batches, which are dealt out to the workers in
@@ -154,7 +154,10 @@ class AttachedReplica:
         return loader
 
     def _open_counter(self) -> BatchCounter | None:
-        """Return what hands out batches on demand, if the rule is asynchronous; collective."""
+        """Return the shared batch counter that asynchronous rules use, or None if not needed.
+
+        All ranks must call this.
+        """
         if not self._asynchronous or self.size == 1:
             return None
         counter = open_counter(self._session.comm)
@@ -162,11 +165,14 @@ class AttachedReplica:
         return counter
 
     def no_sync(self) -> AbstractContextManager[None]:
-        """Only accumulate gradients in `backward`; run the last backward of a step outside."""
+        """Skip gradient synchronization in this context, like DDP's `no_sync`.
+
+        Run the last backward pass of each step outside the context.
+        """
         return self._backward.no_sync()
 
     def weighted(self, loss: torch.Tensor, count: float | torch.Tensor) -> torch.Tensor:
-        """Weight a loss by what it is the mean over, such as the tokens that are not padding.
+        """Weight a mean loss by the number of items it averages, such as non-padding tokens.
 
         After `replica.weighted(loss, count).backward()`, the gradient is that of
         sum(loss * count) / sum(count) over all backward passes of this step. With bsp the sums also
@@ -174,7 +180,7 @@ class AttachedReplica:
 
         Args:
             loss: the mean loss of a batch, a tensor of one element.
-            count: what it is the mean over. A count of 0 adds nothing, even if the loss is NaN.
+            count: the number of items. A count of 0 adds nothing, even if the loss is NaN.
 
         Returns:
             A tensor with the value of `loss`, or 0 if `count` is 0.
@@ -186,7 +192,7 @@ class AttachedReplica:
         return self._backward.weigh(loss, count)
 
     def average_gradients(self) -> None:
-        """Average gradients that you have assigned to `.grad` yourself; collective.
+        """Average gradients that you assigned to `.grad` manually. All ranks must call this.
 
         `optimizer.step()` does that too, so you only need it before you use the mean, for example
         to clip it. With rules that exchange weights, it does nothing.
@@ -196,15 +202,18 @@ class AttachedReplica:
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
-        """Within the context, the module holds the weights to validate and save; collective."""
+        """Temporarily load the weights that the workers agree on, for validation or saving.
+
+        All ranks must enter this context.
+        """
         with self._session.consensus():
             yield
 
     def detach(self) -> None:
-        """End the parallel training of the module, and free its memory and threads; collective.
+        """Stop distributed training of the module and free its resources.
 
-        The module keeps the weights of `consensus`. It and its optimizers are plain PyTorch objects
-        again, and may be attached anew. Sharded loaders go on working.
+        All ranks must call this. The module keeps the `consensus` weights. It and its optimizers
+        become plain PyTorch objects and can be attached again. Sharded loaders keep working.
         """
         start.detach(self._session)
 
@@ -216,7 +225,7 @@ class AttachedReplica:
             )
 
     def mean(self, value: Any, samples: float = 1) -> float:
-        """Return the mean of a number over the workers, weighted by `samples`; collective."""
+        """Average a number over the workers, weighted by `samples`. All ranks must call this."""
         if isinstance(value, torch.Tensor) and value.numel() != 1:
             raise UserError(
                 "replica.mean: expected a single number, but got a tensor of shape "
@@ -232,7 +241,7 @@ class AttachedReplica:
         return float(total / weight)
 
     def log_loss(self, loss: Any) -> None:
-        """Record the loss of a batch, a number or a tensor of one element.
+        """Log a batch's loss, given as a number or a one-element tensor.
 
         Only worker 0 records, and only with `arignote run --out` or `--log`. It is not collective,
         and does not wait for a GPU.
@@ -245,10 +254,10 @@ class AttachedReplica:
             self._session.events.add_loss(value)
 
     def log_validation(self, **metrics: Any) -> None:
-        """Record the results of a validation, such as `accuracy=0.93, loss=0.2`; see `log_loss`.
+        """Log validation metrics, such as `accuracy=0.93, loss=0.2`. See also `log_loss`.
 
         Raises:
-            UserError: a value is not a single number, or its name is that of a field of events.
+            UserError: a value is not a single number, or its name is reserved, such as `step`.
         """
         taken = sorted(metrics.keys() & _EVENT_FIELDS)
         if taken:
@@ -261,21 +270,21 @@ class AttachedReplica:
             self._session.events.validation(values)
 
     def rule_state(self) -> dict[str, Any]:
-        """Return the state that the rule needs to resume; collective."""
+        """Return the synchronization rule's state for a checkpoint. All ranks must call this."""
         self._refuse_if_detached("rule_state")
         return self._session.rule_state()
 
     def load_rule_state(self, states: Sequence[dict[str, Any]], *, same_workers: bool) -> None:
-        """Resume from this worker's `rule_state`, or from those of all workers of the saved run."""
+        """Restore the synchronization rule from this worker's or all workers' saved states."""
         self._session.load_rule_state(states, same_workers=same_workers)
 
     def close(self) -> None:
-        """Finish training, and remove all hooks; called by `detach`, and when the script ends."""
+        """Finish training and remove all hooks. Called by `detach` and when the script exits."""
         self._session.close()
 
 
 def _replicas() -> list[AttachedReplica]:
-    """Return the replicas of the modules that the script has not dropped."""
+    """Return the replicas of all attached modules that are still alive."""
     entry_points = (session.entry_point for session in process().sessions)
     return [one.owner for one in entry_points if isinstance(one, Stepping)]
 
@@ -287,7 +296,7 @@ def _outlive(loader: weakref.ref[ShardedLoader], workers: Communicator) -> None:
 
 
 def _is_training(replica: AttachedReplica | None) -> bool:
-    """Return whether a loader of `replica` is likely to be read by a training loop now."""
+    """Return whether the replica's loader is probably being used for training, not evaluation."""
     if not torch.is_grad_enabled():
         return False
     if replica is not None and not replica._session.is_closed:
@@ -333,7 +342,7 @@ def _before_batch(loop: Loop) -> None:
 
 
 def _scalar(value: Any, name: str) -> Any:
-    """Return a number, or a tensor without its graph, in at least float32."""
+    """Convert `value` to a Python float, or to a detached float32 tensor if it is a tensor."""
     if isinstance(value, torch.Tensor) and value.numel() == 1:
         return value.detach().float()
     try:
@@ -352,7 +361,7 @@ def attach(
     seed: int = 0,
     check_drift: bool = True,
 ) -> AttachedReplica:
-    """Train `module` with all workers of the run; collective.
+    """Set up `module` for data-parallel training on all workers. All ranks must call this.
 
     All workers start from worker 0's weights. With bsp, gradients are averaged when `backward()`
     returns; with the other rules, weights are exchanged in `optimizer.step()`. The module stays
@@ -375,7 +384,7 @@ def attach(
             DDP, an optimizer has other parameters, or the workers have different models.
     """
     spec = rule_spec(rule)
-    process()  # From now on, an error takes one line.
+    process()  # From now on, errors are reported as short messages.
     if os.environ.get(RULE_VARIABLE):
         raise UserError(
             "--rule applies only to scripts that use DistributedDataParallel, but this script "

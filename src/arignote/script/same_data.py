@@ -1,6 +1,6 @@
-"""Check what `replica.shard` relies on: that all workers have the same data in the same order.
+"""Check that all workers have the same data in the same order, as `replica.shard` requires.
 
-If they do not, taking every n-th batch would skip some samples and repeat others, without a sign.
+Otherwise, taking every n-th batch would silently skip some samples and repeat others.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from arignote.base.seeds import load_random_state, random_state
 from arignote.comm.base import Communicator
 from arignote.comm.objects import allgather_over, broadcast_over
 
-# We know of no measurement behind these two.
+# These two values are not based on measurements.
 TOLERANCE = 1e-5
 """Fingerprints that are closer than this differ only by the rounding of different processors."""
 _PROBES = 5
@@ -40,7 +40,7 @@ _GENERATORS: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (
 
 
 def leaves_of(item: Any) -> Iterator[Any]:
-    """Yield what a batch or a sample consists of, within limits: it may refer to anything."""
+    """Yield the leaf values of a nested batch or sample, up to a fixed depth and count."""
     return islice(_leaves(item, depth=6), 4096)
 
 
@@ -71,7 +71,7 @@ def _is_numeric(leaf: Any) -> bool:
 
 
 def samples_in(batch: Any) -> int:
-    """Return the rows of the tensors in a batch; 0 if they do not tell how many samples it has."""
+    """Infer a batch's size from the first dimension of its tensors, or return 0 if ambiguous."""
     tensors = [
         leaf
         for leaf in leaves_of(batch)
@@ -86,7 +86,7 @@ def samples_in(batch: Any) -> int:
 
 
 def fingerprint(item: Any) -> float:
-    """Return a number that differs between most batches, and that rounding hardly changes."""
+    """Return a numeric fingerprint of a batch that is insensitive to rounding differences."""
     leaves = list(islice(leaves_of(item), 64))
     total = 0.0
     size = 0
@@ -111,7 +111,7 @@ def fingerprint(item: Any) -> float:
 
 
 class CommonRandom:
-    """Worker 0's global random generators, for all workers while they read a stream.
+    """Gives all workers the global RNG state of worker 0 while they read from a data stream.
 
     Args:
         in_step: whether all workers read together. If not, they only agree before the first batch.
@@ -125,7 +125,7 @@ class CommonRandom:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Make the global generators the common ones within the context.
+        """Set the global RNGs to the state shared by all workers for the duration of the context.
 
         The first call is collective. With `in_step`, every call is.
         """
@@ -168,7 +168,7 @@ def _is_same(some: Any, other: Any) -> bool:
 
 
 class _Fingerprints(Dataset[float]):
-    """The fingerprints of a data set's samples, with random augmentation made equal."""
+    """A dataset wrapper that returns each sample's fingerprint, with fixed augmentation seeds."""
 
     def __init__(self, dataset: Any) -> None:
         self._dataset = dataset
@@ -182,10 +182,10 @@ class _Fingerprints(Dataset[float]):
 
 
 def _read_samples(loader: DataLoader[Any], indices: Sequence[int]) -> list[float]:
-    """Return the fingerprints of some samples; none if the data set has other kinds of index."""
+    """Return the fingerprints of the samples at `indices`, or [] if they cannot be read."""
     options: dict[str, Any] = {}
     if loader.num_workers:
-        # A data set that opens its files on first use must not do so before the loader forks.
+        # A dataset that opens its files on first use must not do so before the loader forks.
         options = {
             "num_workers": 1,
             "multiprocessing_context": loader.multiprocessing_context,
@@ -195,7 +195,7 @@ def _read_samples(loader: DataLoader[Any], indices: Sequence[int]) -> list[float
     # Reading a sample seeds the global generators, which the script must not notice.
     state = random_state()
     found: list[float] = []
-    # The script's own loop reports errors of the data set, with the right traceback.
+    # The script's own loop reports errors of the dataset, with the right traceback.
     with suppress(Exception):
         found = list(probe)
     load_random_state(state)
@@ -203,7 +203,7 @@ def _read_samples(loader: DataLoader[Any], indices: Sequence[int]) -> list[float
 
 
 def _read_rows(batches: Sequence[Any], indices: Sequence[int]) -> list[float]:
-    """Return the fingerprints of all samples of some batches, which may be shuffled among them."""
+    """Return a fingerprint for each sample in the batches at `indices`."""
     found: list[float] = []
     for index in indices:
         batch = batches[index]
@@ -214,10 +214,10 @@ def _read_rows(batches: Sequence[Any], indices: Sequence[int]) -> list[float]:
 
 
 def is_divided(data: DataLoader[Any] | Sequence[Any], comm: Communicator, what: str) -> bool:
-    """Return whether each worker has samples of its own, instead of all the same; collective.
+    """Return whether the data is already sharded across workers. All ranks must call this.
 
     Args:
-        data: a loader of a map-style data set, or a list of batches.
+        data: a loader of a map-style dataset, or a list of batches.
 
     Raises:
         UserError: the workers have common samples, but in different places.
@@ -241,7 +241,7 @@ def is_divided(data: DataLoader[Any] | Sequence[Any], comm: Communicator, what: 
         first = read(probes)
         if all(_mostly_equal(first[0], other) for other in first):
             return False
-        # A data set with a random generator of its own differs from one reading to the next.
+        # A dataset with its own random generator differs from one reading to the next.
         if read(probes) != first:
             return False
     found: list[Any]
@@ -276,11 +276,11 @@ def _mostly_equal(some: Sequence[float], other: Sequence[float]) -> bool:
 
 
 def check_indices(own: set[int], first: set[int], length: int, comm: Communicator) -> None:
-    """Raise a UserError if the samplers avoid each other's indices; collective.
+    """Raise a UserError if the sampler already shards by rank. All ranks must call this.
 
     Args:
         own, first: the indices that this worker's sampler has drawn, and those of worker 0's.
-        length: that of the data set.
+        length: the length of the dataset.
     """
     common = len(own & first)
     by_chance = len(own) * len(first) / max(length, 1)

@@ -1,4 +1,4 @@
-"""This worker's part of the batches that worker 0's sampler draws."""
+"""The batch sampler behind `replica.shard`, which splits worker 0's batches across workers."""
 
 from __future__ import annotations
 
@@ -27,15 +27,18 @@ _CHUNK = 4096
 
 
 class ShardedBatchSampler:
-    """Worker i takes batch k n + i in step k, or the next free batch if there is a counter.
+    """A batch sampler that yields this worker's share of the batches drawn by worker 0.
+
+    With n workers, worker i takes batch k n + i in step k, or the next free batch with a `counter`.
 
     Args:
         sampler: yields batches (lists of indices), or single indices if each item is a batch.
         counter: hands out batches on demand (asynchronous rules); None: one per worker and step.
-        generators: those that the sampler and its loader have of their own.
+        generators: the random generators that the sampler and its loader use.
         is_persistent: whether the loader keeps its processes from one epoch to the next.
         name: tells the collective calls of two loaders apart.
-        length: that of the data set, to check that the sampler is not divided by rank; 0: no check.
+        length: the dataset's length, to check that the sampler does not shard by rank. 0 skips
+            this.
     """
 
     def __init__(
@@ -86,7 +89,7 @@ class ShardedBatchSampler:
         return -(-batches // self.comm.size)
 
     def begin_epoch(self) -> None:
-        """Call this before `iter(loader)`, which draws a random number of its own."""
+        """Save the RNG state when resuming, before `iter(loader)` consumes a random number."""
         if self._resume is not None:
             self._before_iter = self._random_states()
 
@@ -105,16 +108,16 @@ class ShardedBatchSampler:
             generator.set_state(state)
 
     def next_batch(self) -> BatchInfo:
-        """Call this for every batch that the loader returns."""
+        """Advance the position and return the size and weight of the batch just loaded."""
         self._taken += self.comm.size
         return self.ahead.pop(0)
 
     def end_epoch(self) -> None:
-        """Forget the position: the next iteration draws a new order."""
+        """Reset the position, so that the next iteration starts a new epoch."""
         self._taken = 0
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the position in the epoch, and the random states that gave its order."""
+        """Return the position in the epoch and the RNG states that determined the epoch's order."""
         if self._resume is not None and self._resume["batches"]:
             # No iteration has begun since this position was loaded.
             return self._resume
@@ -130,7 +133,7 @@ class ShardedBatchSampler:
         return {"batches": 0, "random": None, "own": own, "has_begun": has_begun}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Start the next iteration at that position."""
+        """Make the next iteration resume from the position saved in `state`."""
         self._load_generators(state.get("own"))
         has_processes = self._is_persistent and state.get("has_begun")
         self._resume = None
@@ -200,7 +203,7 @@ class ShardedBatchSampler:
                 self.division.say(warning)
 
     def _by_shares(self, group: list[Any]) -> list[Any]:
-        """Return the batches of a step, divided anew if the shares apply."""
+        """Redistribute one step's samples unevenly across the workers if `--shares` is set."""
         if self.epoch is None or not self.epoch.is_divided:
             return group
         indices = [index for batch in group for index in batch]

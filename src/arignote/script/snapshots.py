@@ -1,8 +1,8 @@
-"""Decide when `arignote.snapshot` copies a script's state, and keep the copies where they survive.
+"""Schedule the in-memory snapshots of `arignote.snapshot`, and keep them across restarts.
 
-The first workers of a script start as any program does. At their first copy they create the files
-of `engine.memory`, and hand them to this host's fork server. The server forks the workers that
-replace them, which inherit the files.
+A script's initial workers start normally. At their first snapshot, they create the memory files of
+`engine.memory` and pass them to the host's fork server, a process that outlives them. After a
+failure, that server forks the replacement workers, which inherit the files.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _READ_AT_IMPORT = re.compile(
 )
 """Libraries read these variables when they are imported, which the fork server has done already."""
 _PATIENCE = 200
-"""After this many calls within steps in a row, we warn that nothing is copied; an estimate."""
+"""The number of consecutive mid-step calls after which we warn that no snapshot is taken."""
 _warned: set[str] = set()
 
 
@@ -47,7 +47,7 @@ def warn_once(text: str) -> None:
 
 
 class Copies:
-    """The copies of one script's state in memory; `run` names its fork server."""
+    """Manages a script's in-memory snapshots. `run` identifies the process that preserves them."""
 
     def __init__(self, here: Process, run: str) -> None:
         self._here = here
@@ -66,18 +66,18 @@ class Copies:
         self._reused: set[str] = set()
 
     def _open(self, store: CheckpointStore) -> MemoryStore:
-        """Find what earlier workers have left, and give this one its files; collective."""
+        """Open the snapshot store and find any pre-restart snapshot. All ranks must call this."""
         if self._memory is None:
             self._new_files = memory.reserve(self._run, int(env_vars.own_rank()))
             recover = env_vars.RESTARTED_VARIABLE in os.environ
             self._memory = MemoryStore(store, replaceable=True, recover=recover)
-            # Copies of two starts must never have the same number.
+            # Snapshots from before and after a restart must never have the same number.
             self._calls += self._memory.found_at
             self._memory.due = 0
         return self._memory
 
     def found_for(self, store: CheckpointStore) -> State | None:
-        """Return the copy that earlier workers have left for this folder; collective."""
+        """Return the pre-restart snapshot for this directory, if any. All ranks must call this."""
         if env_vars.RESTARTED_VARIABLE not in os.environ:
             return None
         found = self._open(store).found
@@ -87,12 +87,12 @@ class Copies:
         return found
 
     def begins_anew(self, folder: str) -> None:
-        """Note that `load` found nothing in `folder`, which an earlier training may have used."""
+        """Mark `folder` as reused if an earlier training loop already took snapshots for it."""
         if folder in self._folders:
             self._reused.add(folder)
 
     def is_due(self, folder: str) -> bool:
-        """Count a call, and return whether it is time for a copy; all workers answer alike."""
+        """Count a call and return whether a snapshot is due. All workers get the same answer."""
         if folder in self._reused:
             warn_once(
                 f"arignote.snapshot has stopped taking snapshots because {folder} is used by more "
@@ -119,7 +119,10 @@ class Copies:
         return self._memory is None or self._calls >= self._memory.due
 
     def is_complete(self, things: Mapping[str, Any]) -> bool:
-        """Return whether all workers are between two steps, at a known position; collective."""
+        """Return whether all workers are between steps and at a resumable position in the data.
+
+        All ranks must call this.
+        """
         here = self._here
         loaders = [thing for thing in things.values() if isinstance(thing, ShardedLoader)]
         problem = ""
@@ -167,7 +170,10 @@ class Copies:
         return is_complete and not any(problems)
 
     def write(self, store: CheckpointStore, state: State, begun: float) -> None:
-        """Copy `state`, which this worker began to collect at `begun`; collective."""
+        """Write `state` to memory as a snapshot. All ranks must call this.
+
+        `begun` is the time at which this worker started collecting the state.
+        """
         copies = self._open(store)
         if self.found_for(store) is not None:
             # From now on, `load` must not go back to the copy from before the restart.
@@ -182,7 +188,7 @@ class Copies:
             )
 
     def _hand_over(self) -> None:
-        """Let the fork server keep this worker's files."""
+        """Pass this worker's snapshot files to the fork server, so that they survive a crash."""
         files = self._new_files
         self._new_files = ()
         message = {"run": self._run, "rank": int(env_vars.own_rank()), "warm": _can_start_warm()}
@@ -202,7 +208,7 @@ class Copies:
 
 
 def _can_start_warm() -> bool:
-    """Return whether the script has left the variables alone that only count before an import."""
+    """Return whether the environment variables that libraries read at import are unchanged."""
     # This file has the environment with which the process started, whatever was set since.
     entries = os.fsdecode(Path("/proc/self/environ").read_bytes()).split("\0")
     first = {entry for entry in entries if _READ_AT_IMPORT.match(entry)}
@@ -212,7 +218,7 @@ def _can_start_warm() -> bool:
 
 @cache
 def copies_of(here: Process) -> Copies | None:
-    """Return the copies of this script; None if it will not be restarted."""
+    """Return this script's snapshot manager, or None if restarts are not enabled."""
     run = os.environ.get(RUN_VARIABLE)
     if not run:
         return None

@@ -1,4 +1,4 @@
-"""What `optimizer.step()` means in a loop with `attach`: its samples, and its gradients.
+"""The `optimizer.step()` hooks of `arignote.attach`, which count samples and average gradients.
 
 Unlike DDP, `attach` also averages gradients that the script has set by hand, and a closure's loss.
 """
@@ -20,7 +20,7 @@ from arignote.session.shares import Weighting, division_for
 
 
 class Stepping(EntryPoint):
-    """Prepares the steps of an attached module.
+    """Hooks around the optimizer steps of a module that was passed to `arignote.attach`.
 
     Args:
         owner: the `AttachedReplica`, which stays alive with the session.
@@ -34,10 +34,10 @@ class Stepping(EntryPoint):
         self._averaging = session.averaging
         self._loops = session.loops
         self.given_samples: float | None = None
-        """The samples of the next step, if the script tells them."""
+        """The number of samples in the next step, if the script provides it."""
         self._samples = self._loops.samples
         self._all_samples = self._loops.all_samples
-        """What this worker, and all workers, had trained on at the rule's last step."""
+        """The samples that this worker and all workers had processed at the rule's last step."""
         self._exchanges: dict[Optimizer | None, int] = defaultdict(int)
         """The number of exchanges at the last step of each optimizer, and of any (None)."""
         self.division = division_for(session.rule)

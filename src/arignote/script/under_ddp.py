@@ -1,4 +1,4 @@
-"""Refuse a DistributedDataParallel that is put around an attached module."""
+"""Raise an error if a module is both passed to `arignote.attach` and wrapped in DDP."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def refuse_if_wrapped(module: nn.Module) -> None:
 
 
 def guard(session: Session) -> None:
-    """Refuse each new wrapper around the session's module, until the session ends."""
+    """Make wrapping the session's module in DDP raise an error until the session ends."""
     _sessions.add(session)
     watch = _watch()
     session.attachment.on_close.append(lambda _: watch.remove())

@@ -1,7 +1,7 @@
-"""Notice a loop that updates an attached module in a way that none of our hooks sees.
+"""Detect training loops that update the weights in a way that bypasses Arignote's hooks.
 
-Examples are gradients from `torch.autograd.grad` with an update written by hand, and an optimizer
-that was built after `attach`. The workers would each train a model of their own.
+Examples are a manual update with gradients from `torch.autograd.grad`, and an optimizer that was
+created after `attach`. Each worker would then train a separate model.
 """
 
 from __future__ import annotations
@@ -16,20 +16,22 @@ from arignote.session.session import Session
 # No measurement set these two. `updates_that_no_hook_sees` in tests/support/worker_checks/habits.py
 # must be noticed with them.
 _WATCHED_BATCHES = 64
-"""So many batches at the beginning of each loop are watched."""
+"""The number of batches that are checked at the start of each loop."""
 _LOADS = 1
 """A single change may be a checkpoint that the script has loaded."""
 
 
 class UnseenUpdates:
-    """Watches the weights between the batches of sharded loaders."""
+    """Detects weight changes between batches that were not synchronized across workers."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._progress = -1.0
 
     def before_batch(self, loop: Loop) -> None:
-        """Call this before the script takes a batch that all workers have; it may be collective.
+        """Check for unsynchronized weight updates. Call this before a batch that all ranks have.
+
+        The check may run a collective.
 
         Raises:
             UserError: the weights change without an exchange.
