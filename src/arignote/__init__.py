@@ -1,4 +1,4 @@
-"""Arignote: data-parallel training for PyTorch over slow links, under torchrun or MPI.
+"""Arignote: data-parallel training for PyTorch over slow networks, with torchrun or MPI.
 
 It runs unchanged scripts for DistributedDataParallel (DDP), the Hugging Face Trainer, Accelerate
 and Lightning. Such a script does not import this package. Start it with
@@ -18,8 +18,8 @@ from arignote.base import aliases as _aliases
 
 __version__ = "0.10.0"
 
-# Torch reads this at its first allocation. Every backward allocates new gradients, and with small
-# pages, page faults take almost half of its time.
+# PyTorch reads this at its first allocation and enables huge pages. Every backward pass allocates
+# new gradients, and with small pages, page faults take almost half of its time.
 os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
 _aliases.install()
 
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from arignote.script.replica import attach as attach
 
 _MODULES = {
-    "compat.attach": ("attach",),  # script.replica's, which also takes the old arguments
+    "compat.attach": ("attach",),  # wraps script.replica.attach to accept old arguments
     "data.base": ("Batch", "Dataset"),
     "data.torch_data": ("TorchData",),
     "base.errors": (
@@ -78,7 +78,7 @@ __all__ = sorted(_HOMES)
 
 
 def __getattr__(name: str) -> Any:
-    """Import public names when they are asked for: the launcher must not import torch."""
+    """Import public names lazily, so that the launcher does not import torch."""
     if name not in _HOMES:
         return _aliases.submodule(__name__, name)
     if _HOMES[name].startswith(("compat.", "launch.", "script.")):

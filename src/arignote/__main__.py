@@ -1,4 +1,4 @@
-"""`python -m arignote`."""
+"""Run the command-line interface with `python -m arignote`."""
 
 from arignote.cli import main
 

@@ -1,1 +1,1 @@
-"""Validated settings: merged from defaults, models, files and the command line."""
+"""Validated run settings, merged from defaults, the model, a TOML file and the command line."""

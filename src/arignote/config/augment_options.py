@@ -1,4 +1,4 @@
-"""The settings `train.augment` and `train.mix`, which are checked before a process starts.
+"""Parse and validate the data augmentation settings `train.augment` and `train.mix`.
 
 `train.augment` is `none`, or steps joined by `+`: `crop+mirror+color-jitter:hue=0.1+mine.py:blur`.
 `train.mix` is `none`, `mixup[:alpha=x]` or `cutmix[:alpha=x]`.
@@ -19,14 +19,14 @@ Strength = Annotated[float, Field(ge=0, le=1)]
 
 
 class ResizedCropOptions(Options):
-    """Options of resized-crop."""
+    """Options for the `resized-crop` augmentation."""
 
     scale: Probability = 0.08
     """The smallest area of a crop, as a fraction of the image's area."""
 
 
 class ColorJitterOptions(Options):
-    """Options of color-jitter."""
+    """Options for the `color-jitter` augmentation."""
 
     brightness: Strength = 0.4
     """The brightness is multiplied by a factor from 1 - brightness to 1 + brightness."""
@@ -39,7 +39,7 @@ class ColorJitterOptions(Options):
 
 
 class RandAugmentOptions(Options):
-    """Options of randaugment."""
+    """Options for the `randaugment` augmentation."""
 
     n: Annotated[int, Field(ge=1, le=14)] = 2
     """The number of operations that are applied to each image."""
@@ -48,14 +48,14 @@ class RandAugmentOptions(Options):
 
 
 class MixupOptions(Options):
-    """Options of mixup."""
+    """Options for the `mixup` augmentation."""
 
     alpha: Positive = 0.2
     """The mixing ratio of the two images is drawn from the distribution Beta(alpha, alpha)."""
 
 
 class CutmixOptions(Options):
-    """Options of cutmix."""
+    """Options for the `cutmix` augmentation."""
 
     alpha: Positive = 1.0
     """The fraction of the area that each image covers is drawn from the distribution Beta(alpha,
@@ -69,7 +69,7 @@ STEPS: dict[str, type[Options]] = {
     "color-jitter": ColorJitterOptions,
     "randaugment": RandAugmentOptions,
 }
-"""The registered steps; any other is a function, `FILE.py:NAME` or `package.module:NAME`."""
+"""The built-in steps. Custom steps are functions, written as `FILE.py:NAME` or `module:NAME`."""
 MIXES: dict[str, type[MixupOptions | CutmixOptions]] = {
     "mixup": MixupOptions,
     "cutmix": CutmixOptions,
@@ -77,7 +77,7 @@ MIXES: dict[str, type[MixupOptions | CutmixOptions]] = {
 
 
 class Augment(NamedTuple):
-    """What is done to a training image, in this order: crop, mirror, transforms, functions."""
+    """An image augmentation pipeline: crop, mirror, other transforms, then custom functions."""
 
     crop: Literal["", "crop", "resized-crop"] = ""
     mirror: bool = False
@@ -87,18 +87,18 @@ class Augment(NamedTuple):
     """Names and options of the other steps, in the order written. A `mirror` that follows one of
     them is listed here too."""
     scale: float = ResizedCropOptions().scale
-    """The option of resized-crop."""
+    """The `scale` option of `resized-crop`."""
 
 
 class Mix(NamedTuple):
-    """How training images are mixed."""
+    """A method for mixing training images (mixup or cutmix) and its `alpha` parameter."""
 
     name: str
     alpha: float
 
 
 def parse_augment(text: str) -> Augment:
-    """Parse `train.augment`.
+    """Parse the `train.augment` setting into an augmentation pipeline.
 
     Raises:
         UserError: a step or an option is unknown, or a step comes twice or does not fit the others.
@@ -147,13 +147,13 @@ def parse_augment(text: str) -> Augment:
 
 
 def _is_function(part: str) -> bool:
-    """Whether a step is `FILE.py:NAME` or `module:NAME`, and not `name:key=value`."""
+    """Return whether an augmentation step names a custom function, such as `FILE.py:NAME`."""
     source, colon, name = part.rpartition(":")
     return bool(colon) and "=" not in name and (name.isidentifier() or source not in STEPS)
 
 
 def parse_mix(text: str) -> Mix | None:
-    """Parse `train.mix`; the result is None for `none`.
+    """Parse the `train.mix` setting. Return None if it is `none`.
 
     Raises:
         UserError: the name or an option is unknown or out of range.

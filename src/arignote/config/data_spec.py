@@ -1,4 +1,4 @@
-"""Specs of data sets, whose paths may contain the commas and equals signs of other specs."""
+"""Parse dataset specs such as `imagefolder:DIR,size=32`, whose paths may contain `,` and `=`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _OPTION = re.compile(r"\s*(\w+)\s*=(.*)", re.DOTALL)
 
 
 def parse_data_spec(text: str) -> Spec:
-    """Split the spec of a data set. Whatever is not one of its options belongs to its path.
+    """Parse a dataset spec string, treating any text that is not an option as part of the path.
 
     >>> parse_data_spec("imagefolder:cats, dogs/year=2024,size=32")
     Spec(name='imagefolder', arguments=('cats, dogs/year=2024',), options={'size': '32'})
@@ -35,7 +35,7 @@ def parse_data_spec(text: str) -> Spec:
 
 
 def _find_path(parts: list[str], keys: Collection[str]) -> tuple[int, int]:
-    """Return the range of the parts between commas that make up the path."""
+    """Return the (start, stop) indices of the comma-separated parts that form the dataset path."""
     for stop in range(len(parts), 0, -1):
         if "\0" not in parts[0] and os.path.lexists(user_path(",".join(parts[:stop]))):
             return 0, stop
@@ -54,19 +54,22 @@ def _find_path(parts: list[str], keys: Collection[str]) -> tuple[int, int]:
 
 
 def with_option(text: str, key: str, value: object) -> str:
-    """Add an option to the spec of one of our data sets, if it takes it and leaves it out."""
+    """Append `key=value` to a built-in dataset's spec if the option is supported and not set."""
     spec = parse_data_spec(text)
     takes = spec.name in DATA and key in DATA.load(spec.name).options_type.model_fields
     return f"{text},{key}={value}" if takes and key not in spec.options else text
 
 
 def reader_of(text: str) -> int:
-    """Return the version of the reader that a spec asks for, or 0 if it asks for the newest."""
+    """Return the file reader version that a dataset spec pins, or 0 to use the newest reader."""
     version = parse_data_spec(text).options.get("reader", "") if text else ""
     return int(version) if version in ("1", "2") else 0
 
 
 def read_like(text: str, stored: str) -> str:
-    """Return a spec whose files are read as those of a stored run, which may have older readers."""
+    """Copy the file reader version from the `stored` dataset spec to `text`, unless it sets one.
+
+    This makes Arignote read the files in the same way as the saved run did.
+    """
     version = reader_of(stored)
     return with_option(text, "reader", version) if text and version else text

@@ -1,8 +1,9 @@
-"""The options that the specs of a run leave out.
+"""Preserve the option defaults of a saved run when a later release changes them.
 
-A run stores their values beside its specs. When it is read again, every option whose default has
-changed since then is written into its spec. So a stored run keeps its meaning, and the specs that
-users see stay as short as they wrote them.
+A spec is a string such as `easgd:alpha=0.5`, and may omit options. A run stores the defaults of the
+omitted options next to its specs. When the run is loaded again, every option whose default has
+changed is written into its spec. The run therefore behaves as before, while the specs that users
+see stay as short as they wrote them.
 """
 
 from __future__ import annotations
@@ -27,22 +28,22 @@ _SETTINGS = {
     "augment": ("train", "augment"),
     "mix": ("train", "mix"),
 }
-"""The section and the key of the setting that names the members of each family."""
+"""The (section, key) of the setting that selects each kind of plug-in."""
 _REGISTRIES = {"rule": RULES, "codec": CODECS, "data": DATA}
 _TABLES: dict[str, Mapping[str, type[Options]]] = {"augment": STEPS, "mix": MIXES}
 
 
 def defaults_of(settings: Mapping[str, Any]) -> Defaults:
-    """Return today's values of the options that the specs in `settings` leave out.
+    """Return the current defaults of the options that are omitted from the specs in `settings`.
 
-    This imports a rule or a codec of the user's own, so the settings must be trusted.
+    This imports custom rules and codecs, so the settings must be trusted.
     """
     found: Defaults = {}
     for family, (section, key) in _SETTINGS.items():
         for part in _split(family, settings[section][key]):
             with suppress(UserError):
                 spec = _parse(family, part)
-                # Only the workers import a user's own data set.
+                # Only the workers import a custom dataset.
                 options = _options_type(family, spec.name, imports_own=family != "data")
                 left_out = {
                     key: value
@@ -55,9 +56,9 @@ def defaults_of(settings: Mapping[str, Any]) -> Defaults:
 
 
 def with_defaults(settings: Mapping[str, Any], stored: Defaults) -> dict[str, Any]:
-    """Return settings by section whose specs mean today what they meant with the `stored` defaults.
+    """Return a copy of `settings` that pins every changed option default to its `stored` value.
 
-    No code of the user's is imported, so the options of such classes are always written out.
+    Custom classes are never imported, so their stored defaults are always written out.
     """
     settings = dict(settings)
     for family, (section, key) in _SETTINGS.items():
@@ -69,7 +70,7 @@ def with_defaults(settings: Mapping[str, Any], stored: Defaults) -> dict[str, An
 
 
 def exchange_name_today(name: str, stored: Defaults) -> str:
-    """Translate a stored `Exchange.name`, which leaves out the options that have their defaults."""
+    """Rewrite an exchange name from a saved run so that it means the same with today's defaults."""
     with suppress(UserError):
         spec = ExchangeSpec(_keep("codec", name, stored))
         if spec.codec in CODECS:
@@ -78,7 +79,7 @@ def exchange_name_today(name: str, stored: Defaults) -> str:
 
 
 def todays_defaults(family: str, name: str) -> dict[str, Any]:
-    """Return the defaults of one of Arignote's rules, codecs, data sets or steps."""
+    """Return the current option defaults of a built-in rule, codec, dataset or augmentation."""
     return _plain_defaults(_options_type(family, name, imports_own=False))
 
 
@@ -97,9 +98,9 @@ def _plain_defaults(options: type[Options]) -> dict[str, Any]:
 
 
 def _can_write(options: type[Options], spec: Spec, key: str, value: Any) -> bool:
-    """Whether a default keeps its value when it is written into a spec and parsed again.
+    """Return whether a default value is unchanged after it is written to a spec and parsed again.
 
-    A user's class may have one that does not, such as `limit: float = Field(0, gt=0)`.
+    This can fail for a custom class, for example with `limit: float = Field(0, gt=0)`.
     """
     try:
         written = parse_spec(f"name:{_option(key, value)}")
@@ -114,11 +115,11 @@ def _option(key: str, value: Any) -> str:
 
 
 def _keep(family: str, part: str, stored: Defaults) -> str:
-    """Add the stored defaults that differ from today's to the spec of one member."""
+    """Append to one spec string every stored default that differs from the current default."""
     try:
         spec = _parse(family, part)
     except UserError:
-        # The checks of the settings say what is wrong with it.
+        # Settings validation reports this error later.
         return part
     then = stored.get(family, {}).get(spec.name, {})
     today = todays_defaults(family, spec.name) if then else {}
@@ -134,7 +135,7 @@ def _keep(family: str, part: str, stored: Defaults) -> str:
 
 
 def _split(family: str, text: str) -> list[str]:
-    """Split a setting into the specs of its members, such as the two levels of a rule."""
+    """Split a setting into individual spec strings, such as the two levels of a two-level rule."""
     with suppress(UserError):
         if family == "rule" and RuleSpec(text).name == TWO_LEVEL:
             return text.split("/")

@@ -1,4 +1,4 @@
-"""`--exchange`: a route and a codec, parsed once."""
+"""Parse `--exchange`, which selects an all-reduce algorithm (route) and a compression codec."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ ALIASES = {
     "copper": "hier:fp32",
     "copper16": "hier:fp16",
 }
-"""Theano-MPI's names; its copper was a tree for one machine, which hier replaces."""
+"""Theano-MPI's exchange names. `hier` replaces `copper`, its tree reduction for one machine."""
 
 
 @dataclass(frozen=True)
 class ExchangeSpec(TextSpec):
-    """An exchange as users write it: `ExchangeSpec("asa:topk,k=0.05")`.
+    """An `--exchange` value, such as `asa:topk,k=0.05`: an all-reduce algorithm and a codec.
 
     `route_type`, `codec_type` and `options` import the route and the codec.
 
         auto                            the best lossless route for where the workers are
         ROUTE[:CODEC[,key=value...]]    registered ones; without a codec fp32
-        ROUTE:FILE.py:Class[,...]       a codec of the user's own, or package.module:Class
+        ROUTE:FILE.py:Class[,...]       a custom codec, or package.module:Class
     """
 
     @property
     def is_auto(self) -> bool:
-        """Whether the route depends on where the workers are."""
+        """Whether the all-reduce algorithm is chosen automatically from the worker placement."""
         return self.text == AUTO
 
     @cached_property
@@ -67,7 +67,7 @@ class ExchangeSpec(TextSpec):
 
     @property
     def route(self) -> str:
-        """Name of the route, or `auto`."""
+        """The name of the all-reduce algorithm (route), or `auto`."""
         return self._parts[0]
 
     @property
@@ -77,19 +77,19 @@ class ExchangeSpec(TextSpec):
 
     @property
     def name(self) -> str:
-        """The text in full: aliases resolved, the codec named."""
+        """The full name of the exchange, with aliases resolved and the codec always included."""
         route, spec = self._parts
         options = "".join(f",{key}={value}" for key, value in spec.options.items())
         return AUTO if route == AUTO else f"{route}:{spec.name}{options}"
 
     @cached_property
     def route_type(self) -> Any:
-        """The route's class."""
+        """The class that implements the all-reduce algorithm (route)."""
         return ROUTES.load(self.route)
 
     @cached_property
     def codec_type(self) -> Any:
-        """The codec's class.
+        """The class that implements the compression codec.
 
         Raises:
             UserError: there is no such codec.
@@ -101,7 +101,7 @@ class ExchangeSpec(TextSpec):
         """The codec's validated options.
 
         Raises:
-            UserError: there is no such codec or option, the route does not carry the codec, or a
+            UserError: there is no such codec or option, the route does not support the codec, or a
                 value is not allowed.
         """
         options_type: type[Options] = self.codec_type.options_type
@@ -115,20 +115,20 @@ class ExchangeSpec(TextSpec):
         return parse_options(options_type, self._parts[1], f"codec {self.codec}")
 
     def check(self, *, devices: Sequence[str] = (), hosts: int = 1) -> None:
-        """Raise a UserError if it is wrong, or cannot serve workers on these devices and hosts.
+        """Raise a UserError if the exchange is invalid or does not support these devices and hosts.
 
         Args:
-            devices: names of the workers' devices; empty: CPUs.
+            devices: names of the workers' devices. If it is empty, the workers use CPUs.
         """
         if self.route != AUTO:
             _ = self.options
             self.route_type.check_placement(devices=devices, hosts=hosts)
 
     def check_rule(self, rule: str, carries: str) -> None:
-        """Raise a UserError if its codec does not suit what the rule exchanges.
+        """Raise a UserError if the rule sends weights but the codec only supports gradients.
 
         Args:
-            carries: gradients, weights or deltas.
+            carries: what the rule sends: gradients, weights or deltas.
         """
         if self.route != AUTO and carries == "weights" and not self.codec_type.carries_weights:
             raise UserError(
@@ -142,10 +142,10 @@ class ExchangeSpec(TextSpec):
 def exchange_spec(
     exchange: str | type | ExchangeSpec, *, route: str = "asa", **options: Any
 ) -> ExchangeSpec:
-    """The spec of an exchange that is given as text or as a codec's class.
+    """Build an `ExchangeSpec` from a string or a codec class.
 
     Args:
-        route, options: of a class: `exchange_spec(Float8, route="hier")`; text holds its own.
+        route, options: only used with a class, as in `exchange_spec(Float8, route="hier")`.
     """
     if isinstance(exchange, ExchangeSpec):
         return exchange

@@ -1,4 +1,4 @@
-"""Merge and validate settings from a model, a file and the command line; write them to a file."""
+"""Merge and validate settings from the model, a file and the command line, and save them."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ Layer = dict[str, Any]
 """Settings from one source: section -> key -> value."""
 
 CONFIG_FILE, NEXT_CONFIG_FILE = "config.toml", ".config-next.toml"
-"""In a run's folder: the settings of the last training, and those of workers that are starting. The
-second replaces the first when all workers are ready to train (`EventLog.begin`)."""
+"""Files in a run directory: the settings of the last training, and the settings of workers that are
+starting. The second replaces the first when all workers are ready to train (`EventLog.begin`)."""
 SETTINGS_VARIABLE = "ARIGNOTE_SETTINGS"
-"""For hosts that may not see the run's folder: the text of the second file, as a JSON string."""
+"""Holds `NEXT_CONFIG_FILE` as a JSON string, for hosts that cannot read the run directory."""
 _KEYS = {name: type(section).model_fields for name, section in Settings()}
-"""This table has the keys of each section."""
+"""The valid keys of each section."""
 _LAST_KEY = "recorder", "verbose"
 """The last key that `to_toml` writes: if it is missing, the file is incomplete."""
 
 
 def resolve(layers: Iterable[tuple[str, Layer]]) -> Settings:
-    """Merge layers, lowest precedence first, and validate them.
+    """Merge settings from several sources (layers), lowest precedence first, and validate them.
 
     Each layer is checked as it is added, so that an error can say whether the model, the file or
-    the command line is wrong. Clashes between keys are found after the last.
+    the command line is wrong. Conflicts between keys are reported after the last layer.
 
     Raises:
         UserError: an unknown section or key, a wrong type, a value out of range.
@@ -64,7 +64,7 @@ def resolve(layers: Iterable[tuple[str, Layer]]) -> Settings:
 
 
 def _is_about(problem: ValidationError, layer: Layer) -> bool:
-    """Whether the first error is about a key that `layer` sets, not a clash between keys."""
+    """Return whether the first validation error concerns a single key that `layer` sets."""
     place = problem.errors()[0]["loc"]
     return len(place) >= 2 and place[1] in layer.get(str(place[0]), {})
 
@@ -86,7 +86,7 @@ def _check_names(layer: Layer, origin: str) -> None:
 
 
 def _elsewhere(key: str) -> str:
-    """Return the only `section.key` with this name or these initials (`lr`), or an empty string."""
+    """Return the `section.key` that uniquely matches `key` by name or initials (`lr`), or ""."""
     found = [
         f"{section}.{name}"
         for section, names in _KEYS.items()
@@ -97,13 +97,13 @@ def _elsewhere(key: str) -> str:
 
 
 def section_of(layer: Layer, name: str) -> dict[str, Any]:
-    """Return a section of an unchecked layer; it is empty if it is missing or is not a table."""
+    """Return a section of unvalidated settings, or `{}` if it is missing or not a table."""
     section = layer.get(name)
     return section if isinstance(section, dict) else {}
 
 
 def nest(dotted: Mapping[str, Any], origin: str) -> Layer:
-    """{"train.epochs": 5} -> {"train": {"epochs": 5}}.
+    """Convert dotted keys to nested dicts: `{"train.epochs": 5}` to `{"train": {"epochs": 5}}`.
 
     Raises:
         UserError: a key is not of the form section.key.
@@ -121,10 +121,10 @@ def nest(dotted: Mapping[str, Any], origin: str) -> Layer:
 
 
 def parse_set(assignments: Iterable[str]) -> Layer:
-    """`section.key=value` strings; values are TOML (3, 0.1, true, [1, 2]), else text.
+    """Parse `--set section.key=value` arguments. Values that are not valid TOML become strings.
 
     Raises:
-        UserError: one has no `=` or no section.
+        UserError: an argument has no `=` or no section.
     """
     dotted: dict[str, Any] = {}
     for assignment in assignments:
@@ -135,13 +135,13 @@ def parse_set(assignments: Iterable[str]) -> Layer:
             read = parse_toml(f"value = {text}")
         except ValueError:
             read = {}
-        # Text with several lines may define further keys: then it is not a value.
+        # A multi-line value could define additional TOML keys, so treat such a value as a string.
         dotted[name.strip()] = read["value"] if list(read) == ["value"] else text
     return nest(dotted, "--set")
 
 
 def parse_toml(text: str) -> Layer:
-    """Parse TOML from a user.
+    """Parse user-supplied TOML text into a dictionary.
 
     Raises:
         ValueError: it is not TOML, or Python cannot represent it.
@@ -155,7 +155,7 @@ def parse_toml(text: str) -> Layer:
 
 
 def read_file(path: Path) -> Layer:
-    """The settings in a TOML file. Those that a run has stored are upgraded to today's format.
+    """Read settings from a TOML file, upgrading a saved run's settings to the current format.
 
     Raises:
         UserError: it is missing, cannot be read, or has the wrong format.
@@ -170,7 +170,7 @@ def _upgraded(layer: Layer, path: Path) -> Layer:
 
 
 def read_toml(path: Path) -> Layer:
-    """The content of a file of settings, as it is written.
+    """Read a TOML settings file without upgrading or validating its contents.
 
     Raises:
         UserError: it is missing, cannot be read, or is not TOML.
@@ -194,10 +194,10 @@ def read_toml(path: Path) -> Layer:
 
 
 def read_config(run_folder: Path) -> Layer:
-    """The settings in the folder of a run, upgraded to today's format.
+    """Read the settings from a run directory and upgrade them to the current format.
 
     Raises:
-        UserError: it is not the folder of a run, or its config.toml is incomplete or too new.
+        UserError: it is not a run directory, or its config.toml is incomplete or too new.
     """
     path = run_folder / CONFIG_FILE
     if not path.is_file():
@@ -208,7 +208,7 @@ def read_config(run_folder: Path) -> Layer:
         )
     layer = read_toml(path)
     if layer.get(stored_settings.SECTION):
-        # First, because a newer format may end with another setting.
+        # Check the version first, because a newer format may end with a different setting.
         stored_settings.version_of(layer, path)
     section, key = _LAST_KEY
     if key not in section_of(layer, section):
@@ -220,16 +220,16 @@ def read_config(run_folder: Path) -> Layer:
 
 
 def to_stored(settings: Settings, *, exclude_none: bool = False) -> Layer:
-    """All settings as a run stores them, with their format and the options that specs omit."""
+    """Return the settings to save with a run, including the format version and option defaults."""
     sections = settings.model_dump(exclude_none=exclude_none)
     return stored_settings.stamped(sections, defaults_of(sections))
 
 
 def to_stored_toml(settings: Settings) -> str:
-    """The content of a run's config.toml."""
+    """Serialize the settings for a run's `config.toml`."""
     return tomli_w.dumps(to_stored(settings, exclude_none=True))
 
 
 def to_toml(settings: Settings) -> str:
-    """All settings as TOML without a format, which `read_file` takes for those of format 2."""
+    """Serialize the settings as TOML without a version stamp. Such files are read as format 2."""
     return tomli_w.dumps(settings.model_dump(exclude_none=True))

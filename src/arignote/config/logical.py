@@ -1,4 +1,7 @@
-"""What `train.logical_workers` means for the other settings, and which of them it excludes."""
+"""Validate and adjust the settings of a run that uses logical (virtual) workers.
+
+With `train.logical_workers`, the results are bitwise identical for any number of processes.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,11 @@ from arignote.config.settings import Launch, Settings
 
 _EXCHANGES = (AUTO, "shm:fp32", "asa:fp32")
 _OPTIONS = {"scheme": "weights", "overlap": "on", "factors": "on", "delay": 1}
-"""With these options, bsp does not add all gradients of a step in one place."""
+"""With these options, bsp does not sum all gradients of a step in one place."""
 
 
 def check_logical(settings: Settings) -> None:
-    """Raise a UserError unless logical workers can give bitwise identical results everywhere."""
+    """Raise a UserError if the settings prevent bitwise reproducibility with logical workers."""
     count, workers, run = settings.train.logical_workers, settings.launch.workers, settings.run
     if not count:
         return
@@ -55,7 +58,7 @@ def check_logical(settings: Settings) -> None:
 
 
 def refuse_other_count(stored: Mapping[str, Any], settings: Settings) -> None:
-    """Raise a UserError if a run is resumed with another number of logical workers."""
+    """Raise a UserError if a run is resumed with a different number of logical workers."""
     before, now = stored.get("train", {}).get("logical_workers", 0), settings.train.logical_workers
     if before != now:
         raise UserError(
@@ -66,7 +69,7 @@ def refuse_other_count(stored: Mapping[str, Any], settings: Settings) -> None:
 
 
 def at_most_logical(settings: Settings) -> Settings:
-    """Return `settings` without the workers for which there would be no logical worker."""
+    """Return `settings` with the number of workers capped at the number of logical workers."""
     count, launch = settings.train.logical_workers, settings.launch
     if not count or launch.workers <= count:
         return settings
@@ -74,14 +77,17 @@ def at_most_logical(settings: Settings) -> Settings:
 
 
 def launch_for(settings: Settings) -> Launch:
-    """Return `launch`, with one thread by default, since their number changes the rounding."""
+    """Return the launch settings, defaulting to one thread if the run uses logical workers.
+
+    The number of threads affects floating-point rounding.
+    """
     launch = settings.launch
     is_fixed = launch.threads or not settings.train.logical_workers
     return launch if is_fixed else launch.model_copy(update={"threads": 1})
 
 
 def exchange_for(settings: Settings, hosts: int, *, on_cpus: bool) -> ExchangeSpec:
-    """Return the exchange of a run; with logical workers, `auto` only chooses shm or asa."""
+    """Return the run's exchange. With logical workers, `auto` is restricted to `shm` or `asa`."""
     given = settings.run.exchange
     needs_messages = settings.train.logical_workers and (hosts > 1 or not on_cpus)
     return ExchangeSpec("asa") if given.is_auto and needs_messages else given

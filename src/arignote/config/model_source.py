@@ -1,7 +1,7 @@
-"""Find a model and its default settings, without importing it.
+"""Find a model's source file and default settings without importing the model.
 
-So a launcher without torch can check both. A model's `defaults` are read as a literal from its
-class, or from bases in the same file.
+This lets the launcher validate both without importing torch. A model's `defaults` are read as a
+literal from its class, or from base classes in the same file.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from arignote.config.registry import MODELS
 
 @dataclass(frozen=True)
 class ModelSource(ClassSource):
-    """The file of a model's class, and its default settings."""
+    """The location of a model class, together with the model's default settings."""
 
     defaults: dict[str, Any] = field(default_factory=dict)
 
 
 def find_model(name: str) -> ModelSource:
-    """Locate MODEL: a registered name, `path/to/file.py:Class` or `package.module:Class`.
+    """Locate a model given as a registered name, `path/to/file.py:Class` or `module:Class`.
 
     Raises:
         UserError: there is no such model, or its defaults are not a literal.

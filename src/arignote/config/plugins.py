@@ -1,6 +1,6 @@
 """Resolve a registered name, `path/to/file.py:Class` or `package.module:Class` to a class.
 
-All families (rules, routes, codecs, data sets, models) resolve names here. Finding
+All kinds of plug-ins (rules, routes, codecs, datasets, models) resolve names here. Finding
 a class reads its file without running it; loading it imports that one module.
 """
 
@@ -27,10 +27,11 @@ _PARSING = threading.Lock()
 
 
 def parse_python(text: str, filename: str = "<unknown>") -> ast.Module:
-    """Return the syntax tree of Python code, whatever other threads do meanwhile.
+    """Parse Python source into a syntax tree in a thread-safe way.
 
-    CPython 3.11 counts the depth of a tree for all threads together. It raises a SystemError if a
-    garbage collection lets other code parse in the meantime, so we disable the collector.
+    CPython 3.11 shares its recursion depth counter for syntax trees between threads. It raises a
+    SystemError if a garbage collection lets other code parse in the meantime, so we disable the
+    collector.
     """
     with _PARSING:
         collects = gc.isenabled()
@@ -44,14 +45,14 @@ def parse_python(text: str, filename: str = "<unknown>") -> ast.Module:
 
 @dataclass(frozen=True)
 class Entry:
-    """One registered member of a family."""
+    """A registry entry that describes one built-in plug-in, such as a rule, codec or model."""
 
     name: str
     target: str
-    """`module:Class`, below the package `arignote`."""
+    """`module:Class`, relative to the `arignote` package."""
     summary: str
     parameters: str = ""
-    """A model's parameter count for its usual input. For a GAN, only exchanged ones count."""
+    """A model's parameter count for its usual input. For a GAN, only synchronized parameters."""
     input: str = ""
     """A model's usual input: shape of a sample and number of classes, as `3x224x224, 1000`."""
     samples: str = "images"
@@ -61,14 +62,14 @@ class Entry:
 
 
 class Registry:
-    """The members of one family, in the order in which they are listed.
+    """An ordered table of the built-in plug-ins of one kind, such as rules or codecs.
 
     Args:
-        kind: what a member is, for messages.
-        table: a header with the names of `Entry`'s fields, then one line per member. Two or more
+        kind: the kind of plug-in, for error messages.
+        table: a header with the names of `Entry`'s fields, then one line per entry. Two or more
             spaces separate the columns.
         base: the `module:Class` that a user's class must inherit from. If empty, any class will do.
-        elsewhere: names that users may give in other places, with the error that they get here.
+        elsewhere: names that are only valid in other contexts, mapped to their error messages.
     """
 
     def __init__(
@@ -90,7 +91,7 @@ class Registry:
         """Return the entry called `name`.
 
         Raises:
-            UserError: there is none; the message names the nearest and all known names.
+            UserError: the name is unknown. The message lists the closest and all valid names.
         """
         if name not in self._entries:
             known = [*self._entries, *self._elsewhere]
@@ -98,7 +99,7 @@ class Registry:
         return self._entries[name]
 
     def find(self, name: str) -> ClassSource:
-        """Return the source of the class that `name` stands for, without importing it.
+        """Locate the source file of the plug-in class `name` without importing it.
 
         Raises:
             UserError: there is no such name, file, module or class.
@@ -123,10 +124,10 @@ class Registry:
         return source
 
     def load(self, name: str) -> Any:
-        """Import the class that `name` stands for, and nothing else of the family.
+        """Import and return the plug-in class `name`, without importing the other plug-ins.
 
         Raises:
-            UserError: `find` fails, or a user's class cannot be imported or is not of this family.
+            UserError: `find` fails, or a custom class fails to import or has the wrong base class.
         """
         if name in self._entries:
             return _import_class(f"arignote.{self._entries[name].target}")
@@ -152,7 +153,7 @@ def _import_class(target: str) -> Any:
 
 @dataclass(frozen=True)
 class ClassSource:
-    """The file in which a class, or a function, is defined (or imported)."""
+    """The location of a class or function: its name and the file that defines or imports it."""
 
     path: Path
     class_name: str
@@ -176,8 +177,8 @@ class ClassSource:
             assert spec is not None
             assert spec.loader is not None
             module = importlib.util.module_from_spec(spec)
-            # Add the module to sys.modules, where dataclasses look for it. Add its folder to
-            # sys.path, so that the file can import its neighbors.
+            # Add the module to sys.modules, where dataclasses look for it. Add its directory to
+            # sys.path, so that the file can import sibling modules.
             sys.modules[name] = module
             if str(self.path.parent) not in sys.path:
                 sys.path.insert(0, str(self.path.parent))
@@ -208,7 +209,7 @@ class ClassSource:
 
 
 def find_code(name: str, kind: str) -> ClassSource:
-    """Return the source of `FILE.py:NAME` or `package.module:NAME`, without importing it.
+    """Locate the source file for `FILE.py:NAME` or `package.module:NAME` without importing it.
 
     Raises:
         UserError: there is no such file or module.
@@ -222,13 +223,13 @@ def find_code(name: str, kind: str) -> ClassSource:
 
 
 def _module_path(module: str, kind: str) -> Path:
-    """Return the file of a dotted module, without running its parent packages."""
+    """Return the source file of a dotted module name without importing its parent packages."""
     search: list[str] = ["", *sys.path]
     origin: str | None = None
     parts = real_name(module).split(".")
     for depth, part in enumerate(parts):
-        # Search for the last part only. With the whole name, a folder without __init__.py would
-        # look for its parent among the imported modules.
+        # Search for the last component only. Given the full name, a namespace package would look
+        # for its parent among the imported modules.
         found = PathFinder.find_spec(part, search)
         if found is None:
             raise UserError(

@@ -1,7 +1,7 @@
-"""Every registered rule, route, codec, data set and model, one line each.
+"""Registries of the built-in synchronization rules, routes, codecs, datasets and models.
 
-A name stands for a class, `module:Class` in this package, which is imported only when it is used:
-the launcher and `arignote list` know all names without importing torch.
+Each name maps to a `module:Class` in this package, which is imported only when it is used. This
+lets the launcher and `arignote list` look up all names without importing torch.
 """
 # ruff: noqa: E501
 
@@ -47,7 +47,7 @@ HOOKS = Registry(
     qsgd  unchanged.qsgd.options:QsgdOptions  quantizes gradients to 8 or 4 bits and keeps training synchronous (DDP and FSDP scripts only)
     """,
 )
-"""Rules that begin with the reducer of torch. Their class is that of their options."""
+"""Rules that start as a hook on PyTorch's DDP reducer. Each target is the rule's options class."""
 
 ROUTES = Registry(
     "route",

@@ -1,4 +1,4 @@
-"""`--rule`: a rule and its options, parsed once."""
+"""Parse `--rule`, which selects a synchronization strategy (rule) and its options."""
 
 from __future__ import annotations
 
@@ -14,35 +14,38 @@ TWO_LEVEL = "two-level"
 
 
 class RuleOptions(Options):
-    """Base of the options of a rule, with the facts that the launcher needs before it starts."""
+    """Base class for a synchronization rule's options, with properties that the launcher checks."""
 
     asynchronous: ClassVar[bool] = False
-    """Whether each worker takes the next batch when it is free, instead of all in step."""
+    """Whether each worker takes its next batch independently, instead of in lockstep."""
     has_servers: ClassVar[bool] = False
     """Whether workers exchange with a parameter server."""
 
     @property
     def carries(self) -> Literal["gradients", "weights", "deltas"]:
-        """What is sent. A codec's errors stay in weights, so few codecs suit them."""
+        """The kind of data that the rule sends: gradients, weights or weight deltas.
+
+        Compression errors persist in weights, so few codecs support them.
+        """
         return "weights"
 
     @property
     def steps_apart(self) -> float:
-        """Mean number of a worker's steps from one exchange to the next."""
+        """The mean number of steps that a worker takes between two synchronizations."""
         return float(getattr(self, "period", 1))
 
     def check(self, settings: Any) -> None:
-        """Raise a UserError if the run has `Settings` with which the rule cannot work."""
+        """Raise a UserError if the rule is incompatible with the run's settings."""
 
 
 @dataclass(frozen=True)
 class RuleSpec(TextSpec):
-    """A rule and its options, as users write them: `RuleSpec("easgd:alpha=0.5")`.
+    """A `--rule` value, such as `easgd:alpha=0.5`: a synchronization rule and its options.
 
     `type` and `options` import the rule.
 
         NAME[:key=value,...]               registered, such as bsp:scheme=weights
-        FILE.py:Class[:key=value,...]      a rule of the user's own, or package.module:Class
+        FILE.py:Class[:key=value,...]      a custom rule, or package.module:Class
         INNER/OUTER                        one rule inside hosts, another across, as bsp/diloco
     """
 
@@ -61,12 +64,12 @@ class RuleSpec(TextSpec):
 
     @property
     def name(self) -> str:
-        """The rule without its options."""
+        """The name of the rule, without its options."""
         return self._spec.name
 
     @cached_property
     def type(self) -> Any:
-        """The rule's class.
+        """The class that implements the rule.
 
         Raises:
             UserError: there is no such rule.
@@ -75,7 +78,7 @@ class RuleSpec(TextSpec):
 
     @cached_property
     def options(self) -> RuleOptions:
-        """The validated options.
+        """The rule's validated options.
 
         Raises:
             UserError: there is no such rule or option, or a value is not allowed.
@@ -85,10 +88,10 @@ class RuleSpec(TextSpec):
 
 
 def rule_spec(rule: str | type | RuleSpec, **options: Any) -> RuleSpec:
-    """The spec of a rule that is given as text or as a class: `rule_spec(PairMean, period=4)`.
+    """Build a `RuleSpec` from a string or a rule class, as in `rule_spec(PairMean, period=4)`.
 
     Args:
-        options: of a class; text holds its own.
+        options: only used with a class, because a string includes its options.
     """
     if isinstance(rule, RuleSpec):
         return rule

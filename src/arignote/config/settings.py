@@ -1,4 +1,4 @@
-"""Every setting of a run: its type, range and default, and one sentence about it.
+"""Define the type, range, default value and description of every setting of a run.
 
 Precedence, lowest first: these defaults, the model's (`Model.defaults`), a file (`-c`), the command
 line. Names are the same everywhere: `--set optimizer.momentum=0.9`, `[optimizer] momentum = 0.9`.
@@ -20,7 +20,7 @@ Count = Annotated[int, Field(ge=0, le=10**12)]
 
 
 class Section(BaseModel):
-    """Base of all sections: no unknown keys, no conversions, no changes later."""
+    """Base class for a section of the settings: frozen, strictly typed, with no unknown keys."""
 
     model_config = ConfigDict(
         extra="forbid", strict=True, frozen=True, use_attribute_docstrings=True
@@ -36,7 +36,7 @@ class Section(BaseModel):
 
 
 class Run(Section):
-    """What is trained."""
+    """Settings that select the model, dataset, synchronization strategy and seed."""
 
     model: str = ""
     """The model to train. This is a name from `arignote list models`, or your own class, written as
@@ -57,7 +57,7 @@ class Run(Section):
 
 
 class Launch(Section):
-    """Which processes are started, and where."""
+    """Settings that control how and where the worker processes are launched."""
 
     workers: Annotated[int, Field(ge=1, le=65536)] = 1
     """The total number of worker processes."""
@@ -141,7 +141,7 @@ class Launch(Section):
 
 
 class Train(Section):
-    """The training loop."""
+    """Settings for the training loop."""
 
     batch_size: Annotated[int, Field(ge=1, le=10**9)] = 32
     """The batch size per worker."""
@@ -216,7 +216,7 @@ class Train(Section):
 
 
 class Loading(Section):
-    """Processes that load the next batches while a worker trains."""
+    """Settings for the data loader processes that prefetch batches while a worker trains."""
 
     loaders: Annotated[int, Field(ge=0, le=1024)] | None = None
     """The number of data loader processes per worker. With 0, each worker loads its own batches.
@@ -234,7 +234,7 @@ class Loading(Section):
 
 
 class Optimizer(Section):
-    """How weights are updated."""
+    """Settings for the optimizer."""
 
     name: Literal["sgd", "adam", "adamw", "rmsprop", "muon"] = "sgd"
     """The optimizer from `torch.optim` to use. `muon` applies Muon to the weight matrices of hidden
@@ -284,7 +284,7 @@ class Optimizer(Section):
 
 
 class Schedule(Section):
-    """The learning rate over the run."""
+    """Settings for the learning rate schedule."""
 
     name: Literal["constant", "step", "poly", "cosine"] = "constant"
     """The type of learning rate schedule."""
@@ -334,7 +334,7 @@ class Schedule(Section):
 
 
 class Checkpoint(Section):
-    """When a run is saved, and what is kept."""
+    """Settings that control when checkpoints are saved and which checkpoints are kept."""
 
     every_steps: Count = 0
     """The number of steps between checkpoints. Set it to 0 to disable step-based checkpoints."""
@@ -349,7 +349,7 @@ class Checkpoint(Section):
 
 
 class Recorder(Section):
-    """What is recorded during a run."""
+    """Settings for logging during a run."""
 
     every_seconds: Positive = 1.0
     """The interval in seconds at which training steps are logged to `events.jsonl`. The first step
@@ -362,8 +362,7 @@ class Recorder(Section):
 
 
 class Settings(Section):
-    """All settings of a run. `config.toml` in its folder contains them, and can be given to
-    `-c`."""
+    """All settings of a run, as saved in its `config.toml`. You can pass that file to `-c`."""
 
     run: Run = Run()
     launch: Launch = Launch()

@@ -1,4 +1,4 @@
-"""Shares: the ratio in which the samples of each step are divided among the workers."""
+"""Split each global batch unevenly across the workers, in the ratio that `--shares` sets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _LARGEST = 1e9
 
 
 def parse_ratio(text: str, option: str) -> tuple[float, ...]:
-    """Return the numbers of a text such as `2,1`.
+    """Parse a comma-separated ratio such as `2,1` into a tuple of numbers.
 
     Raises:
         UserError: they are not all positive.
@@ -31,7 +31,7 @@ def parse_ratio(text: str, option: str) -> tuple[float, ...]:
 
 
 def divide(samples: int, ratio: Sequence[float], least: int = 0) -> tuple[int, ...]:
-    """Return counts that add up to `samples`, are close to `ratio`, and are at least `least`.
+    """Split `samples` into integer counts in about the given `ratio`, each at least `least`.
 
     >>> divide(8, [2, 1]), divide(3, [9, 1, 1], least=1)
     ((5, 3), (1, 1, 1))
@@ -49,7 +49,9 @@ def divide(samples: int, ratio: Sequence[float], least: int = 0) -> tuple[int, .
 
 
 def fastest_counts(samples: int, speeds: Sequence[float]) -> tuple[int, ...]:
-    """Return the counts with which the last worker finishes first; each is at least 1.
+    """Split `samples` across workers of the given speeds to minimize the time of the slowest.
+
+    Every worker gets at least one sample.
 
     >>> fastest_counts(8, [4, 1])
     (7, 1)
@@ -64,20 +66,20 @@ def fastest_counts(samples: int, speeds: Sequence[float]) -> tuple[int, ...]:
 
 
 def ratio_text(counts: Sequence[int]) -> str:
-    """Return the shares that give these counts, such as `2,1` for 8 and 4."""
+    """Format batch sizes as a reduced ratio, such as `2,1` for 8 and 4."""
     divisor = math.gcd(*counts)
     return ",".join(str(count // divisor) for count in counts)
 
 
 def shares_option(text: str) -> str:
-    """Return how the user of a script sets these shares, which depends on the launcher."""
+    """Format `text` as a `--shares` flag or an environment variable, depending on the launcher."""
     if "ARIGNOTE_STARTED" in os.environ:
         return f"--shares {text}"
     return f"{SHARES_VARIABLE}={text}"
 
 
 def as_likely_cause(option: str, counts: Sequence[int] = ()) -> str:
-    """Return the last words of a script that has gone wrong with divided batches."""
+    """Return a hint that uneven batch sizes may have caused a script's failure."""
     sizes = f"{' + '.join(map(str, counts))} samples" if counts else "different sizes"
     return (
         f"{option} is a likely cause, because it changed the workers' batches to {sizes}. If the "
@@ -87,15 +89,15 @@ def as_likely_cause(option: str, counts: Sequence[int] = ()) -> str:
 
 @dataclass(frozen=True)
 class Shares:
-    """One positive number for each worker."""
+    """The ratio in which each global batch is split, as one positive number per worker."""
 
     ratio: tuple[float, ...]
     option: str
-    """How the user has set them, for messages."""
+    """The flag or environment variable that set the ratio, for messages."""
 
     @classmethod
     def parse(cls, text: str, workers: int, option: str = "") -> Shares:
-        """Return the shares of a text such as `2,1`.
+        """Parse a ratio such as `2,1`, and check that it has one number per worker.
 
         Raises:
             UserError: it does not have a positive number for each worker.
@@ -110,7 +112,7 @@ class Shares:
         return cls(ratio, option)
 
     def counts(self, samples: int) -> tuple[int, ...]:
-        """Return each worker's part of a full step.
+        """Return each worker's batch size for a global batch of `samples` samples.
 
         Raises:
             UserError: a worker would get no sample.
@@ -124,7 +126,7 @@ class Shares:
         return counts
 
     def describe(self, counts: Sequence[int]) -> str:
-        """Return the line with which a run begins."""
+        """Return the startup message that reports each worker's batch size."""
         return (
             f"with {self.option}, the workers train on batches of {' + '.join(map(str, counts))} "
             "samples and are weighted by batch size. This requires the loss to be a mean over "
@@ -133,13 +135,13 @@ class Shares:
 
 
 def counts_like(full: Sequence[int], samples: int) -> tuple[int, ...]:
-    """Return each worker's part of a step that may be shorter than a `full` one."""
-    # Batch norm needs two samples, so a worker keeps them if an equal part would have them.
+    """Split a possibly incomplete global batch in proportion to the batch sizes in `full`."""
+    # Batch norm needs two samples, so each worker gets two if an even split would allow it.
     least = min(2, *full, samples // len(full))
     return divide(samples, full, least)
 
 
 def own_slice(counts: Sequence[int], rank: int) -> slice:
-    """Return where the samples of worker `rank` are among those of a step."""
+    """Return the slice of the global batch that belongs to worker `rank`."""
     start = sum(counts[:rank])
     return slice(start, start + counts[rank])

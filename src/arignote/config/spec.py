@@ -1,9 +1,9 @@
-"""Specs: short texts such as `bsp:scheme=weights` that choose a member of a family.
+"""Parse specs: strings such as `bsp:scheme=weights` that select a plug-in and set its options.
 
     NAME[:argument][,key=value...]
 
-NAME is registered, or stands for a class of the user's: `path/to/file.py:Class` or
-`package.module:Class`. What is before the first colon then holds a dot, which no registered name
+NAME is registered, or refers to a custom class: `path/to/file.py:Class` or
+`package.module:Class`. The text before the first colon then has a dot, which no registered name
 does, and options follow after a second colon: `my_rule.py:PairMean:period=4`.
 """
 
@@ -25,7 +25,7 @@ Period = Annotated[int, Field(ge=1, le=10**9)]
 
 
 class Options(BaseModel):
-    """Base of the options of a rule, a codec or a data set.
+    """Base class for the options of a rule, codec or dataset.
 
     Fields are typed, with their ranges, and have defaults; the docstring below a field is its
     description in docs/settings.md. They are validated before a process starts.
@@ -39,22 +39,22 @@ AnyOptions = TypeVar("AnyOptions", bound=BaseModel)
 
 @dataclass(frozen=True)
 class TextSpec:
-    """A setting that is text to users, and parsed when it is first used, not earlier.
+    """A string setting that is parsed lazily, on first use.
 
-    So the settings of a run that someone else made can be read without executing the file of a rule
-    or a codec that they name.
+    This makes it safe to read the settings of someone else's run, because the rule or codec files
+    that they refer to are not executed.
     """
 
     text: str
     given: type | None = None
-    """The class that the text names, if it is at hand; otherwise it is found by its name."""
+    """The class that the text names, if the caller passed it. Otherwise it is looked up by name."""
 
     def __str__(self) -> str:
         return self.text
 
     @classmethod
     def __get_pydantic_core_schema__(cls, source: Any, handler: Any) -> core_schema.CoreSchema:
-        """In settings: read from text, and written as text."""
+        """Tell pydantic to parse and serialize this type as a string."""
         return core_schema.no_info_after_validator_function(
             cls,
             core_schema.str_schema(),
@@ -64,20 +64,20 @@ class TextSpec:
 
 @dataclass(frozen=True)
 class Spec:
-    """A parsed spec: `imagefolder:/d,size=32` has one argument and one option."""
+    """The name, arguments and options parsed from a string like `imagefolder:/d,size=32`."""
 
     name: str
     arguments: tuple[str, ...] = ()
     options: dict[str, str] = field(default_factory=dict)
 
     def __str__(self) -> str:
-        """The text that users write."""
+        """Format the spec as users write it: `name:argument,key=value`."""
         parts = [*self.arguments, *(f"{key}={value}" for key, value in self.options.items())]
         return f"{self.name}{':' if parts else ''}{','.join(parts)}"
 
 
 def parse_spec(text: str) -> Spec:
-    """Split a spec into its parts; one with `=` is an option, any other an argument.
+    """Split a spec string into its name, positional arguments and `key=value` options.
 
     >>> parse_spec("bsp:scheme=weights")
     Spec(name='bsp', arguments=(), options={'scheme': 'weights'})
@@ -113,7 +113,7 @@ def parse_spec(text: str) -> Spec:
 
 
 def parse_options(model: type[AnyOptions], spec: Spec, what: str) -> AnyOptions:
-    """The spec's options as an instance of `model` (a value `true` or `3` is read as such).
+    """Convert the spec's string options to typed values, and return them as a `model` instance.
 
     Raises:
         UserError: an option is unknown, out of range or of the wrong type.
@@ -130,7 +130,7 @@ def parse_options(model: type[AnyOptions], spec: Spec, what: str) -> AnyOptions:
 
 
 def one_line(error: ValidationError, model: type[BaseModel], prefix: str = "") -> str:
-    """Pydantic's first finding in one line: what we got, what is allowed, the nearest name."""
+    """Format the first error of a pydantic `ValidationError` as a one-line message."""
     finding = error.errors(include_url=False)[0]
     path = [str(part) for part in finding["loc"]]
     if finding["type"] == "extra_forbidden":
@@ -147,8 +147,8 @@ def one_line(error: ValidationError, model: type[BaseModel], prefix: str = "") -
 
 
 def _shown(got: Any) -> str:
-    """`got 3, `, unless that would not help or is not possible."""
-    # A finding about a whole section already says which keys clash.
+    """Format an invalid value for an error message, or return "" if it should not be shown."""
+    # An error about a whole section already says which keys conflict.
     if isinstance(got, (dict, BaseModel)):
         return ""
     try:
@@ -159,7 +159,7 @@ def _shown(got: Any) -> str:
 
 
 def _section(model: type[BaseModel], name: str) -> type[BaseModel]:
-    """The pydantic model of the field `name`; `model` itself if the field is a plain value."""
+    """Return the pydantic model of the field `name`, or `model` if the field is a plain value."""
     annotation = model.model_fields[name].annotation
     for candidate in (annotation, *get_args(annotation)):
         if isinstance(candidate, type) and issubclass(candidate, BaseModel):
