@@ -1,1 +1,1 @@
-"""The commands besides `train` and `run`, which measure, predict, compare, show and export."""
+"""Implementations of the commands that benchmark, diagnose, visualize and export training runs."""

@@ -1,4 +1,4 @@
-"""`arignote chaos`: train a model twice, once undisturbed and once under faults, and compare."""
+"""Implement `arignote chaos`, which compares a run with injected faults to a fault-free run."""
 
 from __future__ import annotations
 
@@ -34,24 +34,24 @@ from arignote.recorder.summary import Summary
 from arignote.tools.series import one_fork_server, train
 
 _HANG_SECONDS = 10
-"""`train.timeout_seconds`: after this time a worker that hangs is replaced."""
+"""The `train.timeout_seconds` after which a hung worker is replaced."""
 
 
 def chaos(
     arguments: Sequence[str], *, faults: int, seed: int, runs: int, kinds: Sequence[str]
 ) -> bool:
-    """Train with the arguments of `arignote train` or `run`; return whether faults changed nothing.
+    """Train with and without injected faults, and return whether the results match.
 
-    Each step and each sample must count once, and the weights must be those of the undisturbed run.
+    Each step and sample must be counted once, and the final weights must match the fault-free run.
     Only the weights of asynchronous rules may differ, because they do so in any two runs.
 
     Args:
-        runs: how many disturbed runs to compare, with seeds from `seed` on.
-        kinds: those of the faults; by default all that suit the run.
+        runs: the number of runs with faults, with consecutive seeds that start at `seed`.
+        kinds: the kinds of faults to inject. If it is empty, the default kinds are used.
 
     Raises:
         UserError: a mistake in the arguments.
-        ArignoteError: the undisturbed run failed, or no fault happened.
+        ArignoteError: the fault-free run failed, or no fault happened.
     """
     total = _Total()
     is_script = any(_is_script(word) for word in arguments)
@@ -90,7 +90,7 @@ def chaos(
         reference = run(Path(name, "reference"), [])
         events = read_events(Path(name, "reference", RUN))
         samples = [] if is_script else counted(events)[1]
-        # The link's rate decides how sums are rounded, and a second measurement may differ.
+        # The measured bandwidth affects how sums are rounded, so reuse the first measurement.
         if mbit := next((event["link_mbit"] for event in events if "link_mbit" in event), 0):
             arguments = ["--set", f"launch.link_mbit={mbit}", *arguments]
         asynchronous = RuleSpec(reference.rule).options.asynchronous
@@ -130,23 +130,23 @@ def chaos(
 
 
 def _is_script(word: str) -> bool:
-    """Return whether this is a script; the file of a model or a rule is followed by a class."""
+    """Return whether a command-line argument is the path of an existing Python script."""
     return word.endswith(".py") and Path(word).is_file()
 
 
 @dataclass
 class _Total:
-    """The results of all disturbed runs."""
+    """The aggregated results of all runs with injected faults."""
 
     finished: int = 0
     equal: int = 0
-    """How many were like the undisturbed one."""
+    """The number of runs that matched the fault-free run."""
     faults: int = 0
     resizes: int = 0
     pauses: list[float] = field(default_factory=list)
     """Seconds from a fault to the next step."""
     accuracy_changes: list[float] = field(default_factory=list)
-    """Validation accuracy in percent, minus that of the undisturbed run."""
+    """Validation accuracy relative to the fault-free run, in percentage points."""
 
     def __str__(self) -> str:
         text = f"{self.equal} matched the fault-free run; faults: {self.faults}, "
@@ -168,7 +168,7 @@ def make_plan(
     kinds: Sequence[str],
     points: Iterable[str] = POINTS,
 ) -> list[Fault]:
-    """Return random faults for a run like `reference`; the same for the same seed."""
+    """Return a seeded random list of faults to inject into a run like `reference`."""
     rng = random.Random(seed)
     plan: list[Fault] = []
     for _ in range(faults):
@@ -187,9 +187,9 @@ def make_plan(
 
 
 def counted(events: Sequence[dict[str, Any]]) -> tuple[list[int], list[int]]:
-    """The numbers of worker 0's steps, and the samples of all workers by epoch.
+    """Return worker 0's step numbers and the total samples per epoch from an event log.
 
-    When a run goes on from an earlier state, the events after that state no longer count, because
+    When a run resumes from an earlier state, the events after that state no longer count, because
     those steps are repeated.
     """
     steps: list[dict[str, Any]] = []
@@ -206,11 +206,11 @@ def counted(events: Sequence[dict[str, Any]]) -> tuple[list[int], list[int]]:
 
 
 def miscount(events: Sequence[dict[str, Any]], steps: int, samples: Sequence[int]) -> str:
-    """Which steps or samples did not count exactly once, in one line; empty if all did.
+    """Return an error message if a step or sample was not counted exactly once, or else "".
 
     Args:
         steps: the number of worker 0's steps, from the summary.
-        samples: the samples of all workers by epoch in the undisturbed run.
+        samples: the samples of all workers by epoch in the fault-free run.
     """
     own_steps, own_samples = counted(events)
     if own_steps != list(range(1, steps + 1)):
@@ -227,7 +227,7 @@ def miscount(events: Sequence[dict[str, Any]], steps: int, samples: Sequence[int
 def _show(
     plan: Sequence[Fault], times: dict[int, float], events: Sequence[dict[str, Any]]
 ) -> list[float]:
-    """Print what happened and when the run went on, and return the pauses in seconds."""
+    """Print a timeline of faults and restarts, and return the recovery times in seconds."""
     first = min(times.values(), default=0.0)  # for a run that failed before it began
     begun = next((event["time"] for event in events if event["event"] == "begin"), first)
     lines = [(times[fault.id], str(fault)) for fault in plan if fault.id in times]
@@ -256,7 +256,10 @@ def _show(
 
 
 def _compare(reference: Summary, disturbed: Summary, asynchronous: bool) -> bool:
-    """Print how two runs differ; returns whether they are equal as far as their rule allows."""
+    """Print the differences between two runs, and return whether the runs match.
+
+    Asynchronous rules are not deterministic, so only their sample counts must match.
+    """
     sys.stdout.write(f"samples {disturbed.samples:,}, fault-free {reference.samples:,}\n")
     for name, value in reference.metrics.items():
         sys.stdout.write(

@@ -1,4 +1,4 @@
-"""`arignote compare`: train a model with several rules, exchanges and numbers of workers."""
+"""Implement `arignote compare`, which trains with several rules, exchanges and worker counts."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _NEVER_SECONDS = 1e8
 
 @dataclass(frozen=True)
 class Cell:
-    """A row of the table. It has a run for each learning rate and seed."""
+    """One configuration to compare, which is trained once per learning rate and seed."""
 
     workers: int
     rule: str
@@ -53,7 +53,7 @@ class Cell:
 
 @dataclass(frozen=True)
 class Result:
-    """What the table says about a finished run."""
+    """The results of a finished run, as shown in the comparison table."""
 
     folder: Path
     summary: Summary
@@ -74,7 +74,7 @@ def compare(
     out: Path,
     check: Callable[[Sequence[str]], Settings],
 ) -> None:
-    """Train all combinations and print a table; runs that have finished in `out` are kept.
+    """Train every configuration and print a comparison table, reusing finished runs in `out`.
 
     Args:
         arguments: the arguments of `arignote train` that all runs share.
@@ -132,7 +132,7 @@ def compare(
 
 @dataclass(frozen=True)
 class _Runs:
-    """Trains the runs of a comparison; see `compare` for the fields."""
+    """Runs the training jobs of a comparison. See `compare` for the meaning of the fields."""
 
     arguments: Sequence[str]
     check: Callable[[Sequence[str]], Settings]
@@ -141,7 +141,7 @@ class _Runs:
     variables: dict[str, str]
 
     def result(self, cell: Cell, rate: str, seed: int) -> Result | None:
-        """Train one run unless it has finished before, and print a line. Return None on failure."""
+        """Train one run unless it already finished, and return its result (None on failure)."""
         folder = self.out / cell.name(rate, seed)
         words = [*self.arguments, *cell.arguments(rate)]
         if (folder / CONFIG_FILE).is_file():
@@ -161,7 +161,7 @@ class _Runs:
         return Result(folder, summary, reached)
 
     def tune(self, cell: Cell, settings: Sequence[Settings], trials: int) -> tuple[Cell, str]:
-        """Return the cell with its best period, and its best rate near those of `settings`."""
+        """Tune the learning rate and sync period, and return the best configuration and rate."""
         numbers = count(1)
 
         def with_rule(rule: str) -> Cell:
@@ -186,7 +186,7 @@ class _Runs:
 def _check(
     cells: Sequence[Cell], rates: Sequence[str], check: Callable[[Sequence[str]], Settings]
 ) -> tuple[dict[tuple[Cell, str], Settings], dict[Cell, str]]:
-    """Return the settings for each possible cell and rate, and why the other cells are left out.
+    """Validate each configuration, and return the valid settings and the reasons for any skips.
 
     Raises:
         UserError: no cell is possible.
@@ -213,20 +213,20 @@ def _check(
 
 
 def _one_machine(settings: Iterable[Settings]) -> Cell | None:
-    """Return the cell that uses only the first host, if any of these runs uses several."""
+    """Return a single-host baseline configuration, or None if no run uses multiple hosts."""
     placements = (place(each.launch) for each in settings)
     hosts = max((fill(each.hosts, each.workers) for each in placements), key=len)
     return Cell(hosts[0].slots, "bsp", AUTO) if len(hosts) > 1 else None
 
 
 def _refuse_others(folder: Path, settings: Settings) -> None:
-    """Raise a UserError if `folder` has a run with other settings than these."""
+    """Raise a UserError if `folder` already contains a run with different settings."""
     if not (folder / CONFIG_FILE).is_file():
         return
     saved, wanted = read_config(folder), settings.model_dump(exclude_none=True)
     for section, keys in wanted.items():
         for key, value in keys.items():
-            # The folder's name has the seed and the number of workers; hosts may change.
+            # The directory's name has the seed and the number of workers; hosts may change.
             if section != "launch" and key != "seed" and saved.get(section, {}).get(key) != value:
                 raise UserError(
                     f"{folder} already contains a run with a different value of {section}.{key}. "
@@ -235,12 +235,12 @@ def _refuse_others(folder: Path, settings: Settings) -> None:
 
 
 def _metric(summary: Summary) -> tuple[str, int]:
-    """Return the name of the metric to compare, and 1 if higher is better or else -1."""
+    """Return the name of the metric to compare and its sign: 1 if higher is better, else -1."""
     return ("accuracy", 1) if "accuracy" in summary.metrics else ("loss", -1)
 
 
 def _reached(folder: Path, summary: Summary, target: float) -> tuple[int, float, float] | None:
-    """Return the value of `Result.target` for a run."""
+    """Return the steps, seconds and MB that a run needed to reach `target`, or None."""
     (history,), (name, sign) = read_histories([folder]), _metric(summary)
     for event in history.validations:
         if event.get(name) is not None and sign * event[name] >= sign * target:
@@ -258,10 +258,10 @@ def _print_table(
     *,
     with_rate: bool,
 ) -> None:
-    """Print a Markdown table with a row for each cell, at its best learning rate.
+    """Print a Markdown table with one row per configuration, at its best learning rate.
 
     Args:
-        baseline: the cell of one machine, with whose speed the others are compared.
+        baseline: the single-host configuration against which speedups are computed.
     """
     name, sign = _metric(next(iter(results.values()))[0].summary)
 
@@ -305,7 +305,7 @@ def _print_table(
 
 
 def _spread(values: Sequence[float], form: str, seeds: int) -> str:
-    """Format the median and the range of `values`, and say so if some seeds have no value."""
+    """Format the median and range of `values`, with a note if some seeds have no result."""
     if not values:
         return "-"
     text, low, high = (form.format(pick(values)) for pick in (median, min, max))

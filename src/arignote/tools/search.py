@@ -1,4 +1,4 @@
-"""`arignote compare --trials`: search for a learning rate and a period with Optuna."""
+"""Tune the learning rate and synchronization period with Optuna for `arignote compare --trials`."""
 
 from __future__ import annotations
 

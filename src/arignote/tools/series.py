@@ -1,4 +1,4 @@
-"""Several trainings one after another, each by a process of `arignote train`."""
+"""Run a series of training jobs in subprocesses, for `arignote compare` and `arignote chaos`."""
 
 from __future__ import annotations
 
@@ -26,18 +26,21 @@ _POLL_SECONDS = 0.1
 
 @contextmanager
 def one_fork_server() -> Iterator[dict[str, str]]:
-    """The variables by which all runs use one fork server, so that only the first imports torch."""
+    """Start a fork server shared by all runs, and yield the environment variables that select it.
+
+    This avoids importing torch again for every run. The dict is empty if no server can be shared.
+    """
     try:
         environment = prepare(Launch(workers=2), []).environment
     except UserError:
         environment = {}
-    # Each run starts its own without MPI, and in a Slurm job, where it needs a job step.
+    # Do not share a server without MPI, or in a Slurm job, where a server needs a job step.
     if not environment or "SLURM_JOB_ID" in os.environ:
         yield {}
         return
     with TemporaryDirectory(prefix="arignote-") as name, ExitStack() as stack:
         variables = {}
-        # Without a folder for its socket, the runs start their workers without it.
+        # If the server's socket cannot be created, the runs start without a shared server.
         with suppress(OSError):
             server = stack.enter_context(start_server(name, environment, lasts=True))
             stack.callback(end_server, server, name, environment)
@@ -48,10 +51,10 @@ def one_fork_server() -> Iterator[dict[str, str]]:
 def train(
     arguments: Sequence[str], out: Path, variables: Mapping[str, str], *, is_script: bool = False
 ) -> Summary:
-    """Run `arignote train ARGUMENTS --out OUT` in a process of its own; returns its results.
+    """Run `arignote train ARGUMENTS --out OUT` in a subprocess and return the run's summary.
 
     Args:
-        variables: added to its environment.
+        variables: environment variables to set in the subprocess.
         is_script: run `arignote run --out OUT ARGUMENTS` instead.
 
     Raises:
@@ -63,7 +66,7 @@ def train(
     if is_script:
         words = ["arignote", "run", "--out", str(out), *arguments]
     with TemporaryFile("w+") as errors:
-        # A fork has imported everything, which takes a new interpreter half a second.
+        # Fork to reuse our imports, which would take a new interpreter half a second.
         process = get_context("fork").Process(target=_launch, args=(words, variables, errors))
         process.start()
         asked: list[int] = []
@@ -72,7 +75,7 @@ def train(
             while process.is_alive():
                 process.join(_POLL_SECONDS)
                 if len(asked) > passed_on:
-                    process.terminate()  # so it saves, or with a second signal ends at once
+                    process.terminate()  # the first signal saves a checkpoint, the second exits
                     passed_on += 1
         errors.seek(0)
         message = errors.read().strip().rpartition("\n")[2].removeprefix("arignote: error: ")
@@ -85,7 +88,7 @@ def train(
 
 
 def _launch(words: list[str], variables: Mapping[str, str], errors: IO[str]) -> None:
-    # In its own process group it does not get the terminal's Ctrl-C, which is passed on.
+    # Use a separate process group, so that Ctrl-C only arrives once, forwarded by the parent.
     os.setpgrp()
     die_with_parent(signal.SIGTERM)
     os.environ.update(variables)

@@ -1,1 +1,1 @@
-"""`arignote bench`: compare exchanges, training steps and loaders with alternatives."""
+"""Implement `arignote bench`, which benchmarks all-reduce, training steps and data loading."""

@@ -1,4 +1,4 @@
-"""Measure what the parts of a step cost on this machine, for `arignote predict`.
+"""Measure the time of each part of a training step on this machine, for `arignote predict`.
 
 All workers run each part at the same time, so they compete for memory as they do in a run.
 """
@@ -39,15 +39,15 @@ _UNCACHED_ELEMENTS = 1 << 23
 _LEARNING_RATE = 1e-9
 """Tiny, because the same gradient is applied many times."""
 _CODEC_ELEMENTS = 1 << 22
-"""A codec is timed on at most so many elements, unless it needs the shapes of the layers."""
+"""The maximum number of elements to time a codec on, unless it needs the layer shapes."""
 _LEAST_SAMPLES = 2
-"""Batch norm cannot train on fewer."""
+"""Batch norm needs at least two samples in training mode."""
 _PART_OF_THE_TIME = 1 / 8
-"""If forward and backward take longer than this part of a measurement, they get fewer samples."""
+"""Use a smaller batch if one forward and backward pass exceeds this share of the time budget."""
 
 
 class _Backward:
-    """Runs forward and backward of a task, and notes when each gradient is ready."""
+    """Runs a task's forward and backward passes, and records when each gradient is ready."""
 
     def __init__(self, task: TorchTask) -> None:
         self._task = task
@@ -75,7 +75,7 @@ class _Backward:
         return dict(zip(keys, np.median(self._fractions, axis=0), strict=True))
 
     def buckets(self) -> list[tuple[float, float]]:
-        """See `tools.predict.formulas.Costs.buckets`."""
+        """Return each gradient bucket's ready time and size as fractions, for `Costs.buckets`."""
         ready, total = self._ready(), sum(b.stop - b.start for b in self._buckets)
         return [
             (max(ready[b.vector, member] for member in b.members), (b.stop - b.start) / total)
@@ -83,7 +83,10 @@ class _Backward:
         ]
 
     def gradients(self, samples: int) -> list[list[Any]]:
-        """See `tools.predict.formulas.Costs.gradients`; this runs one more step, with `samples`."""
+        """Run one more step and return per-parameter gradient statistics for the predictor.
+
+        See `tools.predict.formulas.Gradient` for the fields.
+        """
         replica, ready = self._task.replica, self._ready()
         matrices, embeddings = replica.layer_places()
         tables = {id(place.tensor) for place in embeddings}
@@ -97,7 +100,7 @@ class _Backward:
         scale, found = self._task.settings.train.batch_size / samples, []
         for weight, view, vector, start in self._places:
             key = id(weight)
-            # Of a tied head, we count only the product, which has by far the longer rows.
+            # For a tied output layer, count only the dense product, whose rows are far longer.
             kind = "dense" if rows.get(key) else "embedding" if key in tables else ""
             total = rows.get(key, 0) * scale
             if kind == "embedding":
@@ -107,7 +110,10 @@ class _Backward:
 
 
 def _affordable_samples(task: TorchTask, seconds: float) -> int:
-    """Return the largest part of a batch that takes at most about `seconds`; collective."""
+    """Find the largest batch, up to the configured size, that takes at most about `seconds`.
+
+    All ranks must call this.
+    """
     batch_size = task.settings.train.batch_size
     samples = min(_LEAST_SAMPLES, batch_size)
     while samples < batch_size:
@@ -121,7 +127,7 @@ def _affordable_samples(task: TorchTask, seconds: float) -> int:
 
 
 def _whole_batch(times: dict[int, float], batch_size: int) -> float:
-    """Extrapolate the seconds for one or two numbers of samples to a whole batch."""
+    """Extrapolate the compute time of a full batch from timings at one or two batch sizes."""
     few, most = min(times), max(times)
     each = times[most] / most
     slope = (times[most] - times[few]) / (most - few) if few < most else each
@@ -129,7 +135,7 @@ def _whole_batch(times: dict[int, float], batch_size: int) -> float:
 
 
 def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) -> Iterable[Row]:
-    """Write the fields of `tools.predict.formulas.Costs` to the file `options["out"]`, as JSON."""
+    """Measure the parts of a training step and write the costs as JSON to `options["out"]`."""
     comm = groups.workers
     if comm.host_count > 1:
         raise UserError(
@@ -195,7 +201,10 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
 
 
 def variation(times: Any) -> dict[str, float]:
-    """`Costs.spread` and `Costs.correlation` of times with the shape (workers, rounds)."""
+    """Return the relative standard deviation across workers and the autocorrelation of step times.
+
+    `times` has the shape (workers, rounds). See `Costs.spread` and `Costs.correlation`.
+    """
     deviations = times / times.mean(axis=0) - 1
     correlation = (deviations[:, 1:] * deviations[:, :-1]).mean() / (deviations**2).mean()
     return {
@@ -205,7 +214,7 @@ def variation(times: Any) -> dict[str, float]:
 
 
 def _task(settings: Settings, rule: str, comm: Communicator, route: Route) -> TorchTask:
-    """The model with the optimizer that `rule` would use, and the gradients of a batch."""
+    """Build a training task with the optimizer that `rule` would use, and compute its gradients."""
     model_class = find_model(settings.run.model).load()
     if not (isinstance(model_class, type) and issubclass(model_class, Model)):
         raise UserError(
@@ -225,7 +234,7 @@ def _task(settings: Settings, rule: str, comm: Communicator, route: Route) -> To
 
 
 def _compute_gradients(task: TorchTask, samples: int) -> None:
-    """Run forward and backward on at most so many samples of the first batch."""
+    """Run the forward and backward passes on at most `samples` samples of the first batch."""
     indices = task.sampler.indices
     vars(task.sampler)["indices"] = lambda *position: indices(*position)[:samples]
     task.train(0, 0, task.comm.rank, Recorder())
@@ -234,7 +243,7 @@ def _compute_gradients(task: TorchTask, samples: int) -> None:
 
 
 def _codec_case(codec: str, task: TorchTask, vectors: list[torch.Tensor]) -> tuple[Case, float]:
-    """Return an exchange of gradients that are first copied to `vectors`, and 1 / its share."""
+    """Return a benchmark case for a codec, and a factor to scale its cost to the full model."""
     spec, shapes = ExchangeSpec(f"asa:{codec}"), task.replica.shapes
     exchange, total = open_exchange(spec, task.comm), sum(map(len, vectors))
     if not hasattr(spec.codec_type, "exchange_type"):
@@ -250,7 +259,10 @@ def _codec_case(codec: str, task: TorchTask, vectors: list[torch.Tensor]) -> tup
 
 
 def _vectors_sent(codec: str, workers: int) -> int:
-    """How many encoded vectors all workers send; a top-k mean is as large as all its parts."""
+    """Return the total traffic of one all-reduce, in multiples of the encoded vector's size.
+
+    A top-k mean is as large as the contributions of all workers combined.
+    """
     return (workers - 1) * (1 + (workers if codec.partition(",")[0] == "topk" else 1))
 
 

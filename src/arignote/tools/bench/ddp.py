@@ -1,4 +1,4 @@
-"""torch's DistributedDataParallel in our trainer, to compare it with our rules.
+"""Run PyTorch's DistributedDataParallel inside Arignote's trainer, as a baseline for comparisons.
 
 `arignote compare --rules bsp,ddp` uses it, and so does `--rule arignote.bench.ddp:DDP`. Forward and
 backward run through DDP, which averages the gradients over gloo, and torch's optimizer updates all
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class DDPOptions(RuleOptions):
-    """No options."""
+    """Options of the DDP baseline. It has none, and only rejects unsupported settings."""
 
     def check(self, settings: Settings) -> None:
         train = settings.train
@@ -41,7 +41,7 @@ class DDPOptions(RuleOptions):
 
 
 class DDP(Rule):
-    """DistributedDataParallel over gloo."""
+    """A baseline synchronization rule that uses DistributedDataParallel with the Gloo backend."""
 
     options_type = DDPOptions
     optimizer_is_local = False
@@ -50,7 +50,7 @@ class DDP(Rule):
     description = "gloo"
 
     def start(self, replica: Replica) -> None:
-        """See `Rule.start`.
+        """Create the Gloo process group and wrap the model in DistributedDataParallel.
 
         Raises:
             UserError: the model is not one PyTorch module on CPUs.
@@ -92,7 +92,7 @@ class DDP(Rule):
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
         if not step_input.samples:
-            # The others' backward waits for a gradient of this worker.
+            # This worker has no samples, but the other workers wait for its gradient.
             self._ddp().backward()
         elif not self._has_run:
             raise UserError(
@@ -111,7 +111,7 @@ class DDP(Rule):
         return result
 
     def finish(self, replica: Replica) -> None:
-        """See `Rule.finish`; also ends gloo."""
+        """Unwrap the model, destroy the Gloo process group and finish the rule."""
         del self._module.forward, self._ddp
         self._group.close()
         super().finish(replica)

@@ -1,4 +1,4 @@
-"""`arignote bench exchange`: average a vector with each exchange, with plain MPI and with gloo.
+"""Implement `arignote bench exchange`, which compares Arignote's all-reduce with MPI and Gloo.
 
 mpi     MPI_Allreduce through mpi4py, in place, then a multiplication by 1/p
 gloo    torch.distributed.all_reduce, then the same multiplication
@@ -34,7 +34,7 @@ _WHAT = "a round of the benchmark"
 
 
 def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) -> Iterator[Row]:
-    """Measure each size in `options["elements"]`."""
+    """Benchmark each all-reduce method at each tensor size in `options["elements"]`."""
     comm = groups.workers
     with gloo_group(comm) if "gloo" in options["vs"] else nullcontext():
         for elements in options["elements"]:
@@ -68,7 +68,7 @@ def _exchange(name: str, exchange: Exchange, source: torch.Tensor) -> Case:
 
 
 def _peer(name: str, vector: torch.Tensor, comm: Communicator) -> Case:
-    """Return the case that averages `vector` with `mpi` or with `gloo`."""
+    """Return a baseline benchmark case that averages `vector` with plain MPI or Gloo."""
 
     def gloo_mean() -> None:
         dist.all_reduce(vector)

@@ -1,4 +1,4 @@
-"""The harness of all benchmarks, which runs the cases alternately and compares them.
+"""A benchmark harness that times several cases in interleaved rounds and compares them.
 
 Every round runs each case once, so other load on the machine affects all cases alike. The time of a
 case in a round is that of its slowest worker. The ratio of two cases is the median over all rounds
@@ -55,7 +55,7 @@ class Case:
     run: Callable[[], int | None]
     """The function returns the number of bytes that this worker sent, or None if it is unknown."""
     peer: bool = False
-    """Whether to compare the other cases with this one."""
+    """Whether this case is a baseline against which the other cases are compared."""
     alone: bool = False
     """Whether only worker 0 runs it, while the others sleep."""
     samples: int = 0
@@ -70,7 +70,7 @@ class Case:
 
 @dataclass(frozen=True)
 class Row:
-    """The result of one case."""
+    """The timing results of one benchmark case."""
 
     group: str
     """What the cases of this group have in common, such as the size of the vector."""
@@ -91,7 +91,7 @@ class Row:
 
 @dataclass(frozen=True)
 class DetailedRow(Row):
-    """The result of a case that has measured more than its time."""
+    """A benchmark result with additional measurements, such as memory use."""
 
     details: dict[str, Any] = field(default_factory=dict)
     """Further measurements. The table shows those whose names end in `_bytes`."""
@@ -106,7 +106,9 @@ def measure(
     rounds: int = 0,
     least_rounds: int = 0,
 ) -> list[Row]:
-    """Time `cases` alternately for about `seconds`; collective, with equal results on all workers.
+    """Time `cases` in interleaved rounds for about `seconds`, and return one result per case.
+
+    All ranks must call this, and they all get the same results.
 
     There are 5 to 100 rounds, or `rounds` if given, after a warm-up round that is not counted.
 
@@ -142,7 +144,7 @@ def measure(
 
 
 def _run_turn(case: Case, comm: Communicator, warm_up: int) -> None:
-    """Run `case` `warm_up` times, then once more and record its time."""
+    """Run a benchmark case `warm_up` times as a warm-up, and then record one timed run."""
     if case.alone and comm.rank:
         _sleep_until_all_arrive(comm)
         case.seconds.append(0.0)
@@ -201,7 +203,7 @@ def quartiles(values: list[float]) -> list[float]:
 
 
 def describe_machine(comm: Communicator) -> dict[str, Any]:
-    """Return the hardware and software on which a benchmark runs."""
+    """Return a description of the hardware and software on which a benchmark runs."""
     return {
         "cpu": processor_name(),
         "cores": psutil.cpu_count(logical=False) or os.cpu_count(),
@@ -272,7 +274,10 @@ def commit() -> str:
 
 @contextmanager
 def gloo_group(comm: Communicator) -> Iterator[None]:
-    """Within the context, torch.distributed has a gloo default group of all workers; collective."""
+    """Set up a default Gloo process group for the duration of the context.
+
+    All ranks must call this.
+    """
     store, address = open_store(comm, "gloo")
     if name := interface_of(address):
         os.environ.setdefault("GLOO_SOCKET_IFNAME", name)
@@ -289,7 +294,7 @@ def gloo_group(comm: Communicator) -> Iterator[None]:
 
 
 def least_sent_bytes(elements: int, workers: int) -> int:
-    """Return the fewest bytes that a worker can send in a float32 all-reduce: 2 (p-1)/p * 4n."""
+    """Return the minimum number of bytes that each worker sends in a float32 all-reduce."""
     return 2 * (workers - 1) * 4 * elements // workers
 
 

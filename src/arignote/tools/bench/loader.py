@@ -1,12 +1,12 @@
-"""`arignote bench loader`: compare our loaders with torch's DataLoader.
+"""Implement `arignote bench loader`, which compares Arignote's loaders with PyTorch's DataLoader.
 
 prepared     the output of `arignote prepare`: random crops of stored pixels, mirrored
 imagefolder  JPEG files, decoded for every batch, mirrored
 torch        the same files with a torch Dataset that uses Pillow, like torchvision's transforms
 
 A run starts without prefetched batches and ends when the last batch has arrived, so no case
-benefits from work outside the measured time. Further rows have the time to the first batch and the
-memory of new loaders, and the time to open a large data set.
+benefits from work outside the measured time. Further rows show the time to the first batch and the
+memory of new loaders, and the time to open a large dataset.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ _FLOATS_PER_PAGE = 4096 // 4
 _MOST_STARTS = 3
 _OWN_MEAN = "imagefolder, own mean"
 _BATCHES = ("/memfd:", "/dev/shm/")
-"""The names of the shared memory that holds our batches and torch's."""
+"""The path prefixes of the shared memory in which Arignote and PyTorch store batches."""
 
 
 def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) -> Iterator[Row]:
-    """Measure all three data sets, which contain the same images, with each number of loaders."""
+    """Benchmark the startup time, memory use and throughput of each kind of data loader."""
     starts = min(max(int(options["seconds"]), 1), _MOST_STARTS)
     yield from _measure_startup(options, max(options["loaders"]), starts)
     yield _large_index(starts, Path(options["prepared"]).parent)
@@ -56,12 +56,12 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
 def _open(
     options: dict[str, Any], name: str, loaders: int, like: ImageDataset | None = None
 ) -> tuple[ImageDataset, LoaderFeed]:
-    """Start the loaders of `prepared` or `imagefolder`; `like` supplies the mean and deviation."""
+    """Open the dataset `name` and start its loaders, reusing the statistics of `like` if given."""
     size, batch_size = options["size"], options["batch_size"]
     spec, augment = f"imagefolder:{options['images']},size={size},keep=false", "mirror"
     if name == "prepared":
         spec, augment = f"prepared:{options['prepared']},size={size}", "crop+mirror"
-    # Start the server first, so that it imports its modules while we open the data set.
+    # Start the server first, so that it imports its modules while we open the dataset.
     server = ServerProcess()
     dataset = open_data(spec, augment)
     assert isinstance(dataset, ImageDataset)
@@ -99,7 +99,7 @@ def _measure(options: dict[str, Any], loaders: int, groups: ProcessGroups) -> It
 
 
 def _measure_startup(options: dict[str, Any], loaders: int, starts: int) -> Iterator[Row]:
-    """Start each kind of loader in turn. Measure its time to the first batch, then its memory."""
+    """Measure the time to the first batch and the memory use of each kind of loader."""
     batch_size, size = options["batch_size"], options["size"]
     known = open_data(f"prepared:{options['prepared']},size={size}", "none")
     assert isinstance(known, ImageDataset)
@@ -140,7 +140,7 @@ def _measure_startup(options: dict[str, Any], loaders: int, starts: int) -> Iter
 
 
 def _memory(others: list[psutil.Process], data: str) -> dict[str, int]:
-    """Return the private bytes of the largest loader, and the proportional set size of all.
+    """Return the private memory of the largest loader process and the total PSS of all loaders.
 
     Batches, the mapped `data` and the `others` among our child processes do not count.
     """
@@ -154,7 +154,7 @@ def _memory(others: list[psutil.Process], data: str) -> dict[str, int]:
 
 
 def _large_index(starts: int, parent: Path) -> Row:
-    """Time the opening of a prepared data set of ImageNet's size, each time in a new process."""
+    """Measure how long a fresh process takes to open an ImageNet-sized prepared dataset."""
     with TemporaryDirectory(dir=parent) as folder:
         loader_index.write_index(Path(folder))
         command = [sys.executable, "-m", loader_index.__name__, folder]
@@ -219,12 +219,12 @@ def _torch_case(loader: DataLoader[Any]) -> Case:
 
 
 def _read(inputs: torch.Tensor) -> None:
-    """Touch every page of a batch, as training on it would."""
+    """Touch every memory page of a batch, as training would."""
     inputs.reshape(-1)[::_FLOATS_PER_PAGE].sum().item()
 
 
 class TorchFolder(TorchDataset[tuple[torch.Tensor, int]]):
-    """Images in FOLDER/train/CLASS as (3, size, size) float32, normalized and randomly mirrored.
+    """A baseline PyTorch dataset that loads, normalizes and randomly flips JPEG training images.
 
     Args:
         mean, deviation: per channel, for values 0..255.

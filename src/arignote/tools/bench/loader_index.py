@@ -1,4 +1,4 @@
-"""Open a prepared data set of ImageNet's size in this fresh process, for `arignote bench loader`.
+"""Measure the cost of opening an ImageNet-sized prepared dataset, for `arignote bench loader`.
 
 The process prints how many seconds this took, and by how many bytes its memory grew.
 """
@@ -20,7 +20,7 @@ _CLASSES = 1000
 
 
 def write_index(folder: Path) -> None:
-    """Write the data set. Opening reads no pixels, so its images are tiny and all zeros."""
+    """Write a dummy dataset with as many images as ImageNet. The images are tiny and all zero."""
     for split, count in IMAGES.items():
         np.lib.format.open_memmap(folder / f"x_{split}.npy", "w+", np.uint8, (count, 4, 4, 3))
         np.save(folder / f"y_{split}.npy", np.arange(count, dtype=np.int32) % _CLASSES)

@@ -1,4 +1,4 @@
-"""The workers of `arignote bench straggler` and `bench centre`; worker 0 prints JSON.
+"""Worker code for the deprecated `arignote bench straggler` and `bench centre` commands.
 
 Computation is emulated by sleeping, since workers may share cores. The rules are real.
 """
@@ -29,7 +29,7 @@ _PEER = "allreduce:fp32"
 
 
 class _Training:
-    """A model that is one vector."""
+    """A minimal training loop for benchmarks, whose model is a single weight vector."""
 
     def __init__(self, elements: int, **options: Any) -> None:
         self._module = torch.nn.Linear(elements, 1, bias=False)
@@ -46,7 +46,7 @@ class _Training:
         self._optimizer.step()
 
     def visit(self) -> int:
-        """Exchange with the parameter server without a step; return the bytes sent and received."""
+        """Synchronize once with the parameter server, and return the bytes sent and received."""
         rule, before = self.replica._session.rule, self.replica.recorder.wire_bytes
         assert isinstance(rule, ParameterServerRule)
         rule.exchange_with_server(
@@ -55,7 +55,10 @@ class _Training:
         return self.replica.recorder.wire_bytes - before
 
     def busy_seconds(self) -> float:
-        """Return the busiest server's busy time so far, or 0 without servers; collective."""
+        """Return the cumulative busy time of the busiest parameter server, or 0 without servers.
+
+        All ranks must call this.
+        """
         notes, seconds = self.replica.recorder.notes, 0.0
         if self.replica.rank == 0 and process().groups.servers:
             # Every reply reports the fraction of time that the server has been busy.
@@ -64,7 +67,7 @@ class _Training:
         return float(allgather_object(seconds)[0])
 
     def run(self, pause: float, goes_on: Callable[[int, float], bool]) -> dict[str, list[Any]]:
-        """Step while `goes_on(steps, seconds)`; return each worker's counts, by name."""
+        """Train while `goes_on(steps, seconds)` is true, and return per-worker statistics."""
         recorder = self.replica.recorder
         barrier()
         recorder.start()
@@ -81,7 +84,7 @@ class _Training:
 
 
 def straggler(options: dict[str, Any]) -> Rows:
-    """Measure the fraction of the workers' speed that each rule keeps if the last one is slow."""
+    """Measure the fraction of the ideal throughput that each rule achieves with one slow worker."""
     comm, slow, seconds = process().groups.workers, options["slow"], options["seconds"]
     pause = options["step_seconds"] * (slow if comm.rank == comm.size - 1 else 1)
     alone = allgather_object(1 / pause)
@@ -110,10 +113,10 @@ def straggler(options: dict[str, Any]) -> Rows:
 
 
 def centre(options: dict[str, Any]) -> Rows:
-    """Measure a parameter server's throughput and cost per step; compare with an all-reduce."""
+    """Measure a parameter server's throughput and cost per step, compared with an all-reduce."""
     comm, elements, seconds = process().groups.workers, options["elements"], options["seconds"]
     period, step_seconds = options["period"], options["step_seconds"]
-    # Every step has a round, so one step stands for a period.
+    # The rule synchronizes in every step, so one step represents a whole period.
     training = _Training(elements, rule=options["every_step"])
     training.step(0)
     source, target = torch.ones(elements), torch.ones(elements)

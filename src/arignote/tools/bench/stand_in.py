@@ -1,4 +1,4 @@
-"""Random data of the usual shape for a model of the zoo, to measure its speed without its data."""
+"""Generate synthetic data for the built-in models, to benchmark them without a real dataset."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from arignote.data.sharding import Indices
 
 
 def stand_in_data(model: str) -> str:
-    """Return the spec of random data for `model`, or an empty string if it is not in the zoo."""
+    """Return a synthetic dataset spec for `model`, or an empty string if it is not built in."""
     if model not in MODELS:
         return ""
     entry = MODELS.entry(model)
@@ -25,7 +25,7 @@ def stand_in_data(model: str) -> str:
 
 
 class RandomTokens(ArrayDataset):
-    """Random tokens. The arguments are LENGTH,VOCABULARY, followed by CLASSES for labeled texts.
+    """A dataset of random tokens, with the arguments LENGTH,VOCABULARY and optionally CLASSES.
 
     As in a natural text, the frequency of a token is inversely proportional to its rank, so that a
     batch uses about as many rows of an embedding as a real one does.

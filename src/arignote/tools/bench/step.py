@@ -1,4 +1,4 @@
-"""`arignote bench step`: compare complete training steps with DistributedDataParallel.
+"""Implement `arignote bench step`, which compares Arignote's training step time with DDP's.
 
 arignote             a step of `arignote train`, including the rule, the exchange and the recorder
 ddp                  DistributedDataParallel over gloo, with gradients as views of its buckets
@@ -48,7 +48,7 @@ _LEARNING_RATE = 1e-4
 
 
 def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) -> Iterator[Row]:
-    """Measure steps of `settings.run.model`."""
+    """Benchmark full training steps of the configured model against the baselines."""
     comm = groups.workers
     optimizer = settings.optimizer.model_copy(update={"learning_rate": _LEARNING_RATE})
     settings = settings.model_copy(update={"optimizer": optimizer})
@@ -57,7 +57,7 @@ def bench(options: dict[str, Any], settings: Settings, groups: ProcessGroups) ->
 
 
 def _measure(options: dict[str, Any], settings: Settings, groups: ProcessGroups) -> list[Row]:
-    """A separate function, so that all modules are destroyed before the gloo group."""
+    """Build and time the cases, in a separate scope so that DDP is freed before its Gloo group."""
     comm, batch_size = groups.workers, settings.train.batch_size
     model_class = find_model(settings.run.model).load()
     if not (isinstance(model_class, type) and issubclass(model_class, Model)):
@@ -128,7 +128,7 @@ def _plain_step(
     *,
     ddp: bool,
 ) -> Callable[..., None]:
-    """Return a hand-written training step, with its own copy of the model."""
+    """Return a function that runs a plain PyTorch training step on a separate copy of the model."""
     seed_build(settings.run.seed)
     model = model_class()
     model.settings, model.dataset = settings, task.dataset

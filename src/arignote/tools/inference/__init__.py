@@ -1,1 +1,1 @@
-"""Evaluate, apply and export a trained model, in one process without MPI."""
+"""Evaluate, run inference with and export a trained model, in a single process without MPI."""

@@ -23,7 +23,7 @@ from arignote.base.errors import UserError
 from arignote.tools.inference.load import TrainedModel, load_trained
 
 METADATA_FILE = "arignote.json"
-"""Where a .pt2 file holds the metadata."""
+"""The name of the metadata file inside a .pt2 archive."""
 
 
 def export(run: str, checkpoint: str, out: str, *, force: bool = False) -> dict[str, Any]:
@@ -39,8 +39,8 @@ def export(run: str, checkpoint: str, out: str, *, force: bool = False) -> dict[
     target = _checked_target(out, force=force)
     trained = load_trained(run, checkpoint, torch.device("cpu"))
     try:
-        # Files are moved when they are complete. They have their final names from the start,
-        # because a large ONNX program names the file with its weights.
+        # Move the files into place only when they are complete. They need their final names from
+        # the start, because a large ONNX model refers to its weights file by name.
         with TemporaryDirectory(prefix=".partial-", dir=target.parent) as folder:
             written = Path(folder, target.name)
             _WRITERS[target.suffix](trained, written)
@@ -93,7 +93,7 @@ def _refuse_existing(file: Path, *, force: bool) -> None:
 
 
 def _metadata(trained: TrainedModel) -> dict[str, str]:
-    """Return the facts that are written beside the weights, with lists encoded as JSON.
+    """Return the metadata to store with the exported weights, with lists encoded as JSON.
 
     An input is (pixel value 0..255 - mean) / deviation, channel by channel.
     """

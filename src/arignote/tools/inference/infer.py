@@ -32,10 +32,10 @@ from arignote.trainer.torch_task import TorchTask
 
 
 def evaluate(run: str, checkpoint: str, data: str | None = None) -> dict[str, Any]:
-    """Return loss, accuracy, error and error_top5 on the validation set, computed as in training.
+    """Compute a checkpoint's loss and other metrics on the validation set, as training does.
 
     Args:
-        data: another data set than the run's; it is normalized like the run's.
+        data: a different dataset to evaluate on. It is normalized with the run's statistics.
 
     Raises:
         CheckpointError: the checkpoint does not exist or does not fit the model.
@@ -103,12 +103,12 @@ def _refuse_other_data(data: str, card: DataCard, trained: DataCard) -> None:
 
 
 def _clean_names(names: Sequence[str]) -> tuple[str, ...]:
-    """Remove the byte order mark and spaces of classes.txt, which formats 1 and 2 kept in names."""
+    """Strip byte order marks and whitespace, which older checkpoints kept in class names."""
     return tuple(map(clean_name, names))
 
 
 def classify(run: str, checkpoint: str, files: Sequence[str], top: int) -> dict[str, Any]:
-    """Return the `top` most probable classes of each file. `read_sample` describes the files.
+    """Return the `top` most probable classes for each file. See `read_sample` for the file types.
 
     Raises:
         CheckpointError: the checkpoint does not exist or does not fit the model.
@@ -237,7 +237,7 @@ def _read_picture(path: str, card: DataCard, pixels: Pixels) -> Any:
 
 
 def _scores(trained: TrainedModel, inputs: torch.Tensor) -> torch.Tensor:
-    """Return the class scores for a batch of one, as a float64 vector on the CPU."""
+    """Return the class scores for a single-sample batch, as a float64 vector on the CPU."""
     outputs = trained.outputs(inputs)
     expected = (1, len(trained.card.classes))
     if not isinstance(outputs, torch.Tensor) or tuple(outputs.shape) != expected:

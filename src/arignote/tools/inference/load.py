@@ -38,7 +38,7 @@ from arignote.trainer.saving import settings_in
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A checkpoint in memory, and the class of its model."""
+    """A checkpoint that has been loaded into memory, together with its model class."""
 
     name: str
     step: int
@@ -47,12 +47,12 @@ class Checkpoint:
     weights: dict[str, torch.Tensor]
     card: DataCard
     model_state: dict[str, Any]
-    """What worker 0's model had in its own attributes, if that was asked for."""
+    """The saved attributes of worker 0's model. This is only loaded with `with_state`."""
     warnings: list[str]
     """A warning for each newer checkpoint that is damaged."""
 
     def origin(self) -> dict[str, Any]:
-        """Return the fields with which every result names its model and checkpoint."""
+        """Return the model name, checkpoint name, step and warnings that every result includes."""
         return {
             "model": self.settings.run.model,
             "checkpoint": self.name,
@@ -66,7 +66,7 @@ def read_checkpoint(run: str, which: str, *, with_state: bool = False) -> Checkp
 
     Args:
         which: its name, "best", or "last" for the newest one that is undamaged.
-        with_state: also read what the model had in its own attributes.
+        with_state: also read the model's saved attributes.
 
     Raises:
         CheckpointError: it does not exist or is damaged.
@@ -162,7 +162,7 @@ class TrainedModel:
 
     @property
     def card(self) -> DataCard:
-        """What the model was trained on."""
+        """The description of the dataset that the model was trained on."""
         return self.checkpoint.card
 
     @property
@@ -190,7 +190,7 @@ def load_trained(run: str, which: str, device: torch.device | None = None) -> Tr
 
     Args:
         which: see `read_checkpoint`.
-        device: None selects `device_here`.
+        device: the device to load onto. By default, `device_here` chooses it.
 
     Raises:
         CheckpointError: the checkpoint does not exist or does not fit the model.

@@ -1,1 +1,1 @@
-"""Predict the time of a step for rules, exchanges and clusters that were not tried."""
+"""Implement `arignote predict`, which estimates step times on a cluster from local measurements."""

@@ -1,4 +1,4 @@
-"""Predictions for a grid of rules, exchanges and clusters, and which of them to choose."""
+"""Predict step times for a grid of configurations, and recommend one, for `arignote predict`."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ _MOST_MEASURED = 4
 _TIE = 0.02
 """Choices that are this close to the fastest count as equally fast."""
 _NOT_BY_DEFAULT = ("swap", "two-level", "post-local")
-"""The first averages nothing, the second needs options, and the third changes its period."""
+"""`swap` averages nothing, `two-level` needs options, and `post-local` changes its period."""
 
 
 @dataclass(frozen=True)
 class Choice:
-    """A rule with an exchange."""
+    """A candidate configuration: a synchronization rule and an exchange (all-reduce and codec)."""
 
     rule: RuleSpec
     exchange: ExchangeSpec
@@ -50,7 +50,7 @@ PLAIN = Choice(RuleSpec("bsp"), ExchangeSpec(AUTO))
 
 @dataclass(frozen=True)
 class Prediction:
-    """The step of one choice on one cluster."""
+    """The predicted step time and scaling efficiency of one configuration on one cluster."""
 
     choice: Choice
     workers: int
@@ -60,11 +60,11 @@ class Prediction:
     compression: float
     """The compression ratio: the size of the vector in float32, divided by its encoded size."""
     one_machine: Prediction | None = None
-    """Plain averaging among the workers of one host; None if the cluster has only that host."""
+    """The single-host baseline with plain averaging, or None if the cluster has only one host."""
 
     @property
     def over_one_machine(self) -> float | None:
-        """The samples in a second, divided by those of `one_machine`."""
+        """The throughput relative to a single machine, or None if the cluster has only one host."""
         alone = self.one_machine
         if alone is None:
             return None
@@ -72,7 +72,7 @@ class Prediction:
 
     @property
     def distance_from_plain(self) -> tuple[float, ...]:
-        """A sort key for how much a choice changes the training. Plain averaging comes first."""
+        """A sort key that ranks configurations by how much they deviate from synchronous SGD."""
         rule = self.choice.rule
         late = getattr(rule.options, "delay", 0)
         return rule.options.steps_apart, rule.name != "bsp", late, self.compression
@@ -84,7 +84,9 @@ def choices_of(
     largest: Cluster,
     settings: Settings,
 ) -> tuple[list[Choice], list[str]]:
-    """Return the possible choices, plain averaging first, and the reasons for skipping others.
+    """Return the valid rule and exchange combinations, and the reasons why others were skipped.
+
+    The first combination is always plain gradient averaging.
 
     Args:
         rules, exchanges: the names to consider, or None for all.
@@ -114,7 +116,7 @@ def choices_of(
             found.append(choice)
         except UserError as error:
             impossible[choice] = f"{choice}: {error}"
-    # Do not report a default that merely does not suit what the user named.
+    # Do not report default combinations that are merely incompatible with the user's selection.
     lines = [
         line
         for choice, line in impossible.items()
@@ -126,7 +128,7 @@ def choices_of(
 
 
 def predictions(costs: Costs, cluster: Cluster, choices: Sequence[Choice]) -> list[Prediction]:
-    """Return a prediction for each choice whose codec was measured."""
+    """Return a step time prediction for each configuration whose codec was measured."""
     alone, found = costs.compute_seconds + costs.local_update_seconds, []
     one_machine = None
     if cluster.hosts > 1:
@@ -145,7 +147,10 @@ def predictions(costs: Costs, cluster: Cluster, choices: Sequence[Choice]) -> li
 def with_shares(
     costs: Costs, cluster: Cluster, choices: Sequence[Choice], batch_size: int
 ) -> tuple[str, list[Prediction]]:
-    """Return the best shares for the cluster's paces, and the synchronous choices with them."""
+    """Return the best batch split for uneven worker speeds, and the predictions with that split.
+
+    Only synchronous rules are included.
+    """
     counts = fastest_counts(batch_size * cluster.workers, [1 / pace for pace in cluster.paces])
     paces = (pace * count / batch_size for pace, count in zip(cluster.paces, counts, strict=True))
     synchronous = [choice for choice in choices if not choice.rule.options.asynchronous]
@@ -153,9 +158,9 @@ def with_shares(
 
 
 def best(rows: Sequence[Prediction]) -> Prediction:
-    """Return the choice that changes training least, among those about as fast as the fastest.
+    """Return the fastest configuration, breaking near ties in favor of plain synchronous SGD.
 
-    Rules that the network cannot keep up with are left out: they only seem fast.
+    Rules that the network cannot keep up with are excluded, because they only appear to be fast.
     """
     sound = [row for row in rows if not row.step.limit]
     fastest = min(row.step.seconds for row in sound)
@@ -164,7 +169,7 @@ def best(rows: Sequence[Prediction]) -> Prediction:
 
 
 def as_json(rows: Sequence[Prediction]) -> list[dict[str, Any]]:
-    """Return the predictions as plain values, with times in seconds."""
+    """Return the predictions as JSON-serializable dicts, with times in seconds."""
     chosen = [best(group) for group in _by_workers(rows)]
     return [
         {
@@ -182,7 +187,7 @@ def as_json(rows: Sequence[Prediction]) -> list[dict[str, Any]]:
 
 
 def as_text(rows: Sequence[Prediction], batch_size: int) -> Iterator[str]:
-    """Yield paragraphs with all choices for one number of workers, or the best for several."""
+    """Yield the paragraphs of the text report: a table of predictions and a recommendation."""
     groups = _by_workers(rows)
     if len(groups) == 1:
         yield _by_phase(rows, batch_size)
@@ -209,7 +214,7 @@ def as_text(rows: Sequence[Prediction], batch_size: int) -> Iterator[str]:
 
 
 def _by_phase(rows: Sequence[Prediction], batch_size: int) -> str:
-    """Return the table of all choices for one cluster and of one machine, the fastest first."""
+    """Return a table of each configuration's time per phase, sorted by throughput."""
     alone = rows[0].one_machine
     heads = ["rule, exchange", "period", "step", "calc", "comm", "sync", "samples/s", "efficiency"]
     table = [[*heads, ""] if alone is None else [*heads, "speedup vs. one machine", ""]]
@@ -228,7 +233,7 @@ def _by_phase(rows: Sequence[Prediction], batch_size: int) -> str:
 
 
 def _against_one_machine(rows: Sequence[Prediction]) -> str:
-    """Say whether the other hosts pay: with plain averaging, with trickle and at best."""
+    """Describe the speedup over one machine for plain averaging, `trickle` and the best option."""
     plain, chosen = rows[0], best(rows)
     trickling = [row for row in rows if is_trickle(row.choice.rule) and not row.step.limit]
     shown = [plain, *sorted(trickling, key=lambda row: row.step.seconds)[:1], chosen]

@@ -1,4 +1,4 @@
-"""The inputs of a prediction: the link that a user names, local measurements and an earlier run."""
+"""Gather the inputs of `arignote predict`: network speed and timings from local or past runs."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _LATENCY_SECONDS = 50e-6
 
 
 def parse_link(text: str) -> SwitchPort:
-    """Parse a link of the form `RATE[,LATENCY]`, such as `1gbit,50us`.
+    """Parse a network description of the form `RATE[,LATENCY]`, such as `1gbit,50us`.
 
     Raises:
         UserError: it has another form, or the rate is 0.
@@ -49,7 +49,7 @@ def parse_link(text: str) -> SwitchPort:
 def measure_costs(
     settings: Settings, codecs: Iterable[str], seconds: float
 ) -> tuple[Costs, dict[str, str]]:
-    """Time the parts of a step with the workers of `settings`, at least two, on this machine.
+    """Launch workers on this machine and measure the time of each part of a training step.
 
     Returns:
         The costs, and the reason for each codec that does not fit the model.
@@ -80,7 +80,7 @@ def measure_costs(
 
 @dataclass(frozen=True)
 class Calibration:
-    """The computation time of a step in an earlier run. Values that it cannot supply are None."""
+    """Timings from an earlier run that calibrate a prediction. Unknown values are None."""
 
     busy_seconds: float | None
     """Seconds per step for data, forward, backward and update."""
@@ -90,12 +90,12 @@ class Calibration:
     warnings: list[str]
 
     def apply(self, costs: Costs) -> Costs:
-        """Return `costs` with the computation times of that run."""
+        """Return a copy of `costs` that is rescaled to match the timings of the earlier run."""
         if self.spread is not None:
             costs = replace(costs, spread=self.spread)
         if self.busy_seconds is None:
             return costs
-        # Computation and update keep the proportion that they have here.
+        # Keep the locally measured ratio of compute time to update time.
         factor = self.busy_seconds / (costs.compute_seconds + getattr(costs, self.update))
         return replace(
             costs,
@@ -107,7 +107,7 @@ class Calibration:
 
 
 def read_calibration(run_folder: Path, settings: Settings) -> Calibration:
-    """Read the computation times of a run, finished or not, for a prediction with `settings`.
+    """Read the compute timings of an earlier run, which may be unfinished, to calibrate against.
 
     Raises:
         UserError: this is not a run of `arignote train`, or it has recorded too little.

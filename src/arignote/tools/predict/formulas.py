@@ -1,4 +1,4 @@
-"""Formulas for the time of a step on a cluster, given the costs of its parts on one machine.
+"""The performance model of `arignote predict`: step times on a cluster from local measurements.
 
     waiting      s sqrt(H + c H (H-1)) z(n)   for the slowest of n workers, after H steps alone
     average      2 (h-1)/h B/b + 2 a          reduce-scatter and all-gather between h hosts
@@ -39,40 +39,39 @@ from arignote.rules.trickle.messages import HEADER_BYTES
 
 # These were fitted to runs on emulated hosts.
 _TCP_COPIES = 8.0
-"""The processor time to send and receive a byte over TCP, relative to copying it in memory."""
+"""The CPU time to send and receive a byte over TCP, relative to copying it in memory."""
 _NOT_HIDDEN = 0.25
 """When two stages overlap, this fraction of the shorter one still adds to the time."""
 _BACKGROUND_SLOWDOWN = 1.5
-"""Factor on the processor time of an exchange in a background thread, which polls, and shares the
-cache with training."""
+"""The CPU time multiplier for a background exchange, which polls and competes for the cache."""
 
 # These are estimates.
 _PEER_SECONDS = 1e-4
-"""Processor time for the messages to and from each further worker in an average."""
+"""The CPU time for the messages to and from each additional worker in an all-reduce."""
 _ROUND_COPIES = {"diloco": 8.0, "streaming-diloco": 8.0, "slowmo": 5.0, "easgd-sync": 4.0}
 _ROUND_COPIES["sparseloco"] = 40.0
 """The time of a rule's other work in a round, as a multiple of the time to copy the weights."""
 _MIXING_COPIES = 2.0
-"""The same multiple for rules that mix their weights with those of a server or a partner."""
+"""The time to mix weights with a server or peer, as a multiple of the time to copy them."""
 _TRICKLE_COPIES, _COPIES_PER_BYTE = 3.0, 2.0
-"""The same multiple for a step of trickle, and the weights that can be copied in the time that it
-takes to decode a byte of a message."""
+"""The time to encode a `trickle` step, as a multiple of the time to copy the weights, and the
+number of weights that can be copied in the time that it takes to decode one byte."""
 _CHUNKS_IN_FLIGHT, _SERVER_CHUNK_ELEMENTS = 4, 1 << 20
 """The values of `exchange.routes.asa` and `exchange.servers.remote`; a test compares them."""
 
 
 @dataclass(frozen=True)
 class CodecCosts:
-    """What an exchange of a model's whole vector costs with one codec."""
+    """The CPU time and message size of averaging all of a model's gradients with one codec."""
 
     seconds: float
-    """Processor time of a worker: encoding, summing and decoding."""
+    """A worker's CPU time for encoding, summing and decoding."""
     wire_bytes: float
     """Size of the encoded vector."""
 
 
 class Gradient(NamedTuple):
-    """The gradient of one parameter."""
+    """The shape of one parameter's gradient and the time at which the backward pass produces it."""
 
     ready: float
     """When backward has computed it, as a fraction of `Costs.compute_seconds`."""
@@ -85,7 +84,7 @@ class Gradient(NamedTuple):
 
 @dataclass
 class _Bucket:
-    """Gradients that are sent together."""
+    """A bucket of gradients that are communicated together."""
 
     ready: float = 0.0
     part: float = 0.0
@@ -97,7 +96,7 @@ class _Bucket:
 
 @dataclass(frozen=True)
 class Costs:
-    """What the parts of a step cost one worker; `tools.bench.costs` measures them."""
+    """The measured cost of each part of a training step on one worker (see `tools.bench.costs`)."""
 
     parameters: int
     compute_seconds: float
@@ -126,7 +125,7 @@ class Costs:
 
 @dataclass(frozen=True)
 class SwitchPort:
-    """The connection of each host to the switch."""
+    """The bandwidth and latency of each host's network connection."""
 
     bytes_per_second: float
     latency_seconds: float
@@ -135,21 +134,21 @@ class SwitchPort:
 
 @dataclass(frozen=True)
 class Cluster:
-    """Workers that each have cores of their own."""
+    """The simulated cluster: its workers, hosts and network. Each worker has dedicated cores."""
 
     workers: int
     link: SwitchPort
     per_host: int = 1
     servers: int = 0
-    """The number of parameter servers, each on an extra host. With 0, worker 0 serves."""
+    """The number of parameter servers, each on an extra host. With 0, worker 0 is the server."""
     straggler: float = 1.0
-    """One worker computes this many times as long as the others."""
+    """The factor by which one worker's computation is slower than the others'."""
     threads: int = 1
     """The threads of each worker."""
     link_mbit: int = 0
     """The setting `launch.link_mbit`. With 0, the rate of `link` is rounded as in a run."""
     paces: tuple[float, ...] = ()
-    """How many times as long each worker computes as was measured; it replaces `straggler`."""
+    """Each worker's compute time relative to the measured time. This overrides `straggler`."""
 
     @property
     def hosts(self) -> int:
@@ -158,33 +157,33 @@ class Cluster:
 
     @property
     def local(self) -> int:
-        """Number of workers on the fullest host."""
+        """The largest number of workers on any one host."""
         return min(self.workers, self.per_host)
 
 
 @dataclass(frozen=True)
 class Step:
-    """Mean seconds of a step by phase. In a step, n workers train on n batches."""
+    """The mean time per step, in seconds, for computation, communication and synchronization."""
 
     calc: float
     comm: float = 0.0
     sync: float = 0.0
     limit: str = ""
-    """What the network cannot keep up with, if anything."""
+    """A warning if the network or server cannot keep up with the rule, and otherwise empty."""
 
     @property
     def seconds(self) -> float:
-        """The sum of the phases."""
+        """The total step time in seconds, summed over all phases."""
         return self.calc + self.comm + self.sync
 
 
 def codec_of(exchange: ExchangeSpec) -> str:
-    """Return the codec with its options, such as `topk,k=0.05`."""
+    """Return the name and options of an exchange's codec, such as `topk,k=0.05`."""
     return exchange.name.partition(":")[2] or "fp32"
 
 
 def can_shard(exchange: ExchangeSpec, cluster: Cluster) -> bool:
-    """Return whether each worker of bsp can update a slice of the weights."""
+    """Return whether synchronous SGD can shard the optimizer step with this configuration."""
     auto_is_hier = exchange.is_auto and cluster.hosts > 1 and cluster.per_host > 1
     shards = exchange.route in ("auto", "shm", "asa") and not auto_is_hier
     return exchange.codec == "fp32" and shards
@@ -196,18 +195,21 @@ def expected_maximum(count: int) -> float:
 
 
 def is_trickle(rule: RuleSpec) -> bool:
-    """Return whether trickle is what the rule uses between hosts."""
+    """Return whether the rule, or the outer level of a two-level rule, is `trickle`."""
     across_hosts: RuleSpec = getattr(rule.options, "outer", rule)
     return across_hosts.name == "trickle"
 
 
 def trickle_bytes(parameters: int, one_in: int, part: float = 1.0) -> int:
-    """Return the size of a message without its tail: a byte for a code, and four for 64 codes."""
+    """Estimate the size in bytes of a `trickle` message that sends one in `one_in` parameters.
+
+    Each sent value takes one byte, plus four bytes per 64 values. The message's tail is excluded.
+    """
     return HEADER_BYTES + round(part * (1 + 4 / 64) * parameters / one_in)
 
 
 def require_formula(rule: RuleSpec) -> None:
-    """Raise a UserError if it is not known what the rule sends in a step."""
+    """Raise a UserError if `arignote predict` has no performance model for the rule."""
     if "post-local" in str(rule):
         raise UserError(
             "predict does not support post-local, because its speed changes during training. Run "
@@ -222,7 +224,7 @@ def require_formula(rule: RuleSpec) -> None:
 
 
 def predict(costs: Costs, cluster: Cluster, rule: RuleSpec, exchange: ExchangeSpec) -> Step:
-    """Return the mean step of a long run."""
+    """Predict the mean time of each phase of a step for a rule and exchange on a cluster."""
     formulas = _Formulas(costs, cluster, exchange)
     options: Any = rule.options
     if cluster.workers == 1:
@@ -251,7 +253,7 @@ def _overlapped_seconds(one: float, other: float) -> float:
 
 
 class _Formulas:
-    """The formulas for one model, cluster and exchange; all times are in seconds."""
+    """Step time formulas for one model, cluster and exchange. All times are in seconds."""
 
     def __init__(self, costs: Costs, cluster: Cluster, exchange: ExchangeSpec) -> None:
         self.costs, self.cluster, self.exchange = costs, cluster, exchange
@@ -280,11 +282,11 @@ class _Formulas:
         return slowest - self.mean_lag
 
     def tcp(self, sent_bytes: float) -> float:
-        """Return the processor time to send `sent_bytes` and to receive as many."""
+        """Return the CPU time needed to both send and receive `sent_bytes` over TCP."""
         return _TCP_COPIES * self.costs.copy_seconds * sent_bytes / (4 * self.costs.parameters)
 
     def average(self, part: float = 1.0) -> tuple[float, float]:
-        """Return the processor time and the duration to average this fraction of the vector."""
+        """Return the CPU and wall-clock time to all-reduce the fraction `part` of the model."""
         cluster, size = self.cluster, part * self.codec.wire_bytes
         hosts, local, workers = cluster.hosts, cluster.local, cluster.workers
         inside = part * self.within_host if self.hierarchical else 0.0
@@ -319,21 +321,21 @@ class _Formulas:
         return inside + busy, inside + _overlapped_seconds(busy, wire) + latency
 
     def in_ring(self, busy: float, sent: float, hops: int) -> float:
-        """Return the duration of `hops` hops, during which each link carries `sent` bytes."""
+        """Return the time of a ring collective with `hops` hops and `sent` bytes on each link."""
         link = self.cluster.link
-        # Only a few messages are under way, so a long latency limits the rate too.
+        # Only a few messages are in flight, so a long latency limits the rate too.
         trips = sent / (WINDOW * message_bytes(self.link_mbit))
         wire = max(sent / link.bytes_per_second, trips * link.latency_seconds)
         return _overlapped_seconds(busy, wire) + hops * link.latency_seconds
 
     def gather(self, size: float) -> tuple[float, float]:
-        """Return the processor time and duration of an all-gather of `size` bytes per worker."""
+        """Return the CPU time and wall-clock time of an all-gather of `size` bytes per worker."""
         hops = self.cluster.workers - 1
         busy = self.tcp(hops * size) + hops * _PEER_SECONDS
         return busy, busy if self.cluster.hosts == 1 else self.in_ring(busy, hops * size, hops)
 
     def buckets(self, options: Any) -> list[_Bucket]:
-        """Return the buckets of bsp and the layers sent as factors, as a run would choose them."""
+        """Group the gradients into communication buckets in the same way as a real `bsp` run."""
         costs, cluster = self.costs, self.cluster
         if not costs.gradients or self.exchange.codec != "fp32":
             return [_Bucket(ready, part) for ready, part in costs.buckets]
@@ -358,7 +360,7 @@ class _Formulas:
         return found
 
     def message(self) -> tuple[float, float]:
-        """Return the processor time and duration if each worker sends its weights to one peer."""
+        """Return the CPU and wall-clock time for each worker to send its weights to one peer."""
         cluster, size = self.cluster, self.codec.wire_bytes
         remote = (cluster.workers - cluster.local) / (cluster.workers - 1)
         busy = self.codec.seconds + _MIXING_COPIES * self.costs.copy_seconds
@@ -397,7 +399,7 @@ class _Formulas:
             stages += [self.gather(bucket.factor_bytes)] if bucket.factor_bytes else []
             bucket_busy, bucket_duration = (sum(stage[i] for stage in stages) for i in (0, 1))
             extra = (_BACKGROUND_SLOWDOWN - 1) * bucket_busy
-            # Backward is late by the processor time that earlier buckets have used.
+            # The backward pass is delayed by the CPU time that earlier buckets have used.
             end = max(end, bucket.ready * (compute + sync) + used) + bucket_duration + extra
             used += bucket_busy + extra
         used += sum(bucket.product_seconds for bucket in buckets)
@@ -420,7 +422,7 @@ class _Formulas:
         return Step(self.calc, exposed / apart + outer, sync)
 
     def trickle(self, options: Any, per_sender: int) -> Step:
-        """Return the step if groups of `per_sender` workers each send one message to all others."""
+        """Predict the step time of `trickle`, with one sender per group of `per_sender` workers."""
         costs, cluster, link = self.costs, self.cluster, self.cluster.link
         senders, here = -(-cluster.workers // per_sender), cluster.local // per_sender
         if senders == 1:
@@ -453,7 +455,7 @@ class _Formulas:
         return Step(calc, max(busy, shortest - calc - sync), sync, limit)
 
     def unsynchronized(self, comm: float, limit: str = "") -> Step:
-        """Return the step if each worker takes batches at its own speed."""
+        """Predict the step time when each worker processes batches at its own pace."""
         cluster, own = self.cluster, self.alone + comm
         paces = [own] * cluster.local
         # While they compute, workers on other hosts ask worker 0 for their next batch.
@@ -470,7 +472,7 @@ class _Formulas:
         wire = size / cluster.link.bytes_per_second
         busy = self.codec.seconds + mixing
         service = _overlapped_seconds(wire, busy + self.tcp(size))
-        # The reply to a chunk travels while later chunks are sent.
+        # The reply to a chunk is in flight while later chunks are sent.
         last_chunk = min(1 / servers, _SERVER_CHUNK_ELEMENTS / costs.parameters)
         round_trip = service + (wire + busy) * last_chunk + 2 * cluster.link.latency_seconds
         near = 0 if cluster.servers else cluster.local
@@ -486,7 +488,7 @@ class _Formulas:
         return Step(unsaturated.calc, cluster.workers / rate - unsaturated.calc, 0.0, limit)
 
     def gossip(self, rule: RuleSpec) -> Step:
-        """Return a gossip step. No worker waits; it skips messages that the link cannot carry."""
+        """Predict the step time of a gossip rule, which drops messages on a slow network."""
         messages = (2 if getattr(rule.type, "answered", False) else 1) / rule.options.steps_apart
         busy, duration = self.message()
         sent = min(messages, self.alone / (duration - busy)) if duration > busy else messages

@@ -1,1 +1,1 @@
-"""Plots, reports and the live view, all made from the events of a run."""
+"""Plots, HTML reports and a live terminal view, all built from a run's event log."""

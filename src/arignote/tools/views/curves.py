@@ -1,4 +1,4 @@
-"""The curves that page/report.js draws in a report, thinned out to keep the page small."""
+"""Build the chart data for HTML reports, downsampled to keep the page small."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ _POINTS = 12_000
 _ENOUGH_STEPS = 100
 """With fewer step records, the training loss has a value per epoch, not a running mean."""
 _SPEED = " speed"
-"""The key of that chart. With its space, it differs from the names of metrics."""
+"""The key of the speed chart. The leading space keeps it distinct from metric names."""
 _LEFT_OUT = ("error", "error_top5")
-"""Metrics without a chart of their own, since the accuracy says the same."""
+"""Metrics that get no chart, because the accuracy chart shows the same information."""
 
 
 def chart_data(histories: Sequence[History]) -> dict[str, Any]:
-    """Return all charts of the runs as JSON values.
+    """Return the data for all charts of the given runs as a JSON-serializable dict.
 
     `runs` have a name, the `phases` of their epochs, and `tables`: the positions of their steps,
     epochs and validations on each horizontal axis. Each series of `charts` belongs to a table.
@@ -87,7 +87,7 @@ def _series(
 
 
 def thinned(events: Sequence[Event], names: Sequence[str], limit: int) -> list[int]:
-    """Return the indices of at most `limit` events.
+    """Downsample `events` to at most `limit` items, and return the indices to keep.
 
     The events are split into equal parts. Each part keeps its first event and those with the
     smallest and the largest values, so no spike is lost.
@@ -107,7 +107,7 @@ def thinned(events: Sequence[Event], names: Sequence[str], limit: int) -> list[i
 
 
 def running_means(steps: Series, kept: Sequence[int]) -> list[float | None]:
-    """Return for each index in `kept` the mean loss of the nearest 2 % of the steps."""
+    """Return the moving average of the loss, over 2% of the steps, at each index in `kept`."""
     totals = list(map(steps.totals, steps))
     sums = list(accumulate((each.get("loss", 0.0) for each in totals), initial=0.0))
     counts = list(accumulate((each.get("losses", 0) for each in totals), initial=0))
@@ -120,14 +120,14 @@ def running_means(steps: Series, kept: Sequence[int]) -> list[float | None]:
 
 
 def _positions(history: History, events: Sequence[Event]) -> dict[str, list[float]]:
-    """Return the positions of the events on each horizontal axis."""
+    """Return the x-coordinates of the events in samples, seconds and bytes sent."""
     size, counted = history.samples_per_epoch, history.counts_samples
     now = history.newest
     # Under qsgd, the first steps come before their samples are counted.
     each = now.get("samples_done", 0) / max(now["step"], 1)
     return {
         "samples": [
-            # A user's own loop counts its samples, because its epochs may have any size.
+            # Custom loops record a sample count, because their epochs may have any size.
             event.get("samples_done")
             or (round(event["epoch"] * size or event["step"] * each) if counted else event["step"])
             for event in events

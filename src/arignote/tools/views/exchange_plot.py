@@ -1,4 +1,4 @@
-"""The figure of `arignote bench exchange --plot`."""
+"""Plot the results of `arignote bench exchange --plot`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from arignote.tools.views.plots import SUFFIXES
 
 
 def check_target(target: Path) -> None:
-    """Raise a UserError if no figure can be written to `target`. Call this before measuring."""
+    """Raise a UserError if `target` has an unsupported suffix or its directory does not exist."""
     if target.suffix not in SUFFIXES:
         raise UserError(
             f"cannot save the plot as {target.name!r}, because the file name must end in one of "
@@ -27,7 +27,7 @@ def check_target(target: Path) -> None:
 
 
 def plot_exchanges(rows: Sequence[dict[str, Any]], target: Path) -> None:
-    """Draw the time of each exchange against the size of the vector, from rows of `--json`."""
+    """Plot the time of each all-reduce method against tensor size, from the benchmark results."""
     curves: dict[str, list[tuple[float, ...]]] = {}
     for row in rows:
         point = (row["elements"], row["median_seconds"], *row["quartiles"])

@@ -1,4 +1,4 @@
-"""The course of a run, from its events: what `plot`, `report` and `watch` show."""
+"""Reconstruct a run's history from its event log, for the `plot`, `report` and `watch` commands."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from arignote.tools.views.series import Series
 
 _MOST_NOTES = 1000
 _WITH_WORKERS = 100
-"""Only so many of the last epochs keep the times of each worker."""
+"""The number of most recent epochs that keep their per-worker timings."""
 
 
 @dataclass
 class Note:
-    """One line about something that happened to a run."""
+    """A timestamped message about a fault, warning or configuration change during a run."""
 
     elapsed: float
     """Seconds since the run began, as in `History`."""
@@ -31,17 +31,17 @@ class Note:
 
 
 class HostShare(NamedTuple):
-    """One host of a script, as text."""
+    """One row of the per-host table: name, worker count, share of waiting time and GPU memory."""
 
     name: str
     workers: str
     waiting: str
     memory: str
-    """That of its fullest GPU; empty without one."""
+    """The peak memory use of the host's fullest GPU, or an empty string without a GPU."""
 
     @classmethod
     def of(cls, host: Event) -> HostShare:
-        """Return the row for an item of the event `hosts`."""
+        """Build a table row from one host's entry in a `hosts` event."""
         used, capacity = host["gpu_bytes"], host["gpu_capacity"]
         memory = f"{size(used)} of {size(capacity)}" if capacity else ""
         return cls(
@@ -53,7 +53,7 @@ HOST_HEADINGS = HostShare("host", "workers", "share of waiting", "peak GPU memor
 
 
 class History:
-    """Sorts the events of one run, and says where in the run each of them happened.
+    """The events of one run, grouped by type and annotated with the training progress.
 
     Steps, epochs and validations get these values, which other events need not have:
 
@@ -76,72 +76,78 @@ class History:
         self.notes: list[Note] = []
         """Restarts, warnings, and changes of the workers or settings."""
         self.notes_left_out = 0
-        """Of very many notes, the first and the last ones are kept."""
+        """The number of notes that were dropped from the middle of a very long list."""
         self.last: Event = {}
         """The newest event."""
         self._change: Note | None = None
-        """That the workers are being replaced; None once the new ones train."""
+        """The note about a restart or resize in progress, or None once the new workers train."""
         self._began_at = 0.0
         """When the run would have begun if it had never been stopped and resumed."""
         self._sent_before = 0
-        """What worker 0 had sent when the last workers began, less what its counter said then."""
+        """The offset that turns worker 0's current byte counter into a total for the whole run."""
 
     @property
     def status(self) -> str:
-        """`finished`, `stopped`, `failed` (scripts only), or else `running`, even if killed."""
+        """The run's status: `finished`, `stopped`, `failed` or `running`.
+
+        Only scripts report `failed`. A run that was killed still appears as `running`.
+        """
         return str(self.last["status"]) if self.last.get("event") == "end" else "running"
 
     @property
     def samples_per_epoch(self) -> int:
-        """The samples of the last epoch; before its end, the size of the data set."""
+        """The number of samples in the last completed epoch, or else the size of the dataset."""
         counted = self.epochs[-1].get("samples", 0) if self.epochs else 0
         return int(counted or self.begin.get("train_size", 1))
 
     @property
     def is_own_loop(self) -> bool:
-        """Whether it is a user's script, whose epochs are only known when they end."""
+        """Whether the run uses a custom training loop, whose number of epochs is unknown."""
         return self.begin.get("epochs", 0) is None
 
     @property
     def counts_samples(self) -> bool:
-        """False for a user's own loop without a sharded loader, of which only steps are known."""
+        """Whether sample counts are available. A custom loop without a sharded loader has none."""
         return bool(self.newest.get("samples_done", True))
 
     @property
     def counts_bytes(self) -> bool:
-        """False for a run of format 1 that was too short to record what it sent."""
+        """Whether the run recorded how many bytes it sent.
+
+        Very short runs in format 1 of the event log did not record this.
+        """
         return "wire_bytes" in self.newest or not self.newest["step"]
 
     @property
     def hosts(self) -> list[HostShare]:
-        """What the last timed steps of a script have shown of each host."""
+        """One table row per host, from the most recent `hosts` event of a training script."""
         return [HostShare.of(host) for host in self.facts.get("hosts", {}).get("hosts", ())]
 
     @property
     def sender(self) -> str:
-        """Whose bytes the run counts."""
+        """A label for the source of the run's recorded network traffic, such as `worker 0`."""
         return str(self.begin.get("sender", "worker 0"))
 
     @property
     def sample_name(self) -> str:
-        """What `speeds` counts."""
+        """The unit in which throughput is measured, such as `images`, `samples` or `steps`."""
         return str(self.begin.get("sample_name", "samples")) if self.counts_samples else "steps"
 
     @property
     def has_loss(self) -> bool:
-        """False for an unchanged script, which does not tell us its loss."""
+        """Whether any loss was recorded. Unmodified training scripts do not report their loss."""
         series = self.steps, self.epochs, self.validations
         return any(event.get("loss") is not None for events in series for event in events)
 
     @property
     def mean_speed(self) -> float:
-        """The samples or steps per second of the whole run; 0 if that is unknown."""
+        """The mean throughput of the run in samples or steps per second, or 0 if it is unknown."""
         samples, by_phase = self.spent
         seconds = sum(by_phase.values())
         return (samples if self.counts_samples else self.newest["step"]) / seconds if seconds else 0
 
     def speeds(self, kept: Sequence[int]) -> list[float | None]:
-        """Return the samples or steps per second at these indices of `steps`, where it is known."""
+        """Return the throughput at each of the given indices of `steps`, or None where unknown."""
         if self.counts_samples:
             return [self.steps[index]["images_per_second"] or None for index in kept]
         pairs = ((self.steps[max(index - 1, 0)], self.steps[index]) for index in kept)
@@ -150,15 +156,15 @@ class History:
 
     @property
     def newest(self) -> Event:
-        """The newest step or epoch; zeros if there is none."""
+        """The most recent step or epoch event, or an event filled with zeros if there is none."""
         nothing = {"step": 0, "epoch": 0.0, "elapsed": 0.0, "sent": 0}
         return max(self.steps[-1:] + self.epochs[-1:], key=lambda e: e["step"], default=nothing)
 
     @property
     def spent(self) -> tuple[float, dict[str, float]]:
-        """The samples, and the seconds by phase, of all finished epochs.
+        """The total number of samples and the seconds spent in each phase, over completed epochs.
 
-        A DDP script never tells of an epoch. Until one ends, an event `step` has the sums so far.
+        DDP scripts never report epochs. Without any epoch, the totals come from the latest step.
         """
         if self.epochs:
             return self.epochs.total("samples"), {name: self.epochs.total(name) for name in PHASES}
@@ -166,9 +172,9 @@ class History:
         return self.newest.get("samples_done", 0), {name: seconds.get(name, 0) for name in PHASES}
 
     def add(self, event: Event) -> None:
-        """Add the next event."""
+        """Add the next event from the run's event log to the history."""
         if event["event"] == "end" and self.is_own_loop:
-            # The launcher writes it, whose clock may differ from that of worker 0.
+            # The launcher writes this event, and its clock may differ from worker 0's clock.
             event["time"] = self.last["time"]
         kind, now = event["event"], event["time"]
         if not self.last:
@@ -214,17 +220,17 @@ class History:
             while events and (events[-1]["step"] > done or not done):
                 events.pop()
         if self.begin and not done and self._change is None:
-            # Another run in the same folder.
+            # A new run has started in the same directory.
             self._began_at, event["elapsed"], self.notes = event["time"], 0.0, []
             self.notes_left_out = 0
         self.facts.pop("hosts", None)
-        # If the number of workers has changed, its counter holds what all had sent.
+        # After the number of workers changes, the counter includes the bytes that all workers sent.
         counted = event.get("wire_bytes", 0) if self.counts_bytes else 0
         self._sent_before = self.newest["sent"] - counted
         self.begin = event
         if self._change is not None:
             seconds = event["elapsed"] - self._change.elapsed
-            # We cannot know from which step of its own checkpoint a script goes on.
+            # We cannot know from which step a script resumes when it loads its own checkpoint.
             how = "restarted its step count" if self.is_own_loop and not done else ""
             self._change.text += f"; the run {how or f'resumed from step {done:,}'}"
             self._change.text += f" after {seconds:.1f} s"
@@ -236,7 +242,7 @@ def _loss(event: Event) -> dict[str, float]:
 
 
 def require_run(run_folder: Path) -> None:
-    """Raise a UserError if this is not the folder of a run."""
+    """Raise a UserError if `run_folder` is not a run directory."""
     if not (run_folder / EVENTS_FILE).is_file():
         raise UserError(
             f"{run_folder} is not a run directory, because it has no {EVENTS_FILE}. Note that "
@@ -245,10 +251,10 @@ def require_run(run_folder: Path) -> None:
 
 
 def read_histories(run_folders: Sequence[Path]) -> list[History]:
-    """The histories of runs so far, named by their folders, or by paths if names are equal.
+    """Read the history of each run, named after its directory (or its path if names collide).
 
     Raises:
-        UserError: one of them is not the folder of a run.
+        UserError: one of the paths is not a run directory.
     """
     for folder in run_folders:
         require_run(folder)
@@ -264,7 +270,7 @@ def read_histories(run_folders: Sequence[Path]) -> list[History]:
 
 @contextmanager
 def refuse_damage(run_folders: Sequence[Path]) -> Iterator[None]:
-    """Turn an error in this context into a UserError: the events are not what Arignote writes."""
+    """Convert the exceptions that a corrupted event log can cause into a UserError."""
     wrong = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError, RuntimeWarning)
     try:
         with warnings.catch_warnings():

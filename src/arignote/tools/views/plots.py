@@ -1,6 +1,6 @@
-"""Figures of runs for papers: loss, accuracy, and seconds by phase.
+"""Plot the loss, accuracy and time per training phase of runs, for `arignote plot`.
 
-Runs differ in color and marker, so that a figure can also be read in gray.
+Runs differ in both color and marker, so that a figure is also readable in grayscale.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from arignote.tools.views.history import Event, History, read_histories, refuse_
 
 SUFFIXES = (".png", ".svg", ".pdf")
 AXES = {"epochs": "epoch", "steps": "step", "seconds": "elapsed", "bytes": "sent"}
-"""What a curve can be plotted against, and its key in the events of a `History`."""
+"""The available x-axes, mapped to their keys in the events of a `History`."""
 _COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#5b5f66")
 """The palette of Okabe and Ito, whose colors color-blind people can tell apart."""
 _MARKERS = "os^Dv<>"
@@ -59,10 +59,10 @@ def plot_runs(run_folders: Sequence[Path], target: Path, against: str | None = N
     """Plot all runs in one figure, and write it to `target` (.png, .svg or .pdf).
 
     Args:
-        against: a name in `AXES`; by default epochs, or steps if a run is a user's own loop.
+        against: a name in `AXES`; by default epochs, or steps if a run uses a custom loop.
 
     Raises:
-        UserError: a folder has no events, or `target` has another suffix or is not writable.
+        UserError: a run has no events, or `target` has another suffix or is not writable.
     """
     if target.suffix.lower() not in SUFFIXES:
         raise UserError(
@@ -81,7 +81,7 @@ def plot_runs(run_folders: Sequence[Path], target: Path, against: str | None = N
         figure = _figure(histories, against or ("steps" if own_loops else "epochs"))
         try:
             with warnings.catch_warnings():
-                # A letter that the font lacks is drawn as a box, which says enough.
+                # A missing glyph is drawn as a box, so the warning adds nothing.
                 warnings.filterwarnings("ignore", "Glyph|Matplotlib currently does not support")
                 figure.savefig(target)
         except OSError as error:
@@ -128,18 +128,18 @@ def _figure(histories: Sequence[History], against: str) -> Figure:
 
 
 def _label(history: History) -> str:
-    """Return the name of a run in one line. A legend would hide one that begins with `_`."""
+    """Return a printable legend label for a run. Matplotlib hides labels that start with `_`."""
     name = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in history.name)
     return f" {name}" if name.startswith("_") else name
 
 
 def _training(history: History) -> list[Event]:
-    """Return the events with the training loss. A user's own loop may have no epochs."""
+    """Return the events with the training loss: steps for custom loops, otherwise epochs."""
     return history.steps if history.is_own_loop else history.epochs
 
 
 def _unit(histories: Sequence[History], against: str) -> tuple[float, str]:
-    """Return the size and name of the largest unit in which the longest run measures at least 2."""
+    """Choose a readable x-axis unit for the longest run, and return its scale and label."""
     longest = max(history.newest[AXES[against]] for history in histories)
     units = _UNITS[against]
     size, name = max((unit for unit in units if longest >= 2 * unit[0]), default=units[0])
@@ -155,9 +155,9 @@ def _curve(
 
 
 def _phases(axes: Axes, histories: Sequence[History]) -> None:
-    """Draw the mean seconds of an epoch by phase, as one stacked bar per run.
+    """Draw the mean time per epoch as one stacked bar per run, broken down by training phase.
 
-    A run that tells of no epoch counts as one.
+    A run that reports no epochs counts as a single epoch.
     """
     names = list(map(_label, histories))
     left = [0.0] * len(names)

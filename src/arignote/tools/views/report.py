@@ -1,4 +1,4 @@
-"""Write an HTML page about runs that needs no network. Its template and scripts are in page/."""
+"""Write the self-contained HTML page of `arignote report`, using the template in `page/`."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ _NOTES_SHOWN = 200
 
 
 def write_report(run_folders: Sequence[Path], target: Path) -> None:
-    """Write a page about these runs to `target`.
+    """Write an HTML report about the given runs to `target`.
 
     Raises:
-        UserError: a folder is not a run or has damaged events, or `target` is not writable.
+        UserError: a directory is not a run or has damaged events, or `target` is not writable.
     """
     with refuse_damage(run_folders):
         histories = read_histories(run_folders)
@@ -115,7 +115,7 @@ def _best(history: History, name: str, better: Any, form: str) -> tuple[str, str
 
 
 def _hosts(histories: Sequence[History]) -> str:
-    """Return the section on each host of a script, or an empty string if no run has one."""
+    """Return the HTML section with per-host statistics, or an empty string if there are none."""
     has_several = len(histories) > 1
     rows = [
         [f"{history.name}: {host.name}" if has_several else host.name, *host[1:]]
@@ -134,7 +134,7 @@ def _hosts(histories: Sequence[History]) -> str:
 
 
 def _timelines(histories: Sequence[History]) -> str:
-    """Return the section on restarts, warnings and changes, or an empty string without any."""
+    """Return the HTML section on restarts, warnings and changes, or "" if there are none."""
     lines = "".join(_timeline(index, history) for index, history in enumerate(histories))
     return f"<section><h2>What happened</h2>{lines}</section>" if lines else ""
 
@@ -163,7 +163,7 @@ def _timeline(index: int, history: History) -> str:
 
 
 def _facts(history: History) -> dict[str, str]:
-    """Return the facts about a run's exchange and hardware."""
+    """Return labeled descriptions of a run's data, communication and hardware."""
     begin, now = history.begin, history.newest
     _, seconds = history.spent
     total, steps = sum(seconds.values()), max(1, now["step"])
@@ -206,7 +206,7 @@ def _facts(history: History) -> dict[str, str]:
 
 
 def _settings(run_folder: Path) -> dict[str, str]:
-    """Return the settings of a run by name, or nothing if its configuration file is missing."""
+    """Return a run's settings keyed by `section.key`, or an empty dict if it has no config file."""
     path = run_folder / CONFIG_FILE
     sections = read_file(path) if path.is_file() else {}
     return {
@@ -219,7 +219,7 @@ def _settings(run_folder: Path) -> dict[str, str]:
 
 
 def _settings_section(histories: Sequence[History], settings: Sequence[Mapping[str, str]]) -> str:
-    """Return the section with the settings that differ between runs, then the others collapsed."""
+    """Return the HTML section that shows differing settings first and collapses the shared ones."""
     names = dict.fromkeys(name for own in settings for name in own)
     differ = [name for name in names if len({own.get(name) for own in settings}) > 1]
     equal = [name for name in names if name not in differ]

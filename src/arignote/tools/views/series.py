@@ -1,4 +1,4 @@
-"""Store the events of one kind in bounded memory, by thinning out those of a long run."""
+"""Store a run's events in bounded memory by downsampling them as the run grows."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ MOST_EVENTS = 12_000
 
 
 class Series(list[Event]):
-    """Events in the order of their steps.
+    """A list of events in step order that downsamples itself when it grows too long.
 
     Beyond `MOST_EVENTS`, the run is split into equal parts. Each part keeps only its first and last
     event and those with the extremes of its curves, so no spike is lost. Sums stay exact, because
@@ -28,16 +28,16 @@ class Series(list[Event]):
         self._curves, self._summed = tuple(curves), summed
 
     def totals(self, event: Event) -> dict[str, float]:
-        """Return the sums over the events that this one stands for, and their `count`."""
+        """Return the summed values and `count` of the original events that `event` represents."""
         found: dict[str, float] | None = event.get("totals")
         return {"count": 1, **self._summed(event)} if found is None else found
 
     def total(self, name: str) -> float:
-        """Return a sum over all events that were added."""
+        """Return the sum of the value `name` over all added events, including discarded events."""
         return sum(self.totals(event).get(name, 0) for event in self)
 
     def add(self, event: Event) -> None:
-        """Append an event, and thin out the series if it has become too long."""
+        """Append an event, and downsample the series if it has become too long."""
         self.append(event)
         if len(self) > MOST_EVENTS:
             parts = MOST_EVENTS // (4 * len(self._curves) + 4)

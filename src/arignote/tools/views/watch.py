@@ -1,4 +1,4 @@
-"""Show a run's progress, its curves, and what its workers spend time on, in a terminal."""
+"""Implement `arignote watch`, a live terminal view of a run's progress, curves and timings."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _STOPPED_SECONDS = 5
 _QUIET_SECONDS = 30
 """If a run writes nothing for this long and has no launcher, we assume that it was killed."""
 _STRAGGLER = 1.2
-"""Stragglers are busy this many times as long as the median worker."""
+"""A worker is a straggler if its busy time exceeds the median by this factor."""
 _STYLES = dict(zip(PHASES, ("blue", "yellow", "cyan", "magenta"), strict=True))
 _FILLS = dict(zip(PHASES, "█▓▒░", strict=True))
 _BAR_WIDTH = 30
@@ -50,7 +50,7 @@ _MARKERS = {"training": "braille", "validation": "•", "speed": "braille"}
 _KEYS = {"training": "⠒⠒", "validation": "••"}
 
 Point = tuple[float, float]
-"""The epoch (or the step, for a user's own loop) and the value at it."""
+"""An (x, y) point, where x is the epoch, or the step for a custom training loop."""
 _NOTES_SHOWN = 4
 
 
@@ -61,7 +61,7 @@ def watch(run_folder: Path, has_launcher: Callable[[], bool]) -> None:
         has_launcher: whether the run still has a launcher, as far as this host can see.
 
     Raises:
-        UserError: this is not the folder of a run, or its events are damaged.
+        UserError: this is not a run directory, or its events are damaged.
     """
     if not (run_folder / CONFIG_FILE).is_file():
         require_run(run_folder)
@@ -69,7 +69,7 @@ def watch(run_folder: Path, has_launcher: Callable[[], bool]) -> None:
     history, tail = History(run_folder.resolve().name), EventTail(run_folder)
     with refuse_damage([run_folder]):
         if console.is_terminal:
-            # Ctrl-C ends only the watching: the run has its own launcher.
+            # Ctrl-C only stops watching, because the run has a separate launcher process.
             with suppress(KeyboardInterrupt), Live(console=console, screen=True) as live:
                 _follow(history, tail, live, has_launcher)
         for event in tail.new():
@@ -80,7 +80,7 @@ def watch(run_folder: Path, has_launcher: Callable[[], bool]) -> None:
 def _follow(
     history: History, tail: EventTail, live: Live, has_launcher: Callable[[], bool]
 ) -> None:
-    """Show a run until it has ended."""
+    """Keep refreshing the live view with new events until the run ends."""
     shown, quiet_since = None, time.monotonic()
     while True:
         for event in tail.new():
@@ -92,7 +92,7 @@ def _follow(
             live.update(snapshot(history, *live.console.size), refresh=True)
         if history.status in ("finished", "failed"):
             return
-        # A run that was stopped may go on with other workers.
+        # A stopped run may resume with different workers.
         patience = _STOPPED_SECONDS if history.status == "stopped" else _QUIET_SECONDS
         if time.monotonic() - quiet_since > patience and not has_launcher():
             return
@@ -123,7 +123,7 @@ def _head(history: History) -> Iterator[RenderableType]:
     facts = (begin["model"], begin["data"] or "its own data", begin["rule"], begin["exchange"])
     yield _line(" · ".join((*facts, workers)), "dim")
     bar, left = " · ", ""
-    # It is not known how many epochs a user's own loop has.
+    # The number of epochs is unknown for a custom training loop.
     if epochs := begin["epochs"]:
         part, done = min(1.0, now["epoch"] / epochs), now["epoch"] - begin["epoch"]
         bar = f"/{epochs}  {'━' * round(part * _BAR_WIDTH / 2):╌<{_BAR_WIDTH // 2}}  "
@@ -138,7 +138,7 @@ def _head(history: History) -> Iterator[RenderableType]:
 
 
 def _measures(history: History) -> Iterator[str]:
-    """Yield what is known of the newest step."""
+    """Yield the formatted loss, learning rate, throughput and bytes sent, where available."""
     now = history.newest
     if history.has_loss or not history.is_own_loop:
         yield "loss -" if now["loss"] is None else f"loss {now['loss']:.4g}"
@@ -156,13 +156,16 @@ def _measures(history: History) -> Iterator[str]:
 
 
 def _line(text: str, style: str = "", *, wraps: bool = False) -> Text:
-    """Return `text` without escape sequences, since it may come from somebody else's run."""
+    """Return `text` as styled text with unprintable characters replaced by spaces.
+
+    The text may come from someone else's run, so it must not contain escape sequences.
+    """
     plain = "".join(c if c.isprintable() else " " for c in text)
     return Text(plain, style, no_wrap=not wraps, overflow="fold" if wraps else "ellipsis")
 
 
 def _charts(history: History, width: int, height: int) -> Table:
-    """Return the loss chart, and the accuracy beside it if there is one and the screen is wide."""
+    """Return the loss (or throughput) chart, plus an accuracy chart if there is data and room."""
     kept = range(0, len(history.steps), len(history.steps) // _POINTS + 1)
     steps, means = [history.steps[index] for index in kept], running_means(history.steps, kept)
     training = [
@@ -171,7 +174,7 @@ def _charts(history: History, width: int, height: int) -> Table:
         if mean is not None
     ]
     if len(history.epochs) > len(training):
-        # Steps are recorded only every few seconds, so short epochs say more.
+        # Steps are only recorded periodically, so short epochs give a finer curve.
         training = _points(history, history.epochs, "loss")
     charts = {
         "loss": {"training": training, "validation": _points(history, history.validations, "loss")}
@@ -207,7 +210,7 @@ def _points(history: History, events: Sequence[Event], name: str) -> list[Point]
 
 
 def _chart(curves: dict[str, list[Point]], axis: str, width: int, height: int) -> Text:
-    """Plot the curves over `axis`. The loss has a logarithmic scale."""
+    """Render the curves as a text chart. A positive training loss uses a logarithmic scale."""
     plotext.clear_figure()
     plotext.limit_size(False, False)
     plotext.plot_size(width, height)
@@ -238,7 +241,7 @@ def _ticks(first: float, last: float) -> list[float]:
 
 
 def _hosts(history: History, limit: int) -> Table:
-    """Return a row for each host of a script, as far as there is room."""
+    """Return a table of per-host statistics that shows at most `limit` hosts."""
     hosts = history.hosts
     columns = len(HOST_HEADINGS) - (not any(host.memory for host in hosts))
     table = Table.grid(padding=(0, 2))
@@ -251,7 +254,7 @@ def _hosts(history: History, limit: int) -> Table:
 
 
 def _workers(history: History, width: int, limit: int) -> RenderableType:
-    """Return each worker's phases in the last epoch. If space is short, show only the busiest."""
+    """Return a table of the time per phase in the last epoch for the `limit` busiest workers."""
     spent = history.epochs[-1].get("worker_seconds") if history.epochs else None
     if not spent:
         return ""
