@@ -1,4 +1,4 @@
-"""The command line. Heavy modules are imported only by the commands that need them."""
+"""The `arignote` command-line interface. Commands import heavy modules lazily to start quickly."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ for command in (straggler, centre):
 
 
 def _refuse_empty(context: click.Context, parameter: click.Parameter, value: Any) -> Any:
-    """An empty option is mostly an unset shell variable, as in `--out "$RUN"`."""
+    """Reject an empty argument, which is usually an unset shell variable, as in `--out "$RUN"`."""
     if "" in (value if isinstance(value, tuple) else (value,)) and parameter.default != "":
         raise click.BadParameter("the value is empty. Provide a value or remove the option.")
     return value
@@ -91,9 +91,9 @@ for parameter in _parameters(arignote):
 
 
 def main(arguments: list[str] | None = None) -> None:
-    """Run the command line and exit: 0, or the error's code with one line on stderr."""
+    """Run the command-line interface and exit, reporting expected errors without a traceback."""
     for stream in (sys.stdout, sys.stderr):
-        # A terminal that cannot show a character must not end a training.
+        # A character that the terminal cannot encode must not crash a training run.
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="replace")
     try:

@@ -1,4 +1,4 @@
-"""`arignote bench`: exchanges, training steps and data loaders compared with others."""
+"""The `arignote bench` commands, which benchmark all-reduce, training steps and data loading."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ POSITIVE = click.FloatRange(0, min_open=True)
 
 
 class NameList(_ParamType):
-    """Names or numbers separated by commas; `k=0.01` after a comma belongs to the name before."""
+    """A click parameter type for comma-separated lists of names or positive integers.
+
+    An option such as `k=0.01` after a comma belongs to the preceding name.
+    """
 
     name = "list"
 
@@ -42,7 +45,7 @@ class NameList(_ParamType):
         self._choices, self._numbers = tuple(choices), numbers
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """A list of strings or integers; `none` is an empty one."""
+        """Parse the value into a list of strings or integers. `none` gives an empty list."""
         if not isinstance(value, str):
             return value
         parts = [] if value == "none" else re.split(r",(?!\w+=)", value.replace(" ", ""))
@@ -57,7 +60,7 @@ class NameList(_ParamType):
 
 
 def report_options(seconds: float) -> Callable[[F], F]:
-    """Add --json, and --seconds with this default."""
+    """Return a decorator that adds the `--json` and `--seconds` options to a command."""
     help_text = "Measurement time in seconds for each group of results."
     return combined(
         click.option("--seconds", type=POSITIVE, default=seconds, help=help_text),
@@ -231,7 +234,7 @@ def loader(context: click.Context, /, **given: Any) -> int:
 def bench_settings(
     given: dict[str, Any], defaults: dict[str, Any], named: dict[str, Any]
 ) -> Settings:
-    """The settings by the model's `defaults`, --config, --set and the options in `named`."""
+    """Merge the model's `defaults`, `--config`, `--set` and the `named` options into settings."""
     from arignote.config.load import nest, resolve
 
     lowest = [("", {"launch": {"workers": 2}}), ("the model", nest(defaults, ""))]
@@ -239,7 +242,7 @@ def bench_settings(
 
 
 def _run(name: str, settings: Settings, given: dict[str, Any]) -> int:
-    """Start the workers of a benchmark; the first one prints the report."""
+    """Launch the workers of a benchmark, output the results and return the exit code."""
     from arignote.launch.script import prepare_bench, run_script
 
     launched = prepare_bench(name, settings, given)
@@ -261,7 +264,7 @@ def _run(name: str, settings: Settings, given: dict[str, Any]) -> int:
 def json_report(
     name: str, settings: Settings, launched: Launched, given: dict[str, Any]
 ) -> dict[str, Any]:
-    """Run the workers of a benchmark, and return the JSON that the first one prints."""
+    """Launch the workers of a benchmark, and return the JSON report that worker 0 prints."""
     from arignote.base.errors import failed
     from arignote.launch.script import run_script
 
@@ -283,7 +286,7 @@ def json_report(
 
 
 def _copy_images(source: EncodedSplits, folder: Path, count: int) -> None:
-    """Copy at most `count` training images, evenly spread, to an image folder of one class."""
+    """Copy up to `count` evenly spaced training images into a single-class image dataset."""
     files = source.files["train"]
     chosen = sorted({number * len(files) // count for number in range(count)})
     for split, numbers in (("train", chosen), ("val", chosen[:1])):
@@ -293,7 +296,7 @@ def _copy_images(source: EncodedSplits, folder: Path, count: int) -> None:
 
 
 def _make_images(folder: Path, count: int) -> None:
-    """Write JPEG files of ImageNet's usual size: smooth colors with some noise."""
+    """Write synthetic JPEG images of a typical ImageNet size, with smooth colors and some noise."""
     import numpy as np
     from PIL import Image
 

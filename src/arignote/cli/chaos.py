@@ -1,4 +1,4 @@
-"""`arignote chaos`: does a run survive its faults?"""
+"""The `arignote chaos` command, which tests fault tolerance by injecting failures into a run."""
 
 from __future__ import annotations
 

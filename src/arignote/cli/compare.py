@@ -1,4 +1,4 @@
-"""`arignote compare`: which rule, exchange and number of workers suit a model?"""
+"""The `arignote compare` command, which trains a model in several configurations."""
 
 from __future__ import annotations
 
@@ -93,13 +93,13 @@ def compare(arguments: tuple[str, ...], rates: list[str] | None, **given: Any) -
 
 
 def _options(arguments: Sequence[str]) -> dict[str, Any]:
-    """The options of `arignote train`, by name."""
+    """Parse `arguments` as options of `arignote train`, and return their values by name."""
     parent = click.get_current_context()
     return train.make_context("arignote train", [*arguments], parent=parent).params
 
 
 def _check(arguments: Sequence[str]) -> Settings:
-    """The settings of `arignote train ARGUMENTS`, or the UserError with which it would end."""
+    """Return the validated settings for `arignote train ARGUMENTS`, or raise a UserError."""
     from arignote.launch.train import check
 
     settings: Settings = settings_of(_options(arguments), None)

@@ -1,4 +1,4 @@
-"""`arignote data info|verify|mean DIR`: what a folder of images holds."""
+"""The `arignote data` commands (`info`, `verify` and `mean`), which inspect an image dataset."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def mean(folder: Path, class_from_name: bool, val_share: float | None) -> None:
             f"{folder} is already a prepared dataset, so --class-from-name and --val-share do not "
             "apply. Remove these options."
         )
-    _open(folder)  # Says what is wrong with it.
+    _open(folder)  # Raises a descriptive error if the dataset is invalid.
     if index := read_mark(folder, "index.json"):
         _echo_statistics(index["mean"], index["deviation"])
     else:

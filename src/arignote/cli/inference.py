@@ -1,4 +1,4 @@
-"""`arignote evaluate`, `infer` and `export`: use of a trained run, in this process."""
+"""The `arignote evaluate`, `infer` and `export` commands, which load and use a trained model."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def infer(
             f"got {got} --prompt. Pass either image or text files to classify, or --prompt TEXT "
             "to generate text."
         )
-    # Scores divided by less would overflow; click's ranges let nan through.
+    # A smaller temperature would overflow the logits. Click's ranges would accept NaN.
     if temperature and not _MIN_TEMPERATURE <= temperature <= _MAX_TEMPERATURE:
         raise UserError(
             f"--temperature must be 0 or between {_MIN_TEMPERATURE:g} and {_MAX_TEMPERATURE:g}, "
@@ -180,7 +180,7 @@ def export(run: str, out: str, checkpoint: str, trust: bool, force: bool) -> Non
 
 
 def _checked_settings(run: str, *, trust: bool) -> Settings:
-    """The settings of RUN.
+    """Load a run's settings, and check that its model exists and is trusted.
 
     Raises:
         UserError: RUN is not a run, or its model is missing or not trusted.
@@ -198,11 +198,11 @@ def _checked_settings(run: str, *, trust: bool) -> Settings:
 
 
 def _call(function: Callable[..., dict[str, Any]], *arguments: Any, **options: Any) -> Any:
-    """The result of a function of `arignote.tools.inference`; its warnings go to stderr.
+    """Call an inference function and return its result, printing its warnings to stderr.
 
-    So does what the model's own code prints, since stdout is for the result.
+    Anything that the model prints also goes to stderr, because stdout is reserved for the result.
     """
-    # The model may be a module in the current folder.
+    # The model may be a module in the current directory.
     if "" not in sys.path:
         sys.path.insert(0, "")
     with redirect_stdout(sys.stderr):

@@ -1,4 +1,4 @@
-"""Commands that show something: `list`, `plot`, `report`, `watch`."""
+"""The informational commands `arignote list`, `plot`, `report`, `watch` and `completion`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def list_families(family: str | None) -> None:
 
 
 def _list_augmentations() -> None:
-    """The steps of `train.augment`, with the defaults of their options."""
+    """Print the available data augmentations with their default options."""
     from arignote.config.augment_options import STEPS
 
     click.echo("augmentations")
@@ -47,7 +47,7 @@ def _list_augmentations() -> None:
 
 
 def _list_models() -> None:
-    """Name, parameters, input (a sample's shape, classes), paper and summary in columns."""
+    """Print a table of the built-in models with their size, input shape, paper and summary."""
     rows = [("models", "parameters", "input, classes", "paper", "")]
     rows += [
         (f"  {entry.name}", entry.parameters, entry.input, entry.paper, entry.summary)
@@ -145,7 +145,7 @@ def completion(context: click.Context, shell: str) -> None:
 def _folders_and_target(
     runs: tuple[str, ...], output: str | None, name: str
 ) -> tuple[list[Path], Path]:
-    """The folders of the runs, and the file to write: by default beside them."""
+    """Return the run directories to read and the output file to write, applying the defaults."""
     folders = [Path(run) for run in runs] or [newest_run(scripts=True)]
     beside = folders[0] / name if len(folders) == 1 else Path(name)
     found = [run for folder in folders for run in _runs_in(folder)]
@@ -153,7 +153,7 @@ def _folders_and_target(
 
 
 def _runs_in(folder: Path) -> list[Path]:
-    """The folder itself, or the runs in it, as `arignote compare` writes them."""
+    """Return the run directories inside `folder`, or `[folder]` if it is a run or contains none."""
     from arignote.recorder.events import EVENTS_FILE
 
     inside = sorted(file.parent for file in folder.glob(f"*/{EVENTS_FILE}"))

@@ -1,4 +1,4 @@
-"""`arignote bench straggler` and `bench centre`, which are scripts in benchmarks/ now."""
+"""The deprecated `arignote bench straggler` and `bench centre` commands (see `benchmarks/`)."""
 
 from __future__ import annotations
 

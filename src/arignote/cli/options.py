@@ -1,4 +1,4 @@
-"""Options that several commands share."""
+"""Click options that are shared by several commands."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def combined(*options: Callable[[Any], Any]) -> Callable[[F], F]:
-    """Return one decorator that adds all these options, in this order."""
+    """Combine several click options into one decorator that adds them in the given order."""
 
     def add(command: F) -> F:
         for option in reversed(options):
@@ -134,7 +134,9 @@ torchrun_placement_options = combined(
 def given_layers(
     given: Mapping[str, Any], named: Mapping[str, Any], saved: dict[str, Any] | None = None
 ) -> list[tuple[str, Any]]:
-    """The layers of settings on the command line, lowest first, each with its origin.
+    """Return the settings from `--config`, `--set` and other flags as (origin, settings) pairs.
+
+    The pairs are ordered from lowest to highest precedence.
 
     Args:
         given: values of the options above.

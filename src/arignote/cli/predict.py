@@ -1,4 +1,4 @@
-"""`arignote predict`: how fast would each rule and exchange be on a cluster?"""
+"""The `arignote predict` command, which estimates the training speed of a model on a cluster."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ def predict(
 def _paces(
     text: str | None, per_host: int, sizes: list[int], straggler: float
 ) -> tuple[float, ...]:
-    """Return how many times as long each worker computes as the fastest; nothing without speeds."""
+    """Convert `--speeds` to each worker's compute time relative to the fastest, or () if unset."""
     if text is None:
         return ()
     speeds = parse_ratio(text, "--speeds")
@@ -187,7 +187,7 @@ def _paces(
 
 
 def _counts(text: str) -> list[int]:
-    """The numbers of workers in `2,3,8..32`: 2, 3, 8, 16 and 32."""
+    """Parse a list of worker counts. For example, `2,3,8..32` gives 2, 3, 8, 16 and 32."""
     found: set[int] = set()
     for part in text.split(","):
         match = re.fullmatch(r"(\d{1,9})(?:\.\.(\d{1,9}))?", part.strip(), re.ASCII)
@@ -202,7 +202,7 @@ def _counts(text: str) -> list[int]:
 
 
 def _settings(given: dict[str, Any]) -> Settings:
-    """The settings of the two workers that measure on this machine."""
+    """Return the settings for the two local workers that measure the step timings."""
     from arignote.launch.train import check
     from arignote.tools.bench.stand_in import stand_in_data
 
@@ -225,7 +225,7 @@ def _settings(given: dict[str, Any]) -> Settings:
             "predict computes the batch shares from the speeds of the hosts. Pass --speeds "
             "instead of train.shares."
         )
-    # A file of settings may be that of a run on a cluster.
+    # The config file may come from a cluster run, so override its placement settings.
     here = {"workers": 2, "servers": 0, "min_workers": 0, "restarts": 0}
     launch = settings.launch.model_copy(update={**here, "hosts": [], "hostfile": "", "devices": []})
     settings = settings.model_copy(update={"launch": launch})

@@ -1,4 +1,4 @@
-"""`arignote prepare SRC OUT`: decode images once, into arrays that training maps into memory."""
+"""The `arignote prepare` command, which decodes images once into memory-mappable arrays."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ naming_options = combined(
         ),
     ),
 )
-"""These options are for images without class folders."""
+"""Options for images that are not sorted into one directory per class."""
 
 
 def source_of(
     path: Path, class_from_name: bool, val_share: float | None, reader: int = 2
 ) -> EncodedSplits:
-    """The image files in a folder or a tar, as those options say.
+    """Open the images in a directory or tar archive, split into training and validation sets.
 
     Raises:
         UserError: the options do not fit, or there are no such images.
@@ -94,7 +94,7 @@ def prepare(
     from arignote.data.prepared import prepare as run
     from arignote.data.prepared_folder import remove_prepared, write_checksums
 
-    # An interrupted folder is completed in the way in which it was begun.
+    # Finish an interrupted dataset with the same reader version that started it.
     reader = 2 if force else stored_reader(Path(out))
     source = source_of(Path(src), class_from_name, val_share, reader)
     if force:

@@ -1,4 +1,4 @@
-"""`arignote run -n 2 script.py ...`: start a user's own script or command as workers."""
+"""The `arignote run` command, which launches a training script on one or more hosts."""
 
 from __future__ import annotations
 
@@ -149,10 +149,10 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
         needs_ssh = given["copies"] or not all(host.suits_mpi for host in named_hosts(settings))
         is_over_ssh = bool(needs_ssh) or (not dry_run and _lacks_mpi(settings, words, variables))
         if not is_over_ssh:
-            settings = settings.model_copy(update={"check_hosts": False})  # They have passed.
+            settings = settings.model_copy(update={"check_hosts": False})  # Already checked.
     if is_over_ssh:
         job = ssh_job(settings, words, variables, given)
-        # If the hosts' GPUs decide the number of workers, those check the shares themselves.
+        # If the GPU counts determine the number of workers, the workers validate the shares.
         check_shares(given["shares"], settings, knows_workers=job.has_total or not job.counted)
         if dry_run:
             click.echo(job.shell())
@@ -190,14 +190,14 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     if folder is not None:
         return run_recorded(settings, launched, folder, log, words)
     if not (launched.flavor.has_launcher or settings.restarts or RULE_VARIABLE in variables):
-        # One worker needs no launcher: terminal, debugger and exit code are the script's own.
+        # A single worker needs no launcher, so let the script own the terminal and the exit code.
         sys.stdout.flush()
         os.execve(launched.argv[0], launched.argv, launched.environment)
     return run_script(settings, launched, words=words)
 
 
 def _may_take_ssh(settings: Launch, given: dict[str, Any]) -> bool:
-    """Return whether a run that would go over MPI could go over ssh too."""
+    """Return whether a run that defaults to MPI could be launched over ssh instead."""
     from arignote.launch_common.hosts import find_allocation
 
     needs_mpi = settings.servers or settings.min_workers or settings.mpirun_arguments
@@ -206,7 +206,7 @@ def _may_take_ssh(settings: Launch, given: dict[str, Any]) -> bool:
 
 
 def _lacks_mpi(settings: Launch, words: list[str], variables: dict[str, str]) -> bool:
-    """Check the hosts, and say so if one lacks the script or the software that MPI needs."""
+    """Return True and print a notice if a host is missing the script or software that MPI needs."""
     from arignote.launch.flavors.openmpi import OpenMPI
     from arignote.launch.hostcheck import LackError, check_hosts
     from arignote.launch.script import prepare_script
@@ -216,7 +216,7 @@ def _lacks_mpi(settings: Launch, words: list[str], variables: dict[str, str]) ->
     if words[0] == "-m":
         top = words[1].partition(".")[0]
         needed = [path for path in (f"{top}.py", top) if Path(path).exists()][:1]
-    # Only Open MPI starts in the home folder if a host lacks the current one.
+    # Only Open MPI falls back to the home directory if the working directory is missing on a host.
     if not isinstance(launched.flavor, OpenMPI):
         needed.insert(0, str(Path.cwd()))
     try:
@@ -232,7 +232,7 @@ def _lacks_mpi(settings: Launch, words: list[str], variables: dict[str, str]) ->
 def ssh_job(
     settings: Launch, words: list[str], variables: dict[str, str], given: dict[str, Any]
 ) -> Job:
-    """Return the job for a run over ssh."""
+    """Build and validate the `Job` that describes a run launched over ssh."""
     from arignote.launch_common.hosts import merge_hosts, named_hosts, parse_host
     from arignote.ssh.job import Job, needs_mpi
 
@@ -240,7 +240,8 @@ def ssh_job(
         raise needs_mpi("--spares")
     hosts = named_hosts(settings)
     if given["hosts"]:
-        # The settings have a number for each host.
+        # Parse the flag again, because the settings do not record which hosts had an explicit
+        # count.
         hosts = merge_hosts(map(parse_host, given["hosts"].split(",")))
     has_total = bool(given["workers"] or given["per_node"])
     has_total |= settings.workers not in (1, sum(host.slots for host in hosts))
@@ -253,7 +254,7 @@ def ssh_job(
 
 
 def _settings(given: dict[str, Any]) -> Settings:
-    """Return the settings that the options give, with torchrun's among them."""
+    """Build the settings from the command-line options, including the torchrun-compatible ones."""
     from arignote.config.load import resolve
     from arignote.launch_common import torchrun
     from arignote.launch_common.hosts import allocation_layer
@@ -274,12 +275,12 @@ def _settings(given: dict[str, Any]) -> Settings:
 
 
 def _checked_words(script: str, arguments: tuple[str, ...], *, module: bool) -> list[str]:
-    """Return the words that the workers run; raise a UserError if their first is not found."""
+    """Return the workers' command line. Raise a UserError if the script or command is not found."""
     from arignote.launch_common.torchrun import unknown_option
     from arignote.ssh.host import command
 
     if script.startswith("-"):
-        # Click takes the first unknown option for the script.
+        # Click treats the first unknown option as the script name.
         raise unknown_option(script)
     words = ["-m", script, *arguments] if module else command.portable([script, *arguments])
     if words[0] == "-m":
@@ -313,7 +314,7 @@ def _checked_words(script: str, arguments: tuple[str, ...], *, module: bool) -> 
 
 
 def _check_module(script: str) -> None:
-    """Raise a UserError if Python will not find the module."""
+    """Raise a UserError if the module that was passed to `-m` cannot be found."""
     if script.endswith(".py") and Path(script).is_file():
         raise UserError(
             f"-m expects a module name, but {script!r} is a file. Remove -m to run it as a script."

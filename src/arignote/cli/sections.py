@@ -1,4 +1,4 @@
-"""Help pages that list options or commands under headings."""
+"""Click classes that group options or commands under headings in the `--help` output."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ import click
 
 
 class Sectioned(click.Command):
-    """A command with `sections`: each heading, with the names of its options in their order.
+    """A click command whose help text groups its options under headings.
 
-    An option that no section names follows those of the first one.
+    `sections` maps each heading to its option names. Other options go at the end of the first
+    section.
     """
 
     def __init__(
@@ -31,7 +32,7 @@ class Sectioned(click.Command):
 
 
 class SectionedGroup(click.Group):
-    """A group of the commands in `sections`: each heading, with its commands in their order."""
+    """A click group whose help text lists its commands under the headings in `sections`."""
 
     def __init__(
         self, name: str, sections: Mapping[str, Sequence[click.Command]], **options: Any

@@ -1,4 +1,4 @@
-"""`arignote submit MODEL`: a run as a Slurm job, which saves and is queued again in time."""
+"""The `arignote submit` command, which generates a Slurm batch script for a training run."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from arignote.cli.train import new_run_folder, run_name, settings_of, train
 from arignote.compat import submit as old
 
 _DECIDED_BY_SLURM = ("spares", "hosts", "hostfile", "resume", "auto_resume", "dry_run")
-"""Options of `train` that Slurm or the script decides on."""
+"""Options of `train` whose values are determined by Slurm or the batch script."""
 _SHARED: list[Any] = [option for option in train.params if option.name not in _DECIDED_BY_SLURM]
 _WRITTEN_OTHERWISE = ("model", "workers", "out")
 """Options of `train` that the script contains in another form."""
 _SPARE_SECONDS = 5
-"""Time for the script between the end of the run and that of the job."""
+"""The time reserved for the batch script between the end of the run and the job's time limit."""
 _LONGEST_GRACE_SECONDS = 3600
 
 
@@ -84,7 +84,7 @@ def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any)
     elsewhere = {"launch": launch.model_copy(update={"hosts": somewhere, "hostfile": ""})}
     check(settings.model_copy(update=elsewhere), resume=resumed is not None)
     more = old.sbatch_options(given)
-    # Jobs with the same folder would refuse or continue each other's run.
+    # Claim a unique directory. Jobs that shared one would reject or resume each other's run.
     run_folder = out or claim_folder(new_run_folder(run_name(settings)))
     command = [sys.executable, "-m", "arignote", "train", *_train_options(given)]
     if launch.grace_seconds == Launch.model_fields["grace_seconds"].default:
@@ -111,7 +111,7 @@ def submit(nodes: int | None, limit: str | None, save_before: int, **given: Any)
 
 
 def _train_options(given: dict[str, Any]) -> list[str]:
-    """The options of `train` that were given, as typed; the job's tasks decide on the workers."""
+    """Convert the given `train` options back into command-line arguments for the batch script."""
     words = [given["model"]] if given["model"] else []
     for option in _SHARED:
         value = given[str(option.name)]

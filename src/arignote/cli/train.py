@@ -1,4 +1,4 @@
-"""`arignote train MODEL` starts or resumes a run; `arignote resize` changes its workers."""
+"""The `arignote train` and `arignote resize` commands, which start, resume and resize a run."""
 
 from __future__ import annotations
 
@@ -125,17 +125,17 @@ def train(**given: Any) -> int:
 
 
 def new_run_folder(name: str) -> Path:
-    """The default folder of a run that starts now."""
+    """Return the default directory for a new run: `runs/NAME-TIMESTAMP`."""
     return Path(RUNS_FOLDER, f"{name}-{time.strftime('%Y%m%d-%H%M%S')}")
 
 
 def run_name(settings: Any) -> str:
-    """The default name of a run's folder."""
+    """Return the default name of a run, which is the model's name without any file or module."""
     return str(settings.run.model.rpartition(":")[2] or settings.run.model)
 
 
 def _run_folder(given: dict[str, Any]) -> tuple[Path | None, bool]:
-    """(the run's folder if it is given, whether to resume)."""
+    """Return the run directory (or None if it was not specified) and whether to resume the run."""
     from arignote.launch.run_folder import newest_step
 
     asked, out = given["resume"], given["out"]
@@ -156,7 +156,7 @@ def _run_folder(given: dict[str, Any]) -> tuple[Path | None, bool]:
 
 
 def newest_run(*, scripts: bool = False) -> Path:
-    """The newest run in `runs/`; those of `arignote run` count only with `scripts`.
+    """Return the most recent run in `runs/`, including `arignote run` runs if `scripts` is set.
 
     Raises:
         UserError: there is none.
@@ -174,11 +174,11 @@ def newest_run(*, scripts: bool = False) -> Path:
 
 
 def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = True) -> Any:
-    """Settings from the model's defaults, the file (or the resumed run), the command line.
+    """Merge the model's defaults (or a resumed run's settings), config file and command line.
 
     Args:
         given: the options.
-        resumed: the folder of a run that is resumed.
+        resumed: the directory of a run that is resumed.
         here: whether the run starts in the current allocation, if there is one.
 
     Raises:
@@ -218,7 +218,8 @@ def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = Tru
     model = text_setting("run.model", saved, *asked)
     if not model:
         resolve(layers)
-    # A number of workers that only follows from the hosts or the allocation is no mistake.
+    # If the worker count was only inferred from the hosts or the allocation, cap it at the number
+    # of logical workers instead of raising an error.
     is_given = given.get("workers") or given.get("per_node")
     fit = (lambda settings: settings) if is_given else at_most_logical
     if resumed is None:
@@ -231,7 +232,7 @@ def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = Tru
             "resume that run, or train the new model in a different directory."
         )
     if not given["trust"]:
-        # What the command line names is the user's own choice.
+        # Code that the user specifies on the command line is trusted.
         own = [name for name in CODE_SETTINGS if not text_setting(name, *asked)]
         refuse_foreign_code(resumed, {name: text_setting(name, saved) for name in own})
     data = read_like(text_setting("run.data", saved, *asked), text_setting("run.data", saved))
@@ -243,7 +244,7 @@ def settings_of(given: dict[str, Any], resumed: Path | None, *, here: bool = Tru
 def _without_programs(
     saved: dict[str, Any], asked: list[dict[str, Any]], resumed: Path
 ) -> dict[str, Any]:
-    """Return a resumed run's settings without programs, and warn about those not given again."""
+    """Drop saved settings that could execute programs, and warn unless the user set them again."""
     from arignote.config.load import section_of
     from arignote.launch.run_folder import without_programs
 
