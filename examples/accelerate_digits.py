@@ -1,4 +1,4 @@
-"""A script for Accelerate that knows nothing of Arignote; docs/recipes/accelerate.md runs it.
+"""A standard Accelerate script with no Arignote code, used in docs/recipes/accelerate.md.
 
 It trains a small CNN on the digits of scikit-learn, which need no download.
 """
@@ -39,7 +39,7 @@ model, optimizer, scheduler, loader = accelerator.prepare(model, optimizer, sche
 
 @torch.no_grad()
 def accuracy_of(network):
-    """Return the share of the test images that the network gets right."""
+    """Return the network's accuracy on the test images."""
     images, labels = (tensor.to(accelerator.device) for tensor in test[:])
     return (network(images).argmax(1) == labels).float().mean().item()
 

@@ -1,4 +1,4 @@
-"""A script for DistributedDataParallel that knows nothing of Arignote; docs/tutorial.md runs it.
+"""A standard DistributedDataParallel script with no Arignote code, used in docs/tutorial.md.
 
 It trains a small CNN on the digits of scikit-learn, which need no download.
 """
@@ -66,7 +66,7 @@ for epoch in range(done + 1, arguments.epochs + 1):
             accuracy = (net(images[test]).argmax(1) == labels[test]).float().mean()
         print(f"epoch {epoch}: accuracy {accuracy:.1%}, {seconds:.1f} s", flush=True)
     if rank == 0 and arguments.checkpoint:
-        # A worker may die during the save, so the file gets its name last.
+        # Write to a temporary file and rename it, in case the worker dies while saving.
         partial = arguments.checkpoint.with_suffix(".partial")
         state = {"model": net.state_dict(), "optimizer": optimizer.state_dict(), "epoch": epoch}
         torch.save(state, partial)

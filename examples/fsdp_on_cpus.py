@@ -1,4 +1,4 @@
-"""Importing this lets Accelerate and the Trainer use FSDP on CPUs, where they would take DDP."""
+"""Import this module to make Accelerate and the Trainer use FSDP on CPUs instead of DDP."""
 
 import os
 from typing import Any

@@ -1,4 +1,4 @@
-"""A script for Lightning that knows nothing of Arignote; docs/recipes/lightning.md runs it.
+"""A standard Lightning script with no Arignote code, used in docs/recipes/lightning.md.
 
 It trains a small CNN on the digits of scikit-learn, which need no download.
 """
@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset, random_split
 
 
 class Classifier(lightning.LightningModule):
-    """The network, with its loss and its optimizer."""
+    """A small CNN that classifies digits."""
 
     def __init__(self):
         super().__init__()

@@ -1,4 +1,4 @@
-"""A rule of your own: every period, each worker averages its weights with one random partner's.
+"""An example of a custom rule: each worker periodically averages its weights with a random peer.
 
     x_i <- (x_i + x_j) / 2        x_i: replica.parameters
 

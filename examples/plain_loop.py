@@ -1,4 +1,4 @@
-"""A plain PyTorch loop that n workers share: the three lines marked (arignote) are all it takes.
+"""A plain PyTorch training loop, made data-parallel by the three lines marked (arignote).
 
 python examples/plain_loop.py                       one worker, no MPI
 arignote run -n 2 examples/plain_loop.py            two workers

@@ -1,4 +1,4 @@
-"""A model as Theano-MPI had them: arignote train examples/pytensor_model.py:DigitsMLP -n 2"""
+"""A Theano-MPI-style model: arignote train examples/pytensor_model.py:DigitsMLP -n 2"""
 
 import numpy as np
 import pytensor

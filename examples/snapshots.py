@@ -1,4 +1,4 @@
-"""A loop that goes on from memory if a worker dies, and ends with the same weights.
+"""A training loop that resumes from an in-memory snapshot if a worker dies, with the same result.
 
 arignote run -n 2 --restarts 3 examples/snapshots.py
 arignote chaos -n 2 examples/snapshots.py               kills workers, and compares the weights

@@ -1,4 +1,4 @@
-"""A script for the Hugging Face Trainer that knows nothing of Arignote; the recipes run it.
+"""A standard Hugging Face Trainer script with no Arignote code, used in the recipes.
 
 It trains a small GPT on the bytes of a text file, so it downloads nothing. It takes `--text FILE`,
 and every option of `TrainingArguments`.
@@ -13,7 +13,7 @@ import transformers
 
 @dataclass
 class Data:
-    """The script's own options."""
+    """Command-line options for the training data."""
 
     text: str = "input.txt"
 
