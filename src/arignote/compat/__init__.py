@@ -1,6 +1,6 @@
-"""The interfaces of others (torch.distributed, Horovod, Theano-MPI), and our own old names.
+"""Compatibility with torch.distributed, Horovod, Theano-MPI and earlier Arignote releases.
 
-`torch_backend/` is a process group that sends through `comm/group.py`. In `horovod/`, a thread
-matches the workers' operations by name, and runs them through that group. `attach.py` adds the
-arguments and methods of the first release to `arignote.attach`.
+`torch_backend/` implements a process group on top of `comm/group.py`. In `horovod/`, a background
+thread matches the workers' operations by name and runs them on that process group. `attach.py` adds
+the deprecated arguments and methods of the first release to `arignote.attach`.
 """

@@ -1,11 +1,13 @@
-"""`arignote.attach` with the loop of the first release on top of today's:
+"""Extend `arignote.attach` to support training loops written for Arignote's first release.
 
-    loss.backward()                 # the gradient stays this worker's own
+A legacy loop looks like this:
+
+    loss.backward()                 # the gradient is not averaged yet
     replica.step(samples=n)         # average, weighted by n; then update
 
 Such a loop runs inside `no_sync`. `step` weights the local gradients by the samples, averages them,
-and then calls `optimizer.step()`. Any old method marks a loop as old. If none comes before the
-first backward pass, only the script's source can tell (`old_loop.py`).
+and then calls `optimizer.step()`. Calling any deprecated method marks the loop as legacy. If no
+such call precedes the first backward pass, `old_loop.py` decides by inspecting the script's source.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ def _deprecated(old: str, advice: str, stacklevel: int = 3) -> None:
 
 
 class Batches:
-    """This worker's batches of sample indices: a `batch_sampler` for torch's DataLoader.
+    """A DataLoader `batch_sampler` that yields this worker's batches of sample indices.
 
     Every iteration is an epoch in a new order; the batches of all workers hold each sample once.
 
@@ -88,12 +90,12 @@ class Batches:
 
 
 class Attached(today.AttachedReplica):
-    """What `attach` returns: today's replica, with the methods of the first release too."""
+    """The replica that `attach` returns, including the first release's deprecated methods."""
 
     _local: ExitStack | None = None
-    """It holds `no_sync`, and is None as long as the loop may be one of today."""
+    """Keeps the `no_sync` context open. It is None until a legacy loop is detected."""
     _noticed_late = False
-    """Whether a backward pass was averaged before we knew that the loop is an old one."""
+    """Whether a backward pass was averaged before the legacy loop was detected."""
     _has_warned = False
 
     def _keep_gradients_local(self) -> None:
@@ -105,7 +107,7 @@ class Attached(today.AttachedReplica):
             self._fill_gradients()
 
     def _fill_gradients(self) -> None:
-        """The first release counted a missing gradient as zero, so weight decay still applied."""
+        """Set missing gradients to zero, as the first release did, so weight decay applies."""
         for parameter in self.module.parameters():
             if parameter.requires_grad and parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
@@ -123,12 +125,12 @@ class Attached(today.AttachedReplica):
         return local_rank()
 
     def optimizer_state(self) -> dict[str, Any]:
-        """Deprecated: use `optimizer.state_dict()`, which is always complete now."""
+        """Deprecated: use `optimizer.state_dict()`, which now always returns the full state."""
         _deprecated("replica.optimizer_state", "use optimizer.state_dict(), or arignote.save")
         return self.optimizers[-1].state_dict()
 
     def batches(self, samples: int, batch_size: int, *, seed: int = 0) -> Batches:
-        """Deprecated: this worker's share of a data set; use `shard`.
+        """Deprecated: use `shard`. Return a batch sampler for this worker's part of a dataset.
 
         Raises:
             UserError: a worker would have no sample.
@@ -149,15 +151,15 @@ class Attached(today.AttachedReplica):
         self.module.zero_grad()
 
     def begin(self, samples: float = 1) -> None:
-        """Deprecated: it only made the exchange start earlier."""
+        """Deprecated: this used to start the gradient exchange early, and is no longer needed."""
         self._enter_old_loop("begin")
 
     def step(self, samples: float = 1, loss: float | None = None) -> None:
-        """Deprecated: exchange and update, after backward; use `optimizer.step()`.
+        """Deprecated: use `optimizer.step()`. Synchronize the workers and update the weights.
 
         Args:
             samples: the size of this worker's batch, which is its weight in the average.
-            loss: its mean loss, if a NaN is to end the run.
+            loss: the mean loss of the batch. Pass it to stop the run if the loss is not finite.
 
         Raises:
             NotANumberError: a worker's loss is not finite.
@@ -187,7 +189,7 @@ class Attached(today.AttachedReplica):
             )
 
     def _average(self, comm: Communicator, samples: float) -> None:
-        """Replace the gradients by their mean over `comm`, weighted by the workers' samples."""
+        """Average the gradients over `comm`, weighted by each worker's number of samples."""
         own = [0.0] * (comm.size + 1)
         own[comm.rank], own[-1], self._noticed_late = samples, self._noticed_late, False
         *counts, late = comm.allreduce_scalars(own, f"step {self.steps + 1}").tolist()
@@ -246,7 +248,7 @@ def attach(
     for note in notes:
         _deprecated("this exchange", note)
     if is_old and isinstance(rule, str):
-        # It only tuned the speed, and today an own loop cannot have it.
+        # `sharded=on` only affected speed, and custom training loops no longer support it.
         rule = re.sub(r"^(bsp:.*sharded=)on", r"\1auto", rule)
 
     replica = today.attach(

@@ -1,4 +1,4 @@
-"""Codecs as communication hooks of DistributedDataParallel, over the backend "arignote".
+"""DDP communication hooks that compress gradients. They require the "arignote" backend.
 
 model = DistributedDataParallel(model)
 model.register_comm_hook(CodecState("onebit"), codec_hook)
@@ -31,23 +31,23 @@ from arignote.exchange.exchange import Exchange, open_exchange
 from arignote.session.process import process
 
 _FORMAT = 1
-"""The version of what `CodecState.state_dict` returns."""
+"""The format version of `CodecState.state_dict`."""
 _MOST_OPENINGS = 10
-"""If the exchange of one bucket is opened so often, two models take turns with its parameters."""
+"""Warn once a bucket's exchange is opened this often, which suggests models share parameters."""
 
 Layout = tuple[int, ...]
-"""The numbers of the parameters in a bucket."""
+"""The indices of the parameters in a bucket."""
 
 
 class CodecState:
-    """The codec of a model, and its error feedback for each bucket; creating it is collective.
+    """The state of `codec_hook`: a compression codec and each DDP bucket's error feedback.
 
-    It can be pickled. The copy uses the default process group.
+    All ranks must create it together. It can be pickled; the copy uses the default process group.
 
     Args:
         codec: the part of `--exchange` after the colon, such as "fp16", "onebit", "topk,k=0.01".
         process_group: the model's process group; None means all workers.
-        timeout_seconds: how long `backward()` waits for the others.
+        timeout_seconds: how long `backward()` waits for the other workers.
 
     Raises:
         UserError: the codec is unknown or cannot be used here, or the group has another backend.
@@ -86,7 +86,7 @@ class CodecState:
         self._prepared_addresses: dict[Layout, int] = {}
         """The address of the vector for which each exchange is prepared."""
         self._loaded: dict[str, Any] | None = state["loaded"]
-        """A saved state, which the next backward pass continues."""
+        """A loaded state that the next backward pass will apply."""
         self._held_buckets: list[tuple[Layout, list[torch.Tensor], Any]] = []
         """The layout, the gradients and the future of each bucket that this pass has held back."""
 
@@ -128,7 +128,7 @@ class CodecState:
         return copy.deepcopy({**state, "shapes": self._shapes, "buckets": buckets})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from what `state_dict` has returned on this worker. All workers must call this.
+        """Load the state that `state_dict` returned on this worker. All ranks must call this.
 
         If the number of workers has changed, the error feedback starts from zero, with a warning.
 
@@ -150,7 +150,7 @@ class CodecState:
         self._loaded = copy.deepcopy(state if self._queue is None else self._usable_state(state))
 
     def _usable_state(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Return what this worker can use of a saved state."""
+        """Validate a saved state, and drop its error feedback if the world size has changed."""
         rank, size = self._rank_and_size
         if state["size"] != size:
             warnings.warn(
@@ -169,7 +169,7 @@ class CodecState:
         return state
 
     def exchange(self, bucket: Any) -> Exchange:
-        """Return the exchange of one of DDP's buckets, with its error feedback."""
+        """Return the `Exchange` that averages a DDP bucket and holds its error feedback."""
         return self._prepared_exchange(self._layout(bucket), bucket.buffer())
 
     def _layout(self, bucket: Any) -> Layout:
@@ -201,7 +201,7 @@ class CodecState:
         return self._exchanges[layout]
 
     def _start(self, bucket: Any) -> Any:
-        """Start to average a bucket, and return the future of its gradients."""
+        """Start averaging a bucket, and return a future for the averaged gradients."""
         if self._queue is None:
             self._connect(None)
         self._loaded = self._loaded and self._usable_state(self._loaded)
@@ -231,7 +231,7 @@ class CodecState:
         return released.then(result)
 
     def _continue_loaded(self, last: torch.Tensor) -> None:
-        """Start to average the gradients of all held buckets in the buckets that were saved."""
+        """Regroup the held-back gradients into the saved buckets, and start averaging them."""
         loaded, held, self._held_buckets = self._loaded, self._held_buckets, []
         assert loaded is not None
         gradients = {
@@ -277,10 +277,10 @@ def _average_copies(rounds: Sequence[tuple[Exchange, torch.Tensor, list[torch.Te
 
 @not_compiled
 def codec_hook(state: CodecState, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:  # type: ignore[name-defined]
-    """Start to replace the gradients of a bucket by their mean over the workers.
+    """DDP communication hook that compresses a gradient bucket and averages it across workers.
 
-    A thread encodes and sends them while the backward pass goes on. `backward()` waits for it at
-    its end, and raises an error if a worker did not respond in time.
+    A background thread encodes and sends the gradients while the backward pass continues.
+    `backward()` waits for the thread before it returns, and raises an error if a worker times out.
     """
     future: torch.futures.Future[torch.Tensor] = state._start(bucket)
     return future

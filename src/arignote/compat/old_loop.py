@@ -1,9 +1,10 @@
-"""Whether a script calls `step` on the result of `attach`, as loops of the first release do.
+"""Detect legacy training loops, which call `replica.step()`, by analyzing the script's source.
 
-Both kinds of loop may make the same calls until their first backward pass returns. An old loop then
-needs its own gradient, perhaps to clip it, and today's loop needs the mean. So only the source can
-tell them apart in time. We follow the result of `attach` through the caller's file, and where we
-lose it, we assume today's loop. `Attached.step` notices if that was wrong, and says so.
+Legacy and current loops may make identical calls until the first backward pass returns. At that
+point a legacy loop needs the local gradient, perhaps to clip it, while a current loop needs the
+average. So only the source can tell them apart in time. We track the result of `attach` through the
+caller's file, and assume a current loop if we lose track of it. `Attached.step` reports a wrong
+assumption.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ _Function = ast.FunctionDef | ast.Lambda
 _Ways = set[tuple[int | None, ...]]
 """The indices that lead from a value to the replica: () if it is the replica; None is any index."""
 _MOVES = ast.stmt, ast.comprehension, ast.NamedExpr, ast.Dict, ast.Call
-"""The nodes that may put a value somewhere."""
+"""The AST nodes that may assign, store or pass a value."""
 _DEEPEST = 3
 """How many containers may enclose the replica. Without a limit, `x = [x]` would never end."""
 
 
 def calls_replica_step(caller: FrameType) -> bool:
-    """Whether the code that calls `attach` calls `step` on the result, and not on the optimizer."""
+    """Return whether the caller of `attach` calls `replica.step` instead of `optimizer.step`."""
     source = "".join(linecache.getlines(caller.f_code.co_filename, caller.f_globals))
     try:
         with warnings.catch_warnings():
@@ -52,7 +53,7 @@ def _is_old(tree: ast.AST, caller: FrameType) -> bool:
     steps = [node for node in nodes if isinstance(node, ast.Attribute) and node.attr == "step"]
     of_replica = {step for step in steps if () in flow.ways(step.value)}
     of_optimizer = {step for step in steps if _name(step.value) in optimizers - {""}}
-    # The calling function decides, since another may hold a plain loop; else the whole file does.
+    # Prefer the calling function's `step` calls, since other functions may hold unrelated loops.
     own_lines = {line for _, _, line in caller.f_code.co_lines()}
     all_steps = of_replica | of_optimizer
     deciding = {step for step in all_steps if step.lineno in own_lines} or all_steps
@@ -60,7 +61,7 @@ def _is_old(tree: ast.AST, caller: FrameType) -> bool:
 
 
 class _Flow:
-    """Finds the variables, attributes and results of functions that hold the replica.
+    """A data-flow analysis that finds the variables, attributes and results holding the replica.
 
     The order of statements is ignored. Attributes, string keys and functions are known only by
     their names, whatever object they belong to.
@@ -94,14 +95,14 @@ class _Flow:
         self._locals -= outer
 
     def _place(self, node: ast.AST) -> Hashable:
-        """Return what identifies a variable, an attribute or a string key; else None."""
+        """Return a key that identifies a variable, attribute or string subscript, or else None."""
         if isinstance(node, ast.Name | ast.arg):
             owners = (scope for scope in self._scopes[node] if (scope, _name(node)) in self._locals)
             return next(owners, None), _name(node)
         return _name(node) or None
 
     def ways(self, node: ast.AST | None) -> _Ways:
-        """Return where the value of an expression holds the replica."""
+        """Return where an expression's value may contain the replica, as tuples of indices."""
         match node:
             case ast.Call():
                 return {()} if node in self._attaches else self._ways_of_result(node)
@@ -134,7 +135,7 @@ class _Flow:
         return self._held["result", _name(call.func)]
 
     def _follow(self, node: ast.AST) -> None:
-        """Note where this statement or expression puts the replica."""
+        """Record where this statement or expression stores or passes the replica."""
         match node:
             case ast.Assign():
                 for target in node.targets:
@@ -189,7 +190,7 @@ def _with_scopes(
 
 
 def _parameters(definition: ast.FunctionDef | ast.ClassDef) -> list[ast.AST]:
-    """Return what the arguments of a call are assigned to, in their order."""
+    """Return the AST nodes for the parameters of a function or class constructor, in order."""
     if isinstance(definition, ast.FunctionDef):
         declared = definition.args
         parameters = [*declared.posonlyargs, *declared.args, *declared.kwonlyargs]
@@ -203,7 +204,7 @@ def _parameters(definition: ast.FunctionDef | ast.ClassDef) -> list[ast.AST]:
 
 
 def _name(node: ast.AST) -> str:
-    """Return the last name in an expression, such as `b` of `a.b` or `a["b"]`; else ""."""
+    """Return the last name in an expression, such as `b` in `a.b`, or "" if there is none."""
     match node:
         case ast.Name(id=name) | ast.Attribute(attr=name) | ast.arg(arg=name):
             return name

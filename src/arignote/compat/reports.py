@@ -1,6 +1,6 @@
-"""The keys that `--json` had in the first release, added to today's.
+"""Add the first release's keys to `--json` reports, for backward compatibility.
 
-Where both releases have a key with different meanings, today's is kept.
+If a key has changed its meaning since that release, the current meaning is kept.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ _STEP_NAMES = {"forward + backward": "forward_backward", "one worker": "one_work
 
 
 def bench_keys(report: dict[str, Any], name: str, given: dict[str, Any]) -> dict[str, Any]:
-    """The report of `arignote bench NAME` with the options `given`."""
+    """Add the legacy keys to the report of `arignote bench NAME`, run with the options `given`."""
     machine = report["machine"]
     machine |= {"load_before": given["load"], "threads_per_worker": machine["threads"]}
     ratios_of = {row.get("name"): row.get("ratios") for row in report["rows"]}
@@ -39,13 +39,13 @@ def bench_keys(report: dict[str, Any], name: str, given: dict[str, Any]) -> dict
             ratios["arignote"] = 1 / ours[row["name"]]
         ratios |= {old: ratios[new] for new, old in _STEP_NAMES.items() if new in ratios}
         if given.get("steps"):
-            # Only the first release had --steps, so this caller expects the names of that one.
+            # Only the first release had --steps, so this caller expects the legacy row names.
             row["name"] = _STEP_NAMES.get(row["name"], row["name"])
     return {**report, "commit": machine["arignote"]}
 
 
 def _loaded(given: dict[str, Any], machine: dict[str, Any]) -> dict[str, Any]:
-    """What `bench loader` has loaded; adds the decoder's versions to `machine`."""
+    """Describe the dataset used by `bench loader`, and add the decoder versions to `machine`."""
     import PIL.features
 
     turbo = PIL.features.version("libjpeg_turbo")
@@ -62,7 +62,7 @@ def _loaded(given: dict[str, Any], machine: dict[str, Any]) -> dict[str, Any]:
 
 
 def inference_keys(result: dict[str, Any]) -> dict[str, Any]:
-    """The result of `arignote evaluate` or `infer`."""
+    """Add the legacy keys to the result of `arignote evaluate` or `arignote infer`."""
     if result.get("metrics", {}).get("error") is not None:
         # With at most five classes, the right one is always among the best five.
         result = {**result, "metrics": {"error_top5": 0.0, **result["metrics"]}}
@@ -70,7 +70,10 @@ def inference_keys(result: dict[str, Any]) -> dict[str, Any]:
 
 
 def doctor_keys(report: dict[str, Any]) -> dict[str, Any]:
-    """The report of `arignote doctor`; `facts` are those of the first host that answered."""
+    """Add the legacy keys to the report of `arignote doctor`.
+
+    The `facts` key describes the first host that responded.
+    """
     mpi, facts = report["mpi"], {}
     for host in filter(None, reversed(report["hosts"].values())):
         packages = dict(host["software"])

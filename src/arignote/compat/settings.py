@@ -1,4 +1,4 @@
-"""Old spellings of settings, wherever a command takes them: options, files, a model's defaults."""
+"""Translate deprecated setting names and values in options, config files and model defaults."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def note(text: str) -> None:
-    """Print one line that names a new spelling, once in a command."""
+    """Print a deprecation warning, at most once per command."""
     context = click.get_current_context(silent=True)
     said = set() if context is None else context.meta.setdefault(__name__, set())
     if text not in said:
@@ -25,7 +25,7 @@ def note(text: str) -> None:
 
 
 def respelled(dotted: dict[str, Any]) -> dict[str, Any]:
-    """Settings with dotted keys in today's spelling; prints a line for each change."""
+    """Translate deprecated settings (given by dotted key), and print a warning for each change."""
     new, notes = respell(dotted)
     for line in notes:
         note(line)
@@ -33,7 +33,7 @@ def respelled(dotted: dict[str, Any]) -> dict[str, Any]:
 
 
 def respelled_layer(layer: dict[str, Any]) -> dict[str, Any]:
-    """Like `respelled`, for settings by section. What is not a section is left to `resolve`."""
+    """Translate deprecated settings in a dict of sections. Other entries are left unchanged."""
     new = dict(layer)
     for section, keys in layer.items():
         if isinstance(keys, dict):
@@ -43,7 +43,7 @@ def respelled_layer(layer: dict[str, Any]) -> dict[str, Any]:
 
 
 def model_defaults(model: str) -> dict[str, Any]:
-    """The `defaults` of a model in today's spelling; its name may be an old one too.
+    """Return a model's default settings, translating any deprecated settings or model name.
 
     Raises:
         UserError: there is no such model.
@@ -54,10 +54,10 @@ def model_defaults(model: str) -> dict[str, Any]:
 
 
 def without_pair(settings: Settings) -> Settings:
-    """Translate the exchange `pair` if the rule came from another layer of the settings.
+    """Translate the deprecated `pair` exchange after the settings from all sources are merged.
 
     Raises:
-        UserError: the rule needs a mean.
+        UserError: the rule averages tensors, which `pair` cannot do.
     """
     from arignote.config.load import nest, resolve
 
@@ -74,7 +74,7 @@ def without_pair(settings: Settings) -> Settings:
 
 
 def read_settings(path: Path) -> dict[str, Any]:
-    """The settings in a TOML file, or in Theano-MPI's session.cfg.
+    """Read settings from a TOML file or from a Theano-MPI session.cfg file.
 
     Raises:
         UserError: the file is missing, cannot be read, or has the wrong format.
@@ -87,7 +87,7 @@ def read_settings(path: Path) -> dict[str, Any]:
     try:
         text = read_text(path)
     except (OSError, UnicodeDecodeError):
-        return read_file(path)  # which says what is wrong
+        return read_file(path)  # This call reports the error.
     try:
         is_toml = all(isinstance(section, dict) for section in parse_toml(text).values())
     except ValueError:

@@ -1,4 +1,4 @@
-"""The options of `arignote submit` that sbatch has itself, and those that replace a pipe."""
+"""Deprecated options of `arignote submit`, now replaced by piping its output to sbatch."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _SET_BY_SUBMIT = {
     **dict.fromkeys(("--cpus-per-task", "-c"), "--set launch.threads=K"),
     "--signal": "--save-before",
 }
-"""Options of sbatch on which the script relies, and our option for each."""
+"""Maps the sbatch options that `submit` sets itself to the Arignote options that control them."""
 
 OPTIONS = [
     click.Option(["--job-name"], default="", hidden=True),
@@ -34,10 +34,10 @@ OPTIONS = [
 
 
 def sbatch_options(given: dict[str, Any]) -> list[str]:
-    """What --job-name, --partition and --sbatch add to the script.
+    """Return the sbatch options requested with --job-name, --partition and --sbatch.
 
     Raises:
-        UserError: one is not an option of sbatch, or `submit` sets it itself.
+        UserError: a value is not an sbatch option, or is an option that `submit` sets itself.
     """
     named = {"--job-name": given["job_name"], "--partition": given["partition"]}
     options = [*(f"{name}={value}" for name, value in named.items() if value), *given["sbatch"]]
@@ -56,10 +56,10 @@ def sbatch_options(given: dict[str, Any]) -> list[str]:
 
 
 def deliver(script: str, run_folder: Path, given: dict[str, Any]) -> None:
-    """Write the script to --to, submit it with --go, or else print it.
+    """Write the batch script to the --to file and/or submit it (--go). By default, print it.
 
     Raises:
-        UserError: the file cannot be written, there is no sbatch, or Slurm refuses the job.
+        UserError: the file cannot be written, there is no sbatch, or Slurm rejects the job.
     """
     if given["go"] and shutil.which("sbatch") is None:
         raise UserError(
@@ -80,7 +80,7 @@ def deliver(script: str, run_folder: Path, given: dict[str, Any]) -> None:
 
 
 def _sbatch(script: str) -> str:
-    """Submit a script, and return the number of the job."""
+    """Submit a script with sbatch, and return the job ID."""
     try:
         done = subprocess.run(
             ["sbatch", "--parsable"],

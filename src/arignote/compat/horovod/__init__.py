@@ -1,4 +1,4 @@
-"""Horovod's interface for PyTorch: `import arignote.horovod as hvd`, not `horovod.torch`."""
+"""A replacement for Horovod's PyTorch API. Use it with `import arignote.horovod as hvd`."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ _BUILT = {
     **dict.fromkeys(("gloo_built", "gloo_enabled", "nccl_built", "ddl_built", "ccl_built"), False),
     **dict.fromkeys(("cuda_built", "rocm_built"), False),
 }
-"""The answers to the questions that scripts ask about Horovod's build."""
+"""The return values of Horovod's build queries, such as `hvd.nccl_built()`."""
 _ALTERNATIVES = {
     "elastic": "Save checkpoints and restart the script instead.",
     **dict.fromkeys(("start_timeline", "stop_timeline"), "Use torch.profiler instead."),
     "run": "Start the script with `arignote run -n 4 SCRIPT` instead.",
 }
-"""Maps the features of Horovod that we lack to what a script should use instead."""
+"""Maps each unsupported Horovod feature to advice on what to use instead."""
 
 
 def __getattr__(name: str) -> Any:

@@ -1,4 +1,4 @@
-"""Batch normalization over the batches of all workers."""
+"""Horovod's `SyncBatchNorm`, which computes batch statistics across all workers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from arignote.engine.batch_norm import batch_norm_over_workers
 
 
 class SyncBatchNorm(BatchNormOfAnyShape):
-    """A `torch.nn.BatchNorm*d` whose mean and variance cover all workers. It also runs on CPUs."""
+    """Batch normalization with statistics computed across all workers. It also runs on CPUs."""
 
     def forward(self, input: Tensor) -> Tensor:
         """Normalize `input`, which has the shape (N, C, ...)."""

@@ -1,6 +1,7 @@
-"""Check arguments, and raise on the calling worker the errors that Horovod raises there.
+"""Validate the arguments of Horovod operations, raising the same errors as Horovod.
 
-An argument that reached the coordinator's thread and failed there would end all later operations.
+The checks run in the calling thread, because an error in the coordinator's background thread would
+make all later operations fail.
 """
 
 from __future__ import annotations
@@ -18,20 +19,20 @@ from arignote.compat.horovod.coordinator import HorovodInternalError
 
 
 class InvalidOperationError(HorovodInternalError, ValueError):
-    """An operation is refused before it starts.
+    """Raised when a Horovod operation is rejected before it starts.
 
     Horovod raises either base class, depending on which of its parts notices the mistake.
     """
 
 
 def copies(kind: str, tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Return copies of tensors, which the script may change before they are sent."""
+    """Validate and clone the tensors, because the script may modify them before they are sent."""
     dense(kind, tensors)
     return [one.clone() for one in tensors]
 
 
 def dense(kind: str, tensors: Sequence[Tensor]) -> None:
-    """Refuse anything but dense tensors, and scalars in operations on rows."""
+    """Check that all inputs are dense tensors, and not scalars if the operation needs rows."""
     for tensor in tensors:
         if not isinstance(tensor, Tensor):
             raise TypeError(
@@ -51,7 +52,7 @@ def dense(kind: str, tensors: Sequence[Tensor]) -> None:
 
 
 def reduction(kind: str, tensors: Sequence[Tensor], op: ReduceOp, factors: Sequence[Any]) -> None:
-    """Refuse tensors that `op` cannot reduce, and scale factors that are not numbers."""
+    """Check that `op` can reduce the tensors, and that the scale factors are numbers."""
     dense(kind, tensors)
     for factor in factors:
         if not isinstance(factor, Real | Tensor):
@@ -66,7 +67,7 @@ def reduction(kind: str, tensors: Sequence[Tensor], op: ReduceOp, factors: Seque
 
 
 def root(kind: str, root_rank: int, members: Sequence[int]) -> int:
-    """Return the root's rank as an integer."""
+    """Check that `root_rank` is in the process set, and return it as an integer."""
     if index(root_rank) not in members:
         raise InvalidOperationError(
             f"{kind}: root rank {root_rank} is not in the process set {list(members)}"
@@ -75,7 +76,10 @@ def root(kind: str, root_rank: int, members: Sequence[int]) -> int:
 
 
 def splits(given: Tensor | Sequence[int] | None, rows: int, members: int) -> list[int]:
-    """Return how many rows go to each member; as in Horovod, the last rows may go to none."""
+    """Validate the `splits` of an all-to-all, and return the number of rows for each worker.
+
+    As in Horovod, the splits may sum to less than `rows`, in which case the last rows are not sent.
+    """
     if given is None or len(counts := torch.as_tensor(given).reshape(-1)) == 0:
         if rows % members:
             raise ValueError(
@@ -99,7 +103,7 @@ def splits(given: Tensor | Sequence[int] | None, rows: int, members: int) -> lis
 
 
 def groups(given: Any) -> None:
-    """Refuse the argument `groups` of `DistributedOptimizer` where Horovod does."""
+    """Validate the `groups` argument of `DistributedOptimizer` in the same way as Horovod."""
     if not isinstance(given, list):
         if given is not None and not (isinstance(given, Real) and float(given) > 0):
             raise ValueError(

@@ -1,4 +1,4 @@
-"""Execute operations with torch.distributed, once all members have submitted them."""
+"""Run Horovod operations with torch.distributed, after the coordinator has matched them."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from torch import Tensor
 from arignote.base import internals
 
 _FUSED_BYTES = 1 << 20
-"""Smaller tensors are reduced together; copying larger ones is not worth it."""
+"""Tensors below this size are fused into one all-reduce. Larger ones are not worth copying."""
 
 
 class ReduceOp(IntEnum):
-    """How `allreduce` combines tensors, with Horovod's numbers."""
+    """The reduction operations for `allreduce`. The integer values match Horovod's."""
 
     Average = 0
     Sum = 1
@@ -36,7 +36,7 @@ _TORCH_OPS = {
 
 
 def allreduce_(tensors: list[Tensor], op: int, factors: tuple[float, float], group: Any) -> None:
-    """Reduce tensors of one dtype in place; `factors` scale them before and after."""
+    """All-reduce tensors of one dtype in place, applying the pre- and postscale `factors`."""
     small = [one for one in tensors if one.nbytes < _FUSED_BYTES and op != ReduceOp.Adasum]
     vectors = [one for one in tensors if one.nbytes >= _FUSED_BYTES or op == ReduceOp.Adasum]
     if small:
@@ -55,13 +55,13 @@ def allreduce_(tensors: list[Tensor], op: int, factors: tuple[float, float], gro
 
 
 def allgather(tensor: Tensor, lengths: list[int], group: Any) -> Tensor:
-    """Concatenate the members' tensors, whose first dimensions are `lengths`."""
+    """Gather and concatenate all workers' tensors, whose sizes along dim 0 are `lengths`."""
     shapes = [torch.Size([length, *tensor.shape[1:]]) for length in lengths]
     return torch.cat(_allgather(tensor, shapes, group))
 
 
 def alltoall(tensor: Tensor, splits: list[list[int]], group: Any) -> list[Tensor]:
-    """Send `splits[rank][q]` rows to member q; return the rows that arrive, and their counts."""
+    """Send `splits[rank][q]` rows to each rank q, and return the received rows and their counts."""
     arriving = [split[group.rank()] for split in splits]
     output = tensor.new_empty((sum(arriving), *tensor.shape[1:]))
     dist.all_to_all_single(output, tensor, arriving, splits[group.rank()], group=group)
@@ -85,7 +85,7 @@ def _scale_(tensor: Tensor, factor: float) -> None:
 
 
 def _adasum(tensors: list[Tensor]) -> Tensor:
-    """Combine pairs of tensors in a tree (Maleki et al., arXiv:2006.02924).
+    """Reduce tensors pairwise with the Adasum algorithm (Maleki et al., arXiv:2006.02924).
 
     A pair a, b becomes (1 - a·b / 2|a|²) a + (1 - a·b / 2|b|²) b.
     """

@@ -1,10 +1,10 @@
-"""Match operations by name, in whatever order the workers submit them.
+"""Match Horovod operations across workers by name, regardless of their submission order.
 
-In a round, the workers tell each other which operations they have submitted. Those that all members
-of their process set have submitted are then executed, in the same order everywhere.
+In each round, the workers exchange their lists of pending operations. The operations that all
+members of their process set have submitted are then executed, in the same order everywhere.
 
-Each worker has a thread that runs the rounds, so that gradients travel during the backward pass,
-and others never wait for a worker that computes.
+Each worker has a thread that runs the rounds, so that gradients are sent during the backward pass,
+and a worker that is busy computing does not delay a round.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ _TAG = 32766
 
 
 class HorovodInternalError(ArignoteError, RuntimeError):
-    """An operation failed; the message names it."""
+    """Raised when a Horovod operation fails. The message names the operation."""
 
 
 class Call(NamedTuple):
-    """What the other workers learn about an `Operation`."""
+    """The metadata of a pending `Operation` that is sent to the other workers."""
 
     arguments: dict[str, Any]
     lengths: Sequence[Any]
@@ -58,7 +58,7 @@ class Call(NamedTuple):
 
 @dataclass(eq=False)
 class Operation:
-    """An operation on this worker. It is also the handle that `synchronize` and `poll` take."""
+    """A submitted Horovod operation, which is also the handle for `synchronize` and `poll`."""
 
     key: Key
     tensors: list[Tensor]
@@ -68,7 +68,7 @@ class Operation:
     lengths: Sequence[Any] = ()
     """Each tensor's first dimension, or its rows for each member. Members may differ in these."""
     gradient: Any = None
-    """Maps the gradients of the results to those of `tensors`."""
+    """The backward function, which maps the gradients of the results to gradients for `tensors`."""
     single: bool = False
     """Whether `synchronize` returns only the first tensor."""
     future: Future[Any] = field(default_factory=Future)
@@ -87,7 +87,7 @@ class Operation:
         return Call(self.arguments, self.lengths, tuple(tensor.is_cpu for tensor in self.tensors))
 
     def move_to_host(self) -> None:
-        """Go on with copies of the tensors that are on GPUs."""
+        """Replace the operation's GPU tensors with CPU copies, keeping the originals."""
         self.originals, self.tensors = self.tensors, [tensor.cpu() for tensor in self.tensors]
 
     def move_back(self, results: list[Tensor]) -> list[Tensor]:
@@ -100,13 +100,13 @@ class Operation:
         return moved + results[len(moved) :]
 
     def wait_for_gpus(self) -> None:
-        """Finish this thread's work on the tensors, since the next one may use another stream."""
+        """Wait for this thread's GPU streams, since another thread may use the tensors next."""
         for device in {tensor.device for tensor in self.tensors if not tensor.is_cpu}:
             accelerator.wait_for_stream(device)
 
 
 class Coordinator:
-    """Runs the rounds on this worker.
+    """Matches and executes this worker's Horovod operations in a background thread.
 
     Args:
         group: a process group of all workers.
@@ -114,7 +114,7 @@ class Coordinator:
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         self._idle_seconds = 0.1
-        """The thread runs a round after this time without one."""
+        """The longest time that an idle thread waits before it runs another round."""
         self._rank, self._size = dist.get_rank(), dist.get_world_size()
         self._everyone = tuple(range(self._size))
         self._groups: dict[Ranks, Any] = {self._everyone: group}
@@ -140,7 +140,7 @@ class Coordinator:
         self._thread.start()
 
     def add_group(self, ranks: Ranks) -> None:
-        """Create the process group of a set; all workers must do so, in the same order."""
+        """Create the group for a process set. All ranks must call this in the same order."""
         # With `use_local_synchronization`, torch's names of overlapping groups differ.
         if ranks not in self._groups:
             self._groups[ranks] = dist.new_group(list(ranks))
@@ -148,7 +148,7 @@ class Coordinator:
         self._idle_seconds = 0.002
 
     def submit(self, kind: str, name: str | None, ranks: Ranks, *arguments: Any) -> Operation:
-        """Start an operation; see `Operation`. Operations without a name are numbered.
+        """Queue a new `Operation` and return it. Unnamed operations get sequential names.
 
         Raises:
             ValueError: an operation of this name is under way.
@@ -180,7 +180,7 @@ class Coordinator:
             self._awaited.clear()
 
     def close(self) -> None:
-        """End the rounds on all workers."""
+        """Shut down the coordinator, which also stops the coordinators of all other workers."""
         self._leaving = True
         self._submitted.set()
         self._thread.join()
@@ -206,7 +206,7 @@ class Coordinator:
                 self._stop(f"{type(error).__name__}: {error}")
 
     def _round(self) -> bool:
-        """Run one round, and return whether any operation was ready."""
+        """Run one round of matching and executing operations. Return whether any was ready."""
         with self._lock:
             mine = {key: operation.call() for key, operation in self._pending.items()}
         workers = self._allgather((mine, self._leaving))
@@ -227,7 +227,7 @@ class Coordinator:
             self._finish(operation, error=f"{key[1]}: {reason}")
 
     def _finish(self, operation: Operation, result: Any = None, error: str = "") -> None:
-        """Let `synchronize` return."""
+        """Complete an operation with a result or an error, which unblocks `synchronize`."""
         if not error:
             result = operation.move_back(result) if operation.originals else result
             operation.wait_for_gpus()
@@ -253,7 +253,9 @@ class Coordinator:
         return [pickle.loads(rows[at : at + longest]) for at in range(0, len(rows), longest)]
 
     def _execute_ready(self, pending: list[dict[Key, Call]]) -> bool:
-        """Execute the operations that all members have submitted; return whether there were any.
+        """Execute the operations that all participants have submitted.
+
+        Return whether any operation was ready.
 
         Args:
             pending: the operations of each worker.
@@ -301,7 +303,7 @@ class Coordinator:
     def _reduce(
         self, operations: list[Operation], ranks: Ranks, op: int, factors: tuple[float, float]
     ) -> None:
-        """Execute all-reduces and reduce-scatters that are ready together."""
+        """Execute a batch of ready all-reduce and reduce-scatter operations."""
         for tensors in by_dtype(tensor for one in operations for tensor in one.tensors):
             allreduce_(tensors, op, factors, self._groups[ranks])
         for operation in operations:
@@ -313,7 +315,7 @@ class Coordinator:
             self._finish(operation, result)
 
     def _execute(self, operation: Operation, lengths: list[Any]) -> Any:
-        """Execute an operation that is no reduction; `lengths` are those of all members."""
+        """Execute an operation other than a reduction. `lengths` has one entry per participant."""
         if operation.kind == "join":
             last, self._joined_ranks = self._joined_ranks[-1], []
             # Some workers have made more steps than others.
@@ -330,7 +332,7 @@ class Coordinator:
         return tensors
 
     def _check_stall(self, key: Key, missing: list[int], instead: set[Key]) -> None:
-        """Report an operation for which this worker has waited too long.
+        """Warn about a stalled operation, or fail it once the shutdown timeout has passed.
 
         Args:
             instead: the operations that the missing workers have submitted.
@@ -352,7 +354,7 @@ class Coordinator:
             warnings.warn(text, stacklevel=1)
 
     def _error_after_join(self, operation: Operation) -> str:
-        """Return an error message if the operation needs the workers that have joined, else ""."""
+        """Return an error message if the operation is unsupported after a `join()`, or else ""."""
         if operation.kind in ("barrier", "join"):
             return ""
         if operation.arguments.get("op") in (ReduceOp.Average, ReduceOp.Sum):
@@ -364,13 +366,13 @@ class Coordinator:
 
 
 def _operation_of_zeros(key: Key, arguments: dict[str, Any]) -> Operation:
-    """Return the operation with zeros that a worker contributes after `join()`."""
+    """Create an operation with zero tensors, which a worker contributes after calling `join()`."""
     rows = zip(arguments.get("shapes", ()), arguments.get("dtypes", ()), strict=True)
     return Operation(key, [torch.zeros(shape, dtype=dtype) for shape, dtype in rows], arguments)
 
 
 def _mismatch_error(key: Key, members: dict[int, dict[str, Any]]) -> str:
-    """Return an error message if the members passed different arguments, else ""."""
+    """Return an error message if the workers passed different arguments, or else ""."""
     for name, expected in next(iter(members.values())).items():
         if any(arguments[name] != expected for arguments in members.values()):
             values = ", ".join(f"worker {rank}: {one[name]}" for rank, one in members.items())

@@ -1,4 +1,4 @@
-"""Send objects, parameters and the state of optimizers."""
+"""Horovod's functions for communicating Python objects, parameters and optimizer state."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def broadcast_object(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> T:
-    """Return the object of worker `root_rank`, which must be picklable."""
+    """Broadcast a picklable object from `root_rank`, and return it on every worker."""
     root_rank = checks.root("broadcast_object", root_rank, process_set.members())
     objects = _allgather(obj if rank() == root_rank else None, name, process_set)
     received: T = objects[process_set.members().index(root_rank)]
@@ -41,7 +41,7 @@ def broadcast_object(
 
 
 def broadcast_parameters(params: Any, root_rank: int) -> None:
-    """Replace tensors by those of worker `root_rank`.
+    """Broadcast model parameters from `root_rank` to all other workers, in place.
 
     Args:
         params: `model.state_dict()`, `model.named_parameters()` or `model.parameters()`.
@@ -60,10 +60,10 @@ def broadcast_parameters(params: Any, root_rank: int) -> None:
 def broadcast_optimizer_state(
     optimizer: torch.optim.Optimizer, root_rank: int, model: torch.nn.Module | None = None
 ) -> None:
-    """Replace an optimizer's state and options by those of worker `root_rank`.
+    """Broadcast the optimizer's state and hyperparameters from `root_rank` to all workers.
 
-    If it has no state yet, parameters without a gradient get one of zeros, as in Horovod. Horovod
-    also makes a step with them, which decays the weights and counts in Adam; we do not.
+    If the optimizer has no state yet, missing gradients are set to zero, as in Horovod. Unlike
+    Horovod, we take no optimizer step, which would decay the weights and advance Adam's step count.
 
     Args:
         model: if it is given, its sparse embeddings get sparse gradients.

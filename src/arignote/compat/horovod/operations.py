@@ -1,7 +1,8 @@
-"""The collectives of Horovod's interface.
+"""Horovod's collective operations, such as `allreduce`, `allgather` and `broadcast`.
 
-`_async` returns a handle for `synchronize`; a trailing underscore means in place; `grouped_` takes
-and returns lists. The functions without `_async` or an underscore can be differentiated.
+Functions with `_async` return a handle for `synchronize`, those with a trailing underscore work in
+place, and those with `grouped_` take and return lists. The synchronous, out-of-place functions are
+differentiable.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ def _submit(
     lengths: Sequence[Any] | None = None,
     **arguments: Any,
 ) -> Operation:
-    """Start an operation; see `Operation` for the other arguments."""
+    """Validate an operation and submit it to the coordinator. See `Operation` for the arguments."""
     ranks = process_set.members()
     if rank() not in ranks:
         raise checks.InvalidOperationError(
@@ -48,7 +49,7 @@ def _submit(
 
 
 def poll(handle: Operation) -> bool:
-    """Return whether `synchronize` would return at once."""
+    """Return whether an asynchronous operation has finished, so `synchronize` will not block."""
     if not isinstance(handle, Operation):
         raise ValueError(
             f"poll: expected the handle of an asynchronous operation, but got {handle!r}"
@@ -57,7 +58,7 @@ def poll(handle: Operation) -> bool:
 
 
 def synchronize(handle: object) -> Any:
-    """Wait for an operation, and return its result. As in Horovod, a non-handle gives None.
+    """Wait for an asynchronous operation and return its result, or None for an invalid handle.
 
     Raises:
         HorovodInternalError: the operation failed, for instance because the shapes differ.
@@ -69,10 +70,10 @@ def synchronize(handle: object) -> Any:
 
 
 class Compression:
-    """Selects how gradients are sent: pass `Compression.none` or `Compression.fp16`."""
+    """Gradient compression options: pass `Compression.none` or `Compression.fp16`."""
 
     class none:  # noqa: N801 (Horovod's name)
-        """Sends tensors as they are."""
+        """Sends tensors without compression."""
 
         @staticmethod
         def compress(tensor: Tensor) -> tuple[Tensor, Any]:
@@ -85,7 +86,7 @@ class Compression:
             return tensor.to(dtype)
 
     class fp16(none):  # noqa: N801
-        """Sends floating-point numbers with 16 bits."""
+        """Casts floating-point tensors to float16 before they are sent."""
 
         @staticmethod
         def compress(tensor: Tensor) -> tuple[Tensor, Any]:
@@ -124,7 +125,7 @@ def _run_compressed(
 
 
 def _for_one_tensor(grouped: Callable[..., Any]) -> Callable[..., Any]:
-    """Turn a function for a list of tensors into one that takes and returns a single tensor."""
+    """Wrap a `grouped_` function so that it takes and returns a single tensor, not a list."""
 
     def single(tensor: Tensor, *args: Any, **options: Any) -> Any:
         result = grouped([tensor], *args, **options)
@@ -143,7 +144,7 @@ def _for_one_tensor(grouped: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _choose_op(average: bool | None, op: int | None, process_set: ProcessSet) -> ReduceOp:
-    """Return the operation that Horovod's old argument `average` or its new one, `op`, selects."""
+    """Return the `ReduceOp` selected by either `op` or the deprecated `average` argument."""
     if average is not None and op is not None:
         raise ValueError("The op parameter supersedes average. Please provide only one of them.")
     chosen = (Sum if average is False else Average) if op is None else ReduceOp(op)
@@ -164,7 +165,7 @@ def grouped_allreduce_async_(
     postscale_factor: float = 1.0,
     process_set: ProcessSet = global_process_set,
 ) -> Operation:
-    """Start to reduce tensors over all workers, in place.
+    """Start an asynchronous, in-place all-reduce of a list of tensors, and return its handle.
 
     Args:
         average: deprecated, use `op`.
@@ -190,7 +191,7 @@ def grouped_allreduce_async_(
 
 @wraps(grouped_allreduce_async_, assigned=())
 def grouped_allreduce_async(tensors: Sequence[Tensor], *args: Any, **options: Any) -> Operation:
-    """Do what `grouped_allreduce_async_` does, but leave the tensors unchanged."""
+    """Start an asynchronous all-reduce of a list of tensors, leaving the inputs unchanged."""
     return grouped_allreduce_async_(checks.copies("allreduce", tensors), *args, **options)
 
 
@@ -225,7 +226,7 @@ allreduce = _for_one_tensor(grouped_allreduce)
 def grouped_allgather_async(
     tensors: Sequence[Tensor], name: str | None = None, process_set: ProcessSet = global_process_set
 ) -> Operation:
-    """Start to concatenate all workers' tensors, which may differ in the first dimension."""
+    """Start an asynchronous all-gather along dim 0, whose size may differ between workers."""
     copies = checks.copies("allgather", tensors)
     lengths = [len(one) for one in copies]
 
@@ -252,7 +253,7 @@ allgather = _for_one_tensor(grouped_allgather)
 def sparse_allreduce_async(
     tensor: Tensor, name: str | None, op: int, process_set: ProcessSet = global_process_set
 ) -> Callable[[], Tensor]:
-    """Start to add sparse tensors; call the result to wait for their sum, or mean."""
+    """Start all-reducing a sparse tensor, and return a function that waits for the result."""
     if not (isinstance(tensor, Tensor) and tensor.is_sparse):
         raise ValueError(
             "sparse_allreduce_async expects a sparse tensor. Use allreduce_async for dense tensors."
@@ -280,7 +281,7 @@ def broadcast_async_(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> Operation:
-    """Start to replace a tensor by that of worker `root_rank`."""
+    """Start an asynchronous, in-place broadcast from `root_rank`, and return its handle."""
     root_rank = checks.root("broadcast", root_rank, process_set.members())
 
     def gradient(gradients: list[Tensor]) -> list[Tensor]:
@@ -294,20 +295,20 @@ def broadcast_async_(
 
 @wraps(broadcast_async_, assigned=())
 def broadcast_async(tensor: Tensor, *args: Any, **options: Any) -> Operation:
-    """Do what `broadcast_async_` does, but leave the tensor unchanged."""
+    """Start an asynchronous broadcast from `root_rank`, leaving the input tensor unchanged."""
     return broadcast_async_(checks.copies("broadcast", [tensor])[0], *args, **options)
 
 
 @wraps(broadcast_async_, assigned=())
 def broadcast_(tensor: Tensor, *args: Any, **options: Any) -> Tensor:
-    """Replace a tensor by that of worker `root_rank`, and return it."""
+    """Broadcast a tensor from `root_rank` in place, and return it."""
     synchronize(broadcast_async_(tensor, *args, **options))
     return tensor
 
 
 @wraps(broadcast_async_, assigned=())
 def broadcast(tensor: Tensor, *args: Any, **options: Any) -> Tensor:
-    """Return the tensor of worker `root_rank`."""
+    """Broadcast a tensor from `root_rank`, and return the result as a new tensor."""
     return _wait_with_gradient(broadcast_async(tensor, *args, **options), [tensor])[0]
 
 
@@ -317,7 +318,7 @@ def alltoall_async(
     name: str | None = None,
     process_set: ProcessSet = global_process_set,
 ) -> Operation:
-    """Start to send `splits[q]` rows to worker q; without `splits`, all get equally many.
+    """Start an all-to-all that sends `splits[q]` rows to worker q (equal splits by default).
 
     The result is a tensor, and how many of its rows came from each worker.
     """
@@ -335,7 +336,7 @@ def alltoall_async(
 
 @wraps(alltoall_async, assigned=())
 def alltoall(tensor: Tensor, splits: Any = None, *args: Any, **options: Any) -> Any:
-    """Send rows to each worker, and return what arrives.
+    """Scatter slices of a tensor to all workers, and return the slices received from them.
 
     With `splits`, it also returns how many rows came from each worker; see `alltoall_async`.
     """
@@ -351,7 +352,7 @@ def grouped_reducescatter_async(
     prescale_factor: float = 1.0,
     postscale_factor: float = 1.0,
 ) -> Operation:
-    """Start to reduce tensors, of which each worker gets its part of the first dimension.
+    """Start an asynchronous reduce-scatter of a list of tensors, split along dim 0.
 
     If the rows do not divide equally, the first workers get one more. `op` is `Average` or `Sum`.
     """
@@ -394,12 +395,12 @@ reducescatter = _for_one_tensor(grouped_reducescatter)
 
 
 def barrier(process_set: ProcessSet = global_process_set) -> None:
-    """Wait for all members."""
+    """Block until all workers in the process set have reached the barrier."""
     synchronize(_submit("barrier", [], None, process_set))
 
 
 def join(device: int = -1) -> int:
-    """Say that this worker has no more data, and wait until all have said so.
+    """Signal that this worker has run out of data, and block until all workers have joined.
 
     Until then this worker adds zeros to sums and averages. `device` has no effect.
 

@@ -1,4 +1,4 @@
-"""`DistributedOptimizer`: combine gradients during the backward pass, before the step."""
+"""Horovod's `DistributedOptimizer`, which all-reduces gradients during the backward pass."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from arignote.compat.horovod.workers import ProcessSet, global_process_set
 
 
 class _Distributed:
-    """A mixin that precedes the class of the user's optimizer, and shares its state.
+    """A mixin that adds gradient all-reduce to the user's optimizer, sharing its state.
 
     Args:
         allreduce_async: starts to reduce a parameter's gradient, and returns a function that waits
@@ -35,8 +35,8 @@ class _Distributed:
         backward_passes_per_step: int,
         allreduce_async: Any,
     ) -> None:
-        # Schedulers of the original keep working. They have replaced its `step` by a function that
-        # is bound to it.
+        # Sharing the state keeps the original optimizer's LR schedulers working. `step` is skipped,
+        # because a scheduler replaces it with a function that is bound to the original.
         self.__dict__.update({k: v for k, v in optimizer.__dict__.items() if k != "step"})
         self.backward_passes_per_step = backward_passes_per_step
         self._allreduce_async = allreduce_async
@@ -56,11 +56,11 @@ class _Distributed:
         return [p for group in self.param_groups for p in group["params"] if p.requires_grad]
 
     def set_backward_passes_per_step(self, passes: int) -> None:
-        """Change `backward_passes_per_step`."""
+        """Set the number of backward passes to accumulate before gradients are reduced."""
         self.backward_passes_per_step = passes
 
     def _after_accumulation(self, parameter: Tensor) -> None:
-        """Count a backward pass, and start to reduce the gradient after the last pass."""
+        """Count a backward pass, and start the gradient's all-reduce after the step's last one."""
         if self._pass_counts[parameter] == self.backward_passes_per_step:
             raise AssertionError(
                 "Gradients were computed more than backward_passes_per_step times before call to "
@@ -71,7 +71,7 @@ class _Distributed:
             self._waits[parameter] = self._allreduce_async(parameter)
 
     def synchronize(self) -> None:
-        """Wait until all gradients are averaged, for instance to clip them."""
+        """Wait for all gradient all-reduces to finish, for example before clipping gradients."""
         if self._allreduce_async is not None:
             for parameter in self._trained_parameters():
                 if parameter not in self._waits:
@@ -84,7 +84,7 @@ class _Distributed:
 
     @contextmanager
     def skip_synchronize(self) -> Iterator[None]:
-        """In this context, `step()` takes the gradients as they are."""
+        """Context manager in which `step()` does not synchronize the gradients."""
         self._skips_synchronize = True
         try:
             yield
@@ -117,7 +117,7 @@ class _Distributed:
         return result
 
     def load_state_dict(self, *args: Any, **options: Any) -> None:
-        """Load a state; as in Horovod, the backward passes since the last step no longer count."""
+        """Load the optimizer state and, as in Horovod, reset the count of backward passes."""
         # The names of pending reductions stay in use until these are complete.
         for wait in self._waits.values():
             wait()
@@ -138,7 +138,7 @@ class _Distributed:
 
 
 class _Adasum(_Distributed):
-    """Each worker makes its own step; Adasum combines the changes."""
+    """An optimizer mixin that steps locally and then combines the weight updates with Adasum."""
 
     def __init__(
         self, optimizer: torch.optim.Optimizer, passes: int, combine: Callable[..., list[Tensor]]
@@ -153,7 +153,7 @@ class _Adasum(_Distributed):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Update the parameters by the combined changes."""
+        """Take a local optimizer step, then combine all workers' updates with Adasum."""
         parameters = self._trained_parameters()
         before = [one.clone() for one in parameters]
         result = super(_Distributed, self).step(closure)  # type: ignore[misc]
@@ -166,7 +166,7 @@ class _Adasum(_Distributed):
 def _gradient_names(
     parameters: list[Tensor], named_parameters: Iterable[tuple[str, Tensor]] | None
 ) -> dict[Tensor, str]:
-    """Return the names under which gradients are reduced."""
+    """Map each parameter to the name that identifies its gradient's all-reduce across workers."""
     if named_parameters is None:
         return {parameter: f"allreduce.noname.{i}" for i, parameter in enumerate(parameters)}
     named = list(named_parameters)
@@ -203,13 +203,13 @@ def DistributedOptimizer(  # noqa: N802 (Horovod's name)
     sparse_as_dense: bool = False,
     process_set: ProcessSet = global_process_set,
 ) -> Any:
-    """Return an optimizer like `optimizer` whose `step()` first combines the workers' gradients.
+    """Wrap `optimizer` so that `step()` first reduces the gradients across all workers.
 
     Args:
         named_parameters: `model.named_parameters()`.
         backward_passes_per_step: gradients are summed over this many passes before they are sent.
         gradient_predivide_factor: divides the gradients before the sum instead of after it.
-        num_groups, groups: these have no effect. Gradients that are ready together travel together.
+        num_groups, groups: these have no effect. Small gradients are fused automatically.
         sparse_as_dense: add sparse gradients as dense tensors, which is faster if many rows differ
             from zero.
 

@@ -22,7 +22,7 @@ _coordinator: Coordinator | None = None
 
 
 class ProcessSet:
-    """Some of the workers, which run operations among themselves.
+    """A subset of the workers that can run collective operations among themselves.
 
     Args:
         ranks_or_comm: the ranks of the members; communicators of mpi4py are not supported.
@@ -43,7 +43,7 @@ class ProcessSet:
         )
 
     def members(self) -> tuple[int, ...]:
-        """Return the ranks of a registered set."""
+        """Return the ranks in this process set, or raise a ValueError if it is not registered."""
         if self.process_set_id is None:
             raise ValueError(
                 "this process set is not registered. Pass it to hvd.add_process_set() first."
@@ -64,7 +64,7 @@ class ProcessSet:
         return self.ranks.index(rank())
 
     def included(self) -> bool:
-        """Return whether this worker is a member."""
+        """Return whether this worker belongs to the process set."""
         return rank() in self.ranks
 
 
@@ -74,7 +74,7 @@ _sets: dict[int, ProcessSet] = {}
 
 
 def init(comm: Any = None, process_sets: Any = None) -> None:
-    """Join the other workers; a second call does nothing.
+    """Initialize Horovod and connect to the other workers. Repeated calls have no effect.
 
     Args:
         comm: only None and an empty list are supported, which both mean all workers.
@@ -94,14 +94,14 @@ def init(comm: Any = None, process_sets: Any = None) -> None:
     if _coordinator is not None:
         return
     if os.environ.get(SHARES_VARIABLE):
-        process()  # From now on, an error takes one line.
+        process()  # After this call, user errors are printed without a traceback.
         raise UserError(
             "uneven batch splits (--shares) are supported only for DDP scripts and "
             "arignote.attach, not for Horovod. Run without --shares."
         )
     # A check must not run within a forward pass, which may be part of a checkpoint.
     internals.require("the kinds of backward passes", "hvd.SyncBatchNorm")
-    # Handlers run in reverse order, and that of `init_process_group` must run before ours: it
+    # Handlers run in reverse order, and the one from `init_process_group` must run first: it
     # records why this worker has ended, which the others then report.
     atexit.register(shutdown)
     require_mpi(process().groups.workers, "hvd.init", "launch them with mpirun")
@@ -117,7 +117,7 @@ def init(comm: Any = None, process_sets: Any = None) -> None:
     for given in process_sets:
         process_set = given if isinstance(given, ProcessSet) else ProcessSet(given)
         if any(process_set.ranks == other.ranks for other in _sets.values()):
-            # Horovod leaves a duplicate unregistered here, and refuses it later.
+            # Horovod leaves a duplicate unregistered here, and rejects it later.
             if process_set not in _sets.values():
                 process_set.process_set_id = None
         else:
@@ -134,7 +134,7 @@ def shutdown() -> None:
 
 
 def is_initialized() -> bool:
-    """Return whether `init` was called."""
+    """Return whether Horovod has been initialized and has not been shut down."""
     return _coordinator is not None
 
 
@@ -171,7 +171,7 @@ def local_size() -> int:
 
 
 def local_rank() -> int:
-    """Return this worker's rank among those on its host."""
+    """Return this worker's rank among the workers on the same host."""
     return _workers().local_rank
 
 
@@ -182,23 +182,23 @@ def is_homogeneous() -> bool:
 
 
 def _cross_ranks() -> list[int]:
-    """Return the ranks of all workers that have this worker's `local_rank` on their hosts."""
+    """Return the global ranks of all workers with the same local rank as this worker."""
     hosts = [peer.host for peer in _workers().peers]
     return [r for r, host in enumerate(hosts) if hosts[:r].count(host) == local_rank()]
 
 
 def cross_size() -> int:
-    """Return the number of hosts that have a worker with this `local_rank`."""
+    """Return the number of hosts that have a worker with the same local rank as this worker."""
     return len(_cross_ranks())
 
 
 def cross_rank() -> int:
-    """Return this host's rank among the hosts that `cross_size` counts."""
+    """Return this worker's rank among the workers that have the same local rank."""
     return _cross_ranks().index(rank())
 
 
 def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
-    """Register a process set; all workers must do so, in the same order."""
+    """Register a process set. All ranks must call this in the same order."""
     if not isinstance(process_set, ProcessSet):
         process_set = ProcessSet(process_set)
     ranks = process_set.ranks

@@ -1,1 +1,1 @@
-"""Theano-MPI's ways to start a run."""
+"""Start training runs with Theano-MPI's Python API or its session.cfg files."""

@@ -1,4 +1,4 @@
-"""Theano-MPI's Python interface:
+"""Theano-MPI's Python API for launching a training run, as in this example:
 
 rule = BSP()          # or EASGD(alpha=0.5, period=10), ASGD(), GOSGD(p=0.01)
 rule.init(devices=["cuda0", "cuda1"], modelfile="my_models.py", modelclass="MyModel")
@@ -30,10 +30,10 @@ SCHEMES = {"cdd": "auto", "avg": "weights"}
 
 
 def model_name(modelfile: str, modelclass: str) -> str:
-    """Return the value of `run.model` for a class in a file or in a dotted module.
+    """Build the `run.model` setting from a file or module name and a class name.
 
     Raises:
-        UserError: one of them is empty.
+        UserError: either argument is empty.
     """
     if not modelfile or not modelclass:
         raise UserError(
@@ -82,7 +82,7 @@ def _respelled(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 class _Session:
-    """A run, started from Python.
+    """Base class for launching a training run from Python, as in Theano-MPI.
 
     Args:
         rule: as in `--rule`.
@@ -110,7 +110,7 @@ class _Session:
             devices: such as `cuda0`, `cpu0` or `host:cuda0,cuda1`. For EASGD and ASGD the first one
                 is the parameter server's.
             modelfile, modelclass: a file or a dotted module, and the class in it.
-            out: the run's folder.
+            out: the run directory.
             settings: further settings by their dotted names, such as `{"train.epochs": 5}`.
 
         Raises:
@@ -162,7 +162,7 @@ class _Session:
 
 
 class BSP(_Session):
-    """A bulk-synchronous run, started from Python.
+    """Launches a bulk synchronous parallel (BSP) training run from Python.
 
     Args:
         sync_type: `cdd` (average gradients; weights, if the model updates itself) or `avg` (average
@@ -184,21 +184,21 @@ class _Asynchronous(_Session):
 
 
 class EASGD(_Asynchronous):
-    """Elastic averaging with a server, started from Python: `EASGD(alpha=0.5, period=10)`.
+    """Launches an elastic averaging SGD run from Python, as in `EASGD(alpha=0.5, period=10)`.
 
     Takes the options of `--rule easgd` by their names.
     """
 
 
 class ASGD(_Asynchronous):
-    """Asynchronous SGD with a server, started from Python: `ASGD(period=2)`.
+    """Launches asynchronous SGD with a parameter server from Python, as in `ASGD(period=2)`.
 
     Takes the options of `--rule asgd` by their names.
     """
 
 
 class GOSGD(_Asynchronous):
-    """Gossip, started from Python: `GOSGD(p=0.01)`.
+    """Launches a gossip SGD run from Python, as in `GOSGD(p=0.01)`.
 
     Takes the options of `--rule gosgd` by their names.
     """

@@ -1,4 +1,4 @@
-"""Theano-MPI's session.cfg: shell assignments, which we parse and never execute.
+"""Parse Theano-MPI's session.cfg, a file of shell assignments, without executing it.
 
 RULE=BSP
 MODELFILE=my_models/alex_net.py
@@ -28,7 +28,7 @@ _SYNC_TYPES = {name: f"bsp:scheme={scheme}" for name, scheme in SCHEMES.items()}
 
 
 def parse_session(text: str, path: str) -> dict[str, Any]:
-    """Parse the text of the file `path`, and return it as a layer of settings.
+    """Parse the contents of a session.cfg file into a dict of settings, grouped by section.
 
     Raises:
         UserError: a line is not an assignment, or a key or a value is unknown.

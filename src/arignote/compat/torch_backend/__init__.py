@@ -1,7 +1,7 @@
-"""The backend "arignote" of torch.distributed: `dist.init_process_group("arignote")`.
+"""The "arignote" backend for torch.distributed, used with `init_process_group("arignote")`.
 
-`worker_entry.py` imports this file within `import torch`. So it imports no other package than those
-that torch has imported already.
+`worker_entry.py` imports this module during `import torch`, so at the top level it may import only
+packages that torch has already imported.
 """
 
 from __future__ import annotations
@@ -10,14 +10,14 @@ from typing import Any
 
 
 def register() -> None:
-    """Call `worker_entry.register`; installations up to 0.9.0 name this as their entry point."""
+    """Forward to `worker_entry.register`. This was the entry point in versions up to 0.9.0."""
     from arignote import worker_entry
 
     worker_entry.register()
 
 
 def add_to(dist: Any) -> None:
-    """Make the backend and `init_method="mpi://"` known to the module torch.distributed."""
+    """Register the "arignote" backend and the `mpi://` init method with torch.distributed."""
     dist.Backend.register_backend("arignote", _create, extended_api=True, devices=["cpu", "cuda"])
     dist.register_rendezvous_handler("mpi", _rendezvous)
 

@@ -1,6 +1,6 @@
-"""The few places where torch assumes that a backend is gloo, or that it is written in C++.
+"""Patch the places where PyTorch assumes that a backend is Gloo or is written in C++.
 
-They are adapted while one of our groups exists, and behave as before for all other backends.
+The patches are active while an Arignote process group exists, and do not affect other backends.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from arignote.compat.torch_backend.work import Completed
 
 
 def _work_for_join(work: Any) -> Any:
-    """Give DDP a work that lives in C++.
+    """Convert a Python `Work` object into a native C++ one that DDP can safely keep.
 
-    Under `join`, DDP keeps only the C++ half of a work from the forward pass, and waits for it in
+    Under `join`, DDP keeps only the C++ half of a `Work` from the forward pass, and waits for it in
     the backward pass. Without its Python half, that wait would never end.
     """
     return backend.work_from_future(work.get_future()) if isinstance(work, Completed) else work
@@ -29,7 +29,7 @@ _GLOO_ONLY = backend.patches_of_gloo_only_functions(lambda group: isinstance(gro
 
 
 def adapt_torch() -> internals.Holder:
-    """Adapt torch to our groups, until `remove` is called on the result."""
+    """Patch PyTorch for Arignote's process groups. Call `remove` on the result to undo this."""
     patches = [_JOIN]
     if torch.__version__ < "2.14":
         patches += _GLOO_ONLY

@@ -13,7 +13,7 @@ from arignote.compat.torch_backend.reduction import AVG, OPERATIONS, SUM
 
 
 def operation(opts: Any, tensors: Sequence[Tensor]) -> int:
-    """Return the number of `opts.reduceOp`, if it can reduce these tensors."""
+    """Check that `opts.reduceOp` supports these tensors, and return its integer value."""
     number = int(opts.reduceOp.op)
     if number not in OPERATIONS:
         known = ", ".join(name for name, _ in OPERATIONS.values())
@@ -37,7 +37,7 @@ def operation(opts: Any, tensors: Sequence[Tensor]) -> int:
 
 
 def dense(call: str, *tensors: Tensor) -> None:
-    """Refuse sparse tensors."""
+    """Raise a UserError if any of the tensors is not dense."""
     for tensor in tensors:
         if tensor.layout is not torch.strided:
             raise UserError(
@@ -47,7 +47,7 @@ def dense(call: str, *tensors: Tensor) -> None:
 
 
 def single(call: str, tensors: Sequence[Tensor]) -> Tensor:
-    """Return the only tensor of a list."""
+    """Check that the list contains exactly one dense tensor, and return that tensor."""
     if len(tensors) != 1:
         raise UserError(
             f"{call}: expected a single tensor, but got a list of {len(tensors)} tensors"
@@ -57,21 +57,21 @@ def single(call: str, tensors: Sequence[Tensor]) -> Tensor:
 
 
 def alike(call: str, tensors: Sequence[Tensor]) -> None:
-    """Refuse an empty list, and tensors that differ in dtype or shape."""
+    """Raise a UserError if the list is empty or its tensors differ in dtype or shape."""
     if len(tensors) != 1 and len({(one.dtype, one.shape) for one in tensors}) != 1:
         got = ", ".join(f"{one.dtype} {list(one.shape)}" for one in tensors) or "no tensor"
         raise UserError(f"{call}: expected tensors with the same dtype and shape, but got {got}")
 
 
 def member(call: str, rank: int, size: int) -> int:
-    """Return `rank` if a group of `size` members has such a rank."""
+    """Check that `rank` is valid for a process group of `size` workers, and return it."""
     if not 0 <= rank < size:
         raise UserError(f"{call}: invalid rank {rank}, expected a rank from 0 to {size - 1}")
     return rank
 
 
 def one_each(call: str, tensors: Sequence[Tensor], size: int) -> None:
-    """Refuse a list that does not have one tensor for each member."""
+    """Raise a UserError unless the list has exactly one tensor per rank."""
     if len(tensors) != size:
         raise UserError(
             f"{call}: expected one tensor for each of the {size} workers, but got {len(tensors)} "
@@ -82,7 +82,7 @@ def one_each(call: str, tensors: Sequence[Tensor], size: int) -> None:
 def parts(
     call: str, tensors: Sequence[Tensor], local: Tensor, rank: int, size: int, equal: bool = False
 ) -> None:
-    """Check that there is one tensor for each member, and that this worker's matches `local`.
+    """Check that the list has one tensor per rank, and that this rank's entry matches `local`.
 
     Args:
         equal: whether all tensors must have the size of `local`.
@@ -100,7 +100,7 @@ def parts(
 
 
 def split(call: str, whole: Tensor, part: Tensor, size: int) -> Sequence[Tensor]:
-    """Return views of `whole`, one for each member, with as many elements as `part`."""
+    """Split `whole` into one view per rank, each with as many elements as `part`."""
     dense(call, whole)
     if whole.numel() != part.numel() * size:
         raise UserError(
@@ -113,7 +113,7 @@ def split(call: str, whole: Tensor, part: Tensor, size: int) -> Sequence[Tensor]
 
 
 def rows(call: str, whole: Tensor, counts: Sequence[int], size: int) -> Sequence[Tensor]:
-    """Split `whole` into views of `counts[q]` rows. Without counts, all views are equally long."""
+    """Split `whole` along dim 0 into one view per rank, by `counts` or else equally."""
     dense(call, whole)
     total = len(whole) if whole.dim() else -1
     if not counts and (total < 0 or total % size):

@@ -1,7 +1,7 @@
-"""What the members of a process group send to each other in each collective.
+"""The communication algorithms behind the collectives of the "arignote" backend.
 
-Each collective starts by comparing a checksum of its arguments, which also shows who is missing.
-Then the members exchange bytes. All methods run below autograd (`work.py`), and all but
+Each collective starts by comparing a checksum of its arguments, which also detects missing ranks.
+Then the ranks exchange the tensor data. All methods run below autograd (`work.py`), and all but
 `start_swap` block.
 """
 
@@ -33,12 +33,12 @@ from arignote.compat.torch_backend.reduction import (
 )
 
 _NOTE = struct.Struct("<II")
-"""What the members send before a collective: the checksum of the call, and a number to add up."""
+"""The header that each rank sends before a collective: the call's checksum and a number to sum."""
 _MODULUS = 1 << 32
 
 
 class Collectives:
-    """The collectives of one member.
+    """Implements the collective operations for one rank of a process group.
 
     Args:
         comm: connects the members; None if there is only one.
@@ -52,7 +52,7 @@ class Collectives:
             self._shared = SharedReduction(comm)
 
     def match(self, *call: Any) -> None:
-        """Wait for all members, and compare what they call.
+        """Wait for all ranks, and check that they made the same call with the same arguments.
 
         Args:
             call: the operation's name and arguments, which must be the same on all members.
@@ -64,14 +64,14 @@ class Collectives:
         self._match_and_add(call, 0)
 
     def _match_and_add(self, call: tuple[Any, ...], number: int) -> int:
-        """Compare the calls as `match` does; return the members' sum of `number`, modulo 2**32."""
+        """Check that all ranks made the same call, and sum their `number` modulo 2**32."""
         if self._comm is None:
             return number % _MODULUS
         said = self._comm.gather_bytes(_NOTE.pack(_checksum(call), number % _MODULUS), call[0])
         return self._compare(call, said)
 
     def _compare(self, call: tuple[Any, ...], said: bytes) -> int:
-        """Check the members' notes, and return the sum of their numbers."""
+        """Check that all ranks sent the same checksum, and return the sum of their numbers."""
         assert self._comm is not None
         checksums, numbers = zip(*_NOTE.iter_unpack(said), strict=True)
         if checksums.count(checksums[0]) < self._size:
@@ -86,7 +86,7 @@ class Collectives:
         return int(sum(numbers)) % _MODULUS
 
     def all_reduce(self, tensor: Tensor, operation: int) -> None:
-        """Reduce a tensor over all members, in place."""
+        """Reduce a tensor across all ranks, in place."""
         if tensor.is_sparse:
             self._all_reduce_sparse(tensor)
             return
@@ -111,7 +111,7 @@ class Collectives:
         copy_back(vector, tensor)
 
     def _all_reduce_sparse(self, tensor: Tensor) -> None:
-        """Sum sparse tensors by concatenating the elements of all members."""
+        """Sum sparse tensors by gathering the indices and values from all ranks."""
         self.match("all_reduce", "sparse", tensor.dtype, tuple(tensor.shape), tensor.sparse_dim())
         total = tensor.coalesce()
         if self._comm is not None:
@@ -130,12 +130,12 @@ class Collectives:
         tensor.copy_(total)
 
     def reduce(self, tensor: Tensor, operation: int, root: int) -> None:
-        """Reduce the tensors of all members into the root's tensor."""
+        """Reduce the tensors of all ranks into the root's tensor."""
         self.match("reduce", root)
         self.all_reduce(tensor if self._rank == root else tensor.clone(), operation)
 
     def broadcast(self, tensor: Tensor, root: int) -> None:
-        """Replace the tensor by that of the root."""
+        """Broadcast a tensor from `root` to all ranks, in place."""
         self.match("broadcast", root, tensor.dtype, (tensor.numel(),))
         if self._comm is not None and tensor.numel():
             vector = host_vector(tensor)
@@ -144,31 +144,31 @@ class Collectives:
                 copy_back(vector, tensor)
 
     def all_gather(self, outputs: Sequence[Tensor], tensor: Tensor) -> None:
-        """Gather all members' tensors, which may differ in size, on every member."""
+        """Gather every rank's tensor on all ranks. The tensors may differ in size."""
         self.match("all_gather", tensor.dtype, tuple(output.numel() for output in outputs))
         self._exchange(self._to_all(tensor), dict(enumerate(outputs)), "all_gather")
 
     def gather(self, outputs: Sequence[Tensor], tensor: Tensor, root: int) -> None:
-        """Gather all members' tensors on the root; the others have no `outputs`."""
+        """Gather every rank's tensor on `root`. On the other ranks, `outputs` is empty."""
         self.match("gather", root, tensor.dtype, (tensor.numel(),))
         self._exchange({root: tensor}, dict(enumerate(outputs)), "gather")
 
     def scatter(self, output: Tensor, inputs: Sequence[Tensor], root: int) -> None:
-        """Send one tensor of the root to each member; the others have no `inputs`."""
+        """Scatter the root's `inputs`, one tensor per rank. On other ranks, `inputs` is empty."""
         self.match("scatter", root, output.dtype, (output.numel(),))
         self._exchange(dict(enumerate(inputs)), {root: output}, "scatter")
 
     def reduce_scatter(self, output: Tensor, inputs: Sequence[Tensor], operation: int) -> None:
-        """Reduce the members' `inputs[q]` into the `output` of member q."""
+        """Reduce `inputs[q]` across all ranks, and store the result in `output` on rank q."""
         sizes = tuple(one.numel() for one in inputs)
         self.match("reduce_scatter", OPERATIONS[operation][0], output.dtype, sizes)
         self._reduce_parts(inputs, operation, output)
 
     def all_to_all(self, outputs: Sequence[Tensor], inputs: Sequence[Tensor]) -> None:
-        """Send `inputs[q]` to member q, and receive `outputs[q]` from it.
+        """Send `inputs[q]` to each rank q, and receive `outputs[q]` from that rank.
 
         Raises:
-            UserError: a member sends another size than its receiver expects. All raise it.
+            UserError: a sender and its receiver disagree on a size. All ranks raise this error.
         """
         # Each message's checksum counts for its sender and against its receiver. So the sizes
         # need no round of messages of their own, unless one of them is wrong.
@@ -181,7 +181,7 @@ class Collectives:
     def start_swap(
         self, arriving: Tensor, leaving: Tensor, peers: Sequence[int], *, is_eager: bool
     ) -> Callable[[], None]:
-        """Send the messages of `Group.swap`, and return the function that waits for the others'."""
+        """Start the transfers for `Group.swap`, and return a function that waits for them."""
         comm = self._comm
         assert isinstance(comm, GlooGroup)
         call = "all_to_all", leaving.dtype, (leaving.shape[1:].numel(),)
@@ -199,7 +199,7 @@ class Collectives:
         return finish
 
     def _name_wrong_size(self, outputs: Sequence[Tensor], inputs: Sequence[Tensor]) -> None:
-        """Raise a UserError for the first message of an all-to-all that has another size."""
+        """Raise a UserError that describes the first size mismatch in an all-to-all."""
         mine = np.array([[one.numel() for one in tensors] for tensors in (inputs, outputs)])
         sizes = self._comm.gather_rows(mine, "all_to_all") if self._comm else mine[None]
         for source, to in np.argwhere(sizes[:, 0] != sizes[:, 1].T):
@@ -210,7 +210,7 @@ class Collectives:
             )
 
     def _reduce_parts(self, parts: Sequence[Tensor], operation: int, out: Tensor) -> None:
-        """Reduce the members' `parts[rank]` into `out`."""
+        """Reduce-scatter `parts`, and store this rank's reduced part in `out`."""
         arrived = [torch.empty(out.shape, dtype=out.dtype, device="cpu") for _ in parts]
         self._exchange(dict(enumerate(parts)), dict(enumerate(arrived)), "reduce_scatter")
         combine(arrived, operation, arrived[0])
@@ -219,7 +219,7 @@ class Collectives:
     def _exchange(
         self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], what: str
     ) -> None:
-        """Send `sends[q]` to member q, and receive `receives[q]` from it."""
+        """Send `sends[q]` to each rank q, and receive `receives[q]` from that rank."""
 
         def of_others(tensors: Mapping[int, Tensor]) -> dict[int, Tensor]:
             return {
@@ -245,7 +245,7 @@ class Collectives:
 
 
 def _reduce_in_ring(comm: GroupCommunicator, vector: Tensor, operation: int) -> None:
-    """Reduce a vector in place. The link rate sets the size of messages, and changes no bit."""
+    """Run a ring all-reduce in place. Bandwidth affects the message size but not the result."""
     _, function = OPERATIONS[operation]
     ring_allreduce_(
         comm,
@@ -258,14 +258,14 @@ def _reduce_in_ring(comm: GroupCommunicator, vector: Tensor, operation: int) -> 
 
 
 def host_vector(tensor: Tensor) -> Tensor:
-    """Return the elements as a vector in host memory, which is a view if possible."""
+    """Return the tensor as a flat CPU tensor, without copying if possible."""
     if tensor.is_conj() or tensor.is_neg():
         tensor = tensor.resolve_conj().resolve_neg()
     return tensor.contiguous().cpu().view(-1)
 
 
 def copy_back(vector: Tensor, tensor: Tensor) -> None:
-    """Copy the result of `host_vector(tensor)` back, unless it is a view."""
+    """Copy a flat CPU `vector` back into `tensor`, unless the two already share memory."""
     if vector.data_ptr() != tensor.data_ptr():
         tensor.copy_(vector.view(tensor.shape))
 
@@ -280,6 +280,6 @@ def _checksum(call: tuple[Any, ...]) -> int:
 
 
 def _describe(call: tuple[Any, ...]) -> str:
-    """Write a call as in `all_reduce(SUM, float32, [12])`."""
+    """Format a collective call for error messages, as in `all_reduce(SUM, float32, [12])`."""
     values = (list(v) if isinstance(v, tuple) else str(v).replace("torch.", "") for v in call[1:])
     return f"{call[0]}({', '.join(map(str, values))})"

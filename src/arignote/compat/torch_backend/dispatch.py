@@ -1,9 +1,9 @@
-"""The two ways from torch to a collective: directly, or through torch's dispatcher.
+"""Route collective calls to the "arignote" backend, directly or through PyTorch's dispatcher.
 
 Gloo's collectives are operators of the dispatcher. That gives them overloads such as
 `group.broadcast(tensor, 0)`, tensor subclasses, meta tensors and dispatch modes. A process
-group in Python is called before all that, which is faster. So we take the usual call directly,
-and hand every other one to a plain process group of torch. It calls the operator, for which we
+group in Python is called before all that, which is faster. So we handle ordinary calls directly,
+and forward all others to a plain PyTorch process group. That group calls the operator, for which we
 register a kernel that leads back to our method.
 """
 
@@ -39,7 +39,7 @@ _current_call = threading.local()
 
 
 class NamedGroup(c10d.ProcessGroup):  # type: ignore[misc]
-    """A process group that has a name, and passes all collectives to the dispatcher.
+    """A named process group that forwards all collectives to PyTorch's dispatcher.
 
     Attributes:
         owner: returns the group that executes them.
@@ -66,7 +66,7 @@ class NamedGroup(c10d.ProcessGroup):  # type: ignore[misc]
 def collective(
     operator: str, options: Any = None, older_name: str = ""
 ) -> Callable[[Callable[..., Completed]], Callable[..., Completed]]:
-    """Make a method of `Group` accept everything that the same method of torch accepts.
+    """Decorate a `Group` method so that it accepts the same overloads as `ProcessGroup` does.
 
     Args:
         operator: the method's name in `torch.ops.c10d`.
@@ -103,7 +103,7 @@ def collective(
 
 
 def _are_plain_tensors(values: Any) -> bool:
-    """Return whether all tensors in nested lists are ordinary ones, with memory."""
+    """Return whether nested lists contain only plain tensors, not subclasses or meta tensors."""
     for value in values:
         kind = type(value)
         if kind in _PLAIN:
@@ -118,12 +118,12 @@ def _are_plain_tensors(values: Any) -> bool:
 
 
 def placeholder(rank: int, size: int) -> Any:
-    """Return a backend for torch's C++ code, which asks for its properties but must not use it.
+    """Return a dummy backend whose properties PyTorch's C++ code can query.
 
     Its collectives raise an error. Old versions of torch have no such class, and need none.
     """
     if torch.__version__ >= "2.14":
-        # Torch asks the Python class for these properties, and recurses if it lacks one.
+        # Torch asks the Python class for these properties, and recurses if one is missing.
         lacks = {name: False for name in dir(c10d.Backend) if name.startswith("supports_")}
         name = {"getBackendName": lambda _: "arignote"}
         return type("Placeholder", (c10d.Backend,), lacks | name)(rank, size)
@@ -138,7 +138,7 @@ def placeholder(rank: int, size: int) -> Any:
 
 
 def register_kernels() -> None:
-    """Route all operators that this version of torch has to our groups."""
+    """Register dispatcher kernels for all supported c10d operators in this PyTorch version."""
     for operator in _implementations:
         if hasattr(torch.ops.c10d, operator):
             register_kernel(operator)
@@ -146,7 +146,7 @@ def register_kernels() -> None:
 
 @cache
 def register_kernel(operator: str) -> None:
-    """Route an operator to our groups. We do so on demand, since it slows other backends down."""
+    """Register our kernel for a c10d operator. This is done lazily, as it slows other backends."""
     _library.impl(operator, partial(_kernel, operator), "BackendSelect", with_keyset=True)
 
 
@@ -178,7 +178,7 @@ def _kernel(operator: str, keys: Any, *values: Any) -> Any:
 
 
 def _reduce_op(boxed: Any) -> Any:
-    """Return the `ReduceOp` that the dispatcher has boxed."""
+    """Unbox a `ReduceOp` argument that was passed through the dispatcher."""
     if hasattr(boxed, "op"):
         return dist.ReduceOp(dist.ReduceOp.RedOpType(boxed.op()))
     # Old versions of torch do not let Python look inside, so we look at the method's arguments.
@@ -194,7 +194,7 @@ def _reduce_op(boxed: Any) -> Any:
 
 
 def _work_for_cpp(work: Completed, is_only_work: bool) -> Any:
-    """Return a work that C++ can keep: ours would wait forever once Python has dropped it.
+    """Convert `work` to a native `Work`, since a Python one hangs after it is garbage collected.
 
     Args:
         is_only_work: whether the caller gets only this work, and not ours.

@@ -1,4 +1,4 @@
-"""A process group of torch.distributed over MPI: the methods that torch calls.
+"""The `ProcessGroup` implementation of the "arignote" backend for torch.distributed.
 
 Each collective checks its arguments (`checks.py`), and gives a job (`collectives.py`) to the
 group's queue (`work.py`). `dispatch.py` adds the other forms in which torch accepts the call.
@@ -30,7 +30,7 @@ from arignote.session.alone import note_exchange
 
 @backend.with_private_names
 class Group(Members):
-    """The collectives of a process group, and messages between two of its members."""
+    """A process group that implements collectives and point-to-point operations."""
 
     def _run(
         self,
@@ -45,19 +45,19 @@ class Group(Members):
         return self._queue.run(job, result, opts, inputs)
 
     def agree(self, *call: Any) -> None:
-        """Wait for all members, whose `call` must be the same."""
+        """Wait for all ranks, and raise an error unless they all passed the same arguments."""
         self._run(partial(self._collectives.match, *call), [], None).wait()
 
     @collective("barrier", c10d.BarrierOptions)
     def barrier(self, opts: Any) -> Completed:
-        """Wait for all members and, as NCCL does, for the work on their current streams."""
+        """Wait for all ranks and, like NCCL, for the work queued on their current GPU streams."""
         for index in internals.gpus_in_use():
             accelerator.wait_for_stream(torch.device(ACCELERATOR, index))
         return self._run(partial(self._collectives.match, "barrier"), [], opts)
 
     @collective("allreduce_", c10d.AllreduceOptions)
     def allreduce(self, tensors: Any, opts: Any) -> Completed:
-        """Reduce all tensors of all members, and replace each by the result."""
+        """Reduce all tensors across all ranks, and store the result in each tensor."""
         checks.alike("all_reduce", tensors)
         operation, (first, *others) = checks.operation(opts, tensors), tensors
         if others or not first.is_sparse:
@@ -74,21 +74,21 @@ class Group(Members):
 
     @collective("allreduce_coalesced_", c10d.AllreduceCoalescedOptions)
     def allreduce_coalesced(self, tensors: Any, opts: Any) -> Completed:
-        """Reduce each tensor over all members, in place."""
+        """All-reduce each tensor separately, in place."""
         operation = checks.operation(opts, tensors)
         calls = [(tensor, operation) for tensor in tensors]
         return self._run(partial(_call_each, self._collectives.all_reduce, calls), tensors, opts)
 
     @collective("reduce_", c10d.ReduceOptions)
     def reduce(self, tensors: Any, opts: Any) -> Completed:
-        """Reduce the tensors of all members into the root's tensor."""
+        """Reduce the tensors of all ranks into the root's tensor."""
         tensor, operation = checks.single("reduce", tensors), checks.operation(opts, tensors)
         root = checks.member("reduce", opts.rootRank, self._size)
         return self._run(partial(self._collectives.reduce, tensor, operation, root), tensors, opts)
 
     @collective("broadcast_", c10d.BroadcastOptions)
     def broadcast(self, tensors: Any, opts: Any) -> Completed:
-        """Replace all tensors by one of the root's tensors."""
+        """Broadcast the root's tensor at index `opts.rootTensor` into `tensors` on all ranks."""
         checks.alike("broadcast", tensors)
         root = checks.member("broadcast", opts.rootRank, self._size)
         source = tensors[checks.member("broadcast", opts.rootTensor, len(tensors))]
@@ -105,7 +105,7 @@ class Group(Members):
     # Gathering
 
     def _all_gather(self, lists: Any, inputs: Any, result: Any, opts: Any) -> Completed:
-        """Gather each of `inputs` in its list, which has a tensor for each member."""
+        """All-gather each input tensor into its output list, which has one tensor per rank."""
         pairs = list(zip(lists, inputs, strict=True))
         for outputs, tensor in pairs:
             checks.parts("all_gather", outputs, tensor, self._rank, self._size)
@@ -114,7 +114,7 @@ class Group(Members):
 
     @collective("allgather_", c10d.AllgatherOptions)
     def allgather(self, lists: Any, inputs: Any, opts: Any) -> Completed:
-        """Gather all tensors of all members in each list; the members' sizes may differ."""
+        """All-gather the input tensors into each output list. Sizes may differ between ranks."""
         checks.alike("all_gather", inputs)
         count = len(inputs)
         columns = [outputs[index::count] for outputs in lists for index in range(count)]
@@ -123,7 +123,7 @@ class Group(Members):
 
     @collective("allgather_coalesced_", c10d.AllgatherOptions)
     def allgather_coalesced(self, lists: Any, inputs: Any, opts: Any) -> Completed:
-        """Gather several tensors; `lists[rank]` has an output for each of them."""
+        """All-gather several tensors at once. `lists[rank]` receives the inputs of that rank."""
         if any(len(outputs) != len(inputs) for outputs in lists):
             raise UserError(
                 f"all_gather_coalesced: each output list must contain {len(inputs)} tensors, one "
@@ -134,7 +134,7 @@ class Group(Members):
 
     @collective(backend.ALL_GATHER_OPERATOR, c10d.AllgatherOptions, internals.ALL_GATHER_METHOD)
     def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Completed:
-        """Gather all members' tensors in one tensor."""
+        """Gather the tensors from all ranks into a single output tensor."""
         parts = checks.split("all_gather", output, tensor, self._size)
         return self._all_gather([parts], [tensor], [output], opts)
 
@@ -142,7 +142,7 @@ class Group(Members):
         "allgather_into_tensor_coalesced_", c10d.AllgatherOptions, "allgather_into_tensor_coalesced"
     )
     def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any) -> Completed:
-        """Gather all members' tensors in one tensor, for several pairs."""
+        """Run `all_gather_single` for several pairs of output and input tensors."""
         lists = [
             checks.split("all_gather", output, tensor, self._size)
             for output, tensor in zip(outputs, inputs, strict=True)
@@ -158,13 +158,13 @@ class Group(Members):
 
     @collective("gather_", c10d.GatherOptions)
     def gather(self, lists: Any, inputs: Any, opts: Any) -> Completed:
-        """Gather all members' tensors on the root."""
+        """Gather the tensors from all ranks on the root rank."""
         outputs = list(lists[0]) if lists and self._rank == opts.rootRank else []
         return self._gather(outputs, checks.single("gather", inputs), opts)
 
     @collective("gather_into_tensor_", c10d.GatherOptions)
     def gather_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Completed:
-        """Gather all members' tensors in one tensor of the root."""
+        """Gather the tensors from all ranks into a single output tensor on the root rank."""
         is_root = self._rank == opts.rootRank
         outputs = checks.split("gather", output, tensor, self._size) if is_root else []
         return self._gather(outputs, checks.single("gather", [tensor]), opts)
@@ -173,7 +173,7 @@ class Group(Members):
 
     @collective("scatter_", c10d.ScatterOptions)
     def scatter(self, outputs: Any, lists: Any, opts: Any) -> Completed:
-        """Send one tensor of the root to each member."""
+        """Scatter a list of tensors from the root rank, one tensor to each rank."""
         output = checks.single("scatter", outputs)
         root = checks.member("scatter", opts.rootRank, self._size)
         inputs = list(lists[0]) if lists and self._rank == root else []
@@ -200,14 +200,14 @@ class Group(Members):
 
     @collective("reduce_scatter_", c10d.ReduceScatterOptions)
     def reduce_scatter(self, outputs: Any, lists: Any, opts: Any) -> Completed:
-        """Reduce lists of tensors, and leave one tensor on each member."""
+        """Reduce lists of tensors across all ranks, and scatter one result to each rank."""
         return self._reduce_scatter(outputs, lists, opts)
 
     @collective(
         backend.REDUCE_SCATTER_OPERATOR, c10d.ReduceScatterOptions, internals.REDUCE_SCATTER_METHOD
     )
     def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any) -> Completed:
-        """Reduce a tensor, and leave one part on each member."""
+        """Reduce a tensor across all ranks, and scatter an equal part of it to each rank."""
         return self._reduce_scatter_wholes([output], [tensor], opts)
 
     @collective(
@@ -216,7 +216,7 @@ class Group(Members):
         "reduce_scatter_tensor_coalesced",
     )
     def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, opts: Any) -> Completed:
-        """Reduce tensors, and leave one part of each on each member."""
+        """Run `reduce_scatter_single` for several pairs of output and input tensors."""
         return self._reduce_scatter_wholes(outputs, inputs, opts)
 
     def _all_to_all(self, outputs: Any, inputs: Any, result: Any, opts: Any) -> Completed:
@@ -228,30 +228,31 @@ class Group(Members):
 
     @collective("alltoall_", c10d.AllToAllOptions)
     def alltoall(self, outputs: Any, inputs: Any, opts: Any) -> Completed:
-        """Send tensor q to member q."""
+        """Send `inputs[q]` to each rank q, and receive `outputs[q]` from that rank."""
         return self._all_to_all(list(outputs), list(inputs), outputs, opts)
 
     @collective("alltoall_base_", c10d.AllToAllOptions, "alltoall_base")
     def all_to_all_single(
         self, output: Tensor, tensor: Tensor, output_rows: Any, input_rows: Any, opts: Any
     ) -> Completed:
-        """Send some rows of a tensor to each member. Without counts, all get equally many."""
+        """Run an all-to-all on a tensor split along dim 0, equally if no sizes are given."""
         outputs = checks.rows("all_to_all", output, output_rows, self._size)
         inputs = checks.rows("all_to_all", tensor, input_rows, self._size)
         return self._all_to_all(outputs, inputs, [output], opts)
 
     @property
     def can_swap(self) -> bool:
-        """Whether `swap` works, which it does in a forwarded group."""
+        """Whether `swap` is available, which requires traffic to be relayed via the master port."""
         return self._comm is not None and self._comm.is_forwarded
 
     def swap(
         self, arriving: Tensor, leaving: Tensor, peers: Sequence[int], *, is_eager: bool
     ) -> Completed:
-        """Send a row of `leaving` to each of `peers`, and get a row of `arriving`; collective.
+        """Send one row of `leaving` to each peer, and receive one row of `arriving` from each.
 
-        An all-to-all holds up the queue until its messages have arrived, so each one would pay the
-        link's latency. Here the queue only sends them, and a second one waits.
+        All ranks must call this. A regular all-to-all blocks the work queue until its messages
+        arrive, so every call would pay the network latency. Here the work queue only sends, and a
+        second queue waits for the incoming messages.
 
         Args:
             is_eager: see `GlooGroup.start_exchange`.
@@ -269,7 +270,7 @@ class Group(Members):
                 sending.wait()
                 started.pop()()
             except Exception as error:
-                # Messages have left that nobody will take.
+                # Messages were sent that will never be received, so later operations must fail.
                 self._queue.fail(error)
                 self._arrivals.fail(error)
                 raise
@@ -286,7 +287,7 @@ class Group(Members):
 
     @collective("send")
     def send(self, tensors: Any, to: int, tag: int) -> Completed:
-        """Send a tensor to one member."""
+        """Send a tensor to rank `to`."""
         tensor, comm = checks.single("send", tensors), self._comm_for_message("send", to, tag)
         message = comm.mailbox.send(host_vector(tensor), to, tag)
         return Transfer(comm, message, tensor, f"send to {comm.peers[to]}", self._queue.seconds)
@@ -300,16 +301,16 @@ class Group(Members):
 
     @collective("recv_")
     def recv(self, tensors: Any, source: int, tag: int) -> Completed:
-        """Receive a tensor from one member."""
+        """Receive a tensor from rank `source`."""
         return self._receive(tensors, source, tag)
 
     @collective("recv_any_source_")
     def recv_anysource(self, tensors: Any, tag: int) -> Completed:
-        """Receive a tensor from any member."""
+        """Receive a tensor from any rank."""
         return self._receive(tensors, None, tag)
 
     def _comm_for_message(self, call: str, other: int | None, tag: int) -> GroupCommunicator:
-        """Return the communicator, if it can carry a message with this peer and tag."""
+        """Validate the peer and tag of a point-to-point message, and return the communicator."""
         if self._comm is None:
             raise UserError(f"{call}: this worker is the only member of the group")
         if other is not None:
@@ -329,7 +330,7 @@ def _call_each(method: Callable[..., None], calls: Sequence[tuple[Any, ...]]) ->
 
 
 def _store_message(vector: Tensor, tensor: Tensor) -> None:
-    """Copy a message that has arrived into its tensor; any thread may call this."""
+    """Copy a received message into its destination tensor. Any thread may call this."""
     with below_autograd():
         copy_back(vector, tensor)
     if not tensor.is_cpu:

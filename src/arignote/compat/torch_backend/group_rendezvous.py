@@ -1,4 +1,4 @@
-"""The members of a new process group find each other in its store, and connect."""
+"""Rendezvous for a new process group: its ranks find each other through the store and connect."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _MIN_CONNECT_SECONDS = 60.0
 def connect(
     store: Any, ranks: list[int], rank: int, name: str, seconds: float
 ) -> GroupCommunicator:
-    """Return the communicator of a new group, whose ranks need not be those of MPI.
+    """Create the communicator for a new process group, whose ranks may differ from MPI's.
 
     Args:
         ranks: torch's global ranks of the members, which must be the same on all of them.
@@ -63,7 +63,7 @@ def connect(
 
 
 def _connected(comm: GroupCommunicator, store: Any, worker: int) -> GroupCommunicator:
-    """Remove this worker's key, which all members have read."""
+    """Finish the rendezvous by deleting this worker's key from the store and running a barrier."""
     # After `destroy_process_group`, the next group may get the same name and the same store.
     store.delete_key(_key(worker))
     comm.barrier("the creation of a group")
@@ -73,7 +73,9 @@ def _connected(comm: GroupCommunicator, store: Any, worker: int) -> GroupCommuni
 def announce(
     store: Any, ranks: list[int], rank: int, identity: str, seconds: float, name: str
 ) -> list[str]:
-    """Wait until all members create the group, since MPI would wait for them forever.
+    """Wait, with a timeout, until all ranks have announced themselves in the store.
+
+    MPI itself would wait forever for a rank that never creates the group.
 
     Returns:
         The `identity` of each member.

@@ -1,4 +1,4 @@
-"""What a process group has beside its collectives: devices, timeouts, subgroups, and an end."""
+"""The base class of the "arignote" process group, handling setup, timeouts and shutdown."""
 
 from __future__ import annotations
 
@@ -35,7 +35,9 @@ _live_groups: weakref.WeakSet[Members] = weakref.WeakSet()
 @backend.with_private_names
 @not_compiled
 class Members(NamedGroup):
-    """The members of a process group; creating it is collective.
+    """Base class that manages a process group's connections, hooks and subgroups.
+
+    All ranks in the group must create it together.
 
     Torch expects a backend for each kind of device inside a process group, but only from version
     2.14 on can a backend be written in Python. So the group also answers as its own backend.
@@ -68,7 +70,7 @@ class Members(NamedGroup):
         # As with gloo, a group stays usable after `destroy_process_group` until it is dropped.
         weakref.finalize(self, self._queue.release).atexit = False
         self._arrivals = WorkQueue(self._comm, seconds)
-        """It waits for the messages of `swap`."""
+        """A second queue, which waits for the incoming messages of `swap`."""
         weakref.finalize(self, self._arrivals.close).atexit = False
         self._collectives = Collectives(self._comm)
         self._sequence_number = self._split_count = 0
@@ -88,7 +90,7 @@ class Members(NamedGroup):
 
     @property
     def workers(self) -> list[int]:
-        """The members' ranks in the run. The list is empty if this worker is the only member."""
+        """The global ranks of the group's workers, or an empty list if the group has size 1."""
         return [peer.rank for peer in self._comm.peers] if self._comm else []
 
     def get_group_store(self) -> Any:
@@ -106,11 +108,11 @@ class Members(NamedGroup):
         return False
 
     def register_pre_hook(self, hook_id: int, hook: Callable[[Any], None]) -> None:
-        """Call a function before each collective; torch has this from version 2.14 on."""
+        """Register a hook that runs before each collective (available since PyTorch 2.14)."""
         self.pre_hooks[hook_id] = hook
 
     def register_post_hook(self, hook_id: int, hook: Callable[[Any], None]) -> None:
-        """Call a function after each collective has been started."""
+        """Register a hook that runs after each collective has been started."""
         self.post_hooks[hook_id] = hook
 
     def unregister_pre_hook(self, hook_id: int) -> None:
@@ -120,26 +122,26 @@ class Members(NamedGroup):
         self.post_hooks.pop(hook_id, None)
 
     def start_counting(self) -> None:
-        """Do nothing, because all members count from 0."""
+        """Do nothing, because the collective sequence number starts at 0 on every rank."""
 
     def collectives_so_far(self) -> int:
         return self._sequence_number
 
     @property
     def options(self) -> SimpleNamespace:
-        """The fields that scripts read from the options of gloo."""
+        """The backend options, with the same fields that scripts read from Gloo's options."""
         timeout = timedelta(seconds=self._queue.seconds)
         return backend.options_like_gloo("arignote", self._name, timeout)
 
     def set_timeout(self, timeout: timedelta) -> None:
-        """Change how long later operations wait for other members."""
+        """Set the timeout for subsequent operations on this process group."""
         self._queue.seconds = self._arrivals.seconds = timeout.total_seconds()
         self.on_gpus.set_timeout(timeout)
 
     def monitored_barrier(
         self, timeout: timedelta | float | None = None, wait_all_ranks: bool = False
     ) -> None:
-        """Wait for all members; the first one names those that do not arrive in time."""
+        """Run a barrier in which rank 0 reports the ranks that do not arrive in time."""
         if self._comm is not None:
             usual = self._queue.seconds
             seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
@@ -156,7 +158,7 @@ class Members(NamedGroup):
         group_desc: str | None = None,
         device_types: Any = None,
     ) -> Members | None:
-        """Return the group of the members `ranks`, or None if this worker is not among them."""
+        """Create a subgroup of `ranks`, or return None if this worker is not among them."""
         if not ranks or len(set(ranks) & set(range(self._size))) != len(ranks):
             raise UserError(
                 f"split_group: expected distinct ranks from 0 to {self._size - 1}, but got {ranks}"
@@ -173,7 +175,7 @@ class Members(NamedGroup):
         return group
 
     def shutdown(self, seconds: float | None = None) -> None:
-        """End the group's threads after its last operation, or after `seconds`."""
+        """Stop the group's threads when pending operations finish, or abort after `seconds`."""
         self._patches.remove()
         self.on_gpus.close(abort=seconds is not None)
         self._queue.close(seconds)
@@ -182,12 +184,12 @@ class Members(NamedGroup):
             self._comm.stop_threads()
 
     def abort(self) -> None:
-        """Let all operations fail that are still waiting for other members."""
+        """Abort all operations that are still waiting for other ranks, and shut the group down."""
         self._queue.abort()
         self.shutdown(0)
 
 
 def _shut_down_all_groups() -> None:
-    """End all threads, which must not be inside MPI when it is finalized."""
+    """Shut down all process groups at exit, so that no thread is inside MPI when it finalizes."""
     for group in list(_live_groups):
         group.shutdown(_EXIT_SECONDS)

@@ -1,6 +1,6 @@
-"""`monitored_barrier`: the first member waits for all others, and names those that are late.
+"""Implements `monitored_barrier`, in which rank 0 reports the ranks that do not arrive in time.
 
-The errors begin with gloo's words, which scripts look for.
+The error messages start with the same text as Gloo's, because scripts match on that text.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _WHAT = "monitored_barrier"
 def monitored_barrier(
     comm: GroupCommunicator, seconds: float, group_seconds: float, wait_all_ranks: bool
 ) -> None:
-    """Wait until all members have arrived.
+    """Wait until all ranks reach the barrier, and raise an error that names a rank that is late.
 
     Args:
         seconds: how long the first member waits for the others.
@@ -61,7 +61,7 @@ def monitored_barrier(
 def _wait_for_peers(
     comm: GroupCommunicator, requests: Sequence[Request], seconds: float
 ) -> list[int]:
-    """Wait for requests, and return the peers of those that are not done in time."""
+    """Wait up to `seconds` for the requests, and return the ranks whose requests timed out."""
     peers = [request.peer for request in requests]
     comm.wait_at_most(seconds, lambda: all(one.done() for one in requests), _WHAT, peers)
     late = [request.peer for request in requests if not request.done()]

@@ -1,8 +1,9 @@
-"""Hand the collectives of tensors on GPUs to torch's NCCL backend.
+"""Delegate collectives on GPU tensors from the "arignote" backend to PyTorch's NCCL backend.
 
-That needs a GPU of its own for every member. Otherwise the tensors go through host memory, as do
-those that NCCL cannot reduce, and messages between two members: NCCL has no tags. So do the
-collectives of a backward pass during which an attached module may launch (`base/nccl_order.py`).
+This requires a separate GPU for every rank; otherwise tensors are staged through CPU memory. CPU
+memory is also used for tensors that NCCL cannot reduce, for point-to-point messages (NCCL has no
+tags), and during a backward pass in which an attached module may launch NCCL operations (see
+`base/nccl_order.py`).
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ _REDUCTIONS = [getattr(dist.ReduceOp, name) for name in ("SUM", "AVG", "PRODUCT"
 
 
 class OnGPUs:
-    """The NCCL backend of a group, which starts with the first tensor on a GPU."""
+    """Runs a process group's GPU collectives with NCCL, which is initialized on first use."""
 
     def __init__(self, store: Any, rank: int, size: int, host: str) -> None:
         self._store, self._rank, self._size, self._host = store, rank, size, host
@@ -49,7 +50,7 @@ class OnGPUs:
             store.set(f"has nccl/{rank}", str(self.is_possible))
 
     def start(self, method: str, arguments: Sequence[Any], seconds: float) -> Any:
-        """Start a method of `Group`, and return torch's work, or None if NCCL cannot run it."""
+        """Start a collective with NCCL and return its `Work`, or None if NCCL cannot run it."""
         single = method if method in _METHODS else method.removesuffix(_COALESCED)
         if single not in _METHODS or method == "allgather_coalesced":
             return None
@@ -93,7 +94,7 @@ class OnGPUs:
         return Completed(results) if work is None else work
 
     def set_timeout(self, timeout: timedelta) -> None:
-        """Change how long torch's watchdog lets later collectives take."""
+        """Set the NCCL watchdog timeout for subsequent collectives."""
         for backend in self._backends.opened.values():
             set_timeout(backend, timeout)
 
@@ -105,7 +106,7 @@ class OnGPUs:
         return len({store.get(f"gpu/{rank}") for rank in ranks}) == self._size
 
     def close(self, *, abort: bool) -> None:
-        """End the backend after its last operation, or at once with `abort`."""
+        """Shut down NCCL after its pending operations finish, or immediately if `abort` is set."""
         self._is_usable = False
         nccl_order.running_groups.pop(self, None)
         self._backends.close(abort=abort)

@@ -1,4 +1,4 @@
-"""Reduce vectors in the order of ranks. On one host, they travel through shared memory."""
+"""Reduce tensors deterministically in rank order, using shared memory on a single host."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ SUM, AVG = int(dist.ReduceOp.SUM.value), int(dist.ReduceOp.AVG.value)
 
 
 def combine(parts: Sequence[Tensor], operation: int, out: Tensor) -> None:
-    """Reduce the workers' `parts`; `out` may only share memory with the first two."""
+    """Reduce `parts` in order into `out`, which may alias only the first two parts."""
     _, function = OPERATIONS[operation]
     if len(parts) == 1:
         out.copy_(parts[0])
@@ -49,13 +49,13 @@ def combine(parts: Sequence[Tensor], operation: int, out: Tensor) -> None:
 
 
 def divide_(total: Tensor, workers: int) -> Tensor:
-    """Turn a sum into the mean. That of integers is rounded toward zero, as by NCCL."""
+    """Divide a sum by the number of workers in place, truncating integers as NCCL does."""
     is_whole = not (total.is_floating_point() or total.is_complex())
     return total.div_(workers, rounding_mode="trunc" if is_whole else None)
 
 
 class SharedReduction:
-    """Reduces the vectors of the workers of one host."""
+    """All-reduces tensors through shared memory, for workers that run on the same host."""
 
     def __init__(self, comm: GroupCommunicator) -> None:
         self._comm = comm
@@ -64,11 +64,11 @@ class SharedReduction:
         self._views: dict[tuple[int, torch.dtype, int, int], list[list[Tensor]]] = {}
 
     def restart(self) -> None:
-        """Start again with the first buffers, after a call that only some workers have made."""
+        """Reset the buffer rotation, which gets out of sync when ranks make mismatched calls."""
         self._turn = 0
 
     def allreduce_(self, flat: Tensor, operation: int, synchronize: Callable[[], None]) -> None:
-        """Reduce a vector in place.
+        """All-reduce a flat tensor in place through shared memory.
 
         Every worker reduces a small vector by itself. A larger one goes in chunks, of which each
         worker reduces one part. The buffers stay in the cache, so each vector is read and written
@@ -137,5 +137,5 @@ class SharedReduction:
 
 
 def _chunk_bytes(size: int) -> int:
-    """Return the bytes of a chunk, in which each worker's part is a multiple of 64 bytes."""
+    """Return the chunk size in bytes, chosen so that each worker's part is a multiple of 64."""
     return max(_CHUNK_BYTES // size, SMALL_BYTES) // 64 * 64 * size

@@ -1,4 +1,4 @@
-"""Create process groups, and the store that all workers share."""
+"""Create the process groups and the shared key-value store for the "arignote" backend."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ dist: Any = torch.distributed
 def rendezvous(
     url: str, timeout: timedelta = timedelta(minutes=5), **_: Any
 ) -> Iterator[tuple[Any, int, int]]:
-    """Handle `mpi://`: MPI knows the rank and the number of workers, and connects them."""
+    """Handle `init_method="mpi://"` by yielding a store and the rank and world size from MPI."""
     workers = process().groups.workers
     if workers.size > 1:
         # Without torchrun's variables, Accelerate lets each worker train alone.

@@ -1,4 +1,4 @@
-"""Start a collective, and report it to the profiler, to hooks, and to `wait_tensor`."""
+"""Launch collectives and report them to the profiler, process group hooks and `wait_tensor`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _KINDS = {
 
 
 def kind_of(operator: str) -> str:
-    """Return the kind of an operator in `torch.ops.c10d`.
+    """Return the type of collective, such as "all_reduce", for a `torch.ops.c10d` operator name.
 
     >>> kind_of(backend.REDUCE_SCATTER_OPERATOR), kind_of("allreduce_coalesced_")
     ('reduce_scatter', 'all_reduce')
@@ -34,7 +34,7 @@ def kind_of(operator: str) -> str:
 
 
 def start(method: Callable[..., Completed], kind: str, group: Any, *arguments: Any) -> Completed:
-    """Call a method of a group, or hand the call to NCCL."""
+    """Start a collective with NCCL if possible, or else call `method` with profiling and hooks."""
     if group.on_gpus.is_possible:
         seconds = backend.timeout_of(group.options).total_seconds()
         queued: Completed | None = group.on_gpus.start(method.__name__, arguments, seconds)
@@ -57,7 +57,7 @@ def start(method: Callable[..., Completed], kind: str, group: Any, *arguments: A
 
 
 def _call_pre_hooks(group: Any, kind: str, arguments: Sequence[Any]) -> dict[str, Any]:
-    """Call the hooks before a collective, and return the fields that the later hooks get too."""
+    """Call a collective's pre-hooks, and return the fields to pass to its post-hooks."""
     if not (group.pre_hooks or group.post_hooks):
         return {}
     is_message, options = kind in ("send", "recv"), arguments[-1]

@@ -1,4 +1,4 @@
-"""The operations of a process group: completed, queued, or a message on its way."""
+"""The `Work` handles of the "arignote" backend, and the queue that runs operations in order."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ else:
 
 @not_compiled
 class Completed(_Work):
-    """A completed operation.
+    """A `Work` handle for an operation that has already completed.
 
     Args:
         result: the tensors that the operation changes.
@@ -42,21 +42,21 @@ class Completed(_Work):
         self.tensors = result
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Return at once."""
+        """Return True immediately, because the operation has already completed."""
         return True
 
     def is_completed(self) -> bool:
         return True
 
     def is_success(self) -> bool:
-        """Return whether the operation has not failed so far, as gloo does."""
+        """Return True unless the operation has failed, even if it is still running (as in Gloo)."""
         return self.exception() is None
 
     def exception(self) -> BaseException | None:
         return None
 
     def synchronize(self) -> None:
-        """Do what `wait` does."""
+        """Wait for the operation to complete, like `wait`."""
         self.wait()
 
     def result(self) -> list[Tensor]:
@@ -76,14 +76,14 @@ _DONE = Completed()
 
 @not_compiled
 class Queued(Completed):
-    """An operation in the thread of a `WorkQueue`."""
+    """A `Work` handle for an operation that runs in the background thread of a `WorkQueue`."""
 
     def __init__(self, job: Future[None], result: Sequence[Tensor], thread: JobThread) -> None:
         super().__init__(result)
         self._job, self._thread = job, thread
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait for the operation, and raise its error. After a timeout, you may wait again."""
+        """Wait for the operation and raise its error, if any. You can retry after a timeout."""
         if threading.current_thread() is self._thread and not self._job.done():
             raise UserError(
                 "a callback is waiting for an operation that can only run after the callback "
@@ -106,10 +106,11 @@ class Queued(Completed):
         return self._job.exception() if self._job.done() else None
 
     def get_future(self) -> Any:
-        """Return a future with the tensors; C++ sees an error only if it is raised in `then`."""
+        """Return a future that resolves to the output tensors when the operation completes."""
         future: Any = torch.futures.Future()
         job, result = self._job, self.tensors
 
+        # C++ sees an error only if it is raised in a `then` callback.
         def finish(_: object) -> list[Tensor]:
             job.result()
             return list(result)
@@ -121,7 +122,7 @@ class Queued(Completed):
 
 @not_compiled
 class Transfer(Completed):
-    """A message that is being sent or received.
+    """A `Work` handle for a point-to-point send or receive.
 
     Args:
         what: the name of the message in errors.
@@ -135,7 +136,7 @@ class Transfer(Completed):
         self._comm, self._message, self._what, self._seconds = comm, message, what, seconds
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Wait for the operation, and raise its error. After a timeout, you may wait again."""
+        """Wait for the transfer and raise its error, if any. You can retry after a timeout."""
         seconds = timeout.total_seconds() if timeout else self._seconds
         self._comm.wait_for_message(self._message, self._what, seconds)
         return True
@@ -156,7 +157,7 @@ class Transfer(Completed):
 def _run_on_devices(
     job: Callable[[], None], ready: Mapping[torch.device, Mark], streams: Sequence[SideStream]
 ) -> None:
-    """Run `job` after each device's mark, on `streams` or else on this thread's current streams."""
+    """Run `job` on `streams` (or the current streams) after each device's event in `ready`."""
     with ExitStack() as contexts:
         for stream in streams:
             contexts.enter_context(stream.inside())
@@ -196,7 +197,7 @@ class WorkQueue:
         options: Any = None,
         inputs: Sequence[Tensor] = (),
     ) -> Completed:
-        """Run `job` after all others: here if the caller waits anyway, otherwise in the thread.
+        """Queue `job` for the background thread, or run a blocking call inline if it is idle.
 
         Args:
             result: the tensors that the job changes.
@@ -248,23 +249,23 @@ class WorkQueue:
                     self._comm.yield_when_idle = False
 
     def fail(self, error: BaseException) -> None:
-        """Let all later operations fail, and name `error` as the cause."""
+        """Make all subsequent operations fail, reporting `error` as the cause."""
         self._earlier_error = self._earlier_error or str(error) or type(error).__name__
 
     def abort(self) -> None:
-        """Let the running operation and all later ones fail instead of waiting for others."""
+        """Make the running operation and all later ones fail instead of waiting for other ranks."""
         self._earlier_error = self._earlier_error or "the group was aborted"
         if self._comm is not None:
             self._comm.aborted = True
 
     def release(self, seconds: float | None = None) -> None:
-        """Close the queue, and then give up its communicator."""
+        """Close the queue and then its communicator."""
         self.close(seconds)
         if self._comm is not None:
             self._comm.close()
 
     def close(self, seconds: float | None = None) -> None:
-        """Wait for the last operation, and end the thread; the next operation starts another.
+        """Wait for pending operations and stop the thread. A later operation restarts the thread.
 
         Args:
             seconds: the time after which the remaining operations are aborted.
