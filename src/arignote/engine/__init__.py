@@ -1,10 +1,11 @@
-"""What `arignote train` and `arignote.attach` share: a step, its state, and its events.
+"""The engine shared by `arignote train` and `arignote.attach`: steps, checkpoints and events.
 
-`engine.py` passes each gradient to the rule. With logical workers, `logical.py` runs them in turns,
-and `exchange/tree.py` adds their gradients in one order.
+`engine.py` passes each gradient to the rule (the synchronization strategy). `logical.py` runs
+logical (virtual) workers one after another, and `exchange/tree.py` sums their gradients in a fixed
+order.
 
-A state is only collected between two steps. It goes to disk (`checkpoints.py`), or to files in
-memory that outlive a worker (`memory.py`), both in the format of `state_files.py`. `state.py` finds
-the newest complete one. If the hosts share no folder, `transfer.py` gives each disk the whole
-checkpoint.
+The training state is collected only between steps. It is saved to disk (`checkpoints.py`), or to
+files in memory that outlive a worker (`memory.py`), both in the format of `state_files.py`.
+`state.py` finds the newest complete one. If the hosts share no file system, `transfer.py` copies
+the whole checkpoint to each host.
 """

@@ -1,4 +1,4 @@
-"""Batch normalization over the batches of all workers, without torch.distributed.
+"""Synchronized batch normalization across all workers, implemented without torch.distributed.
 
 Forward, for each channel, with sums over the samples and pixels of all workers:
 
@@ -42,7 +42,7 @@ Share = Callable[[], float]
 
 
 def _channel_shape(x: Tensor) -> list[int]:
-    """Return the shape (1, -1, 1, ...) in which a value for each channel broadcasts to `x`."""
+    """Return the shape (1, -1, 1, ...) that broadcasts per-channel values against `x`."""
     shape = [1] * x.ndim
     if x.ndim > 1:
         shape[1] = -1
@@ -50,7 +50,10 @@ def _channel_shape(x: Tensor) -> list[int]:
 
 
 class _Normalize(torch.autograd.Function):
-    """Maps x (N, C, *) to x^, s (C,), mean (C,), biased variance (C,) and count of all workers."""
+    """An autograd function that normalizes an (N, C, *) input with statistics from all workers.
+
+    It returns x^, s (C,), the mean (C,), the biased variance (C,) and the global element count.
+    """
 
     @staticmethod
     def forward(
@@ -122,7 +125,7 @@ def batch_norm_over_workers(
     counts: bool = True,
     share: Share | None = None,
 ) -> Tensor:
-    """Apply `layer` to `x` (N, C, ...) with the statistics of all workers; collective.
+    """Apply a batch norm layer to `x` using statistics from all workers. All ranks must call this.
 
     Args:
         allreduce: returns the sum of a float64 tensor over all workers.
@@ -166,10 +169,10 @@ class SynchronizedBatchNorm(nn.SyncBatchNorm):
     sum_on_device: Callable[[], Callable[[Tensor, str], None] | None] | None = None
     """See `Rule.sum_on_device`."""
     plain_class: type[nn.SyncBatchNorm] = nn.SyncBatchNorm
-    """What the layer is without other workers; see `synchronized_class`."""
+    """The class that the layer is pickled as; see `synchronized_class`."""
 
     def forward(self, input: Tensor) -> Tensor:
-        """Normalize (N, C, ...) by channel; collective in training."""
+        """Normalize an (N, C, ...) input per channel. In training, all ranks must call this."""
         if not self.training:
             return super().forward(input)
         comm = self.comm
@@ -193,7 +196,7 @@ class SynchronizedBatchNorm(nn.SyncBatchNorm):
         return batch_norm_over_workers(self, input, allreduce, counts=counts, share=share)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """Pickle it as the plain layer, because the workers cannot be saved with it."""
+        """Pickle the layer as a plain `SyncBatchNorm`, since its communicator cannot be saved."""
         ours = ("comm", "counts", "share", "sum_on_device")
         state = {name: value for name, value in self.__getstate__().items() if name not in ours}  # type: ignore[no-untyped-call]
         if self.plain_class is nn.SyncBatchNorm:
@@ -201,17 +204,17 @@ class SynchronizedBatchNorm(nn.SyncBatchNorm):
         return object.__new__, (self.plain_class,), state
 
     def __deepcopy__(self, memo: dict[int, Any]) -> SynchronizedBatchNorm:
-        """Return a copy, such as a teacher, that is synchronized over the same workers."""
+        """Return a copy (for a teacher model, say) that synchronizes across the same workers."""
         clone = memo[id(self)] = object.__new__(type(self))
         clone.__setstate__(copy.deepcopy(self.__getstate__(), memo))  # type: ignore[no-untyped-call]
         return clone
 
 
 def synchronized_class(kind: type[nn.SyncBatchNorm]) -> type[SynchronizedBatchNorm]:
-    """Return the class that normalizes as ours, and keeps what `kind` adds to torch's layer.
+    """Return a class that combines the `SyncBatchNorm` subclass `kind` with our synchronization.
 
     Raises:
-        UserError: its forward pass would not reach ours, and so see only this worker's batch.
+        UserError: `kind.forward` bypasses our `forward`, and would see only the local batch.
     """
     if issubclass(kind, SynchronizedBatchNorm):
         return kind
@@ -225,12 +228,12 @@ def synchronized_class(kind: type[nn.SyncBatchNorm]) -> type[SynchronizedBatchNo
             "requires torch.distributed. Call super().forward in that method, or call "
             'dist.init_process_group("arignote") first.'
         )
-    # Its `forward` may apply an activation around `super().forward`, as that of timm does.
+    # Its `forward` may apply an activation around `super().forward`, as timm's layer does.
     return type(kind.__name__, (kind, SynchronizedBatchNorm), {"plain_class": kind})
 
 
 def sum_with(module: nn.Module, rule: Rule) -> None:
-    """Let the synchronized layers of `module` sum on their GPU, where the rule's route can."""
+    """Make the module's synchronized batch norm layers all-reduce on the GPU, if `rule` can."""
     # The layers, and copies of them, may outlive the rule.
     weak = weakref.ref(rule)
 
@@ -248,7 +251,7 @@ def sum_with(module: nn.Module, rule: Rule) -> None:
 
 
 def synchronize_batch_norm(module: nn.Module, comm: Communicator) -> None:
-    """Turn torch's batch-norm layers in `module`, but not subclasses of them, into ours."""
+    """Convert `nn.BatchNorm*d` layers (but not subclasses) to `SynchronizedBatchNorm` in place."""
     for layer in module.modules():
         if type(layer) in (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d):
             # The layer changes its class in place, so that all references to it stay valid.

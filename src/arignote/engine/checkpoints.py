@@ -1,19 +1,18 @@
-"""The checkpoints of a run: `RUN/checkpoints/step-00000120/`, each complete or absent.
+"""Save and load checkpoints atomically, in directories like `RUN/checkpoints/step-00000120/`.
 
-    weights.safetensors        the weights to validate and to use
-    common.safetensors         position, optimizer, rule: what is equal on all workers
-    worker-00000.safetensors   random states, counters, own optimizer: what each worker has itself
-    manifest.json              the format, the SHA-256 of each file, and the training's origin
+    weights.safetensors        the weights for validation and inference
+    common.safetensors         state shared by all workers: progress, optimizer and rule
+    worker-00000.safetensors   per-worker state: RNG states, counters and local optimizer
+    manifest.json              the format, the SHA-256 of each file, and the run's ID ("origin")
 
-All workers write to a hidden folder and flush their files. Only after all have succeeded, worker 0
-writes the manifest and renames the folder. So a power failure never leaves a checkpoint that looks
-complete and is not.
+All workers write to a hidden directory and flush their files. Once all have succeeded, worker 0
+writes the manifest and renames the directory. So a power failure never leaves a partial checkpoint
+that looks complete.
 
-Workers may see different folders under the same path, as when each host has only its own disk. Each
-such folder gets the whole checkpoint, so a run can go on from any one of them. The worker that
-succeeds in creating the hidden folder there is its owner: it receives the files that are missing,
-and does what worker 0 does in its own. Before a checkpoint is loaded, it is copied to the folders
-that lack it.
+Without a shared file system, workers see different directories under the same path. Each of them
+gets the whole checkpoint, so a run can resume from any host. The worker that succeeds in creating
+the hidden directory on a disk is that disk's owner: it receives the missing files and finalizes the
+checkpoint there. Before a checkpoint is loaded, it is copied to the hosts that do not have it.
 
 `state_files.py` has the format of each file.
 """
@@ -51,25 +50,27 @@ _HIDDEN = ".saving-"
 _SAVING = "saving a checkpoint"
 _CHOOSING = "the choice of a checkpoint"
 _UNREADABLE = (OSError, ValueError, KeyError, TypeError, RecursionError)
-"""What reading a damaged JSON file may raise."""
+"""The exceptions that reading a corrupted JSON file may raise."""
 
 
 def worker_file(rank: int) -> str:
-    """Return the name of a worker's own file."""
+    """Return the name of the checkpoint file that holds the per-worker state of `rank`."""
     return f"worker-{rank:05d}.safetensors"
 
 
 class CheckpointStore:
-    """Writes and reads the checkpoints of one run, with all workers together.
+    """Saves and loads the checkpoints of a run, coordinating across all workers.
 
     Args:
         run_folder: need not be shared by the workers.
         keep_last: how many of the newest checkpoints to keep, besides the best.
-        records: files by name, such as the events, that go with a checkpoint to the other folders.
-        has_originals: whether worker 0 keeps its records even if it gets a checkpoint of another.
+        records: extra files by name, such as the event log, to copy to other hosts with
+            checkpoints.
+        has_originals: whether worker 0 keeps its records when it receives another host's
+            checkpoint.
 
     Attributes:
-        is_owner: whether this worker has completed the last checkpoint in the folder that it sees.
+        is_owner: whether this worker finalized the last checkpoint on its file system.
     """
 
     def __init__(
@@ -89,22 +90,25 @@ class CheckpointStore:
         self.is_owner = comm.rank == 0
 
     def path(self, step: int) -> Path:
-        """Return the folder of the checkpoint of `step`."""
+        """Return the directory of the checkpoint for `step`."""
         return self.folder / f"step-{step:08d}"
 
     def names(self) -> list[str]:
-        """Return the complete checkpoints in the folder that this worker sees, oldest first."""
+        """Return the names of the checkpoints that are visible to this worker, oldest first."""
         if not self.folder.is_dir():
             return []
         return sorted(path.name for path in self.folder.iterdir() if path.name.startswith("step-"))
 
     def all_names(self) -> list[str]:
-        """Return the complete checkpoints that any worker sees, oldest first; collective."""
+        """Return the names of the checkpoints visible to any worker, oldest first.
+
+        All ranks must call this.
+        """
         every = self.comm.allgather_object(self.names(), "looking for checkpoints")
         return sorted(set().union(*every))
 
     def save(self, step: int, weights: dict[str, torch.Tensor], common: Any, own: Any) -> str:
-        """Save a checkpoint, and return what went wrong, or an empty string; collective.
+        """Save a checkpoint. Return an error message, or "" on success. All ranks must call this.
 
         `weights` and `common` are taken from worker 0, `own` from each worker. A failure leaves
         older checkpoints as they were.
@@ -115,7 +119,9 @@ class CheckpointStore:
         return self.save_files(step, files, workers=self.comm.size)
 
     def save_files(self, step: int, states: Mapping[str, Any], *, workers: int) -> str:
-        """Like `save`, for a run with that many `workers`; collective.
+        """Save the given files as a checkpoint of a run with `workers` workers.
+
+        All ranks must call this.
 
         Args:
             states: the states that this worker writes, by the names of their files. A state that
@@ -157,9 +163,10 @@ class CheckpointStore:
         return problem
 
     def _complete(self, hidden: Path, step: int, manifest: Mapping[str, Any]) -> str:
-        """Turn the hidden folders into checkpoints, if all have room for the manifest; collective.
+        """Write the manifest and rename the temporary directories to finalize a checkpoint.
 
-        Worker 0 is the first, so others only get ahead of it in a part of the run that it misses.
+        Worker 0 renames first, so another host can have a newer checkpoint only from a part of the
+        run that worker 0's host missed. All ranks must call this.
         """
         final = self.path(step)
         is_first = self.comm.rank == 0
@@ -197,27 +204,27 @@ class CheckpointStore:
         return results, next(filter(None, problems), "")
 
     def _create(self, final: Path) -> str:
-        """On worker 0: create the hidden folder for a checkpoint, and return its name."""
-        # No parents are created: if the user has deleted the run's folder, it must not reappear.
+        """Create the temporary directory for a checkpoint on worker 0, and return its name."""
+        # No parents are created: if the user has deleted the run directory, it must not reappear.
         self.folder.mkdir(exist_ok=True)
         name = _hidden_name(final)
         self._claim(self.folder / name)
         return name
 
     def _claim(self, hidden: Path) -> bool:
-        """Create a hidden folder; return False if a worker that sees the same disk has done so."""
+        """Create the temporary directory. Return False if another worker has already created it."""
         self.folder.mkdir(parents=True, exist_ok=True)
         try:
             hidden.mkdir()
         except FileExistsError:
             return False
-        # Other hidden folders are what interrupted saves have left.
+        # Any other hidden directories are left over from interrupted saves.
         for unfinished in set(self.folder.glob(f"{_HIDDEN}*")) - {hidden}:
             shutil.rmtree(unfinished, ignore_errors=True)
         return True
 
     def _fill(self, hidden: Path, *, own: Collection[str], files: Collection[str]) -> str:
-        """Give each owner the `files` that were written on other disks, and the records."""
+        """Copy checkpoint files and run records between hosts, so every host has a full set."""
         offers = {name: hidden / name for name in own}
         missing = [name for name in files if self.is_owner and not os.path.lexists(hidden / name)]
         wants = {name: hidden / name for name in missing}
@@ -228,14 +235,14 @@ class CheckpointStore:
         return copy_files(self.comm, offers, wants)
 
     def _origin(self) -> str:
-        """Return what tells the training in this worker's folder from others; empty if unknown."""
+        """Return the ID of the training run that wrote the local checkpoints, or "" if unknown."""
         for name in reversed(self.names()):
             with suppress(*_UNREADABLE):
                 return str(_read_manifest(self.folder / name)["origin"])
         return ""
 
     def _other_trainings(self, origins: Sequence[str]) -> str:
-        """Return a message if the workers' folders belong to different trainings, else nothing."""
+        """Return an error message if the hosts have checkpoints from different runs, or else ""."""
         first_ranks = [origins.index(origin) for origin in dict.fromkeys(origins) if origin]
         if len(first_ranks) < 2:
             return ""
@@ -246,10 +253,10 @@ class CheckpointStore:
         )
 
     def _prune(self, newest: int) -> None:
-        """Delete all checkpoints but the last ones and the best.
+        """Delete all checkpoints except the `keep_last` most recent ones and the best one.
 
-        Those newer than `newest` are deleted too, because they are damaged, or belong to a future
-        that the run has abandoned.
+        Checkpoints after step `newest` are deleted too, because they are corrupted or come from an
+        attempt that the run has abandoned.
         """
         past = [name for name in self.names() if name <= self.path(newest).name]
         keep = {*past[-self.keep_last :], self.best()[0]}
@@ -258,7 +265,7 @@ class CheckpointStore:
                 shutil.rmtree(self.folder / name, ignore_errors=True)
 
     def best(self) -> tuple[str, float, str]:
-        """Return the best checkpoint so far, its validation result, and the metric, if stored.
+        """Return the name, validation score and metric name of the best checkpoint so far.
 
         If there is none, the result is ("", NaN, "").
         """
@@ -269,7 +276,10 @@ class CheckpointStore:
             return "", math.nan, ""
 
     def note_best(self, step: int, value: float, metric: str) -> None:
-        """On an owner: record that the checkpoint of `step` is the best, with result `value`."""
+        """Record the checkpoint of `step` as the best so far, and prune old checkpoints.
+
+        Only workers with `is_owner` set should call this.
+        """
         temporary = self.folder / f".{BEST}"
         record = {"name": self.path(step).name, "value": value, "metric": metric}
         temporary.write_text(json.dumps(record))
@@ -277,14 +287,14 @@ class CheckpointStore:
         self._prune(newest=step)
 
     def newest_sound(self, after: int, warn: Callable[[str], None]) -> tuple[str | None, list[str]]:
-        """Return the newest undamaged checkpoint, and the damage of each newer one; collective.
+        """Return the name of the newest valid checkpoint, and an error for each newer, corrupt one.
 
-        Only those of steps later than `after` are considered. If some workers do not see the
-        checkpoint or the best one, it is copied to their folders, and `warn` is told so.
+        Only steps later than `after` are considered. If this checkpoint or the best one is missing
+        on some hosts, it is copied there and `warn` is called. All ranks must call this.
 
         Raises:
             UserError: the checkpoint has a newer format.
-            CheckpointError: the hosts hold different trainings, or one cannot take the checkpoint.
+            CheckpointError: the hosts have checkpoints from different runs, or copying failed.
         """
         own = [self.names(), self._origin(), self.best()[0]]
         names, origins, bests = zip(*self.comm.allgather_object(own, _CHOOSING), strict=True)
@@ -308,13 +318,13 @@ class CheckpointStore:
         return None, problems
 
     def _share(self, name: str, digests: Sequence[str], warn: Callable[[str], None]) -> None:
-        """Copy a checkpoint to the folders that lack it, if any has it undamaged; collective."""
+        """Copy a valid checkpoint to the hosts that do not have it. All ranks must call this."""
         source = _first_sound(digests)
         if lacking := [rank for rank, digest in enumerate(digests) if digest != digests[source]]:
             warn(self._spread(self.folder / name, source, lacking))
 
     def _inspect(self, checkpoint: Path) -> tuple[list[str], str]:
-        """Check a checkpoint once in each folder that has it; collective.
+        """Verify a checkpoint once per file system that has it. All ranks must call this.
 
         Returns:
             For each worker the digest of its manifest, which is empty unless it sees a sound
@@ -346,10 +356,10 @@ class CheckpointStore:
         return [digests[checker] for checker in checkers], next(filter(None, problems), "")
 
     def _spread(self, checkpoint: Path, source: int, lacking: list[int]) -> str:
-        """Copy a checkpoint from worker `source` to the folders of others; return a line on that.
+        """Copy a checkpoint from rank `source` to the ranks in `lacking`, and return a warning.
 
         Raises:
-            CheckpointError: one of them cannot take it.
+            CheckpointError: the checkpoint could not be copied to one of the hosts.
         """
         rank = self.comm.rank
         peers = self.comm.peers
@@ -388,7 +398,7 @@ class CheckpointStore:
         return f"{missing_checkpoint}, so it was copied from host {peers[source].host}"
 
     def load(self, name: str, part: str) -> Any:
-        """Return the state in one file of a checkpoint.
+        """Load and return the state stored in one file of a checkpoint.
 
         Raises:
             CheckpointError: the file is gone or damaged.
@@ -401,7 +411,7 @@ class CheckpointStore:
         return load_state(path)
 
     def load_own(self, name: str, workers: int) -> list[Any]:
-        """Return this worker's state.
+        """Load this rank's per-worker state from a checkpoint, and return it in a list.
 
         If the number of workers has changed, return the states of all `workers` that saved.
         """
@@ -411,17 +421,17 @@ class CheckpointStore:
 
 
 def _first_sound(digests: Sequence[str]) -> int:
-    """Return the first worker that has a sound checkpoint according to `_inspect`, or else 0."""
+    """Return the lowest rank that has a valid checkpoint according to `_inspect`, or else 0."""
     return next((rank for rank, digest in enumerate(digests) if digest), 0)
 
 
 def _hidden_name(checkpoint: Path) -> str:
-    """Return a name that no earlier attempt has used, so that creating it elects one owner."""
+    """Return a unique name for the temporary directory in which a checkpoint is written."""
     return f"{_HIDDEN}{checkpoint.name}-{uuid.uuid4().hex}"
 
 
 def _write(path: Path, state: Any) -> str:
-    """Write a state, or bytes as they are, to the disk; return the file's SHA-256."""
+    """Write a state or raw bytes to a file, flush it to disk, and return its SHA-256 digest."""
     if isinstance(state, bytes):
         path.write_bytes(state)
     else:
@@ -431,7 +441,7 @@ def _write(path: Path, state: Any) -> str:
 
 
 def _rename(hidden: Path, final: Path) -> None:
-    """Put a finished folder in place, so that it survives a power failure."""
+    """Rename a finished checkpoint directory into place, syncing it to survive a power failure."""
     flush(hidden)
     shutil.rmtree(final, ignore_errors=True)
     hidden.rename(final)
@@ -443,16 +453,16 @@ def _read_manifest(checkpoint: Path) -> Any:
 
 
 def _first_origin(files: Mapping[str, str]) -> str:
-    """Return the origin of a training whose first checkpoint has files with these digests."""
+    """Derive the ID of a training run from the file digests of its first checkpoint."""
     return hashlib.sha256(json.dumps(files, sort_keys=True).encode()).hexdigest()[:16]
 
 
 def damage(checkpoint: Path, needed: Collection[str] | None = None) -> str | None:
-    """Return what is wrong with a checkpoint, or with its files `needed`; None if it is sound.
+    """Verify a checkpoint (or only the `needed` files). Return an error message, or None if valid.
 
     Raises:
-        UserError: it has a newer format. That is no damage: a run that went on from an older
-            checkpoint would delete this one.
+        UserError: the checkpoint has a newer format. This is not treated as corruption, because
+            resuming from an older checkpoint would delete this one.
     """
     problem = f"checkpoint {checkpoint.name} is corrupted:"
     try:
@@ -485,7 +495,7 @@ def fitting_weights(
     theirs: Mapping[str, torch.Tensor],
     ours: Mapping[str, torch.Tensor],
 ) -> dict[str, torch.Tensor]:
-    """Return the weights of a checkpoint under today's names, if they fit a model's tensors.
+    """Return a checkpoint's weights under their current names, checking that they fit the model.
 
     Args:
         name: the name of the checkpoint.

@@ -1,4 +1,4 @@
-"""One worker's training, behind all entry points: `arignote train`, `arignote.attach` and DDP.
+"""The per-worker training step shared by `arignote train`, `arignote.attach` and DDP scripts.
 
 An entry point computes a gradient and calls `step`. Between two steps it may enter `consensus`, or
 take and restore the rule's state. `state.py` stores that state, and `events.py` records the run.
@@ -38,13 +38,13 @@ from arignote.rules.driver import Driver, uses_route
 
 
 class StopFlag:
-    """SIGTERM and SIGUSR1 set it, and the next step passes the request on to all workers."""
+    """A flag set by SIGTERM or SIGUSR1. The next step forwards the stop request to all workers."""
 
     def __init__(self) -> None:
         self.is_set = False
 
     def install(self) -> None:
-        """Install the signal handlers; call it in the main thread."""
+        """Install the signal handlers. This must be called from the main thread."""
         signal.signal(signal.SIGTERM, self._set)
         signal.signal(signal.SIGUSR1, self._set)
 
@@ -53,22 +53,25 @@ class StopFlag:
 
 
 def recorder_for(device: torch.device) -> Recorder:
-    """Return a recorder that measures the phases on `device`."""
+    """Return a `Recorder` that times the phases of each training step on `device`."""
     return Recorder(DeviceClock(device) if is_gpu(device) else None)
 
 
 def open_rule(
     spec: RuleSpec, how: ExchangeSpec, groups: ProcessGroups, device: torch.device, **options: Any
 ) -> Rule:
-    """Build a rule with its exchange and its recorder, for a model on `device`; collective."""
+    """Create a synchronization rule and its exchange for a model on `device`.
+
+    All ranks must call this.
+    """
     comm = groups.workers
     device_types = comm.allgather_object(device.type, "the devices of the models")
     is_mixed = len(set(device_types)) > 1
     if how.is_auto and is_gpu(device) and not uses_route(spec):
         # NCCL would take time and memory to start, and may hang between distant hosts.
         how = ExchangeSpec("asa")
-    # A rule without a route times the link itself. But MPI moves its data only if it polls often
-    # enough for the rate.
+    # A rule that uses no all-reduce route measures the bandwidth itself. With MPI we still measure
+    # it here, because MPI only makes progress if it is polled often enough for that rate.
     measures = uses_route(spec) or not comm.uses_gloo
     exchange = open_exchange(how, comm, device, is_mixed=is_mixed, measures_link=measures)
     recorder = recorder_for(device)
@@ -88,20 +91,23 @@ def _sample(replica: Replica, part: replaced.Part) -> Any:
 
 @dataclass
 class Engine:
-    """Runs a rule. It holds no replica, because a script may drop its model at any time."""
+    """Runs training steps with a synchronization rule, and logs their events and warnings.
+
+    The engine keeps no reference to the replica, because a script may drop its model at any time.
+    """
 
     rule: Rule
     events: EventLog
     stop: StopFlag
     prints: bool = False
-    """Whether worker 0 prints what the user is told; otherwise the launcher shows the events."""
+    """Whether worker 0 prints messages for the user; otherwise the launcher shows the events."""
     logical: LogicalWorkers | None = None
     rule_option: str = "--rule {}"
     """How the user chooses a rule, with `{}` for its name."""
     speed_watch: SpeedWatch | None = None
-    """None if the run could not use shares."""
+    """Detects slow workers. It is None if the run cannot split batches unevenly (`--shares`)."""
     all_stop: bool = False
-    """Whether all workers have learned in a step that one of them is to stop."""
+    """Whether a stop request has reached all workers."""
 
     def __post_init__(self) -> None:
         self._stops_alone = self.rule.options.asynchronous or self.rule.comm.size == 1
@@ -109,11 +115,11 @@ class Engine:
 
     @property
     def stopping(self) -> bool:
-        """Whether to stop now. Asynchronous workers have no common step, so each stops alone."""
+        """Whether this worker should stop now. Asynchronous workers stop independently."""
         return self.all_stop or (self._stops_alone and self.stop.is_set)
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
-        """Turn the gradient in `replica` into new weights, and count the step."""
+        """Run one step of the synchronization rule on the replica's gradients, and record it."""
         rule = self.rule
         if step_input.stop != self.stop.is_set:
             step_input = replace(step_input, stop=self.stop.is_set)
@@ -139,7 +145,10 @@ class Engine:
         return result
 
     def average(self, replica: Replica, step_input: StepInput) -> StepResult:
-        """Replace the gradients by their means before the step, whose input says `is_averaged`."""
+        """Average the gradients across workers, separately from the optimizer step.
+
+        The following `step` call must set `is_averaged` in its input.
+        """
         rule = self.rule
         result = rule.average_gradients(replica, replace(step_input, stop=self.stop.is_set))
         # With a two-level rule, only this host's workers have synchronized; `step` includes all.
@@ -153,12 +162,12 @@ class Engine:
 
     @cached_property
     def _may_meet(self) -> bool:
-        """Whether the link is watched after some steps. Ask only once the rule has started."""
+        """Whether to monitor the network after steps. Only valid once the rule has started."""
         return self._link_watch is not None and Driver(self.rule).has_rounds_of_all
 
     @cached_property
     def buffer_mean(self) -> BufferMean:
-        """What averages buffers over the workers whose gradients are averaged."""
+        """The helper that averages module buffers across the same workers as the gradients."""
         rule = self.rule
         if rule.gradient_comm is rule.comm:
             return BufferMean(rule.comm, rule.exchange.sum_on_device_)
@@ -168,13 +177,13 @@ class Engine:
     def average_buffers(
         self, buffers: dict[str, torch.Tensor], weight: float | None, *, agreed: bool
     ) -> None:
-        """Replace `buffers` by their means; see `BufferMean.average`."""
+        """Average `buffers` across workers in place. See `BufferMean.average`."""
         what = f"the buffers of step {self.rule.steps + 1}"
         self.buffer_mean.average(buffers, what, weight=weight, agreed=agreed)
         self.rule.recorder.end("comm")
 
     def _announce(self) -> None:
-        """After the first exchange, say once what crosses the network."""
+        """Log a one-time message about the network traffic after the first exchange."""
         announcement = self.rule.exchange.announce()
         if announcement:
             self.events.event("traffic", **announcement)
@@ -182,26 +191,32 @@ class Engine:
                 session_logger.warning(announcement["message"])
 
     def _watch_link(self, replica: Replica) -> None:
-        """After an exchange of all workers, say once if they mostly wait for it; collective."""
+        """Warn once if the network is the bottleneck. All ranks must call this."""
         if self._link_watch is None:
             return
         self._warn(self._link_watch.after_exchange(self.rule, self.rule_option))
 
     def _warn(self, line: str) -> None:
-        """Print and record `line` unless it is empty; a script may have no file of events."""
+        """Log a non-empty warning on rank 0, and write it to the event log if there is one."""
         if line and self.rule.comm.rank == 0:
             session_logger.warning(line)
             self.events.event("warning", message=line)
 
     def consensus(self, replica: Replica) -> AbstractContextManager[None]:
-        """Within the block, the replica holds what is validated and saved; collective."""
+        """Context manager in which the replica holds the model to validate and checkpoint.
+
+        All ranks must call this.
+        """
         if self.logical is not None:
             return self.logical.consensus()
         return self.rule.consensus(replica)
 
     @contextmanager
     def following(self, replica: Replica) -> Iterator[None]:
-        """Let the rule start anew from the tensors that the block changes; collective."""
+        """Context manager that makes the rule adopt any weights modified inside the block.
+
+        All ranks must call this.
+        """
         rule = self.rule
         if not (rule.exchanges_weights and Driver(rule).follows_script):
             yield
@@ -224,7 +239,9 @@ class Engine:
         same_rule: bool,
         same_workers: bool,
     ) -> None:
-        """Let the rule continue from a state whose weights the replica has loaded; collective.
+        """Restore the synchronization rule's state after the replica has loaded its weights.
+
+        All ranks must call this.
 
         Args:
             states: what `Rule.state_dict` returned on this worker, or on all workers that saved if

@@ -1,4 +1,4 @@
-"""Write the events and the summary of a run; `recorder.events` has the file and its readers."""
+"""Write a run's event log and final summary. The file format is in `recorder.events`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from arignote.rules.base import Rule
 
 
 class EventLog:
-    """Writes the events and the summary of a run.
+    """Writes the event log and the final summary of a training run.
 
     Every worker has an `EventLog`, because sums over the workers are collective, but only worker 0
     writes.
@@ -32,8 +32,8 @@ class EventLog:
         facts: the `model`, `data`, `rule` and `parameters` of the run.
 
     Attributes:
-        earlier_seconds: the phases of the steps before this rule, which the events `step` include.
-        last_consumed: the progress at the last event `step`, or else at `begin`.
+        earlier_seconds: the time per phase before this rule took over, added to `step` events.
+        last_consumed: the progress at the last `step` event, or else at `begin`.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class EventLog:
         self.comm = rule.comm
         self.recorder = rule.recorder
         self._folder = run_folder if rule.comm.rank == 0 else None
-        """The folder to which this worker writes, if it writes at all."""
+        """The directory to which this worker writes, if it writes at all."""
         self._run_folder = run_folder
         self._file: EventFile | None = None
         self._every_seconds = every_seconds
@@ -51,27 +51,30 @@ class EventLog:
         self.earlier_seconds: Mapping[str, float] = {}
 
     def open(self, **values: Any) -> None:
-        """Write the event `start`; earlier events are ignored."""
+        """Open the event log and write the `start` event. Events logged before this are dropped."""
         if self._folder is not None:
             self._file = EventFile(self._folder)
         self.event("start", **values)
 
     def event(self, event: str, /, **values: Any) -> None:
-        """Write one event."""
+        """Append one event to the event log, if this worker has the log open."""
         if self._file is not None:
             self._file.write(event, **values)
 
     def warn(self, message: str) -> None:
-        """Log a warning and write it as an event, which may fail if the disk is full."""
+        """Log a warning, and also write it to the event log unless the disk is full."""
         if self._file is not None:
             session_logger.warning(message)
             self._file.write("warning", message=message)
 
     def begin(self, consumed: float, since: float | None = None, /, **values: Any) -> None:
-        """Write that training begins, or began at `since`, with the progress `consumed` of `step`.
+        """Write the `begin` event, and start measuring the training throughput.
+
+        `consumed` is the progress so far (see `step`), and `since` is an earlier start time, if
+        any.
 
         This also replaces the settings and the summary of a resumed run. It happens only now that
-        all workers are ready, so a failed start leaves the run's folder unchanged.
+        all workers are ready, so a failed start leaves the run directory unchanged.
         """
         if self._folder is not None:
             (self._folder / SUMMARY_FILE).unlink(missing_ok=True)
@@ -99,7 +102,7 @@ class EventLog:
         samples_each: float = 1.0,
         now: bool = False,
     ) -> None:
-        """Write a `step` event `now`, or if the last one is at least `every_seconds` old.
+        """Write a `step` event if `now` is set or the last one is at least `every_seconds` old.
 
         Args:
             consumed: the progress of all workers since the start of the run, in units of
@@ -129,7 +132,7 @@ class EventLog:
         )
 
     def gather_epoch(self, **values: Any) -> None:
-        """Write an `epoch` event from the recorders of all workers; collective."""
+        """Gather all workers' statistics and write an `epoch` event. All ranks must call this."""
         own = (self.recorder.take_train_sums(), self.recorder.take_seconds())
         every = self.comm.allgather_object(own, "the results of an epoch")
         train, seconds = zip(*every, strict=True)
@@ -139,7 +142,7 @@ class EventLog:
         self.epoch(round(sums["samples"]), seconds, loss=loss, error=error, **values)
 
     def epoch(self, samples: int, seconds: Sequence[Mapping[str, float]], **values: Any) -> None:
-        """Write an `epoch` event, with each worker's seconds by phase; empty ones are unknown."""
+        """Write an `epoch` event. `seconds` has each worker's time per phase, or {} if unknown."""
         known = [each for each in seconds if each]
         means = {phase: sum(each[phase] for each in known) / len(known) for phase in PHASES}
         spent = sum(means.values())
@@ -156,7 +159,7 @@ class EventLog:
     def validation(
         self, metrics: Mapping[str, float], samples: int, seconds: float, step: int
     ) -> None:
-        """Write the metrics of a validation of `arignote train`."""
+        """Write a `validation` event with the metrics computed by `arignote train`."""
         distance = self.recorder.notes.get("consensus_distance")
         more = {}
         if distance is not None:
@@ -176,7 +179,9 @@ class EventLog:
         loading: dict[str, Any] | None = None,
         **results: Any,
     ) -> None:
-        """Write the summary; collective.
+        """Gather all workers' statistics and write the run's summary file.
+
+        All ranks must call this.
 
         Args:
             not_saved: why the last step has no checkpoint; empty if it has one.
@@ -246,7 +251,7 @@ class EventLog:
 
 
 def _note_field(name: str) -> str:
-    """Return the field of a note. A user's rule may give a note the name of one of our fields."""
+    """Return the event field name for a rule's metric, adding a prefix if the name is reserved."""
     taken = ("loss", "learning_rate", "images_per_second", "wire_bytes", "own_steps", "exchanges")
     is_taken = name in taken or (name != "consensus_distance" and metric_field(name) != name)
     return f"note:{name}" if is_taken else name

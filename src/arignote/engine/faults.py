@@ -1,8 +1,9 @@
-"""The faults that `arignote chaos` injects into workers.
+"""Inject faults, such as crashes and hangs, into workers for `arignote chaos`.
 
-The environment variable ARIGNOTE_FAULTS names a folder with the faults of a run as JSON. Each
-happens once, when its worker has reached the given step and calls one of the methods in `POINTS`.
-The worker first creates a file `fault-ID` in that folder, so that its successor does not repeat it.
+The environment variable ARIGNOTE_FAULTS points to a directory with the faults of a run as JSON.
+Each happens once, when its worker has reached the given step and calls one of the methods in
+`POINTS`. The worker first creates a file `fault-ID` in that directory, so that the fault is not
+repeated after a restart.
 """
 
 from __future__ import annotations
@@ -55,12 +56,12 @@ SCRIPT_POINTS = ("exchange", "update", "copy")
 RESIZES = {"leave": -1, "join": 1}
 """These change the number of workers for good, so only logical workers stay bitwise identical."""
 RUN = "run"
-"""The name of the run's folder within the folder of its faults."""
+"""The name of the run directory inside the fault directory."""
 
 
 @dataclass(frozen=True)
 class Fault:
-    """What happens to which worker, where and when."""
+    """A planned fault: its kind, the target rank, and when and where it is injected."""
 
     id: int
     rank: int
@@ -78,24 +79,24 @@ class Fault:
 
 
 def write_plan(folder: Path, faults: list[Fault]) -> None:
-    """Prepare a folder for `VARIABLE`."""
+    """Write the planned faults to `folder`, the directory that ARIGNOTE_FAULTS will point to."""
     (folder / _PLAN).write_text(json.dumps([asdict(fault) for fault in faults]))
 
 
 def happened(folder: Path) -> dict[int, float]:
-    """Return when each fault happened, in seconds since 1970, by its id."""
+    """Return the Unix timestamp of each fault that has been injected, keyed by fault ID."""
     return {int(path.name.split("-")[1]): path.stat().st_mtime for path in folder.glob("fault-*")}
 
 
 def folder_under_chaos(folder: Path) -> Path:
-    """Return where a script's checkpoints go: under `arignote chaos`, each run has its own."""
+    """Return a script's checkpoint directory, redirected per run under `arignote chaos`."""
     if VARIABLE not in os.environ:
         return folder
     return Path(os.environ[VARIABLE], "saved", *folder.resolve().parts[1:])
 
 
 def install() -> None:
-    """Wrap the methods of this worker, so that the faults in the plan happen."""
+    """Patch the methods listed in `POINTS` so that they trigger this worker's planned faults."""
     folder = Path(os.environ[VARIABLE])
     rank = int(own_rank())
     plan = [Fault(**fault) for fault in json.loads((folder / _PLAN).read_text())]
@@ -144,7 +145,7 @@ def install() -> None:
 
 
 def _replace(method: str, change: Callable[[Any], Any]) -> None:
-    """Replace a method, named as "module:Class.method", by what `change` makes of it."""
+    """Replace the method given as "module:Class.method" with `change(method)`."""
     module, _, path = method.partition(":")
     owner, name = path.split(".")
     target = getattr(import_module(module), owner)
@@ -161,7 +162,7 @@ def _claim(folder: Path, fault: Fault) -> bool:
 
 
 def _ask_for_resize(change: int) -> None:
-    """Post the request of `arignote resize`. A worker that leaves dies at once, without saving."""
+    """Ask the launcher to change the number of workers. When shrinking, kill this worker too."""
     launch = {"workers": int(os.environ["ARIGNOTE_WORKERS"]) + change}
     folder = Path(os.environ[VARIABLE])
     # The request is renamed into place, so that the launcher never reads half of it.

@@ -1,4 +1,4 @@
-"""Advice for a run that has too few rounds for the options of diloco or sparseloco.
+"""Warn when a run is too short for its DiLoCo or SparseLoCo synchronization settings.
 
 Their defaults come from papers that train for many thousands of steps. In a short run they may
 end worse than one worker alone, and a shorter period with the same momentum ends worse still. The
@@ -15,9 +15,9 @@ from arignote.rules.sparseloco import SparseLoCoOptions
 from arignote.rules.two_level import TwoLevelOptions
 
 _LEAST_STEPS = 20
-"""A shorter run only tries whether the program works."""
+"""Shorter runs are assumed to be smoke tests, and get no warning."""
 _SHORT_RUN_STEPS = 1000
-"""The length for which values are suggested if that of the run is not known."""
+"""The number of steps to base suggestions on if the length of the run is unknown."""
 _MOMENTUM = 0.5
 _OUTER_RATE = 0.7
 _LONG_PERIOD = 500
@@ -25,14 +25,14 @@ _LONG_PERIOD = 500
 
 
 def _across_hosts(options: RuleOptions) -> RuleOptions:
-    """Return the options of the rule between the hosts, which is the outer one of two levels."""
+    """Return the options of the rule used between hosts (the outer rule of a two-level rule)."""
     if isinstance(options, TwoLevelOptions):
         return options.outer.options
     return options
 
 
 def _least_steps(options: DiLoCoOptions | SparseLoCoOptions) -> int:
-    """Return the length of the shortest run that these options suit."""
+    """Return the minimum number of training steps for which these options work well."""
     if isinstance(options, SparseLoCoOptions):
         return 200 * options.period
     # The momentum remembers this many rounds, and makes the outer step as many times longer.
@@ -43,7 +43,7 @@ def _least_steps(options: DiLoCoOptions | SparseLoCoOptions) -> int:
 
 
 def values_for(options: RuleOptions, steps: int) -> str:
-    """Return the options to change for a run of `steps`, or an empty text if they suit it."""
+    """Return suggested rule options for a run of `steps` steps, or "" if no change is needed."""
     options = _across_hosts(options)
     if not isinstance(options, DiLoCoOptions | SparseLoCoOptions):
         return ""
@@ -69,7 +69,7 @@ def values_for(options: RuleOptions, steps: int) -> str:
 
 
 def too_few_rounds(options: RuleOptions, steps: int) -> str:
-    """Return the warning for a run of `steps`, or an empty text if the options suit it."""
+    """Return a warning if a run of `steps` steps would synchronize too rarely, or else ""."""
     values = values_for(options, steps)
     if not values:
         return ""
@@ -83,7 +83,7 @@ def too_few_rounds(options: RuleOptions, steps: int) -> str:
 
 
 def defaults_need_long_run(options: RuleOptions) -> str:
-    """Return the warning for a run of unknown length, unless the user has chosen the values."""
+    """Return a warning that the rule's defaults need a long run, or "" if that does not apply."""
     options = _across_hosts(options)
     if not isinstance(options, DiLoCoOptions | SparseLoCoOptions):
         return ""

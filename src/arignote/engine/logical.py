@@ -1,11 +1,12 @@
-"""Logical workers: K workers whose number is part of the experiment, on any n <= K processes.
+"""Run K logical (virtual) workers on up to K processes, with results that depend only on K.
 
-Each has its own samples, random state and buffers, and a process runs those that it holds in turns.
-Whatever combines their results does so in an order that depends on K alone: `exchange/tree.py` for
-gradients, and `gather` for everything else. So n, and who holds whom, only change the time.
+Each logical worker has its own samples, RNG state and buffers. A process runs the logical workers
+that it holds one after another, and each such run is called a turn. Results are combined in an
+order that depends only on K: by `exchange/tree.py` for gradients, and by `gather` for everything
+else. So the number of processes, and how logical workers are assigned to them, affect only speed.
 
-Outside the turns, the random generators have one state that is equal on all processes. An optimizer
-or a callback that draws from them therefore does the same everywhere.
+Between turns, the RNG state is identical on all processes, so an optimizer or a callback that draws
+random numbers behaves the same everywhere.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ Buffers = Mapping[str, torch.Tensor]
 
 _MEASURED_STEPS = 5
 _LEAST_GAIN = 0.1
-"""Logical workers only move if that shortens a step by this share, so that noise moves none."""
+"""Logical workers only move if that shortens a step by this fraction, to ignore timing noise."""
 
 
 def balanced(count: int, seconds: Sequence[float]) -> list[int]:
-    """Return how many logical workers each process takes, if one takes it `seconds[rank]`.
+    """Distribute `count` logical workers over processes, given each process's time per worker.
 
     >>> balanced(6, [1.0, 2.0])
     [4, 2]
@@ -54,7 +55,7 @@ def balanced(count: int, seconds: Sequence[float]) -> list[int]:
 
 
 class LogicalWorkers:
-    """The logical workers of a run, of which this process holds some."""
+    """Runs this process's share of the logical (virtual) workers, and manages their state."""
 
     def __init__(self, count: int, rule: Rule, seed: int) -> None:
         self.count = count
@@ -80,11 +81,14 @@ class LogicalWorkers:
 
     @property
     def counts(self) -> list[int]:
-        """How many logical workers each process holds."""
+        """The number of logical workers assigned to each process."""
         return [len(share) for share in self._tree.shares]
 
     def start(self, replica: Replica) -> None:
-        """Give each logical worker the model's buffers and a plain worker's seed; collective."""
+        """Assign the logical workers to processes, and initialize their buffers and RNG states.
+
+        All ranks must call this.
+        """
         self._replica = replica
         size = self._comm.size
         assert isinstance(replica, BaseModuleReplica)
@@ -99,7 +103,7 @@ class LogicalWorkers:
         seed_worker(self._seed, self.count)
 
     def follow(self, rule: Rule, replica: Replica) -> None:
-        """Go on with a new rule, which has yet to start on a new replica of the same module."""
+        """Switch to a new, not yet started synchronization rule and a new replica of the module."""
         counts = self.counts
         self._replica = replica
         self._tree = rule.exchange.tree = TreeSum(rule.exchange.route, self.count)
@@ -126,10 +130,10 @@ class LogicalWorkers:
             self._in_model = None
 
     def in_turns(self, work: Callable[[int], T], *, undo: bool = False) -> list[T]:
-        """Call `work` for each held logical worker, with its random state and its buffers.
+        """Call `work` for each local logical worker, with its RNG state and buffers loaded.
 
         Args:
-            undo: forget what `work` does to them.
+            undo: discard the changes that `work` makes to the RNG state and the buffers.
         """
         common = random_state()
         results = []
@@ -149,7 +153,7 @@ class LogicalWorkers:
         return results
 
     def gather(self, rows: Sequence[Sequence[float]], what: str) -> list[list[float]]:
-        """Return a row of numbers for each logical worker, given those of the held; collective."""
+        """All-gather one row of numbers per logical worker. All ranks must call this."""
         table = np.zeros((self.count, len(rows[0])))
         table[self.held.start : self.held.stop] = rows
         # The other processes add zeros, so this all-reduce gathers the exact values.
@@ -158,11 +162,11 @@ class LogicalWorkers:
         return found
 
     def gather_objects(self, items: Sequence[T], what: str) -> list[T]:
-        """Return an item for each logical worker, given those of the held; collective."""
+        """All-gather one object per logical worker. All ranks must call this."""
         return [item for theirs in allgather_over(self._comm, list(items), what) for item in theirs]
 
     def compute(self, gradient: Callable[[int], StepInput], samples: int) -> StepInput:
-        """Add up the gradients of the held logical workers, in a step of `samples` in all."""
+        """Sum the gradients of the local logical workers, for a global batch of `samples`."""
         recorder = self._recorder
         # Each turn needs its own sums, so those of earlier steps are set aside meanwhile.
         earlier = recorder.take_train_sums()
@@ -187,7 +191,10 @@ class LogicalWorkers:
         return StepInput(samples=own, loss=loss / own if own else 0.0)
 
     def end_step(self) -> float:
-        """Return the mean loss of the step, and let faster processes take more; collective."""
+        """Return the step's mean loss, and move logical workers to faster processes if useful.
+
+        All ranks must call this.
+        """
         rows = self.gather(self._results, "the results of the logical workers")
         samples, losses, errors, seconds = zip(*rows, strict=True)
         sums = {"samples": sum(samples), "loss": sum(losses), "error": sum(errors)}
@@ -216,7 +223,10 @@ class LogicalWorkers:
             self.move(counts)
 
     def move(self, counts: Sequence[int]) -> None:
-        """Let process i hold `counts[i]` logical workers from now on; collective."""
+        """Reassign logical workers so that process i runs `counts[i]` of them.
+
+        All ranks must call this.
+        """
         states = self.state_dict()
         self._assign(counts)
         leaving = {j: _on_host(state) for j, state in states.items() if j not in self.held}
@@ -226,9 +236,9 @@ class LogicalWorkers:
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
-        """Within the block, the model has the mean of all logical workers' buffers; collective.
+        """Context manager that loads the mean of all logical workers' buffers into the model.
 
-        Buffers that cannot be averaged are those of logical worker 0.
+        Buffers that cannot be averaged are taken from logical worker 0. All ranks must call this.
         """
         what = "the buffers of the logical workers"
         replica = self._replica
@@ -256,7 +266,10 @@ class LogicalWorkers:
 
     @contextmanager
     def changing_all(self) -> Iterator[None]:
-        """Like `consensus`, but all logical workers get the buffers that the block changes."""
+        """Context manager that copies buffer changes made in the block to all logical workers.
+
+        The block starts with the averaged buffers, as in `consensus`.
+        """
         with self.consensus():
             before = {name: checksum_of([b]) for name, b in self._replica.buffer_state().items()}
             yield
@@ -266,12 +279,15 @@ class LogicalWorkers:
                         state["buffers"][name] = buffer
 
     def state_dict(self) -> dict[int, dict[str, Any]]:
-        """Return the states of the held logical workers, by their numbers."""
+        """Return the state of each logical worker on this process, keyed by its index."""
         self._take_from_model()
         return dict(self._states)
 
     def load_state_dicts(self, states: Sequence[Mapping[int, dict[str, Any]]]) -> None:
-        """Continue from this process's `state_dict`, or those of all that saved; collective."""
+        """Restore logical workers from this process's saved state, or from all processes' states.
+
+        All ranks must call this.
+        """
         found = {worker: state for each in states for worker, state in each.items()}
         counts = self._comm.allgather_object(len(found), "loading the logical workers")
         # If each process has loaded only its own states, it goes on holding those logical workers.
@@ -286,7 +302,7 @@ def _on_host(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _mean(values: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Return their mean, in which equal elements stay exact, or the first if the shapes differ."""
+    """Average tensors, keeping identical elements exact. If shapes differ, return the first."""
     first, *others = values
     if any(other.shape != first.shape for other in others):
         return first

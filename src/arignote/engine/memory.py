@@ -1,4 +1,4 @@
-"""The newest state of a run in memory that outlives its workers, so that losing one costs little.
+"""Keep in-memory snapshots of the training state, so that a worker crash loses little progress.
 
 The fork server of a host holds two files in memory for each worker, and its workers inherit them.
 A worker writes its state to the two in turn, and empties the older one once the newer is complete
@@ -30,7 +30,7 @@ from arignote.engine.checkpoints import COMMON, WEIGHTS, CheckpointStore, worker
 from arignote.engine.state_files import load_state, save_state, write_state
 
 _SHARE = 0.008
-"""The share of the time for writing states; what follows a write brings it to about 1 %."""
+"""The fraction of training time spent writing snapshots. With indirect costs it is about 1%."""
 _FIRST_STEPS = 10
 """Steps between the first copy and the second. How long a step takes is only known afterwards."""
 _TAG = 4
@@ -38,13 +38,13 @@ _MESSAGE_BYTES = 1 << 30
 _files: dict[int, Sequence[int]] = {}
 """The descriptors of each worker's two files, by rank, as inherited from the fork server."""
 _run = ""
-"""The folder of the run to which these files belong."""
+"""The directory of the run to which these files belong."""
 
 
 def reserve(run: str, rank: int, files: Sequence[int] = ()) -> Sequence[int]:
-    """Create a worker's two files unless it has some, or take `files` that another process made.
+    """Create a worker's two in-memory snapshot files if needed, or adopt the given `files`.
 
-    It closes those of any other run, and returns the new ones.
+    Files of any other run are closed. Return the new descriptors, or () if there are none.
     """
     global _run
     if run != _run:
@@ -61,39 +61,39 @@ def reserve(run: str, rank: int, files: Sequence[int] = ()) -> Sequence[int]:
 
 
 def held_files() -> Mapping[int, Sequence[int]]:
-    """Return the descriptors of the files that this process holds, by rank."""
+    """Return the descriptors of the snapshot files that this process holds, keyed by rank."""
     return _files
 
 
 class State(NamedTuple):
-    """A run's state in three parts, as a checkpoint has them."""
+    """The training state, split like a checkpoint into weights, shared and per-worker state."""
 
     weights: Any
     common: Any
-    """What else is equal on all workers."""
+    """The remaining state that is identical on all workers."""
     own_part: Any
-    """What differs between the workers."""
+    """The per-worker state."""
 
 
 class _Copy(NamedTuple):
-    """What one file holds, besides the step."""
+    """The contents of one in-memory snapshot file, apart from the step number."""
 
     state: State
-    """Only its own part, unless this worker is the first one of its host."""
+    """Holds only the per-worker state, unless this is the first worker on its host."""
     backups: dict[int, torch.Tensor]
-    """The own parts of workers on another host, by rank, each as the bytes of a checkpoint file."""
+    """The serialized per-worker states of workers on another host, by rank."""
 
 
 class MemoryStore:
-    """Writes and reads the newest states of a run, with all workers together.
+    """Saves and restores in-memory snapshots of the training state across all workers.
 
-    The first worker of each host writes what is equal on all workers. Each worker's own part is
-    also written by one on the next host, its keeper, so that nothing is lost with a host.
+    The first worker of each host writes the shared state. Each per-worker state is also backed up
+    by a worker on the next host, called its keeper, so that it survives the loss of a host.
 
     Args:
         store: where to write a checkpoint of what the other hosts hold, if one is lost.
-        replaceable: whether others may replace these workers. If not, nothing is written.
-        recover: whether to go on from a state that earlier workers left. If not, it is discarded.
+        replaceable: whether these workers can be restarted. If not, nothing is written.
+        recover: whether to resume from a snapshot left by earlier workers. If not, it is discarded.
 
     Attributes:
         first: the first worker of this host.
@@ -141,13 +141,13 @@ class MemoryStore:
                     os.truncate(file, 0)
 
     def save(self, step: int, state: State, begun: float) -> str:
-        """Write the state of `step`, and decide when the next one is due; collective.
+        """Save a snapshot of `step`, and schedule the next one. All ranks must call this.
 
         Args:
             begun: when this worker began to collect the state, by `time.perf_counter`.
 
         Returns:
-            Why this was the last one; empty if more will follow.
+            The reason why snapshots are now disabled, or an empty string on success.
         """
         if self.first != self._comm.rank:
             # The first worker of this host writes the parts that are equal on all workers.
@@ -192,7 +192,10 @@ class MemoryStore:
         return problem
 
     def _lack_of_memory(self, state: State) -> str:
-        """Return which host has too little memory for its copy; empty if none has. Collective."""
+        """Return an error message if a host has too little memory for a snapshot, or else "".
+
+        All ranks must call this.
+        """
         what = "copying the state"
         # This is measured before any worker writes. The old states stay until the new ones are
         # complete, so both must fit.
@@ -217,7 +220,7 @@ class MemoryStore:
         return ""
 
     def _exchange_own(self, own: Any) -> dict[int, torch.Tensor]:
-        """Send this worker's own state to its keeper, and return those that it keeps for others."""
+        """Back up this worker's state on another host, and return the backups received in turn."""
         assert self._keeper is not None
         what = "copying the state to another host"
         file = io.BytesIO()
@@ -241,7 +244,7 @@ class MemoryStore:
         return backups
 
     def _find(self) -> State | None:
-        """Return the newest state that is complete on all workers, and keep its file."""
+        """Return the newest snapshot that is complete on all workers, or None if there is none."""
         own = _copies(self._comm.rank)
         first = own if self.first == self._comm.rank else _copies(self.first)
         # A step is usable if this host has both parts of it, from as many workers as there are now.
@@ -262,9 +265,9 @@ class MemoryStore:
         return first[step][1].state._replace(own_part=copy.state.own_part)
 
     def _save_together(self, store: CheckpointStore) -> bool:
-        """Write a checkpoint of the newest state of which the hosts together hold all parts.
+        """Write a checkpoint from the newest snapshot that the hosts can assemble between them.
 
-        Returns whether there was one, newer than the checkpoints in the run's folder.
+        Return whether it was saved. A snapshot is skipped unless it is newer than all checkpoints.
         """
         held: dict[int, dict[str, Any]] = {}
         """The content of the checkpoint files that this worker can write, by step and file name."""
@@ -310,7 +313,7 @@ class MemoryStore:
 
 
 def _held_on_host() -> tuple[dict[int, dict[str, Any]], dict[int, list[Any]]]:
-    """Return the checkpoint files that this host's copies hold and where they belong, by step."""
+    """Return the checkpoint files in this host's snapshots, and their destinations, by step."""
     held: dict[int, dict[str, Any]] = {}
     places: dict[int, list[Any]] = {}
     for rank in _files:
@@ -320,7 +323,7 @@ def _held_on_host() -> tuple[dict[int, dict[str, Any]], dict[int, list[Any]]]:
             for other, backup in copy.backups.items():
                 files[worker_file(other)] = backup.numpy().tobytes()
             if common := copy.state.common:
-                # The copy of a script names the checkpoint that it would be.
+                # A script's snapshot records the checkpoint directory and number to save it as.
                 folder, number = common.get("checkpoint", ["", step])
                 places[step] = [common["workers"], folder, number]
                 files |= {WEIGHTS: copy.state.weights, COMMON: common}
@@ -332,13 +335,13 @@ def _bytes_of(state: Any) -> int:
 
 
 def _gathered_bytes(state: Any) -> int:
-    """Return the size of the tensors that are copied to dense host memory before any is written."""
+    """Return the total size of the tensors that need a contiguous CPU copy before being saved."""
     tensors = [leaf for leaf in tree_leaves(state) if isinstance(leaf, torch.Tensor)]
     return sum(one.nbytes for one in tensors if not (one.is_cpu and one.is_contiguous()))
 
 
 def _keepers(hosts: Sequence[str]) -> dict[int, int]:
-    """Return the worker on the next host that keeps each worker's own state; {} on one host."""
+    """Map each rank to the rank on the next host that backs up its state (empty for one host)."""
     names = list(dict.fromkeys(hosts))
     if len(names) == 1:
         return {}
@@ -353,12 +356,12 @@ def _keepers(hosts: Sequence[str]) -> dict[int, int]:
 
 
 def _path(file: int) -> Path:
-    """Return the path that opens a file again by its descriptor."""
+    """Return a /proc path that can be used to reopen a file descriptor."""
     return Path(f"/proc/self/fd/{file}")
 
 
 def _copies(rank: int) -> dict[int, tuple[int, _Copy]]:
-    """Return the undamaged copies of a worker by step, each with the index of its file."""
+    """Return a worker's valid snapshots, keyed by step, each with the index of its file."""
     found = {}
     # A worker does not inherit files that were created after it was forked.
     for turn, file in enumerate(_files.get(rank, ())):

@@ -1,7 +1,7 @@
-"""Find out whether the workers mostly wait for the link between their hosts, and say what helps.
+"""Detect when the network between hosts is the training bottleneck, and suggest a remedy.
 
-No worker can tell alone, because to it a slow link looks like a slow worker. But the worker that
-comes last to an exchange waits for nobody, so the shortest wait of all workers is the link's.
+A single worker cannot tell a slow network from a slow peer. But the last worker to reach an
+exchange waits for no peer, so the shortest wait of all workers is due to the network.
 
 The workers compare their times after the 4th, 8th, 16th, ... exchange at which all of them
 synchronize anyway: a step of bsp, or a round of a rule with a period. Other rules are not watched.
@@ -27,36 +27,36 @@ _FIRST_COMPARISON = 4
 _KEPT = 32
 """The workers compare at most this many of their last intervals."""
 _LEAST_SECONDS = 1.0
-"""A shorter training says little, and nobody minds its speed."""
+"""The minimum time to measure. In shorter runs, timings are unreliable and speed matters little."""
 _MOSTLY = 0.5
-"""The link is the problem if the workers wait for it for more than this part of the time."""
+"""The network is the bottleneck if the workers wait for it more than this fraction of the time."""
 
 
 class Interval(NamedTuple):
-    """What one worker did from the end of one exchange to the end of the next."""
+    """One worker's timings and bytes sent between two consecutive synchronizations."""
 
     seconds: float
     busy_seconds: float
-    """The part that it would also need alone: for its data, its gradients and its updates."""
+    """The time spent loading data, computing gradients and updating the weights."""
     held_seconds: float
-    """The part in which the link may have held it up."""
+    """The time that may have been spent waiting for the network."""
     wire_bytes: float
 
 
 class Finding(NamedTuple):
-    """What the link did to all workers in one interval."""
+    """The effect of the network on all workers between two consecutive synchronizations."""
 
     share: float
-    """The part of the time in which even the last worker waited."""
+    """The fraction of the time that even the slowest worker spent waiting."""
     speed: float
-    """The speed of all workers, divided by that of one host's workers alone."""
+    """The estimated speedup over training on a single host."""
     seconds: float
     wire_bytes: float
     """The bytes that all workers sent."""
 
 
 def typical(by_worker: Sequence[Sequence[Interval]], per_host: int) -> Finding:
-    """Return the interval with the median share, on which a validation or a save has no effect."""
+    """Return the interval with the median wait fraction, to ignore outliers such as validation."""
     findings = []
     for intervals in zip(*by_worker, strict=True):
         # An interval that took no time gets a share of 0, instead of a division by zero.
@@ -70,14 +70,14 @@ def typical(by_worker: Sequence[Sequence[Interval]], per_host: int) -> Finding:
 
 
 def has_met(rule: Rule, step_input: StepInput) -> bool:
-    """Return whether all workers have waited for each other in the step that `rule` has made."""
+    """Return whether all workers synchronized with each other in the rule's latest step."""
     if isinstance(rule, BSP):
         return not step_input.is_averaged
     return Driver(rule).has_ended_period
 
 
 class LinkWatch:
-    """Follows one worker's phases, until it has found that the link is the problem."""
+    """Monitors step timings to detect when the network is the bottleneck."""
 
     def __init__(self) -> None:
         self._exchanges = 0
@@ -87,7 +87,9 @@ class LinkWatch:
         self._has_found = False
 
     def after_exchange(self, rule: Rule, option_form: str) -> str:
-        """Return the line for the user once, and otherwise an empty text; collective.
+        """Record an exchange, and return a one-time warning if the network is slow, or else "".
+
+        All ranks must call this.
 
         Args:
             option_form: how this user chooses a rule, with `{}` for its name. For a script that
@@ -134,7 +136,10 @@ def _is_exact(rule: Rule) -> bool:
 
 
 def _bytes_explain(finding: Finding, rule: Rule) -> bool:
-    """Return whether the time can be the link's, and not that of compressing; collective."""
+    """Return whether low bandwidth, rather than compression time, explains the waiting.
+
+    All ranks must call this.
+    """
     megabits = 8e-6 * finding.wire_bytes / rule.comm.host_count
     # The link is the problem at this rate or below. The rate of a run is known only roughly.
     critical_mbit = megabits / (_MOSTLY * finding.seconds)

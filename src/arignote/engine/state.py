@@ -1,4 +1,4 @@
-"""Find the newest state of a run: a copy in memory (`memory.py`), or a checkpoint on disk."""
+"""Find the newest training state to resume from: an in-memory snapshot or a checkpoint on disk."""
 
 from __future__ import annotations
 
@@ -18,24 +18,24 @@ MEMORY = "memory"
 
 @dataclass
 class Saved:
-    """A state as one worker finds it, which another number of workers may have saved."""
+    """A saved training state as loaded by one worker, possibly from a different world size."""
 
     name: str
     read_weights: Callable[[], Any]
     common: Any
     states: list[Any]
-    """This worker's own part, or those of all workers that saved if their number has changed."""
+    """The per-worker state of this rank, or of all saved ranks if the world size has changed."""
     rank: int
     same_workers: bool
 
     @property
     def own_part(self) -> Any:
-        """The part from which this worker continues."""
+        """The per-worker state from which this worker resumes."""
         # If there are more workers than before, the new ones reuse the parts of the old ones.
         return self.states[self.rank % len(self.states)]
 
     def restore_random(self, new_seed: int) -> None:
-        """Restore the random generators, or seed them anew if the number of workers has changed."""
+        """Restore the RNG states, or reseed them if the number of workers has changed."""
         if self.same_workers:
             load_random_state(self.own_part["random"])
         else:
@@ -45,7 +45,9 @@ class Saved:
 def newest_state(
     store: CheckpointStore, copy: State | None, copied_after: int, warn: Callable[[str], None]
 ) -> Saved | None:
-    """Return the newest undamaged state, or None if nothing was ever saved; collective.
+    """Return the newest valid training state, or None if nothing was saved.
+
+    All ranks must call this.
 
     Args:
         copy: the state in memory, which is newer than the checkpoint numbered `copied_after`.
@@ -75,7 +77,7 @@ def newest_state(
 
 
 def in_memory(copy: State, rank: int) -> Saved:
-    """Return a copy in memory as a `Saved`."""
+    """Wrap an in-memory snapshot in a `Saved` object."""
     return Saved(
         MEMORY, lambda: copy.weights, copy.common, [copy.own_part], rank, same_workers=True
     )

@@ -1,4 +1,4 @@
-"""A state as one file, and the digests of its tensors.
+"""Serialize training state to and from a single safetensors file, with checksums.
 
 A state is nested dicts, lists, tuples, plain values and tensors. Its tensors are stored as
 safetensors, the structure around them as JSON in the file's metadata, with a checksum for the
@@ -28,7 +28,7 @@ _CHECKSUM = "xxh3"
 
 
 def weights_sha256(tensors: Mapping[str, torch.Tensor]) -> str:
-    """Return a digest that is equal exactly if the tensors are bitwise identical.
+    """Return a SHA-256 digest of the tensors, for checking that weights are bitwise identical.
 
     It covers name, dtype, shape and row-major content of each tensor, sorted by name.
     """
@@ -36,7 +36,7 @@ def weights_sha256(tensors: Mapping[str, torch.Tensor]) -> str:
 
 
 def state_checksum(tensors: Mapping[str, torch.Tensor], structure: str) -> str:
-    """Return a digest of a packed state, which takes no longer than reading it from memory."""
+    """Return a fast xxHash checksum of a packed state's tensors and structure."""
     return _digest(tensors, xxhash.xxh3_64(structure.encode()))
 
 
@@ -49,19 +49,20 @@ def _digest(tensors: Mapping[str, torch.Tensor], digest: Any) -> str:
 
 
 def pack(state: Any) -> tuple[dict[str, torch.Tensor], str]:
-    """Split a state into its tensors by key, and its structure as JSON.
+    """Split a nested state into a flat dict of tensors and a JSON description of its structure.
 
     Arrays of NumPy, JAX and others become tensors.
 
     Raises:
-        TypeError: it holds something else than containers, plain values and tensors.
+        TypeError: the state holds anything other than containers, plain values and tensors.
     """
     tensors: dict[str, torch.Tensor] = {}
     return tensors, json.dumps(_pack(state, tensors))
 
 
 def _pack(value: Any, tensors: dict[str, torch.Tensor]) -> Any:
-    # This is no closure, because a recursive one is a reference cycle that keeps the tensors alive.
+    # This is not a closure, because a recursive one is a reference cycle that keeps the tensors
+    # alive.
     if hasattr(value, "__dlpack__") and not isinstance(value, torch.Tensor):
         value = from_dlpack(value)
     if isinstance(value, torch.Tensor):
@@ -87,7 +88,7 @@ def _pack(value: Any, tensors: dict[str, torch.Tensor]) -> Any:
 
 
 def _unpack(value: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
-    """Undo `pack`, given its parsed JSON and its tensors."""
+    """Rebuild a nested state from the parsed JSON and the tensors that `pack` produced."""
     if not isinstance(value, dict):
         return value
     ((kind, content),) = value.items()
@@ -110,7 +111,7 @@ def save_state(path: Path, state: Any) -> None:
 
 
 def write_state(file: IO[bytes], state: Any) -> None:
-    """Write `state` to an open file; safetensors' own functions would copy all tensors first."""
+    """Write `state` to an open file, without the extra copy that safetensors' writer makes."""
     tensors, structure = pack(state)
     metadata = {_STRUCTURE: structure, _CHECKSUM: state_checksum(tensors, structure)}
     header: dict[str, Any] = {"__metadata__": metadata}
@@ -142,7 +143,7 @@ def _dtype_name(dtype: torch.dtype) -> str:
 
 
 def load_state(path: Path) -> Any:
-    """Read what `save_state` wrote.
+    """Load a state from a file written by `save_state`, and verify its checksum.
 
     Raises:
         CheckpointError: the file is damaged, or holds something else.

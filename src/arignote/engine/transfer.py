@@ -1,8 +1,8 @@
-"""Copy files between workers that have no folder in common.
+"""Copy checkpoint files between workers that do not share a file system.
 
-A file travels in pieces along a chain: from the worker that offers it through all that want it.
-Each passes a piece on while it receives the next, so many hosts take hardly longer than two. All
-workers synchronize after each piece, so a deadline holds for one piece, not for a whole file.
+Each file is sent in chunks along a chain, from the worker that has it through all workers that need
+it. A worker forwards one chunk while it receives the next, so many hosts take hardly longer than
+two. All workers synchronize after each chunk, so the timeout applies per chunk, not per file.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ _WHAT = "copying a checkpoint to other hosts"
 
 @dataclass
 class _FileCopy:
-    """The copying of one file along a chain of workers."""
+    """The plan for sending one file along a chain of workers."""
 
     size: int
     chain: list[int]
-    """The worker that offers it, and then those that want it."""
+    """The rank that has the file, followed by the ranks that need it."""
     path: Path | None
     """Where this worker reads and writes its pieces; None if it is not in the chain."""
 
@@ -44,9 +44,9 @@ class _FileCopy:
 
 
 def copy_files(comm: Communicator, offers: Mapping[str, Path], wants: Mapping[str, Path]) -> str:
-    """Give each worker the files that it wants, as far as a worker offers them; collective.
+    """Copy files from the workers that offer them to the workers that request them.
 
-    A file that exists already is replaced at once, and only if its content differs.
+    An existing file is replaced atomically, and only if it differs. All ranks must call this.
 
     Args:
         offers: this worker's files by name; those that do not exist are left out.
@@ -59,7 +59,7 @@ def copy_files(comm: Communicator, offers: Mapping[str, Path], wants: Mapping[st
 
 
 class _Transfer:
-    """Copies files. A worker whose disk fails still takes part, or the others would wait for it."""
+    """Runs a file transfer. A worker with a disk error keeps participating, to avoid a hang."""
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
@@ -95,7 +95,10 @@ class _Transfer:
     def _plan(
         self, offers: Mapping[str, Path], incoming: Mapping[str, Path]
     ) -> dict[str, _FileCopy]:
-        """Return the files that travel by name, in the same order on all workers; collective."""
+        """Return the files to transfer, by name, in the same order on all workers.
+
+        All ranks must call this.
+        """
         comm = self._comm
         sizes = {}
         for name, path in offers.items():
@@ -117,7 +120,7 @@ class _Transfer:
         return copies
 
     def _pass_on(self, copies: list[_FileCopy], turn: int) -> None:
-        """Move one piece of each file over each link of its chain."""
+        """Forward one chunk of each file to the next worker in its chain, and receive one chunk."""
         comm = self._comm
         requests = []
         sent = []

@@ -1,4 +1,4 @@
-"""Find out whether some workers are slower than others, and say which shares would help.
+"""Detect workers that run at different speeds, and suggest an uneven batch split (`--shares`).
 
 Each worker times its first steps without its waits, and sends worker 0 one short message. Nobody
 waits for that message, so it does not disturb a rule whose workers never wait for each other.
@@ -20,15 +20,15 @@ _WARM_UP_STEPS = 4
 _LEAST_STEPS = 10
 _KEPT_STEPS = 1000
 _LEAST_SECONDS = 5.0
-"""A shorter training says little, and nobody minds its speed."""
+"""The minimum time to measure. In shorter runs, timings are unreliable and speed matters little."""
 _LEAST_GAIN = 1.1
 
 
 class Report(NamedTuple):
-    """The steps of one worker."""
+    """One worker's batch size and step timings, which it sends to worker 0."""
 
     parameters: float
-    """It tells this report from a late one for an earlier model."""
+    """The model's parameter count, used to discard late reports about an earlier model."""
     batch: float
     step_seconds: float
     """The median length of a step, with its waits."""
@@ -39,7 +39,7 @@ class Report(NamedTuple):
 
 
 def advice(reports: Sequence[Report], option: Callable[[str], str]) -> str:
-    """Return the line for the user, or an empty text if other shares would gain little."""
+    """Return a message that suggests an uneven batch split, or "" if it would gain little."""
     if not all(one.batch >= 1 and one.usual > 0 for one in reports):
         return ""
     speeds = [one.batch / one.usual for one in reports]
@@ -48,7 +48,7 @@ def advice(reports: Sequence[Report], option: Callable[[str], str]) -> str:
     slowest = max(reports, key=lambda one: one.usual)
     exchange = max(0.0, slowest.step_seconds - slowest.usual)
     gain = (slowest.usual + exchange) / (max(one.usual * by for one, by in factors) + exchange)
-    # Noise must not cause the line, so slow steps with shares must beat quick ones without.
+    # To rule out noise, slow steps with the new split must beat fast steps with the current one.
     is_clear = max(one.slow * by for one, by in factors) < slowest.quick
     if gain < _LEAST_GAIN or not is_clear:
         return ""
@@ -62,14 +62,14 @@ def advice(reports: Sequence[Report], option: Callable[[str], str]) -> str:
 
 
 class SpeedWatch:
-    """Follows one worker's steps, until it has reported them.
+    """Times a worker's first steps, so that worker 0 can compare the speeds of all workers.
 
     Args:
-        option: returns how this user sets some shares.
+        option: formats the option with which the user would set a given batch split.
 
     Attributes:
-        batch: the samples of a batch, if an entry point knows that they are not those of a step.
-        other_waits: returns the seconds of waits so far that the recorder takes for computation.
+        batch: the batch size, if it differs from the number of samples per step.
+        other_waits: returns the total waiting time that the recorder has counted as computation.
     """
 
     def __init__(
@@ -92,7 +92,10 @@ class SpeedWatch:
         self._is_done = comm.size == 1 or comm.oversubscribed
 
     def after_step(self, samples: float) -> str:
-        """Return the line for the user at most once, on worker 0, and otherwise an empty text."""
+        """Record a step's timing, and return advice on the batch split if any is due.
+
+        Advice is returned at most once, on worker 0. Otherwise the result is an empty string.
+        """
         if self._is_done:
             return ""
         if len(self._steps) < _LEAST_STEPS or self._watched_seconds < _LEAST_SECONDS:
