@@ -1,6 +1,5 @@
-"""One worker's copy of a model, as flat vectors.
+"""A replica is one worker's copy of the model, exposed as flat parameter and gradient vectors.
 
-A gradient leaves backward through `gradients/`: `graph.py` sees the pass, `passes.py` hands each
-gradient on, and `flat.py` puts it into a flat vector, unless `factors.py` keeps its sufficient
-factors. After the rule has averaged it, `update/` runs the optimizer.
+`gradients/` captures gradients during the backward pass and copies them into the flat vectors.
+After the rule (the synchronization strategy) has averaged them, `update/` runs the optimizer.
 """

@@ -1,4 +1,4 @@
-"""The replica for models that update their own arrays (Theano-MPI's model contract).
+"""Support for Theano-MPI-style models, which update their own parameter arrays.
 
 `params` may hold NumPy arrays, torch tensors, shared variables of PyTensor (anything with
 `get_value` and `set_value`), and arrays that cannot be written to, such as JAX's. They are copied
@@ -19,7 +19,7 @@ from arignote.replica.base import Allocate, Replica, lay_out, shapes_of
 
 
 class ArrayReplica(Replica):
-    """The flattened `params` of a model, which updates itself in `train_iter`.
+    """Exposes the `params` arrays of a Theano-MPI-style model as flat vectors.
 
     `params` is read again for each exchange, because many frameworks create new arrays in each
     step. Results are written into arrays and shared variables. If some arrays cannot be written to,
@@ -71,7 +71,7 @@ class ArrayReplica(Replica):
 
     @property
     def parameters(self) -> tuple[torch.Tensor, ...]:  # type: ignore[override]
-        """Copies of the model's arrays."""
+        """Flat copies of the model's arrays, with one vector per dtype."""
         if not self._is_current:
             for tensor, view in zip(self._read(), self._views, strict=True):
                 view.copy_(tensor)
@@ -117,7 +117,7 @@ class ArrayReplica(Replica):
         return float(shared.get_value())
 
     def _shared_state(self) -> list[Any]:
-        """Return the shared variables in which Theano-MPI's models keep the rate and momentum."""
+        """Return the shared variables that hold a Theano-MPI model's learning rate and momentum."""
         variables = []
         if hasattr(self._model, "shared_lr"):
             variables.append(self._model.shared_lr)
@@ -164,7 +164,7 @@ def _as_tensor(array: Any, index: int) -> torch.Tensor:
 
 
 def _new_array(values: torch.Tensor, like: Any) -> Any:
-    """Return `values` as an array of the library and dtype of `like`, using the array API."""
+    """Convert `values` to an array with the same library and dtype as `like`."""
     # `from_dlpack` would bind the array to a device, and JAX would then compile its functions
     # again. We pass bytes because NumPy has no bfloat16 of its own.
     content = values.cpu().flatten().view(torch.uint8).numpy().view(like.dtype)

@@ -1,4 +1,4 @@
-"""Base class of replicas: one worker's copy of the model, as flat vectors."""
+"""The base class for replicas, which expose one worker's copy of the model as flat vectors."""
 
 # ruff: noqa: B027 (methods that do nothing by default may be overridden)
 from __future__ import annotations
@@ -23,22 +23,23 @@ _NO_GROUPS = Groups((), ())
 
 
 class GradientListener(Protocol):
-    """Receives a notification for each gradient while backward runs."""
+    """A callback interface that is notified as each gradient becomes ready during backward."""
 
     def begin(self, samples: float) -> None:
         """Called before the last backward of a step, with the number of samples in the batch."""
 
     def ready(self, vector: int, start: int) -> None:
-        """Called when the gradient of the parameter at index `start` of `vector` is ready."""
+        """Called when the gradient at offset `start` of flat vector number `vector` is ready."""
 
 
 class Shards(NamedTuple):
-    """How workers divide the update of the flat vectors. Each sequence has an item per vector."""
+    """Describes how the optimizer update is sharded across workers, for each flat vector."""
 
     slices: Sequence[slice]
     """The slices that this worker updates."""
     common: Sequence[CommonVector]
-    """These replace the parameter vectors; empty if each worker keeps its own."""
+    """Shared-memory vectors that replace the parameter vectors; empty if each worker keeps its
+    own."""
     rows: Sequence[Any]
     """The gradients of all workers, of shape (workers, elements); empty if it cannot read them."""
     gather: Callable[[torch.Tensor], object]
@@ -48,7 +49,7 @@ class Shards(NamedTuple):
 
 
 class Replica(ABC):
-    """The interface between rules and models.
+    """One worker's copy of a model, exposed to synchronization rules as flat vectors.
 
     There is one vector per dtype, so most models have tuples of length 1.
     """
@@ -82,7 +83,7 @@ class Replica(ABC):
         return math.nan
 
     def named_buffers(self) -> dict[str, torch.Tensor]:
-        """Return the model's own tensors behind `buffers`, in the same order on all workers."""
+        """Return the buffers that are averaged, by name, in the same order on all workers."""
         return {str(number): vector for number, vector in enumerate(self.buffers)}
 
     def buffer_state(self) -> dict[str, torch.Tensor]:
@@ -90,7 +91,7 @@ class Replica(ABC):
         return {str(number): one for number, one in enumerate((*self.buffers, *self.counters))}
 
     def load_buffer_state(self, state: Mapping[str, torch.Tensor] | Sequence[torch.Tensor]) -> None:
-        """Restore all or a part of what `buffer_state` returned; formats 1 and 2 have a list."""
+        """Load some or all buffers from a `buffer_state` dict or a legacy checkpoint's list."""
         own = self.buffer_state()
         if not isinstance(state, Mapping):
             state = dict(zip(own, state, strict=True))
@@ -98,31 +99,31 @@ class Replica(ABC):
             own[name].copy_(saved)
 
     def fit_buffers(self, tensors: Mapping[str, torch.Tensor]) -> None:
-        """Give buffers that training has resized the shapes that they have in `tensors`."""
+        """Resize the buffers to match the shapes in `tensors`, since training may resize them."""
 
     def collect_gradients(self) -> None:
-        """Update `gradients` from the model."""
+        """Copy the model's gradients into the flat `gradients` vectors."""
 
     def collect_parameters(self) -> None:
-        """Update `parameters` from the model."""
+        """Refresh the flat `parameters` vectors from the model's weights."""
 
     def prepare_parameters(self) -> None:
-        """Update `parameters` now instead of at their next use."""
+        """Refresh the flat `parameters` vectors now, instead of lazily on their next use."""
         _ = self.parameters  # Replicas that copy do so on first use.
 
     def publish_parameters(self) -> None:
-        """Update the model from `parameters`."""
+        """Copy the flat `parameters` vectors back into the model."""
 
     @contextmanager
     def editing(self, vector: int, part: slice) -> Iterator[torch.Tensor]:
-        """Yield some whole tensors of `parameters[vector]`, to be changed in place.
+        """Yield a slice of a flat parameter vector, covering whole tensors, for in-place editing.
 
         Call `publish_parameters` afterwards.
         """
         yield self.parameters[vector][part]
 
     def _tensors(self) -> list[torch.Tensor]:
-        """Return a tensor for each of `shapes`, whose `.data` may be changed in place.
+        """Return the trained parameters as separate tensors whose `.data` may be modified in place.
 
         This can avoid flat copies. Call `publish_parameters` before and after.
         """
@@ -133,7 +134,7 @@ class Replica(ABC):
         return tensors
 
     def _groups(self, *, is_in_step: bool = False) -> Groups:
-        """Return the parameter groups that update `_tensors`, if torch's optimizers do that.
+        """Return the optimizer parameter groups for `_tensors` (empty without a torch optimizer).
 
         Args:
             is_in_step: they were asked for earlier in this step, so only an optimizer may be new.
@@ -141,11 +142,11 @@ class Replica(ABC):
         return _NO_GROUPS
 
     def free_copies(self) -> None:
-        """Free `parameters` until their next use, if they are copies that a step does not need."""
+        """Free the flat parameter copies until their next use, if steps do not need them."""
 
     @property
     def normalizes_steps(self) -> bool:
-        """Whether the optimizer divides by the size of the gradient, as Adam does, unlike SGD."""
+        """Whether the optimizer normalizes updates by the gradient magnitude, as Adam does."""
         groups = self._groups(is_in_step=True)
         return groups is not _NO_GROUPS and groups.normalizes_steps
 
@@ -153,7 +154,7 @@ class Replica(ABC):
         """Run one optimizer step with `gradients`."""
 
     def disable_flat_gradients(self) -> None:
-        """Stop updating `gradients`, for rules that don't read them; saves a copy per step."""
+        """Stop copying gradients into flat vectors, for rules that never read them."""
 
     def listen(self, listener: GradientListener | None) -> None:
         """Notify `listener` of gradients as backward computes them.
@@ -163,20 +164,20 @@ class Replica(ABC):
         """
 
     def layer_places(self, *, by_class: bool = False) -> tuple[list[Place], list[Place]]:
-        """Return the places of the matrices that may be in products, and those of embeddings.
+        """Return the flat-vector locations of the weight matrices and of the embedding tables.
 
         Args:
-            by_class: only weights that a dense layer or an embedding has to itself.
+            by_class: include only weights used exclusively by linear layers or by embeddings.
         """
         return [], []
 
     def record_factors(self, weight: torch.Tensor, most_rows: float) -> Any:
-        """Return the `DenseFactors` that keep a weight's gradient, if it has few enough rows."""
+        """Start recording a weight's gradient as low-rank factors of at most `most_rows` rows."""
         raise NotImplementedError
 
     @property
     def update_averages(self) -> bool:
-        """Whether `update` averages the gradients itself, reading `Shards.rows`."""
+        """Whether `update` itself averages the workers' gradients, from `Shards.rows`."""
         return False
 
     def reason_not_to_shard(self) -> str:
@@ -206,11 +207,11 @@ class Replica(ABC):
 
     @abstractmethod
     def load_optimizer_state(self, state: dict[str, Any]) -> None:
-        """Restore what `optimizer_state` returned."""
+        """Restore the optimizer from a state returned by `optimizer_state`."""
 
 
 class Place(NamedTuple):
-    """Where a tensor is in the flat vectors. DDP calls such a view a bucket view."""
+    """The location of a tensor in the flat vectors, with a view similar to DDP's bucket views."""
 
     tensor: torch.Tensor
     view: torch.Tensor
@@ -235,14 +236,14 @@ def by_dtype(tensors: Iterable[torch.Tensor]) -> list[list[torch.Tensor]]:
 
 
 def shapes_of(tensors: Iterable[torch.Tensor]) -> tuple[tuple[torch.Size, ...], ...]:
-    """Return `Replica.shapes` for these parameters."""
+    """Return the shapes of the tensors, grouped by dtype and device like the flat vectors."""
     return tuple(tuple(real(tensor).shape for tensor in group) for group in by_dtype(tensors))
 
 
 def lay_out(
     tensors: Iterable[torch.Tensor], allocate: Allocate, *, keep_strides: bool = False
 ) -> tuple[tuple[torch.Tensor, ...], list[Place]]:
-    """Allocate one zeroed vector per dtype, with a place for each tensor.
+    """Allocate one zeroed flat vector per dtype, and return the vectors and each tensor's location.
 
     Args:
         keep_strides: the views also have the memory format of their tensors (channels_last).
@@ -269,7 +270,7 @@ def lay_out(
 
 
 class FlatCopies:
-    """Flat copies of tensors, one vector per dtype, made on first use."""
+    """Flattened copies of a list of tensors, with one vector per dtype, refreshed lazily."""
 
     def __init__(self, tensors: Iterable[torch.Tensor], allocate: Allocate) -> None:
         self._tensors = list(tensors)
@@ -280,7 +281,7 @@ class FlatCopies:
 
     @property
     def vectors(self) -> tuple[torch.Tensor, ...]:
-        """The copies, refreshed unless they are current."""
+        """The flat vectors, refreshed from the original tensors if they are out of date."""
         if not self.is_current:
             if not self._vectors:
                 self._vectors, self._places = lay_out(self._tensors, self._allocate)
@@ -291,20 +292,20 @@ class FlatCopies:
         return self._vectors
 
     def free(self) -> None:
-        """Drop the copies, whose changes must have been published, until their next use."""
+        """Free the flat copies until their next use. Call `publish` first to keep any changes."""
         self._vectors = ()
         self._places = []
         self.is_current = False
 
     def publish(self) -> None:
-        """Copy the vectors back into the tensors, if they were read."""
+        """Copy the flat vectors back into the original tensors, unless the vectors are stale."""
         if self.is_current:
             for place in self._places:
                 overwrite(real(place.tensor), place.view)
 
 
 def overwrite(tensor: torch.Tensor, values: torch.Tensor) -> None:
-    """Copy `values` into `tensor`, unless it has them already: an expanded tensor is read-only."""
+    """Copy `values` into `tensor`, skipping expanded (read-only) tensors that already match."""
     is_expanded = 0 in tensor.stride()
     if not is_expanded or not torch.equal(tensor, values.to(tensor.device)):
         # With `.data`, autograd does not complain if it has saved this buffer for a later backward

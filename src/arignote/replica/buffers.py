@@ -1,4 +1,4 @@
-"""The buffers of a module, by name.
+"""Look up, resize and load the buffers of a PyTorch module by name.
 
 A module may reassign its buffers, resize them, or register them in any order. So we look them up
 whenever we need them, and never turn them into views of a flat vector.
@@ -16,7 +16,7 @@ from arignote.replica.base import by_dtype, overwrite
 
 
 def _registered(module: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
-    """Yield the full name, the owner and the owner's key of each buffer, even one that is None."""
+    """Yield (full name, owning module, attribute name) for every buffer, including None buffers."""
     require("the buffers of modules", "synchronizing buffers across workers")
     for prefix, owner in module.named_modules():
         for key, _ in own_buffers(owner).items():
@@ -43,7 +43,7 @@ def buffers_of(module: nn.Module, *, persistent: bool | None = None) -> dict[str
 
 
 def is_averaged(buffer: torch.Tensor) -> bool:
-    """Return whether `buffer` is averaged, which requires a dtype that can hold a mean."""
+    """Return whether `buffer` is averaged across workers: a plain float or complex tensor."""
     return (buffer.is_floating_point() or buffer.is_complex()) and not is_wrapper(buffer)
 
 
@@ -57,7 +57,7 @@ def fit_buffers(module: nn.Module, saved: Mapping[str, torch.Tensor]) -> None:
 
 
 def load_buffers(module: nn.Module, saved: Mapping[str, torch.Tensor]) -> None:
-    """Set the buffers that `saved` names."""
+    """Copy the tensors in `saved` into the module's buffers of the same name."""
     fit_buffers(module, saved)
     for name, owner, key in _registered(module):
         if name in saved and (buffer := own_buffers(owner)[key]) is not None:
@@ -65,13 +65,13 @@ def load_buffers(module: nn.Module, saved: Mapping[str, torch.Tensor]) -> None:
 
 
 def empty_buffers(module: nn.Module) -> dict[str, tuple[nn.Module, str]]:
-    """Return the owner and the key of each buffer that is registered as None, by its name."""
+    """Map the name of each buffer that is None to its owning module and attribute name."""
     found = _registered(module)
     return {name: (owner, key) for name, owner, key in found if own_buffers(owner)[key] is None}
 
 
 def from_vectors(module: nn.Module, saved: Sequence[torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Return the buffers of a checkpoint in format 1 or 2 by name.
+    """Convert the flat buffer vectors of a legacy checkpoint (format 1 or 2) to named buffers.
 
     These formats store one vector for each float dtype, followed by each of the other buffers.
     """

@@ -1,4 +1,4 @@
-"""Watch and convert tensors that are not trained, without a second copy on their device.
+"""Checksum and convert frozen parameters and buffers without duplicating them on the GPU.
 
 A quantized model keeps its weights in such tensors, and may only just fit.
 """
@@ -19,14 +19,14 @@ _MIXER = 0x61C8864680B583EB
 
 
 def local_checksum(tensor: Tensor) -> int:
-    """Return a checksum that is computed on the tensor's device, and holds only there."""
+    """Compute a checksum on the tensor's device. CPU and GPU checksums are not comparable."""
     if tensor.is_cpu:
         return checksum_of([tensor])
     return hash(tuple(mixed_sum(part) for part in plain_parts(tensor)))
 
 
 def mixed_sum(tensor: Tensor) -> int:
-    """Return a checksum of the bits and their positions, with torch's operations alone."""
+    """Return a position-dependent checksum of a tensor's bytes, using only PyTorch operations."""
     dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
     data = dense.as_strided([dense.numel()], [1]).view(torch.uint8)
     total = torch.zeros((), dtype=torch.int64, device=data.device)
@@ -42,13 +42,13 @@ def mixed_sum(tensor: Tensor) -> int:
 
 
 def set_aside(buffer: Tensor) -> Tensor:
-    """Return a copy, which is on the host unless it is small."""
+    """Return a backup copy of a buffer, stored in CPU memory unless the buffer is small."""
     device = buffer.device if buffer.nbytes <= _SMALL_BYTES else "cpu"
     return buffer.detach().to(device, copy=True)
 
 
 def rounded(values: Tensor, dtype: torch.dtype) -> Tensor:
-    """Return floats in another dtype. Finite ones stay finite, as a mask of `finfo.min` must."""
+    """Cast floats to `dtype`, clamping so that finite values (such as masks) stay finite."""
     largest = torch.finfo(dtype).max
     if largest < torch.finfo(values.dtype).max:
         wide = values if values.dtype == torch.float64 else values.float()

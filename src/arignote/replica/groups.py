@@ -1,4 +1,4 @@
-"""Which parameter group updates each tensor of a replica, found once and not in every step."""
+"""Cache the mapping from a replica's tensors to their optimizer parameter groups."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _NORMALIZING = re.compile("Ada(?!pt)|Muon|Lion|Lamb|LAMB|RMS|SOAP|Shampoo")
 
 
 def is_normalizing(optimizer: Optimizer) -> bool:
-    """Return whether its class, or a base of that, is known to normalize its steps."""
+    """Return whether the optimizer normalizes its updates like Adam, judging by its class names."""
     return any(_NORMALIZING.search(kind.__name__) for kind in type(optimizer).__mro__)
 
 
@@ -24,10 +24,10 @@ def _is_adam(optimizer: Optimizer) -> bool:
 
 
 class Groups:
-    """The parameter groups of the `optimizers` that make a replica's steps.
+    """Maps each of a replica's tensors to the optimizer parameter group that updates it.
 
     Args:
-        parameters: those by which the optimizers know the replica's tensors.
+        parameters: the replica's tensors, as they appear in the optimizers' parameter groups.
         listed: all of its optimizers, also those that only wrap or follow the others.
     """
 
@@ -45,12 +45,12 @@ class Groups:
         """The optimizer of each group."""
         number_of = {id(p): n for n, group in enumerate(self.groups) for p in group["params"]}
         self.numbers = [number_of.get(id(one), len(self.groups)) for one in parameters]
-        """The last group that has each tensor; without one, the number after those of all."""
+        """The index of the last group that contains each tensor, or `len(groups)` if none does."""
         self.indexes = np.array(self.numbers, int)
         self.without_group = [i for i, n in enumerate(self.numbers) if n == len(self.groups)]
         own = set(map(id, parameters))
         self.others = [p for group in self.groups for p in group["params"] if id(p) not in own]
-        """What the groups have besides: frozen parameters, or those of other modules."""
+        """The groups' remaining parameters, which are frozen or belong to other modules."""
 
         self.normalizes_steps = all(map(is_normalizing, optimizers))
         self._are_of_adam = list(map(_is_adam, self.owners))
@@ -64,7 +64,7 @@ class Groups:
         self.ids = list(map(id, self._contents))
 
     def noise_left(self) -> npt.NDArray[np.float64]:
-        """Return 1 - beta_1 for each tensor of Adam, and 1 for those of other optimizers.
+        """Return a gradient noise factor per tensor: 1 - beta_1 for Adam, and 1 otherwise.
 
         That is the part of the gradient's variance that the momentum leaves, times 1 + beta_1.
         Muon and Lion normalize what their momentum has left.
@@ -79,7 +79,7 @@ class Groups:
         return of_tensors
 
     def contents(self, listed: Sequence[Optimizer], parameters: Iterable[Tensor]) -> list[Any]:
-        """Return the present optimizers, groups and parameters, whose ids should be `ids`."""
+        """List the current parameters, optimizers and groups, for detecting changes to them."""
         contents: list[Any] = list(parameters)
         for optimizer in dict.fromkeys([*listed, *self.optimizers]):
             contents.append(optimizer)

@@ -1,4 +1,4 @@
-"""The replica for a user's own training loop, which leaves the module's tensors in place.
+"""The model replica for custom training loops, which leaves the module's tensors in place.
 
 Gradients are copied into flat vectors as backward computes them (`gradients/`). Weights are
 copied into flat vectors before an exchange, and back afterwards, but only if the rule exchanges
@@ -30,7 +30,7 @@ _bytes_of = attrgetter("nbytes")
 
 
 def layout_of(module: nn.Module) -> list[list[Any]]:
-    """Return [name, shape, dtype] of each trained parameter. All workers must have the same."""
+    """Return [name, shape, dtype] for each trained parameter, for comparison across workers."""
     return [
         [name, list(parameter.shape), str(parameter.dtype)]
         for name, parameter in module.named_parameters()
@@ -39,19 +39,19 @@ def layout_of(module: nn.Module) -> list[list[Any]]:
 
 
 def fingerprint(module: nn.Module, others: Iterable[torch.Tensor] = ()) -> int:
-    """Return a checksum of the layout and of the shapes of `others`, below 2**20."""
+    """Return a 20-bit checksum of the module's parameter layout and the shapes of `others`."""
     layout = layout_of(module), [tensor.shape for tensor in others]
     # The workers compare it by the sum of its squares, which must be exact in float64.
     return zlib.crc32(repr(layout).encode()) % (1 << 20)
 
 
 def identity(tensor: torch.Tensor) -> tuple[object, ...]:
-    """Return what must stay the same for `tensor` to keep its place in the flat vectors."""
+    """Return a tensor's id, dtype, device and shape, which determine its flat-vector location."""
     return id(tensor), tensor.dtype, tensor.device, tensor.shape
 
 
 class ModuleReplica(BaseModuleReplica):
-    """The replica of a user's module.
+    """A replica that exposes a module from a custom training loop as flat vectors.
 
     Args:
         module: the model; parameters without requires_grad are excluded from all exchanges.
@@ -85,7 +85,7 @@ class ModuleReplica(BaseModuleReplica):
         self.run_update: Callable[[], None] = lambda: None
         """Runs the optimizer's original step; set before a rule calls `update`."""
         self.left_to_others: Set[int] = frozenset()
-        """The ids of parameters whose gradients a module averages that was attached later."""
+        """The ids of parameters whose gradients are averaged by a module attached later."""
         self._allocate = allocate
         self._seen: tuple[Groups, list[bool], list[int]] | None = None
         # Complex numbers come first in their vector, where they are aligned.
@@ -113,7 +113,7 @@ class ModuleReplica(BaseModuleReplica):
 
     @property
     def parameters(self) -> tuple[torch.Tensor, ...]:  # type: ignore[override]
-        """Flat vectors if the rule exchanges weights, else the module's own tensors."""
+        """The flat weight vectors if the rule exchanges weights, or else the trained parameters."""
         if self.flat_weights is None:
             return tuple(parameter.detach() for parameter in self.trained)
         return self.flat_weights.vectors
@@ -141,7 +141,7 @@ class ModuleReplica(BaseModuleReplica):
         return known
 
     def is_follower(self, optimizer: torch.optim.Optimizer) -> bool:
-        """Return whether `optimizer` only follows the steps of the others."""
+        """Return whether `optimizer` only tracks weights trained by others, as an EMA does."""
         # In a DDP script, such an optimizer becomes the last one only if it steps in their place.
         if optimizer is self.optimizers[-1] and not self._follows_optimizers:
             return False
@@ -169,7 +169,7 @@ class ModuleReplica(BaseModuleReplica):
         return (p for key, p in found.items() if key not in self.left_to_others)
 
     def missing(self) -> list[nn.Parameter]:
-        """Return the tensors that are trained now, but have no place in the flat vectors.
+        """Return the parameters that require gradients but are not in the flat vectors yet.
 
         Frozen parameters keep their places, since they may be trained again in the next step, as
         in GANs.
@@ -178,7 +178,7 @@ class ModuleReplica(BaseModuleReplica):
         return [p for p in self._candidates() if p.requires_grad and identity(p) not in laid_out]
 
     def may_miss_more(self) -> bool:
-        """Return whether `missing` may have grown since the last call, as far as optimizers go.
+        """Return whether the optimizers' parameters have changed, so `missing` needs rechecking.
 
         This is cheap enough for every step, because it does not walk the modules. A layer that
         no optimizer has is not noticed.
@@ -191,13 +191,16 @@ class ModuleReplica(BaseModuleReplica):
         return has_changed
 
     def to_train(self) -> list[nn.Parameter]:
-        """Return the parameters that `rebuild_layout` would lay out."""
+        """Return the parameters that the flat vectors will hold after `rebuild_layout`."""
         known = {id(parameter) for parameter in self.trained}
         found = [p for p in self._candidates() if p.requires_grad or id(p) in known]
         return sorted(found, key=lambda parameter: not parameter.is_complex())
 
     def rebuild_layout(self) -> None:
-        """Rebuild the flat vectors after parameters were unfrozen, added or moved; collective."""
+        """Rebuild the flat vectors after parameters were unfrozen, added or moved.
+
+        All ranks must call this.
+        """
         self.trained = self.to_train()
         self._lay_out()
 

@@ -1,4 +1,4 @@
-"""Which of a script's optimizers make its steps, and which only wrap or follow those."""
+"""Distinguish the optimizers that train a model from wrappers and helpers such as an EMA."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from arignote.replica.views import local
 
 
 def behind(optimizer: Optimizer) -> list[Optimizer]:
-    """Return the optimizers like Adam that `optimizer` wraps, or else itself.
+    """Return the Adam-like optimizers that `optimizer` wraps, or `[optimizer]` if there are none.
 
     A wrapper of SGD counts as an optimizer of its own, because LARS is written that way.
     """
@@ -27,7 +27,7 @@ def behind(optimizer: Optimizer) -> list[Optimizer]:
 def only_follows(
     optimizer: Optimizer, optimizers: Sequence[Optimizer], trained: Sequence[Tensor]
 ) -> bool:
-    """Return whether it has no learning rate, and others train its weights, as with an EMA."""
+    """Return whether `optimizer` has no learning rate and only tracks weights, as an EMA does."""
     if _has_rate(optimizer):
         return False
     own = _ids([optimizer]) & set(map(id, trained))
@@ -40,7 +40,7 @@ def _has_rate(optimizer: Optimizer) -> bool:
 
 
 def _innermost(optimizer: Optimizer, outer: set[int]) -> list[Optimizer]:
-    """Return the optimizers in its attributes, at any depth, or else itself."""
+    """Recursively unwrap `optimizer`, and return the innermost optimizers (or `[optimizer]`)."""
     outer = outer | {id(optimizer)}
     found = []
     for value in vars(optimizer).values():

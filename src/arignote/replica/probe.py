@@ -1,4 +1,4 @@
-"""Read a few elements of many tensors, to see what has happened to them between two moments."""
+"""Sample a few elements from many tensors, to detect cheaply how the tensors change over time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def every(tensor: Tensor, stride: int) -> Tensor:
-    """Return one in `stride` elements, from the same positions in any memory format."""
+    """Return every `stride`-th element in row-major order, regardless of the memory format."""
     if tensor.is_contiguous() or tensor.ndim == 1:
         return tensor.detach().view(-1)[::stride]
     return tensor.detach().take(torch.arange(0, tensor.numel(), stride, device=tensor.device))
@@ -34,25 +34,26 @@ def can_sample(tensor: Tensor) -> bool:
 
 
 def sample(tensor: Tensor, elements: int = 64) -> Tensor:
-    """Return at most so many elements. The default is not measured; an update changes most."""
+    """Return up to `elements` evenly spaced elements of `tensor`."""
+    # The default of 64 is not tuned; an optimizer step changes most elements anyway.
     # An odd stride does not stay in one column of the usual matrices.
     return every(tensor, -(-tensor.numel() // elements) | 1)
 
 
 def flat_view(parameter: Tensor) -> Tensor:
-    """Return the elements in the order of their memory; a view unless that memory has gaps."""
+    """Flatten a parameter in memory order. The result is a view unless the memory has gaps."""
     tensor = real(parameter.detach())
     by_stride = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
     return tensor.permute(by_stride).reshape(-1)
 
 
 def values_of(reading: Reading) -> Values:
-    """Return a reading for arithmetic, with zeros for the elements that are not finite."""
+    """Convert sampled values to a float64 NumPy array, replacing non-finite values with zeros."""
     return reading.get().double().nan_to_num(0, 0, 0).numpy()
 
 
 def _arrays_of(views: Sequence[Tensor]) -> list[NDArray[Any]]:
-    """Return views on the CPU as integers of NumPy, which joins many of them faster."""
+    """Return CPU tensors as NumPy integer views, which concatenate faster, or [] if impossible."""
     kinds = {(type(view), view.is_cpu, view.dtype) for view in views}
     integers = _INTEGERS.get(views[0].element_size()) if views else None
     if integers is None or kinds != {(Tensor, True, views[0].dtype)}:
@@ -62,10 +63,10 @@ def _arrays_of(views: Sequence[Tensor]) -> list[NDArray[Any]]:
 
 
 class Probe:
-    """Reads the same elements of `tensors` again and again.
+    """Repeatedly samples the same elements from a list of tensors, to detect changes.
 
     Args:
-        pick: returns those of one tensor, as a vector.
+        pick: returns the sampled elements of one tensor, as a vector.
         keeps_views: saves time in a probe that is read in every step. If a tensor gets other
             memory, the views keep the old one until the next reading.
     """
@@ -87,7 +88,7 @@ class Probe:
         self._has_one_device = False
 
     def parts(self) -> list[Tensor]:
-        """Return the elements of each tensor, which may be views."""
+        """Return the sampled elements of each tensor. The results may be views."""
         if not self._keeps_views:
             return list(map(self._pick, self.tensors))
         addresses = list(map(Tensor.data_ptr, self.tensors))
@@ -101,28 +102,28 @@ class Probe:
         return self._views
 
     def drop_views(self) -> None:
-        """Keep no memory alive until the next reading."""
+        """Drop the cached views, so that they do not keep the tensors' memory alive."""
         self._addresses, self._views, self._arrays = [], [], []
 
     @cached_property
     def lengths(self) -> list[int]:
-        """The number of elements that a reading has of each tensor."""
+        """The number of elements that are sampled from each tensor."""
         return [len(part) for part in self.parts()]
 
     def join(self, parts: Sequence[Tensor] = ()) -> Tensor:
-        """Return a copy of all elements, or of these pieces of `parts()`, on the first device."""
+        """Concatenate the sampled elements (or the given `parts`) on the first tensor's device."""
         parts = parts or self.parts()
         if not self._has_one_device:
             parts = [part.to(parts[0].device) for part in parts]
         return torch.cat(tuple(parts))
 
     def read(self) -> Reading:
-        """Begin to copy the elements to the host; no GPU is waited for."""
+        """Start copying the sampled elements to the CPU, without waiting for the GPU."""
         parts = self.parts()
         if self._arrays:
             return Reading(torch.from_numpy(np.concatenate(self._arrays)).view(parts[0].dtype))
         return Reading(torch.cat(parts) if self._has_one_device else self.join(parts))
 
     def checksum(self) -> int:
-        """Return a number that changes with the elements; it waits for their devices."""
+        """Return a checksum of the sampled elements. This synchronizes with their devices."""
         return checksum_of(self.parts())

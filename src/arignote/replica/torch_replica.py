@@ -1,4 +1,4 @@
-"""Replicas of PyTorch modules, whose gradients are in flat vectors when backward returns.
+"""Replicas that expose a PyTorch module's weights and gradients as flat vectors.
 
 In our own trainer (`TorchReplica`), parameters are views of flat vectors too, so an exchange
 needs no copies. The module and the optimizer keep their parameter objects.
@@ -67,7 +67,7 @@ def trained_parameters(
 
 
 def refuse_shared_memory(parameters: Iterable[torch.Tensor]) -> None:
-    """Raise a UserError if two of the parameters begin at the same address."""
+    """Raise a UserError if two distinct parameters start at the same memory address."""
     memory = [parameter.data_ptr() for parameter in parameters if parameter.numel()]
     if len(set(memory)) < len(memory):
         raise UserError(
@@ -77,7 +77,7 @@ def refuse_shared_memory(parameters: Iterable[torch.Tensor]) -> None:
 
 
 def plain_vector(elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-    """Allocate a vector that no route exchanges."""
+    """Allocate an ordinary zeroed vector, rather than a communication buffer."""
     return torch.zeros(elements, dtype=dtype, device=device)
 
 
@@ -119,7 +119,7 @@ class BaseModuleReplica(Replica):
 
     @property
     def counters(self) -> tuple[torch.Tensor, ...]:  # type: ignore[override]
-        """The persistent buffers that are not averaged."""
+        """The persistent buffers that are not averaged, such as `num_batches_tracked`."""
         found = buffers.buffers_of(self.module, persistent=True).values()
         return tuple(buffer for buffer in found if not buffers.is_averaged(buffer))
 
@@ -165,7 +165,7 @@ class BaseModuleReplica(Replica):
         return factors
 
     def collect_parameters(self) -> None:
-        """Call this when weights and buffers have changed, to copy them on the next use."""
+        """Mark the flat copies of weights and buffers as stale, to refresh them on next use."""
         self._flat_buffers = None
         if self.flat_weights is not None:
             self.flat_weights.is_current = False
@@ -179,7 +179,7 @@ class BaseModuleReplica(Replica):
             self.flat_weights.publish()
 
     def load_named_tensors(self, tensors: dict[str, torch.Tensor]) -> None:
-        """Copy into the module's tensors, which stay where they are."""
+        """Load a state dict into the module's existing tensors, in place."""
         self.fit_buffers(tensors)
         self.module.load_state_dict(tensors)
         self.collect_parameters()
@@ -190,7 +190,7 @@ class BaseModuleReplica(Replica):
 
 
 class TorchReplica(BaseModuleReplica):
-    """A module and its optimizer in our own trainer; parameters are views of flat vectors.
+    """The built-in trainer's model and optimizer, with parameters stored in flat vectors.
 
     Args:
         module: the model; parameters without requires_grad are excluded from all exchanges.
@@ -250,7 +250,7 @@ class TorchReplica(BaseModuleReplica):
 
     @property
     def parameters(self) -> tuple[torch.Tensor, ...]:  # type: ignore[override]
-        """The vectors of which the parameters are views; copies for recurrent models on a GPU."""
+        """The flat vectors that back the parameters, or flat copies for RNNs on a GPU."""
         if self.flat_weights is None:
             return self._vectors
         return self.flat_weights.vectors
@@ -276,7 +276,7 @@ class TorchReplica(BaseModuleReplica):
         return self._views[1]
 
     def backward(self, loss: torch.Tensor, samples: float) -> None:
-        """Run the backward pass of a step, whose batch has `samples`."""
+        """Run the backward pass for a batch of `samples` samples, with loss scaling if enabled."""
         if self.scaler is not None:
             loss = self.scaler.scale(loss)
         self.own_passes.backward(loss, samples)
@@ -302,7 +302,7 @@ class TorchReplica(BaseModuleReplica):
 
     @torch.no_grad()
     def take_replaced(self) -> None:
-        """Copy parameters back into the vectors that the model has replaced by `.data = ...`."""
+        """Move parameters whose `.data` was reassigned back into the flat vectors."""
         self.collect_parameters()
         # This also refreshes copies, into which a rule may write after a validation.
         starts = [vector.data_ptr() for vector in self.parameters]
@@ -317,7 +317,7 @@ class TorchReplica(BaseModuleReplica):
         self.own_passes.close()
 
     def update(self) -> None:
-        """Unscale and clip the gradients, then run the optimizer, or its shard."""
+        """Unscale and clip the gradients, then run the (possibly sharded) optimizer step."""
         if self._shard is not None:
             factor = 1.0
             if self.clip_norm:
@@ -374,7 +374,7 @@ class TorchReplica(BaseModuleReplica):
         )
 
     def optimizer_state(self) -> dict[str, Any]:
-        """Return the state of the optimizer and of the scaler; collective if it is sharded."""
+        """Return the optimizer and grad scaler state. If sharded, all ranks must call this."""
         scaler = {}
         if self.scaler is not None:
             scaler = self.scaler.state_dict()
@@ -383,7 +383,7 @@ class TorchReplica(BaseModuleReplica):
         return {"optimizer": whole, "kind": kind, "scaler": scaler}
 
     def take_over(self, old: TorchReplica, state: dict[str, Any]) -> None:
-        """Go on from the `optimizer_state` of a replica that trained other parameters."""
+        """Carry over the optimizer state from an `old` replica that trained other parameters."""
         # A state dict numbers its parameters, and the two optimizers number them differently.
         saved = state["optimizer"]["state"]
         before = {
@@ -406,7 +406,7 @@ class TorchReplica(BaseModuleReplica):
             parameter.data = parameter.data.clone()
 
     def load_optimizer_state(self, state: dict[str, Any]) -> None:
-        """Restore the buffers of the optimizer; its hyperparameters keep their current values.
+        """Load the optimizer's per-parameter state, keeping its current hyperparameters.
 
         Raises:
             CheckpointError: the state belongs to a different optimizer or other parameter groups.
@@ -447,7 +447,7 @@ def _fill_momentum_buffers(optimizer: torch.optim.SGD) -> None:
 
 
 def _check_shapes(state: dict[int, dict[str, Any]], optimizer: torch.optim.Optimizer) -> None:
-    """Raise a CheckpointError if `state` belongs to other parameters; torch does not check it."""
+    """Raise a CheckpointError if the saved optimizer state does not match the parameter shapes."""
     for index, parameter in enumerate(_optimized(optimizer)):
         for value in state.get(index, {}).values():
             if torch.is_tensor(value) and value.ndim and value.shape != parameter.shape:

@@ -1,6 +1,7 @@
-"""Under FSDP, a replica has plain views of the shards, and the optimizers have the DTensors.
+"""Map between FSDP's sharded DTensor parameters and plain tensor views of their local shards.
 
-These functions lead from one to the other. They return any other tensor as it is.
+The replica holds the views, while the optimizers hold the DTensors. Other tensors are returned
+unchanged.
 """
 
 from __future__ import annotations
@@ -14,36 +15,36 @@ from torch import Tensor, nn
 from arignote.base.internals.fsdp import local_tensor, local_tensors
 
 _views: WeakValueDictionary[int, Tensor] = WeakValueDictionary()
-"""By the id of the sharded parameter, which its view keeps alive."""
+"""Maps the id of each sharded parameter to its view, which keeps the parameter alive."""
 _SHARDED = "arignote_sharded"
 _PLAIN = {Tensor, nn.Parameter, type(None)}
 
 
 def bind(view: Tensor, sharded: Tensor) -> None:
-    """Let `view` stand for this parameter from now on."""
+    """Register `view` as the local view of the FSDP parameter `sharded`."""
     _views.pop(id(optimized(view)), None)
     vars(view)[_SHARDED] = sharded
     _views[id(sharded)] = view
 
 
 def local(tensor: Tensor) -> Tensor:
-    """Return the view of a sharded parameter, or this worker's part of another DTensor."""
+    """Return the local shard of a DTensor, using its registered view if there is one."""
     part = local_tensor(tensor)
     return tensor if part is tensor else _views.get(id(tensor), part)
 
 
 def optimized(tensor: Tensor) -> Tensor:
-    """Return the parameter by which the optimizers know a tensor of the replica."""
+    """Return the FSDP parameter that a local view belongs to, or else `tensor` itself."""
     return getattr(tensor, _SHARDED, tensor)
 
 
 def all_optimized(tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Return `optimized` of each tensor, without a call in Python for each."""
+    """Map local views to their FSDP parameters, avoiding a Python function call per tensor."""
     return list(map(getattr, tensors, repeat(_SHARDED), tensors))
 
 
 def local_parts(values: Sequence[Tensor | None]) -> Sequence[Tensor | None]:
-    """Return this worker's part of each gradient or state, without a call in Python for each."""
+    """Replace each DTensor in `values` with its local shard, leaving other values unchanged."""
     for kind in set(map(type, values)) - _PLAIN:
         found = {n: one for n, one in enumerate(values) if one is not None and type(one) is kind}
         wholes = list(found.values())
@@ -54,7 +55,7 @@ def local_parts(values: Sequence[Tensor | None]) -> Sequence[Tensor | None]:
 
 
 def gradient_of(tensor: Tensor) -> Tensor | None:
-    """Return this worker's part of the gradient of a parameter or its view, unless it is empty."""
+    """Return the local shard of a parameter's gradient, or None if it is missing or empty."""
     gradient = optimized(tensor).grad
     if gradient is None:
         return None

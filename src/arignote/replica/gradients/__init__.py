@@ -1,9 +1,9 @@
-"""The way of a gradient from `backward()` into a flat vector, for every entry point.
+"""Capture gradients during `backward()` and collect them in flat vectors for communication.
 
-graph.py      sees each backward pass before it runs, and tells when the outermost one ends
-weighted.py   scales losses that are means over different counts
-products.py   delays the matrix products that are the gradients of weights
+graph.py      intercepts each backward pass, and detects when the outermost one ends
+weighted.py   reweights losses that average over different numbers of items
+products.py   delays the matrix products that compute weight gradients
 factors.py    keeps such a gradient as its sufficient factors, for the exchange
-passes.py     hands each gradient to the flat vectors, and ends the pass
+passes.py     hooks that copy each gradient to the flat vectors and finish the backward pass
 flat.py       the flat vectors
 """

@@ -1,4 +1,4 @@
-"""Keep the gradient of a weight as its sufficient factors, instead of computing it.
+"""Represent a weight's gradient by two low-rank "sufficient factors" instead of a full matrix.
 
     dW = dY^T X       X: the inputs of a product with W, dY: the gradient of its outputs
 
@@ -29,14 +29,14 @@ class Passes(Protocol):
     """The number of hooks that this object registers on a gradient's accumulation node."""
 
     def running_pass(self) -> tuple[float | None, bool]:
-        """Return the loss weight of this pass, and whether its gradients are exchanged next."""
+        """Return the current backward pass's loss weight, and whether an exchange follows it."""
 
     def accumulated(self, parameter: Tensor) -> None:
-        """Run the post-accumulate hook, which torch skips for a gradient that stays in factors."""
+        """Run the post-accumulate hook, which PyTorch skips for gradients kept as factors."""
 
 
 class Offer(NamedTuple):
-    """One worker's gradient of a weight in one step: a base, plus the product of some rows."""
+    """Describes a weight's local gradient as low-rank factors plus a checksum of the remainder."""
 
     rows: Sequence[Tensor] | None
     """The matrices [X, dY], or None if the full gradient must be sent."""
@@ -52,7 +52,7 @@ _WHOLE = Offer(None)
 
 
 def accumulator_of(parameter: Tensor) -> Any:
-    """Return the node that accumulates the gradient of `parameter`, even if that is frozen."""
+    """Return the `AccumulateGrad` autograd node of `parameter`, even if the parameter is frozen."""
     # Torch offers the node only as an input of another node, so we make one with a view.
     required = parameter.requires_grad
     with torch.enable_grad():
@@ -64,10 +64,10 @@ def accumulator_of(parameter: Tensor) -> Any:
 def layers_of(
     module: nn.Module, places: Iterable[Place], *, by_class: bool = False
 ) -> tuple[list[Place], list[Place]]:
-    """Return the places of the matrices that may be in products, and those of embeddings.
+    """Return the flat-vector locations of the module's weight matrices and embedding tables.
 
     Args:
-        by_class: only weights that `nn.Linear` or an embedding has to itself, as in version 0.2.0.
+        by_class: include only weights used exclusively by `nn.Linear` or embeddings, as in 0.2.0.
     """
     kinds: dict[int, set[str]] = defaultdict(set)
     for layer in module.modules():
@@ -103,7 +103,7 @@ def _is_plain_matrix(weight: Tensor) -> bool:
 
 
 def product(rows: Sequence[Tensor], out: Tensor, *, add: bool = False) -> Tensor:
-    """Write dY^T X of the matrices [X, dY] to `out`, or add it."""
+    """Compute the gradient dY^T X from its factors [X, dY], and write or add it to `out`."""
     matrix = rows[0] if len(rows) == 1 else torch.cat(tuple(rows))
     in_features = out.shape[1]
     x = matrix[:, :in_features]
@@ -112,7 +112,7 @@ def product(rows: Sequence[Tensor], out: Tensor, *, add: bool = False) -> Tensor
 
 
 class DenseFactors:
-    """Records the factors of one weight's gradient, until `close`.
+    """Records one weight's gradient as low-rank factors: layer inputs and output gradients.
 
     Args:
         most_rows: if the factors have more rows than this, the full gradient is computed.
@@ -121,7 +121,7 @@ class DenseFactors:
     Attributes:
         offer: the gradient of this step, from `seal` until `reset`.
         is_table: whether the exchange also sends the rows of `.grad` that are not zero. The offer
-            then has only what `.grad` lacks.
+            then has only the part that is missing from `.grad`.
     """
 
     def __init__(
@@ -157,14 +157,14 @@ class DenseFactors:
         products.recorders[id(weight)] = self
 
     def close(self) -> None:
-        """Let torch compute the gradient again."""
+        """Remove the hooks, so that PyTorch computes the full gradient again."""
         while self._hooks:
             self._hooks.pop().remove()
         if products.recorders.get(id(self.weight)) is self:
             del products.recorders[id(self.weight)]
 
     def seal(self) -> Offer:
-        """Set `offer`; call this when the gradient of a step is complete."""
+        """Finalize and return this step's gradient as an `Offer`, once backward is complete."""
         if self.offer is None:
             is_whole = self._is_mixed and self.weight.grad is not None and not self.is_table
             if self.deferred is not None:
@@ -178,12 +178,15 @@ class DenseFactors:
         return self.offer
 
     def reset(self) -> None:
-        """Begin a new step, when no backward pass is running and the offer has been exchanged."""
+        """Reset for a new step. Call this outside backward, after the gradient exchange."""
         self.offer = None
         self._is_mixed = False
 
     def rows_wanted(self) -> float:
-        """See `products.Recorder`; none if a hook of the user's would miss the gradient."""
+        """Return the maximum number of factor rows, or 0 if the full gradient must be computed.
+
+        The full gradient is needed if the user has registered a hook that would otherwise miss it.
+        """
         passes = self._passes()
         if passes is None or not self._hooks:
             return 0.0
@@ -196,7 +199,7 @@ class DenseFactors:
         return 0.0
 
     def _split(self, gradient: Any) -> tuple[list[Tensor], Tensor | None]:
-        """Return the matrices [X, dY] of a gradient, and its other part."""
+        """Split a gradient into its low-rank factors [X, dY] and a dense remainder, if any."""
         if not products.has_rows(gradient):
             return [], gradient
         # These are copies, because the script may overwrite its inputs before a later pass.
@@ -205,7 +208,7 @@ class DenseFactors:
         return rows, gradient.rest
 
     def _before(self, gradient: Tensor | None) -> tuple[Tensor | None] | None:
-        """Return what torch is to accumulate, now that all uses of the weight have run."""
+        """Pre-accumulation hook that records the factors and returns the gradient to accumulate."""
         passes = self._passes()
         # Torch drops the gradient of a weight that was frozen after forward.
         if gradient is None or not self.weight.requires_grad:
@@ -255,7 +258,7 @@ class DenseFactors:
             self._held_checksum = checksum_of([self.weight.grad])
 
     def _describe_gradient(self) -> Offer:
-        """Describe `.grad`, which the script may have changed in any way since the last pass."""
+        """Return an `Offer` for the current `.grad`, which the script may have modified."""
         gradient = self.weight.grad
         if gradient is None or self.is_table:
             return Offer([])

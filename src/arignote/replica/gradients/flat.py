@@ -1,11 +1,11 @@
-"""Flat gradient vectors, which backward fills one gradient at a time.
+"""Flat gradient vectors, similar to DDP's buckets, which are filled during the backward pass.
 
 If `.grad` were a view of the vector during backward, it would have to be zeroed first, and then
 read and added to: two extra passes over all gradients. So `.grad` is None before a step.
 
 Each gradient is copied to its bucket view, its part of a flat vector, while it is still in the
 cache, and is averaged there. Usually `.grad` is then that view, which saves a copy. A script
-expects it to behave as in torch, so there three kinds of gradient get a tensor of their own:
+expects it to behave as in torch, so in scripts, three kinds of gradient get a separate tensor:
 
 - a sparse one, which gets the indices that any worker has used,
 - one with a graph (`create_graph=True`), which keeps the graph of this worker,
@@ -33,14 +33,14 @@ _WHAT = "the gradients of a step"
 
 
 def _with_own_storage(view: torch.Tensor) -> torch.Tensor:
-    """Return the same memory with a storage object of its own, whose users torch counts for us."""
+    """Return an alias of `view` with a separate storage object, so references can be counted."""
     # Torch only exports tensors of the current device.
     with accelerator.using(view.device):
         return torch.from_dlpack(view)  # type: ignore[attr-defined]
 
 
 class _Slot:
-    """The bucket view of one parameter's gradient, and what it holds in this step."""
+    """Tracks one parameter's bucket view (its slice of the flat gradient vector) during a step."""
 
     def __init__(self, place: Place, *, may_be_kept: bool) -> None:
         self.parameter = place.tensor
@@ -72,7 +72,7 @@ class _Slot:
         """The last mean, if it has memory of its own."""
 
     def _is_kept(self) -> bool:
-        """Return whether the script may still refer to the gradient that was here before."""
+        """Return whether the script may still hold a reference to the previous gradient."""
         if self._own_users is None:
             return self._may_be_kept
         return internals.users_of(self._storage) > self._own_users
@@ -86,7 +86,7 @@ class _Slot:
         )
 
     def fill(self, *, is_blank: bool = False) -> None:
-        """Copy the parameter's gradient here; a missing gradient counts as zero.
+        """Copy the parameter's gradient into its bucket view, treating a missing gradient as zero.
 
         Args:
             is_blank: there is no gradient yet, and the exchange will write it from its factors.
@@ -127,7 +127,7 @@ class _Slot:
             view.data.copy_(gradient.detach())
 
     def show(self, *, used: bool = True, indices: torch.Tensor | None = None) -> None:
-        """Make the mean the parameter's gradient.
+        """Set the parameter's `.grad` to the averaged gradient in the bucket view.
 
         Args:
             used: whether any worker has a gradient. If not, `.grad` is None, which optimizers skip.
@@ -159,7 +159,7 @@ class _Slot:
 
 
 class FlatGradients:
-    """Flat gradient vectors of `parameters`, one for each real dtype.
+    """Stores the gradients of `parameters` in flat vectors, with one vector per dtype.
 
     Args:
         as_in_torch: whether a script sees the gradients. Otherwise every `.grad` is its bucket view
@@ -188,7 +188,7 @@ class FlatGradients:
             slot.parameter.grad = None
 
     def holds(self, parameter: torch.Tensor) -> bool:
-        """Return whether the parameter's `.grad` is one that `publish` has set, or None."""
+        """Return whether `parameter.grad` is None or is still the tensor set by `publish`."""
         slot = self._slots.get(id(parameter))
         gradient = parameter.grad
         return (
@@ -196,14 +196,14 @@ class FlatGradients:
         )
 
     def begin(self, samples: float) -> None:
-        """Call this before the first gradient of a backward pass that ends in an exchange."""
+        """Notify the listener that a backward pass with gradient synchronization is starting."""
         if self.listener is not None:
             self.listener.begin(samples)
 
     def arriving(self, parameter: torch.Tensor) -> None:
-        """Call this before backward adds to a gradient whose exchange may have begun already.
+        """Prevent backward from accumulating into a gradient that may already be in flight.
 
-        That happens if reentrant checkpoints share a weight.
+        Call this before each accumulation. It matters if reentrant checkpoints share a weight.
         """
         if self.listener is None:
             return
@@ -214,7 +214,7 @@ class FlatGradients:
             slot.has_second = True
 
     def arrived(self, parameter: torch.Tensor, *, is_last: bool = True) -> None:
-        """Copy a gradient that backward has just computed, while it is still in the cache.
+        """Copy a newly computed gradient into the flat vector while it is still in the CPU cache.
 
         Args:
             is_last: whether `begin` was called for this pass.
@@ -243,7 +243,7 @@ class FlatGradients:
         slot.fill(is_blank=is_blank)
 
     def some_values(self, parameter: torch.Tensor) -> torch.Tensor:
-        """Return a few values of this worker's gradient or factors. Call this before `arrived`."""
+        """Return a small sample of a parameter's local gradient. Call this before `arrived`."""
         factors = self.factors.get(id(parameter))
         gradient = parameter.grad
         if factors is not None and factors.deferred is not None:
@@ -253,7 +253,7 @@ class FlatGradients:
         return gradient.detach().flatten()[:64]
 
     def collect(self) -> None:
-        """Copy the gradients that backward has not computed, such as those that were assigned.
+        """Copy any remaining gradients, such as manually assigned ones, into the flat vectors.
 
         Raises:
             UserError: a gradient is sparse, and no script sees it.
@@ -272,17 +272,20 @@ class FlatGradients:
             slot.is_filled = False
 
     def is_incomplete(self) -> bool:
-        """Return whether a gradient is missing, sparse or late, so `publish` must communicate."""
+        """Return whether any gradient is missing, sparse, or arrived after its exchange began.
+
+        In that case, `publish` must communicate.
+        """
         return any(
             slot.has_second or slot.parameter.grad is None or slot.parameter.grad.is_sparse
             for slot in self._slots.values()
         )
 
     def publish(self, comm: Communicator | None) -> None:
-        """Set each `.grad` to the mean.
+        """Set each parameter's `.grad` to the averaged gradient.
 
         Args:
-            comm: pass it if `is_incomplete` was true on any worker. The call is then collective.
+            comm: pass it if `is_incomplete` was true on any worker. All ranks must then call this.
         """
         slots = list(self._slots.values())
         if comm is None:
@@ -296,7 +299,10 @@ class FlatGradients:
 
 
 def _publish_incomplete(slots: Sequence[_Slot], comm: Communicator) -> None:
-    """Set each `.grad` to the mean, if some gradients are missing, sparse or late; collective."""
+    """Set each `.grad` to the average when some gradients are missing, sparse or late.
+
+    All ranks must call this.
+    """
     # One all-reduce tells every worker which kind of gradient the others have for each parameter.
     own = [slot.parameter.grad for slot in slots]
     flags: list[float] = [g is not None for g in own]
@@ -324,7 +330,10 @@ def _refuse_sparse(gradient: torch.Tensor | None) -> None:
 
 
 def _add_second_gradients(slot: _Slot, comm: Communicator) -> None:
-    """Add the mean of the gradients that arrived after the exchange had begun; collective."""
+    """Average and add the gradients that arrived after the exchange began.
+
+    All ranks must call this.
+    """
     own = slot.parameter.grad
     wide = torch.promote_types(slot.view.dtype, torch.float32)
     total = torch.zeros(slot.view.shape, dtype=wide, device="cpu")
@@ -336,7 +345,7 @@ def _add_second_gradients(slot: _Slot, comm: Communicator) -> None:
 
 
 def _used_indices(slot: _Slot, dimensions: int, comm: Communicator) -> torch.Tensor:
-    """Return the indices that the sparse gradient of any worker has; collective."""
+    """Return the union of all workers' sparse gradient indices. All ranks must call this."""
     used = torch.zeros(slot.view.shape[:dimensions], device="cpu")
     if slot.parameter.grad is not None:
         indices = internals.sparse_parts(slot.parameter.grad)[0]

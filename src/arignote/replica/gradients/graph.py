@@ -1,4 +1,4 @@
-"""See each backward pass before it runs, and tell when the outermost one ends.
+"""Intercept `torch.autograd.backward`, and run callbacks when the outermost backward pass ends.
 
 A reentrant checkpoint runs a complete backward pass inside the outer one. A callback that is queued
 there would run when the inner pass ends, which is too early.
@@ -28,7 +28,7 @@ def at_end_of_backward(callback: Callable[[], None]) -> None:
 
 
 def has_inner_backward(loss: torch.Tensor) -> bool:
-    """Return whether backward runs a reentrant checkpoint, which may add a second gradient."""
+    """Return whether the graph of `loss` uses reentrant activation checkpointing."""
     return any(
         internals.function_of(node) is CheckpointFunction for node in products.nodes_of(loss)
     )
@@ -43,7 +43,7 @@ def _backward(
     *arguments: Any,
     **options: Any,
 ) -> None:
-    """Replace `torch.autograd.backward`."""
+    """Wrap `torch.autograd.backward` to install hooks and defer the callbacks of nested passes."""
     global _postponed
     weighted.mark_other_terms(tensors)
     is_first_inner = _postponed is None and internals.is_in_backward()

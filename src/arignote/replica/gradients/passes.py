@@ -1,9 +1,10 @@
-"""Follow the backward passes of a module, and hand each gradient to the flat vectors.
+"""Hook into a module's backward passes, and copy each gradient into the flat gradient vectors.
 
-Our trainer runs the pass itself (`OwnPasses`). A script runs it when it likes, so `WatchedPasses`
-finds its beginning and its end: it begins with the first gradient, or with a weighted loss. Each
-gradient is multiplied by this worker's loss weight (`share`) before it is accumulated, and is
-handed to the exchange afterwards. A callback at the end of the pass waits for the means.
+Our trainer runs the pass itself (`OwnPasses`). A user's script can call backward at any time, so
+`WatchedPasses` detects the start and the end: a pass begins with the first gradient, or with a
+weighted loss. Each gradient is multiplied by this worker's loss weight (`share`) before it is
+accumulated, and is handed to the exchange afterwards. A callback at the end of the pass waits for
+the means.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from arignote.replica.gradients.weighted import Term, WeightedSum, weigh
 
 
 class OwnPasses:
-    """The backward passes of our own trainer, which has one in each step."""
+    """Runs the backward pass for Arignote's built-in trainer, once per step."""
 
     node_hooks = 0
 
@@ -50,12 +51,12 @@ class OwnPasses:
         ]
 
     def begin(self, samples: float) -> None:
-        """Announce the last backward pass of a step, whose exchange may begin while it runs."""
+        """Signal the step's last backward pass, so that communication can overlap with it."""
         self._gradients.begin(samples)
         self._is_last = self._gradients.listener is not None
 
     def end(self) -> None:
-        """Complete the gradients of a step."""
+        """Finish the step's backward passes by collecting the remaining gradients."""
         self._is_last = False
         self._gradients.collect()
 
@@ -81,15 +82,15 @@ class OwnPasses:
                 watching.remove()
 
     def accumulated(self, parameter: torch.Tensor) -> None:
-        """See `factors.Passes`."""
+        """Copy a parameter's newly accumulated gradient into the flat vectors."""
         self._gradients.arrived(parameter, is_last=self._is_last)
 
     def running_pass(self) -> tuple[float | None, bool]:
-        """See `factors.Passes`."""
+        """Return the loss weight (always None) and whether gradients are sent during backward."""
         return None, self._is_last
 
     def close(self) -> None:
-        """Leave the gradients where torch computes them."""
+        """Remove the hooks, and stop copying gradients into the flat vectors."""
         while self._handles:
             self._handles.pop().remove()
         self._direct = {}
@@ -98,7 +99,10 @@ class OwnPasses:
 
 @dataclass(eq=False)
 class Pass:
-    """One backward pass. Only torch's callback refers to it, so it disappears if the pass fails."""
+    """The state of one running backward pass.
+
+    Only autograd's callback holds a strong reference to it, so it is freed if the pass fails.
+    """
 
     share: float | None
     """The loss weight, by which its gradients are multiplied; None means 1."""
@@ -107,7 +111,7 @@ class Pass:
     more_follow: bool
     """Whether the step is known to have another pass."""
     mixing: Communicator | None
-    """The workers whose gradients mix in or after this pass."""
+    """The workers whose gradients are combined during or after this pass."""
     exchange: Callable[[], None]
     """Averages the gradients; it is called at the end of a pass that syncs."""
     accumulates: bool = False
@@ -122,7 +126,7 @@ class Pass:
 
 
 class WatchedReplica(Protocol):
-    """The part of a script's replica that `WatchedPasses` uses; `ModuleReplica` implements it."""
+    """The replica interface that `WatchedPasses` needs. `ModuleReplica` implements it."""
 
     module: nn.Module
     trained: list[nn.Parameter]
@@ -133,14 +137,16 @@ class WatchedReplica(Protocol):
         """Return the tensors that the optimizers update."""
 
     def missing(self) -> list[nn.Parameter]:
-        """Return the tensors that are trained now, but are not in the flat vectors yet."""
+        """Return the parameters that require gradients but are not in the flat vectors yet."""
 
     def to_train(self) -> list[nn.Parameter]:
         """Return the parameters that the flat vectors will hold once they are rebuilt."""
 
 
 class WatchedPasses(ABC):
-    """The backward passes that a script runs. The entry point describes each one in `plan`.
+    """Uses autograd hooks to track the backward passes that a user's script runs.
+
+    Subclasses implement `plan` to decide how each pass is weighted and synchronized.
 
     Args:
         averages: whether this worker's gradients are exchanged.
@@ -174,7 +180,7 @@ class WatchedPasses(ABC):
 
     @abstractmethod
     def plan(self) -> Pass:
-        """Describe the pass that begins."""
+        """Return a `Pass` that describes how to handle the backward pass that is starting."""
 
     @abstractmethod
     def only_accumulates(self) -> bool:
@@ -182,19 +188,22 @@ class WatchedPasses(ABC):
 
     @abstractmethod
     def sync_late(self) -> None:
-        """Average the gradients at the end of a pass that `syncs_late`; collective."""
+        """Average the gradients after a backward pass that left `no_sync` partway through.
+
+        All ranks must call this.
+        """
 
     @abstractmethod
     def follow_layout(self, *, after_backward: bool) -> None:
-        """Lay the parameters out anew, and call `hook_anew`; collective."""
+        """Rebuild the flat vectors and re-register the hooks. All ranks must call this."""
 
     def arrived(self, parameter: torch.Tensor) -> None:
-        """Hand this worker's gradient of `parameter` to the exchange."""
+        """Copy the local gradient of `parameter` into the flat vectors for communication."""
         assert self._replica.flat_gradients is not None
         self._replica.flat_gradients.arrived(parameter)
 
     def hook_anew(self) -> None:
-        """Put the hooks on the parameters that the replica trains, and on no others."""
+        """Remove all gradient hooks, and register new ones on the currently trained parameters."""
         while self._handles:
             self._handles.pop().remove()
         self._nodes.clear()
@@ -214,14 +223,14 @@ class WatchedPasses(ABC):
                 hook = partial(_before, this, weakref.ref(parameter))
                 self._handles.append(node.register_prehook(hook))
             if old is None:
-                # Torch refuses a hook on a frozen parameter, which may be trained again later.
+                # Torch rejects a hook on a frozen parameter, which may be trained again later.
                 required = parameter.requires_grad
                 register: Any = parameter.requires_grad_(True).register_post_accumulate_grad_hook
                 self._handles.append(register(partial(_after, this, self._averages)))
                 parameter.requires_grad_(required)
 
     def weigh(self, loss: Any, count: Any) -> torch.Tensor:
-        """Return `loss` as a part of this step's mean over counts; see `weighted.py`."""
+        """Wrap `loss` so that its gradient is weighted by `count`, such as its number of tokens."""
         result, term = weigh(loss, count)
         if result.requires_grad:
             term.on_backward = self._on_term
@@ -229,7 +238,7 @@ class WatchedPasses(ABC):
         return result
 
     def _begin(self) -> Pass:
-        """Return the running pass; begin it if this is the first that we hear of it."""
+        """Return the state of the current backward pass, creating it on the first call."""
         running = self._running()
         if running is not None:
             return running
@@ -247,7 +256,7 @@ class WatchedPasses(ABC):
         return running
 
     def _hook_new(self, running: Pass) -> None:
-        """Hook the parameters that were unfrozen or added since the last pass."""
+        """Register hooks on parameters that were unfrozen or added since the last backward pass."""
         missing = []
         if self._averages or self.weighted.is_used:
             missing = self._replica.missing()
@@ -264,7 +273,7 @@ class WatchedPasses(ABC):
             self.weighted.reached(term, loss)
 
     def before(self, parameter: torch.Tensor, gradient: torch.Tensor | None) -> torch.Tensor | None:
-        """Return what backward is to accumulate in place of `gradient`."""
+        """Scale `gradient` by this worker's loss weight before autograd accumulates it."""
         running = self._accumulating()
         running.scaled.add(id(parameter))
         if gradient is None:
@@ -277,7 +286,7 @@ class WatchedPasses(ABC):
         return gradient
 
     def accumulated(self, parameter: torch.Tensor) -> None:
-        """See `factors.Passes`."""
+        """Handle a newly accumulated gradient, passing it on if this backward pass synchronizes."""
         running = self._accumulating()
         if id(parameter) not in running.scaled:
             # Torch replaces the nodes of parameters that move to another device or dtype.
@@ -287,14 +296,14 @@ class WatchedPasses(ABC):
             self.arrived(parameter)
 
     def running_pass(self) -> tuple[float | None, bool]:
-        """See `factors.Passes`."""
+        """Return the current backward pass's loss weight, and whether an exchange follows it."""
         running = self._accumulating()
         # New parameters wait for a new layout, and `weighted.note` needs dense gradients.
         is_sent_next = running.syncs and not (self._has_new or self.weighted.notes_others)
         return running.share, is_sent_next
 
     def _accumulating(self) -> Pass:
-        """Return the running pass, and note that it has reached a parameter."""
+        """Return the current backward pass, and mark it as having accumulated gradients."""
         running = self._running() or self._begin()
         if not running.accumulates:
             running.accumulates = True
@@ -309,7 +318,7 @@ class WatchedPasses(ABC):
         return running
 
     def _end(self, running: Pass) -> None:
-        """Exchange the gradients if the pass syncs; torch calls this when the pass is over."""
+        """Synchronize the gradients if needed. Autograd calls this when the backward pass ends."""
         self._running = lambda: None
         if running.syncs and running.accumulates:
             self.is_exchanging = False
@@ -326,7 +335,7 @@ class WatchedPasses(ABC):
         return any(map(internals.will_run, self._nodes.values()))
 
     def refuse_after_failure(self) -> None:
-        """Raise a UserError if a pass has begun an exchange, and has not ended it."""
+        """Raise a UserError if an earlier backward pass failed during gradient synchronization."""
         if self.is_exchanging:
             raise UserError(
                 "a backward pass failed on this worker while the other workers were waiting for "
@@ -335,19 +344,19 @@ class WatchedPasses(ABC):
             )
 
     def close(self) -> None:
-        """Let go of the parameters."""
+        """Release the references to the parameters' autograd nodes."""
         nccl_order.modules.discard(self)
         self._nodes.clear()
 
 
 def scale_gradient(parameter: torch.Tensor, share: float | None) -> None:
-    """Multiply a gradient that no hook has seen by the loss weight of its batch."""
+    """Multiply `parameter.grad` by the loss weight `share`, for gradients that the hooks missed."""
     if parameter.grad is not None and share is not None:
         parameter.grad = scaled(parameter.grad, share)
 
 
 def scaled(gradient: torch.Tensor, share: float) -> torch.Tensor:
-    """Return `gradient`, multiplied by the loss weight of its batch."""
+    """Return `gradient` multiplied by `share`, the loss weight of this worker's batch."""
     values = gradient.detach()
     # A worker without a batch of its own contributes nothing, not even a NaN.
     result = values * share if share else torch.zeros_like(values)
@@ -363,7 +372,7 @@ def _before(
     parameter: weakref.ref[torch.Tensor],
     gradients: Sequence[torch.Tensor | None],
 ) -> tuple[torch.Tensor] | None:
-    """Run before autograd accumulates a gradient. A result of None leaves it unchanged."""
+    """Autograd pre-hook that scales a gradient before it is accumulated into `.grad`."""
     owner = this()
     tensor = parameter()
     if owner is None or tensor is None:
@@ -377,7 +386,7 @@ def _before(
 def _after(
     this: Callable[[], OwnPasses | WatchedPasses | None], averages: bool, parameter: torch.Tensor
 ) -> None:
-    """Run after autograd has accumulated the gradient of `parameter`."""
+    """Post-accumulate hook that reports `parameter`'s new gradient to the backward tracker."""
     owner = this()
     if owner is not None:
         owner.accumulated(parameter)

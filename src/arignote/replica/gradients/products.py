@@ -1,4 +1,4 @@
-"""Delay the matrix product that is the gradient of a weight, until it reaches that weight.
+"""Defer the matrix multiplications that compute weight gradients until the result is needed.
 
     Y = X W^T    gives    dW = dY^T X        and likewise for X W and W X
 
@@ -44,10 +44,10 @@ Pair = tuple[Tensor, Tensor]
 
 
 class Recorder(Protocol):
-    """Takes the gradient of one weight as factors."""
+    """The interface of an object that records a weight's gradient as low-rank factors."""
 
     def rows_wanted(self) -> float:
-        """Return how many rows one product of the coming pass may have."""
+        """Return the maximum number of rows that the factors may have in the next backward pass."""
 
 
 recorders: weakref.WeakValueDictionary[int, Recorder] = weakref.WeakValueDictionary()
@@ -57,7 +57,7 @@ direct_places: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDicti
 
 
 def can_write_directly(place: Tensor) -> bool:
-    """Return whether `place` should be in `direct_places`."""
+    """Return whether a weight gradient should be computed directly into the bucket view `place`."""
     return (
         place.is_cpu
         and place.ndim == 2
@@ -69,7 +69,7 @@ def can_write_directly(place: Tensor) -> bool:
 
 
 def _plain(value: Any) -> Any:
-    """Return `value` with ordinary tensors in place of our wrappers, also in lists and tuples."""
+    """Recursively replace the lazy tensor wrappers in `value` with ordinary tensors."""
     if isinstance(value, Product | _Upstream):
         return value.values()
     if type(value) in (list, tuple):
@@ -78,7 +78,7 @@ def _plain(value: Any) -> Any:
 
 
 class Product(Tensor):
-    """The matrix sum_k A_k B_k + rest, which is computed only when its values are needed.
+    """A lazy tensor for the matrix sum_k A_k B_k + rest, computed only when its values are needed.
 
     Attributes:
         pairs: the factors (A_k, B_k); empty once the values are computed.
@@ -93,7 +93,7 @@ class Product(Tensor):
     def of(
         pairs: list[Pair], rest: Tensor | None, dtype: torch.dtype, is_for_rows: bool
     ) -> Product:
-        """Return the sum of the products of `pairs`, plus `rest`."""
+        """Create a lazy tensor for the sum of the matrix products of `pairs`, plus `rest`."""
         left, right = pairs[0]
         shape = (len(left), right.shape[1])
         product = internals.tensor_without_memory(Product, shape, dtype)
@@ -103,7 +103,7 @@ class Product(Tensor):
         return product
 
     def values(self) -> Tensor:
-        """Compute the matrix. From now on this tensor stands for it, and may change it in place."""
+        """Compute and cache the full matrix, which later operations on this tensor will use."""
         while self.pairs:
             term = torch.mm(*self.pairs.pop()).to(self.dtype)
             if self.rest is not None:
@@ -135,12 +135,12 @@ def _has_factors(value: Any) -> bool:
 
 
 def has_rows(value: Any) -> bool:
-    """Return whether `value` is a `Product` for a recorder, and still has its factors."""
+    """Return whether `value` is an unevaluated `Product` whose factors are meant to be recorded."""
     return _has_factors(value) and value.is_for_rows
 
 
 def _delayed(operator: Any, args: Any, kwargs: dict[str, Any]) -> Product | None:
-    """Return the result of an operator as factors, or None if it must be computed."""
+    """Apply an operator lazily to a `Product`, or return None if the full matrix is needed."""
     first = args[0]
     if _transposes(operator, args) and _has_factors(first):
         # (A B)^T = B^T A^T
@@ -176,7 +176,7 @@ def _transposes(operator: Any, args: Any) -> bool:
 
 
 def _sum(*terms: Any) -> Product | None:
-    """Return the sum of `terms` as factors, or None if it must be computed."""
+    """Return the sum of `terms` as a lazy `Product`, or None if it must be computed eagerly."""
     delayed = [term for term in terms if has_rows(term)]
     alike = {(term.shape, term.dtype) if torch.is_tensor(term) else None for term in terms}
     # Terms that differ in shape or dtype would have to be broadcast or promoted.
@@ -190,7 +190,10 @@ def _sum(*terms: Any) -> Product | None:
 
 
 def _concatenated(parts: Sequence[Any], dim: int) -> Product | None:
-    """Concatenate `parts` as factors, as for attention, whose projections share one weight."""
+    """Concatenate `Product` tensors lazily, or return None if they must be computed first.
+
+    This occurs in attention layers, whose projections share one weight.
+    """
     if not all(has_rows(part) and part.rest is None for part in parts):
         return None
     pairs = []
@@ -203,7 +206,7 @@ def _concatenated(parts: Sequence[Any], dim: int) -> Product | None:
 
 
 def _padded(part: Product, dim: int, start: int, length: int) -> list[Pair]:
-    """Return the factors of a matrix of zeros that has `part` at `start` of dimension `dim`."""
+    """Return the factors of `part`, zero-padded along `dim` to `length` and offset by `start`."""
     around = (start, length - start - part.shape[dim])
     pad = torch.nn.functional.pad
     # The columns of a product come from its right factor, and its rows from the left one.
@@ -213,7 +216,7 @@ def _padded(part: Product, dim: int, start: int, length: int) -> list[Pair]:
 
 
 class _Use(NamedTuple):
-    """How one product uses a weight, and in which form its gradient is wanted."""
+    """Describes which operand of a matmul is the weight, and how to produce its gradient."""
 
     weight_is_right: bool
     most_rows: float
@@ -221,7 +224,7 @@ class _Use(NamedTuple):
 
 
 class _Upstream(Tensor):
-    """The dY that the node of a product gets, or its transpose."""
+    """Wraps a matmul's output gradient so that the weight gradient becomes a lazy `Product`."""
 
     gradient: Tensor
     use: _Use
@@ -257,14 +260,14 @@ class _Upstream(Tensor):
 
 
 def nodes_of(roots: Any) -> set[Any]:
-    """Return the nodes that a backward pass from `roots` may run."""
+    """Return the autograd nodes that a backward pass from `roots` may run."""
     if not isinstance(roots, Sequence):
         roots = [roots]
     return nodes_below(getattr(root, "grad_fn", None) for root in roots)
 
 
 def nodes_below(first: Iterable[Any]) -> set[Any]:
-    """Return these nodes of autograd, and all to which they pass gradients."""
+    """Return the given autograd nodes and all nodes that are reachable from them."""
     nodes = set[Any]()
     waiting = list(first)
     while waiting:
@@ -276,7 +279,7 @@ def nodes_below(first: Iterable[Any]) -> set[Any]:
 
 
 def delay(roots: Any) -> list[Any]:
-    """Put hooks on the products with weights below `roots`; the caller removes them afterwards."""
+    """Hook the matmul nodes under `roots` to defer weight gradients, and return the handles."""
     if not (recorders or direct_places) or not internals.works("products"):
         return []
     hooks: list[Any] = []
@@ -306,7 +309,7 @@ def delay(roots: Any) -> list[Any]:
 
 
 def _accumulator(node: Any) -> Any:
-    """Return the node of the weight that an operand is a part or a view of, if it is one."""
+    """Follow views and casts from `node` to a leaf's `AccumulateGrad` node, or return None."""
     while type(node).__name__ in _INTERMEDIATE_NODES:
         node = node.next_functions[0][0]
     # Only the nodes that accumulate the gradient of a leaf have a `variable`.
@@ -318,7 +321,7 @@ def _has_users_hooks(weight: Tensor) -> bool:
 
 
 def _hook(node: Any, use: _Use) -> list[Any]:
-    """Hook the node of a product, so that it gets its dY as an `_Upstream`."""
+    """Register hooks on a matmul's autograd node that wrap its output gradient in `_Upstream`."""
 
     def wrap(gradients: Sequence[Tensor | None]) -> tuple[Tensor] | None:
         gradient = gradients[0]
@@ -341,7 +344,7 @@ def _hook(node: Any, use: _Use) -> list[Any]:
 
 
 def _write(weight: Tensor, place: Tensor, gradients: Sequence[Any]) -> tuple[Tensor] | None:
-    """Compute a gradient in its bucket view, unless that holds an earlier one."""
+    """Compute a deferred gradient, directly into its bucket view if `.grad` is still None."""
     gradient = gradients[0]
     if not _has_factors(gradient) or gradient.is_for_rows or weight.grad is not None:
         if isinstance(gradient, Product):
@@ -353,7 +356,7 @@ def _write(weight: Tensor, place: Tensor, gradients: Sequence[Any]) -> tuple[Ten
 
 @internals.assumption("products")
 def _can_delay() -> bool:
-    """Return whether this torch lets us delay a product; otherwise whole gradients are sent."""
+    """Return whether deferring weight gradients works with the installed version of PyTorch."""
     with torch.autocast("cpu", enabled=False):
         weight = torch.ones(2, 3, device="cpu", requires_grad=True)
         inputs = torch.arange(12.0, device="cpu").view(4, 3)

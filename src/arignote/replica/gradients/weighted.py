@@ -1,4 +1,4 @@
-"""Losses that are means over different counts, such as the tokens of padded sequences.
+"""Weight losses correctly when batches average over different numbers of items, such as tokens.
 
     g = d/dx [ sum_ik c_ik L_ik / sum_ik c_ik ]  +  sum_k mean_i p_ik
 
@@ -37,7 +37,7 @@ _FIRST_STEPS = 3
 
 @dataclass(eq=False)
 class Term:
-    """One call of `weighted`."""
+    """A loss passed to `weighted()`, with its item count and the scale factor for its gradient."""
 
     count: float
     value: torch.Tensor
@@ -80,7 +80,9 @@ class _Weigh(torch.autograd.Function):
 
 
 def weigh(loss: Any, count: Any) -> tuple[torch.Tensor, Term]:
-    """Return a tensor with the value of `loss` (0 if `count` is 0), and the term behind it.
+    """Wrap `loss` so that its gradient can be scaled later, and return it with its `Term`.
+
+    The returned tensor has the value of `loss`, or 0 if `count` is 0.
 
     Raises:
         UserError: `loss` or `count` is not a single number, or `count` is negative.
@@ -113,7 +115,9 @@ def weigh(loss: Any, count: Any) -> tuple[torch.Tensor, Term]:
 
 
 def set_factors(terms: Iterable[Term], counts: float, rows: float, own_rows: float) -> None:
-    """Weight each term by its part of `counts`, in a mean that weights workers by their samples.
+    """Set each loss term's gradient scale according to its fraction of the total item count.
+
+    The scale compensates for the gradient average, which weights workers by their samples.
 
     Args:
         counts, rows: the counts and the samples of all workers, both as sums or both as means.
@@ -130,7 +134,7 @@ def set_factors(terms: Iterable[Term], counts: float, rows: float, own_rows: flo
 
 
 def padding_warning(remedy: str, skipped: int = IGNORE_INDEX) -> str:
-    """Return the warning for padded targets in a loss that is not weighted."""
+    """Return the warning shown when targets are padded but the loss is not weighted by count."""
     return (
         f"the targets contain the ignore index {skipped}, so each worker averages its loss over a "
         "different number of targets. To get the same gradient as single-process training, "
@@ -151,7 +155,7 @@ def is_padded(tensors: Iterable[Any]) -> bool:
 
 
 def mark_other_terms(roots: Any) -> None:
-    """Tell each term below `roots` whether the backward pass from them has other terms."""
+    """Mark each weighted loss under `roots` with whether the graph also has unweighted losses."""
     if not _waiting:
         return
     if not isinstance(roots, Sequence):
@@ -175,7 +179,7 @@ def mark_other_terms(roots: Any) -> None:
 
 
 class WeightedSum:
-    """The weighted losses of one step of a user's loop, over all of its backward passes.
+    """Tracks the count-weighted losses of one training step across all of its backward passes.
 
     Args:
         reaches_others: returns whether the running pass reaches another attached module.
@@ -202,7 +206,7 @@ class WeightedSum:
         self.reset()
 
     def reset(self) -> None:
-        """Begin a new step."""
+        """Reset the tracked losses and counts for a new training step."""
         if self._passes:
             self._steps = self._steps + 1
             self._most_passes = max(self._most_passes, self._passes)
@@ -219,7 +223,7 @@ class WeightedSum:
         """For each term of this step, its part of the script's loss, and the factor on it."""
 
     def add(self, term: Term) -> None:
-        """Register a term that a later backward pass may run."""
+        """Register a weighted loss term for an upcoming backward pass."""
         self.is_used = True
         self._alive.add(term)
         _waiting.add(term)
@@ -232,10 +236,11 @@ class WeightedSum:
         *,
         more_follow: bool,
     ) -> None:
-        """Set the factors of the running backward pass, before it changes any gradient.
+        """Set the scale of each weighted loss before the backward pass accumulates any gradient.
 
         Args:
-            comm: pass it if gradients mix in or after this pass. The call is then collective.
+            comm: pass it if gradients are combined across workers during or after this pass. All
+                ranks must then call this.
             share: the loss weight by which the caller multiplies each gradient; None means 1.
             more_follow: whether the step is known to have another pass.
 
@@ -261,7 +266,10 @@ class WeightedSum:
         self.notes_others = self._passes > 0 and is_mixed
 
     def agree(self, comm: Communicator | None, count: float = 0.0) -> None:
-        """Add `count` to the divisor, and take the mean of all workers' divisors; collective."""
+        """Add `count` to the loss normalizer, and average the normalizer across workers.
+
+        If `comm` is given, all ranks must call this.
+        """
         divisor = self._divisor + count
         if comm is not None and not self._is_agreed:
             divisor = float(comm.allreduce_scalars([divisor], COUNTS)[0]) / comm.size
@@ -293,7 +301,7 @@ class WeightedSum:
                 term.count = 0.0  # This worker only repeats another worker's batch.
 
     def _rescale(self, ratio: float) -> None:
-        """Apply the last formula of this module, with `ratio` as r."""
+        """Rescale the count-weighted part of the accumulated gradients by `ratio`."""
         if self._others is None and self._cannot_run_twice:
             raise UserError(
                 "accumulating a weighted loss together with other loss terms requires a second "
@@ -316,7 +324,7 @@ class WeightedSum:
         self._values = [(value, factor * ratio) for value, factor in self._values]
 
     def reached(self, term: Term, loss: torch.Tensor) -> None:
-        """Record that backward has reached `term`. If P needs it, compute this term's gradient."""
+        """Record that backward reached `term`, and compute its gradient separately if needed."""
         self._values.append((term.value * term.slope, term.factor * self._share))
         if not self._splits or self._others is None:
             return
@@ -340,7 +348,7 @@ class WeightedSum:
                 self.note(parameter, gradient * -self._share)
 
     def note(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
-        """Add to P, if necessary, a `gradient` that backward is about to accumulate."""
+        """Add `gradient` to the running sum of unweighted gradients, if that sum is tracked."""
         if not self.notes_others or self._others is None:
             return
         new = gradient.detach()
@@ -354,7 +362,7 @@ class WeightedSum:
             self._others[parameter] = old + new
 
     def end_pass(self, zeroed: Iterable[torch.Tensor]) -> None:
-        """End the pass, and choose one of `zeroed` to detect when the script clears gradients."""
+        """Finish the backward pass, and pick a parameter to watch for a later `zero_grad()`."""
         self.terms = []
         self.notes_others = False
         if self._passes:
@@ -367,14 +375,14 @@ class WeightedSum:
                 self._watched_parameter = (having[0], False)
 
     def _were_cleared(self) -> bool:
-        """Return whether `.grad` was cleared, as after a manual update or a scaler's skip."""
+        """Return whether the script has cleared the gradients since the last backward pass."""
         if self._watched_parameter is None:
             return False
         parameter, was_nonzero = self._watched_parameter
         return parameter.grad is None or (was_nonzero and not _is_nonzero(parameter.grad))
 
     def part_of(self, loss: float, share: float) -> float:
-        """Return what this worker's `loss` adds to the sum over the workers, counts included."""
+        """Return this worker's contribution to the global loss, with count weighting applied."""
         plain = loss - sum(float(value) for value, _ in self._values)
         weighted = sum(float(value) * factor for value, factor in self._values if factor)
         # The loss of a worker without a batch of its own may be NaN, and 0 * NaN is NaN.

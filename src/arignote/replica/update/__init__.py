@@ -1,1 +1,1 @@
-"""Faster ways to update the weights: a sharded optimizer, and updates in one pass over memory."""
+"""Faster optimizer steps: ZeRO-style sharding, and fused CPU kernels for SGD, Adam and AdamW."""

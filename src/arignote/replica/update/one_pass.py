@@ -1,4 +1,4 @@
-"""SGD, Adam and AdamW in one pass over the memory, with the mean of the workers' gradients.
+"""Fused CPU kernels for SGD, Adam and AdamW that also average the workers' gradients.
 
 For a block of elements that stays in the cache, with g_i the gradients of p workers:
 
@@ -30,7 +30,7 @@ _UNSUPPORTED = ("amsgrad", "capturable", "differentiable", "foreach", "fused", "
 
 @jit_contract
 def _add(x: Any, y: Any, alpha: Any) -> None:
-    """Do the same as x.add_(y, alpha=alpha) in torch."""
+    """Compute `x += alpha * y` in place, with the same rounding as PyTorch's `add_`."""
     for i in range(x.size):
         x[i] += alpha * y[i]
 
@@ -45,7 +45,7 @@ def _scale(x: Any, factor: Any) -> None:
 def _sgd(
     rows: Any, start: int, weights: Any, buffer: Any, is_new: bool, nesterov: bool, numbers: Any
 ) -> None:
-    """Apply SGD to `weights`, whose gradients begin at `start` in each of `rows`."""
+    """Apply an SGD step to `weights`, using the mean of the gradient `rows` from offset `start`."""
     scale, rate, momentum, undamped, decay = numbers
     mean = np.empty(BLOCK, weights.dtype)
     for low in range(0, weights.size, BLOCK):
@@ -72,7 +72,7 @@ def _sgd(
 
 @jit_contract
 def _moments(g: Any, first: Any, second: Any, numbers: Any) -> None:
-    """Update Adam's moments: first.lerp_(g, 1 - beta1), second.addcmul_(g, g, value=1 - beta2)."""
+    """Update Adam's first and second moments, rounding like PyTorch's `lerp_` and `addcmul_`."""
     weight, rest, value = numbers
     for i in range(g.size):
         # Torch's lerp chooses between these two forms, which round differently.
@@ -88,7 +88,7 @@ def _moments(g: Any, first: Any, second: Any, numbers: Any) -> None:
 def _adam(
     rows: Any, start: int, weights: Any, first: Any, second: Any, decoupled: bool, numbers: Any
 ) -> None:
-    """Update Adam's moments, and decay the weights; `_move` does the rest."""
+    """Update Adam's moments and apply weight decay. `_move` then applies the weight update."""
     scale, decay, weight, rest, beta2, value = numbers
     mean = np.empty(BLOCK, weights.dtype)
     for low in range(0, weights.size, BLOCK):
@@ -107,7 +107,7 @@ def _adam(
 
 @jit
 def _move(x: Any, first: Any, root: Any, numbers: Any) -> None:
-    """Move Adam's weights `x`, with `root` the square root of the second moment."""
+    """Apply the Adam update to the weights `x`. `root` is the square root of the second moment."""
     correction, epsilon, rate = numbers
     for i in range(x.size):
         x[i] -= rate * first[i] / (root[i] / correction + epsilon)
@@ -126,7 +126,7 @@ def supports(optimizer: torch.optim.Optimizer) -> bool:
 
 @cache
 def _rounds_like_torch(kind: type[torch.optim.Optimizer]) -> bool:
-    """Return whether `update` is bitwise identical to this version of torch on this processor."""
+    """Return whether `update` matches PyTorch's optimizer bit for bit on this machine."""
     options: dict[str, Any] = {"lr": 0.1, "weight_decay": 0.01}
     if kind is torch.optim.SGD:
         options |= {"momentum": 0.9, "nesterov": True}
@@ -145,7 +145,7 @@ def _rounds_like_torch(kind: type[torch.optim.Optimizer]) -> bool:
 
 @lru_cache(maxsize=8)
 def _rounded(dtype: np.dtype[Any], *numbers: float) -> tuple[Any, ...]:
-    """Return `numbers` in `dtype`. The tensors of a group share them, so they are cached."""
+    """Cast hyperparameters to `dtype`, with caching because a parameter group shares them."""
     return tuple(map(dtype.type, numbers))
 
 
@@ -154,9 +154,9 @@ def _flat(tensor: torch.Tensor) -> Any:
 
 
 def step(optimizer: torch.optim.Optimizer) -> None:
-    """Do the same as `optimizer.step()`, in one pass where that is possible and faster.
+    """Run an optimizer step, with the fused kernels if they are supported and faster.
 
-    That pass calls no step hooks.
+    The fused kernels do not call the optimizer's step hooks.
     """
     trained = [
         (group, parameter)
@@ -186,7 +186,7 @@ def step(optimizer: torch.optim.Optimizer) -> None:
 
 
 def _is_plain(parameter: torch.Tensor, state: Mapping[str, Any]) -> bool:
-    """Return whether the compiled loops, which check no bounds, can update it and its state."""
+    """Return whether a parameter and its state are safe for the kernels, which check no bounds."""
     return parameter.dtype in (torch.float32, torch.float64) and all(
         torch.is_tensor(value)
         and value.is_cpu
@@ -205,7 +205,7 @@ def update(
     start: int,
     factor: float = 1.0,
 ) -> None:
-    """Update `tensor` and its `state` as `kind` does, with the mean of `rows` as its gradient.
+    """Apply one step of optimizer class `kind` to `tensor`, using the mean gradient of `rows`.
 
     Args:
         group: the hyperparameters.

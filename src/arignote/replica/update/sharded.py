@@ -50,10 +50,10 @@ _SCALARS = ("step", "eta", "mu", "mu_product")
 
 
 def is_elementwise(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether this is one of torch's elementwise optimizers, and not a subclass.
+    """Return whether `optimizer` is a built-in PyTorch optimizer that updates elementwise.
 
-    Fused ones are excluded: they round the last elements of a tensor differently, so slicing would
-    change the result.
+    Subclasses are excluded. So are fused optimizers, which round the last elements of a tensor
+    differently, so slicing would change the result.
     """
     kind = type(optimizer)
     known = kind.__name__ in ELEMENTWISE and getattr(torch.optim, kind.__name__) is kind
@@ -111,12 +111,12 @@ class ShardedOptimizer:
         optimizer.register_load_state_dict_post_hook(self._take_state)
 
     def _take_state(self, optimizer: torch.optim.Optimizer) -> None:
-        """Move this worker's part of the user's optimizer state here, and free the rest."""
+        """Take this worker's shard of the user's optimizer state, and free the full state."""
         self.load_state_dict(optimizer.state_dict())
         optimizer.state.clear()
 
     def _cut(self, group: Sequence[torch.Tensor]) -> list[_Piece]:
-        """Return this worker's pieces of a group's parameters.
+        """Split this worker's shard of a parameter group into cache-sized pieces.
 
         The first one is a dummy: a copy of one element, with a zero gradient. So every worker
         knows which state the optimizer keeps for this group, even if its slices have no part of it.
@@ -195,7 +195,10 @@ class ShardedOptimizer:
         return [v[part] for v, part in zip(self._gradients, self._shards.slices, strict=True)]
 
     def clipping_factor(self, max_norm: float) -> float:
-        """Return the factor of torch's `clip_grad_norm_`, with the norm in float64; collective."""
+        """Return the gradient scale that `clip_grad_norm_` would apply, using a float64 norm.
+
+        All ranks must call this.
+        """
         own = self._own_gradients()
         norms = [float(torch.linalg.vector_norm(part, dtype=torch.float64)) for part in own]
         norm = math.sqrt(self._shards.allreduce(math.fsum(n**2 for n in norms)))
@@ -203,7 +206,7 @@ class ShardedOptimizer:
         return min(max_norm / (norm + 1e-6), 1.0)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of all slices in the format of the user's optimizer; collective.
+        """Gather the full optimizer state dict from all shards. All ranks must call this.
 
         This overwrites the gradient vectors, which are used as buffers.
         """
@@ -231,7 +234,7 @@ class ShardedOptimizer:
         return {**self.optimizer.state_dict(), "state": state}
 
     def _flat(self, key: str) -> list[torch.Tensor]:
-        """Gather the state `key` into flat vectors. Parts without that state are undefined."""
+        """All-gather the optimizer state `key` into flat vectors (undefined where absent)."""
         for pieces in self._groups:
             for piece in pieces[1:]:
                 state = self._own.state.get(piece.tensor, {})
@@ -242,7 +245,7 @@ class ShardedOptimizer:
         return [gradient.clone() for gradient in self._gradients]
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load this worker's part of the state of all slices."""
+        """Load this worker's shard from a full optimizer state dict."""
         owners = [p for group in self.optimizer.param_groups for p in group["params"]]
         whole = {id(owner): state["state"].get(i, {}) for i, owner in enumerate(owners)}
         self._own.state.clear()
