@@ -1,10 +1,9 @@
-"""What `attach` and DDP scripts share: one module that the workers train together.
+"""The training session: one module that all workers train, under `attach` or a DDP script.
 
-A session does not ask who has started it. What differs is in `entry_point.py`.
-
-Around `optimizer.step()`, it notes what the script has done to the weights (`optimizer_steps.py`,
-`weights.py`), and then lets the engine run the rule. A probe samples the weights after each step
-and before the next, and `replaced.py` and `edits.py` tell a replacement from a part of the step.
-The other checks share a schedule that thins out (`schedule.py`). `record.py` says at the end
-whether the rule has run, and `shares.py` decides which loops get unequal batches.
+A session does not depend on which entry point started it; `entry_point.py` holds the differences.
+Around `optimizer.step()`, it records how the script has changed the weights (`optimizer_steps.py`,
+`weights.py`), and then lets the engine run the rule (the synchronization strategy). A probe samples
+the weights between steps, so that `replaced.py` and `edits.py` can detect replaced weights. The
+other checks run at growing intervals (`schedule.py`). `record.py` determines whether the rule ever
+ran, and `shares.py` decides which loops get uneven batches.
 """

@@ -1,7 +1,7 @@
-"""Say so, early and at the end, if a script's workers train without ever exchanging anything.
+"""Warn during training and at exit if a script's workers train without ever communicating.
 
-`import torch` starts the watch in each worker of `arignote run`, so it also covers scripts that
-never call Arignote. Therefore this file imports no package that torch has not imported already.
+`import torch` starts this check in each worker of `arignote run`, so it also covers scripts that
+never call Arignote. This module therefore imports no package that torch has not already imported.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from arignote.base.log import on_own_line
 from arignote.session.record import of_process, verdict
 
 _SPEAKER = 1
-"""The workers cannot ask each other. Worker 1 watches, since worker 0 may be meant to be alone."""
+"""The rank that runs the check. It is not rank 0, which may train alone on purpose."""
 _STEPS = 5
 """A script may make a few steps before it joins the others, for example to try a batch size."""
 _SECONDS_WITH_GROUP = 60.0
@@ -39,7 +39,7 @@ _had_other_group = False
 
 
 def watch(rank: int, *, has_joined: bool = False) -> None:
-    """Watch the optimizers until the script ends; `has_joined` if we have initialized MPI."""
+    """Watch optimizer steps until exit. Pass `has_joined` if Arignote has initialized MPI."""
     global _has_joined, _is_watching
     _has_joined = _has_joined or has_joined
     if rank == _SPEAKER and not _is_watching and not of_process.needs_wrapper:
@@ -60,7 +60,7 @@ def note_exchange() -> None:
 
 
 def at_normal_exit(judge: Callable[[], None]) -> None:
-    """Call `judge` when this process ends, unless it has failed."""
+    """Register `judge` to run when this process exits without an uncaught exception."""
     pid = os.getpid()
 
     @atexit.register
@@ -71,7 +71,7 @@ def at_normal_exit(judge: Callable[[], None]) -> None:
 
 
 def why_no_group() -> str:
-    """Guess why a script that is making a step has no process group, to give the right advice."""
+    """Guess why a training script has no process group, and return advice for the warning."""
     state: Any = sys.modules.get("accelerate.state")
     if not of_process.needs_wrapper and getattr(state, "is_initialized", bool)():
         return wording.ACCELERATE_NEEDS_RULE
@@ -106,7 +106,7 @@ def _after_step(*_: object) -> None:
 def _at_end() -> None:
     if _is_alone():
         control.mark(control.ALONE)
-        # Over ssh, the launcher has the last line.
+        # Over ssh, the launcher prints the final warning.
         if not (of_process.has_warned and "TORCHELASTIC_RUN_ID" in os.environ):
             _say()
 
@@ -127,10 +127,10 @@ def _say() -> None:
 
 
 def _may_have_used_torch() -> bool:
-    """Return whether another backend, such as gloo, may have carried something."""
+    """Return whether another backend, such as gloo, may have been used to communicate."""
     group = _other_group()
     if group is None:
-        return _had_other_group  # Nothing tells what a destroyed group has carried.
+        return _had_other_group  # A destroyed group cannot be inspected.
     from arignote.base import internals
 
     dist: Any = torch.distributed
@@ -159,7 +159,7 @@ def _may_have_used_mpi() -> bool:
 
 
 def _other_group() -> Any:
-    """Return torch's default process group, unless there is none or it has our backend."""
+    """Return torch's default process group, or None if it is missing or uses Arignote's backend."""
     dist = torch.distributed
     if dist.is_available() and dist.is_initialized() and dist.get_backend() != "arignote":
         return dist.group.WORLD

@@ -1,9 +1,9 @@
-"""How long a session lasts, and what is left of it when the script drops its module.
+"""Manage the lifetime of a training session, and clean up after the script releases its module.
 
-The module owns its session, so Python frees both together. But the rule's communicators and threads
-can only be closed by all workers at once, and garbage is collected at a different time on each. So
-the process keeps an `Attachment`, which refers to the session weakly, and closes it at the next
-collective moment: the start of another session, or the end of the script.
+The module owns its session, so Python frees both together. But all workers must close the rule's
+communicators and threads at once, and garbage collection runs at a different time on each worker.
+The process therefore keeps an `Attachment`, which refers to the session weakly, and closes it at
+the next point that all workers reach: the start of another session, or the end of the script.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class _Owned(list[Any]):
 
 
 def keep_alive_by_module(session: Any) -> None:
-    """Let every layer with parameters keep `session` alive, since a container may be temporary."""
+    """Make each trainable layer keep `session` alive, since the parent module may be temporary."""
     for layer in session.module.modules():
         if layer is session.module or any(p.requires_grad for p in layer.parameters(False)):
             earlier = vars(layer).get(_OWNED, ())
@@ -54,7 +54,7 @@ def undo_keep_alive(session: Any) -> None:
 
 
 class _Remains(Replica):
-    """The flat weights of a model that is gone, which a rule needs in order to finish."""
+    """The flat weights of a garbage-collected model, kept so that the rule can still finish."""
 
     def __init__(self, replica: ModuleReplica) -> None:
         self.parameters = ()
@@ -66,17 +66,17 @@ class _Remains(Replica):
         return {}
 
     def load_named_tensors(self, tensors: dict[str, torch.Tensor]) -> None:
-        """There is nothing to load into."""
+        """Do nothing, because the model no longer exists."""
 
     def optimizer_state(self) -> dict[str, Any]:
         return {}
 
     def load_optimizer_state(self, state: dict[str, Any]) -> None:
-        """There is nothing to load into."""
+        """Do nothing, because the optimizer no longer exists."""
 
 
 class WeakReplica:
-    """Stands for a replica without keeping it alive, for rules that store the one they start on."""
+    """A weak proxy for a model replica, so that a rule can store it without keeping it alive."""
 
     def __init__(self, replica: ModuleReplica) -> None:
         self._replica = weakref.ref(replica)
@@ -87,7 +87,7 @@ class WeakReplica:
 
 
 def _check_length(rule: Rule) -> None:
-    """Warn if the training was too short; it is collective if the rule is asynchronous."""
+    """Warn if training was too short to synchronize. For async rules, all ranks must call this."""
     comm = rule.comm
     if comm.size == 1:
         return
@@ -111,7 +111,7 @@ def _check_length(rule: Rule) -> None:
 
 
 def _delivers(rule: Rule) -> bool:
-    """Return whether `deliver` is enough; a user's rule may have its own `finish` without it."""
+    """Return whether `rule.deliver` can replace `finish`, which a custom rule may override."""
     # The most derived class that defines one of the two decides. Our own rules need no check.
     for kind in type(rule).__mro__:
         if "deliver" in vars(kind) or kind.__module__.startswith("arignote."):
@@ -122,14 +122,14 @@ def _delivers(rule: Rule) -> bool:
 
 
 class Attachment:
-    """What must be closed when a module is no longer trained.
+    """The resources of a training session that must be closed when its module stops training.
 
     Attributes:
         owner: a weak reference to the `Session`.
         comm: a communicator that belongs to this attachment alone, if it has one.
         hooks: the handles of its hooks on parameters.
-        on_leave: these deliver messages, before `on_close` or in its place.
-        on_close: these are called after the rule has finished, with the communicator of all
+        on_leave: callbacks that deliver pending messages, before or instead of `on_close`.
+        on_close: callbacks that run after the rule has finished, with the communicator of all
             workers. They must not refer to the module.
     """
 
@@ -154,14 +154,14 @@ class Attachment:
 
     @property
     def can_leave_alone(self) -> bool:
-        """Whether `leave_alone` may take the place of `close`."""
+        """Whether this worker can exit with `leave_alone` instead of the collective `close`."""
         # The summary of a run needs all workers. So do the ends of MPI and of the routes for GPUs.
         if self.needs_all or self.events is not None or not self.rule.comm.uses_gloo:
             return False
         return _delivers(self.rule) and not self.rule.exchange.is_on_gpus
 
     def leave_alone(self) -> None:
-        """Deliver what the other workers still need, before this process ends without them."""
+        """Finish sending pending messages, so that this worker can exit without the others."""
         self.is_closed = True
         self._deliver()
         self.rule.deliver()
@@ -172,7 +172,7 @@ class Attachment:
             self.on_leave.pop(0)()
 
     def close(self, workers: Communicator) -> None:
-        """Finish the rule and free what it holds; collective."""
+        """Finish the rule and free its resources. All ranks must call this."""
         self.is_closed = True
         self._kept = None
         while self.hooks:

@@ -1,7 +1,7 @@
-"""The exchange at the end of a backward pass of a user's loop, and the checks that travel with it.
+"""Average gradients at the end of a backward pass in a user's training loop, and check for errors.
 
-The engine averages the gradients. Its one small all-reduce also carries the numbers by which the
-workers notice that a script does something that would give a wrong result.
+The engine does the averaging. Its small per-step all-reduce also carries the values that the
+workers use to detect script behavior that would give a wrong result.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ from arignote.session.record import of_process
 _SAME_GRADIENTS = 3
 """Warn after this many steps in a row in which all workers computed the same gradient."""
 _PROBED_GRADIENTS = 50
-"""How many gradients are checked for this, from the first step on."""
+"""The number of initial exchanges in which the workers check for identical gradients."""
 
 
 class Late(NamedTuple):
     """Gradients that reach `optimizer.step()` without having been averaged."""
 
     was_changed: bool
-    """Whether the script has changed one in place, as clipping does."""
+    """Whether the script has modified a gradient in place, for example by clipping it."""
     checksum: int
 
 
@@ -61,7 +61,7 @@ class Averaging:
         self._layout = fingerprint(replica.module, replica.trained)
         self.exchanges = 0
         self.has_padding = False
-        """Whether a sharded tensor had targets that a loss skips."""
+        """Whether a sharded tensor had padding targets that the loss ignores."""
         self.was_partly_late = False
         """Whether only some workers joined the last exchange from `optimizer.step()`."""
         self._probe: Reading | None = None
@@ -70,12 +70,12 @@ class Averaging:
         self._warnings: set[str] = set()
 
     def before_first_pass(self) -> None:
-        """Call this when the first backward pass after an exchange begins."""
+        """Refresh the weight checksum that detects drift between workers, if it is stale."""
         if self.drift is not None:
             self.drift.take_if_stale(self._replica.trained, self.exchanges)
 
     def probe(self, parameter: torch.Tensor) -> None:
-        """Look at this worker's gradient of `parameter`, before it is handed to the exchange."""
+        """Sample the local gradient of `parameter`, to detect identical batches across workers."""
         gradients = self._replica.flat_gradients
         assert gradients is not None
         # A bias is not probed, because its gradient may be the same for every batch.
@@ -85,7 +85,7 @@ class Averaging:
     def average(
         self, loop: Loop, batch: BatchInfo, *, terms: int, late: Late | None = None
     ) -> None:
-        """Replace the gradients and the buffers by their means; collective.
+        """Average the gradients and buffers across workers. All ranks must call this.
 
         Args:
             terms: how many weighted losses the pass had.
@@ -166,7 +166,7 @@ class Averaging:
             self._warn_of_same_batches(result)
 
     def describe_late(self, parameters: Sequence[torch.Tensor]) -> Late:
-        """Describe the gradients of `parameters`, before they are weighted."""
+        """Return a checksum of the unweighted gradients, and whether any was modified in place."""
         found = [p.grad for p in parameters if p.grad is not None]
         dense = [gradient.to_dense().resolve_conj() for gradient in found]
         # Torch counts the changes in place. Gradients that are equal everywhere need no mean.
@@ -178,7 +178,7 @@ class Averaging:
         return Late(was_changed, checksum)
 
     def check_same_gradients(self) -> None:
-        """Call this before an update if `was_partly_late`; collective.
+        """Check that gradients match across workers. All ranks must call this if `was_partly_late`.
 
         Raises:
             UserError: the workers that had a backward pass have changed the mean since.
@@ -214,7 +214,7 @@ class Averaging:
             session_logger.warning(text)
 
     def follow_layout(self, *, after_backward: bool) -> None:
-        """Lay out the parameters that are trained now; collective.
+        """Rebuild the flat layout for the currently trained parameters. All ranks must call this.
 
         As in `attach`, all workers take the weights of new layers from worker 0.
 

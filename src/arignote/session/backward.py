@@ -1,4 +1,4 @@
-"""What a backward pass of a user's loop means: its batch, its weight, and whether it exchanges."""
+"""Hook into a user's backward passes to weight each batch and trigger gradient averaging."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from arignote.session.batches import BatchInfo, Loop, Loops, batch_info
 
 
 class Backward(WatchedPasses):
-    """The backward passes of one attached module.
+    """Tracks the backward passes of one module and decides when to average its gradients.
 
     Args:
         averaging: None if this worker's gradients are not exchanged.
-        handles: gets the handles of all hooks.
+        handles: a list to which the handles of all registered hooks are appended.
     """
 
     def __init__(
@@ -39,14 +39,14 @@ class Backward(WatchedPasses):
         self._workers = workers
         self.in_no_sync = False
         self.on_begin: Callable[[], None] = lambda: None
-        """It is called when a backward pass begins."""
+        """Called when a backward pass begins."""
         self.on_late_sync: Callable[[], None] = lambda: None
-        """It is called when a pass that began within `no_sync` synchronizes after all."""
+        """Called when a pass that began within `no_sync` synchronizes after all."""
         super().__init__(replica, weighted, handles, averages=averaging is not None)
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Within the context, backward passes only accumulate."""
+        """Accumulate gradients locally within this context, without averaging them."""
         before = self.in_no_sync
         self.in_no_sync = True
         try:
@@ -55,15 +55,15 @@ class Backward(WatchedPasses):
             self.in_no_sync = before
 
     def batch_of(self, loop: Loop) -> tuple[BatchInfo, float | None]:
-        """Return the batch of `loop` among the workers that average, and its gradient's factor."""
+        """Return the current batch of `loop` and the factor by which to scale its gradient."""
         batch = loop.batch
         if self._averaging is None:
-            # Gradients are not weighted here; only that of a repeated batch is dropped.
+            # Gradients are not weighted here; only a repeated batch's gradient is dropped.
             share = None if batch.samples else 0.0
             return batch, share
         comm = self._averaging.comm
         if batch.share is not None and comm.size != len(batch.counts):
-            # With a two-level rule, the mean is that of this host's workers.
+            # With a two-level rule, the mean is taken over this host's workers only.
             counts = [batch.counts[peer.rank] for peer in comm.peers]
             batch = batch_info(counts, comm.rank)
         if not batch.samples:
@@ -115,10 +115,10 @@ class Backward(WatchedPasses):
         self.hook_anew()
 
     def average_by_hand(self, *, in_step: bool) -> None:
-        """Average gradients that no backward pass has averaged; collective.
+        """Average gradients that no backward pass has averaged. All ranks must call this.
 
         Args:
-            in_step: the script has not asked for it, and may have clipped its own gradients.
+            in_step: whether `optimizer.step()` triggered this, so gradients may be clipped already.
         """
         averaging = self._averaging
         loop = self._loops.train(self._workers, weighs=averaging is not None)

@@ -1,4 +1,4 @@
-"""Which batch a backward pass belongs to, and what that batch weighs.
+"""Track which batch each backward pass belongs to, and the weight of that batch in the average.
 
 A script may have several loops over sharded loaders open at once: validation inside an epoch, two
 loaders in a `zip`, an iterator that it has only peeked into. Whether a loop trains is not known in
@@ -19,14 +19,14 @@ from arignote.session.shares import Epoch
 
 @dataclass(frozen=True)
 class BatchInfo:
-    """This worker's part in a step."""
+    """The size of this worker's batch in one step, relative to the other workers' batches."""
 
     samples: float = 1.0
     """The samples in its batch; 0 for a repeated batch."""
     share: float | None = None
     """`samples` divided by the mean over all workers; None if all have the same number."""
     counts: tuple[int, ...] = field(default=(), compare=False)
-    """The samples of each worker; empty if the workers take their batches independently."""
+    """The batch size of each worker; empty if the workers take their batches independently."""
 
 
 def batch_info(counts: Sequence[int], rank: int) -> BatchInfo:
@@ -39,17 +39,17 @@ def batch_info(counts: Sequence[int], rank: int) -> BatchInfo:
 
 @dataclass(eq=False)
 class Loop:
-    """One iteration over a sharded loader."""
+    """The state of one loop over a sharded data loader."""
 
     in_training_mode: Callable[[], bool] = lambda: True
-    """It returns whether the module is in training mode, and gradients are enabled."""
+    """Returns whether the module is in training mode and gradients are enabled."""
     in_step: bool = True
     """Whether all workers take their batches together."""
     batch: BatchInfo = field(default_factory=BatchInfo)
     taken: int = 0
-    """The batches that the script has taken."""
+    """The number of batches that the script has taken."""
     unused: list[BatchInfo] = field(default_factory=list)
-    """The batches that it has taken since the last backward pass."""
+    """The batches that the script has taken since the last backward pass."""
     trains: bool = False
     """Whether a backward pass or an update has followed one of its batches."""
     covered: int = 0
@@ -57,18 +57,18 @@ class Loop:
     lags: bool = False
     """Whether any backward pass has followed more than one batch."""
     is_padded: bool = False
-    """Whether a batch had targets that a loss skips."""
+    """Whether a batch had padding targets that the loss ignores."""
     is_uncounted: bool = False
     """Whether the samples of a batch could not be counted."""
     likelihood: tuple[bool, bool] = (True, True)
     """Whether gradients were enabled when the last batch was taken, and training was likely."""
     epoch: Epoch | None = None
-    """None unless there are shares, and they could divide its batches."""
+    """The epoch's uneven batch split; None if `--shares` does not apply to this loop."""
     tell: Callable[[bool], object] | None = None
     """Set while workers without a batch wait to hear whether this step needs them."""
 
     def answer(self, needed: bool) -> None:
-        """Tell the workers without a batch, if they are waiting, whether to repeat one."""
+        """Tell any waiting workers that have run out of data whether they must repeat a batch."""
         tell = self.tell
         self.tell = None
         if tell is not None:
@@ -76,21 +76,21 @@ class Loop:
 
 
 class Loops:
-    """The open loops of one worker.
+    """Tracks one worker's active loops over sharded data loaders.
 
     Attributes:
         samples, all_samples: what this worker, and all workers together, have trained on so far.
             The second is an estimate if the workers take their batches independently.
         is_in_step: whether the script has trained on a batch since its last `optimizer.step()`.
-        on_phase: it is called with the phase that has just ended, around the loading of a batch;
+        on_phase: called with the phase that has just ended, around the loading of a batch;
             with None, the time belongs to no step.
         on_batch: all workers call it with a loop that is about to yield a batch to each of them.
-        on_epoch_end: it is called when a loop that has trained ends.
+        on_epoch_end: called when a loop that has trained ends.
     """
 
     def __init__(self) -> None:
         self._open: list[Loop] = []
-        """They are ordered by the time of their last batch."""
+        """The active loops, ordered by the time of their last batch."""
         self._chosen: Loop | None = None
         self._unfinished = False
         """Whether the last loop has ended with an uneven batch that may yet be trained on."""
@@ -102,7 +102,7 @@ class Loops:
         self.on_epoch_end: Callable[[], None] = lambda: None
 
     def take(self, loop: Loop, batch: BatchInfo) -> None:
-        """Note that the script takes `batch` from `loop`."""
+        """Record that the script has taken `batch` from `loop`."""
         self._open = [other for other in self._open if other is not loop]
         self._open.append(loop)
         self._unfinished = False
@@ -115,7 +115,7 @@ class Loops:
         loop.unused.append(batch)
 
     def end(self, loop: Loop) -> None:
-        """Note that the script has left `loop`."""
+        """Record that the script has exited `loop`."""
         self._open = [other for other in self._open if other is not loop]
         if self._chosen is loop:
             self._chosen = None
@@ -155,7 +155,7 @@ class Loops:
 
     @property
     def training_epochs(self) -> list[Epoch]:
-        """With shares, the epochs of the open loops that train."""
+        """The uneven batch splits (`Epoch` objects) of the active training loops."""
         return [loop.epoch for loop in self._open if loop.trains and loop.epoch]
 
     @property
@@ -165,17 +165,17 @@ class Loops:
 
     @property
     def reads_ahead(self) -> bool:
-        """Whether a backward pass has followed several batches, as after a prefetch."""
+        """Whether the script has fetched several batches before one backward pass (prefetching)."""
         return any(loop.lags for loop in self._open)
 
     def before_collective(self) -> None:
-        """Call this before a collective: in training mode, workers without a batch then join it."""
+        """Before a collective in training mode, tell workers that are out of data to join it."""
         for loop in self._open:
             if loop.tell is not None:
                 loop.answer(loop.in_training_mode())
 
     def train(self, workers: int, *, weighs: bool = False) -> Loop:
-        """Note that a backward pass or an update begins, and return the loop that it belongs to.
+        """Record the start of a backward pass or update, and return the loop that it belongs to.
 
         Args:
             weighs: whether the caller multiplies new gradients by the share of that loop's batch.

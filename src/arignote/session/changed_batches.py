@@ -1,6 +1,6 @@
-"""Name the shares if a script fails after they have changed its batches, or skips those batches.
+"""Suggest `--shares` as the cause if a script fails on unevenly split batches, or skips them.
 
-We cannot see in which ways a script relies on its batch size, only what comes of it.
+Arignote cannot see how a script depends on its batch size, so it can only observe the consequences.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ Counts = tuple[int, ...]
 
 
 class ChangedBatches:
-    """What the shares have done to the batches of this worker."""
+    """Tracks how uneven batch splitting (`--shares`) has changed this worker's batch size."""
 
     def __init__(self, option: str, rank: int) -> None:
         self._option = option
@@ -21,14 +21,14 @@ class ChangedBatches:
         self.has_single_sample = False
         """Whether a worker's batch has one sample, which `squeeze` turns into a scalar."""
         self.own_samples = 0
-        """Those of the latest full batch that the shares have changed; 0 before the first."""
+        """This worker's size of the latest unevenly split full batch; 0 before the first."""
         self._trained: set[Counts] = set()
         self._skipped: set[Counts] = set()
         """The sizes of the full batches that the script has taken, and never trained on."""
         self._warnings: set[str] = set()
 
     def note_division(self, full: Counts) -> None:
-        """A loader is about to load batches of these sizes."""
+        """Record the per-worker batch sizes that a data loader is about to use."""
         if len(set(full)) == 1:
             return
         if not self.own_samples:
@@ -43,26 +43,32 @@ class ChangedBatches:
             )
 
     def note_batch(self, full: Counts) -> None:
-        """The script takes a full batch."""
+        """Record that the script has taken a full batch with these per-worker sizes."""
         if len(set(full)) > 1 and full not in self._trained:
             self._skipped.add(full)
 
     def note_training(self, full: Counts) -> None:
-        """A backward pass follows a full batch. A short one may suit the script by chance."""
+        """Record that the script has trained on a full batch with these per-worker sizes.
+
+        Short batches do not count, because their size may suit the script by chance.
+        """
         self._trained.add(full)
         self._skipped.discard(full)
 
     def forget_training(self) -> None:
-        """A further module begins to train, perhaps in another loop."""
+        """Forget which batch sizes were trained on, because another module starts training."""
         self._trained.clear()
 
     def warn_if_nothing_trains(self) -> None:
-        """An epoch has ended. A loop that counts its steps would go on forever."""
+        """Warn at the end of an epoch if the script has skipped all unevenly split batches.
+
+        A loop that counts its steps would otherwise run forever.
+        """
         if self._skipped and not self._trained:
             self.warn(f"so far, {self.last_line()}")
 
     def last_line(self) -> str:
-        """Return what to say at the end of a script that has not failed, if anything."""
+        """Return a warning about batches that were never trained on, or an empty string."""
         if not self._skipped:
             return ""
         full = min(self._skipped)
@@ -72,7 +78,7 @@ class ChangedBatches:
         )
 
     def warn(self, line: str) -> None:
-        """Say once what perhaps only this worker can see."""
+        """Log a warning once on this worker, since the other workers may not see the problem."""
         if line not in self._warnings:
             self._warnings.add(line)
             session_logger.warning(line)

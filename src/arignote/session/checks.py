@@ -1,4 +1,4 @@
-"""What a session checks before it changes anything."""
+"""Validate the model, optimizers and rule before a training session starts."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from arignote.rules.first_values import broadcast_differing_
 
 
 def check_same_model(module: nn.Module, comm: Communicator, what: str) -> None:
-    """Raise a UserError that names the first parameter that differs between workers; collective."""
+    """Raise a UserError if the workers built different models. All ranks must call this."""
     fingerprints = comm.allgather_object(fingerprint(module), what)
     if len(set(fingerprints)) == 1:
         return
@@ -63,7 +63,7 @@ def check_optimizers(optimizers: Sequence[torch.optim.Optimizer], rule: Rule, na
 
 
 def refuse_delay(rule: Rule) -> None:
-    """Raise a UserError if the rule needs `flush`, for which a script has no place."""
+    """Raise a UserError for `bsp:delay`, since a custom loop would drop the last gradient."""
     if isinstance(rule.options, BSPOptions) and rule.options.delay:
         raise UserError(
             "bsp:delay=1 is only supported by `arignote train`, because it applies each gradient "
@@ -77,7 +77,7 @@ def _kind_of(tensor: torch.Tensor) -> list[object]:
 
 
 def _are_seeded_alike(module: nn.Module, comm: Communicator, what: str) -> bool:
-    """Return whether the parameters are equal wherever their dtypes are; collective."""
+    """Return whether same-dtype parameters are equal across workers. All ranks must call this."""
     own = [[str(one.dtype), checksum_of([one])] for one in module.parameters()]
     for by_worker in zip(*comm.allgather_object(own, what), strict=False):
         dtypes, checksums = zip(*by_worker, strict=True)
@@ -87,10 +87,10 @@ def _are_seeded_alike(module: nn.Module, comm: Communicator, what: str) -> bool:
 
 
 def share_random_buffers(module: nn.Module, comm: Communicator) -> None:
-    """If the workers built the module with different seeds, copy worker 0's local buffers too.
+    """Broadcast worker 0's non-persistent buffers if the workers used different random seeds.
 
-    Non-persistent buffers stay local. But a random projection, say, is part of the model just as
-    the weights are, and those are about to become worker 0's. The call is collective.
+    Such buffers normally stay local. But a random projection, for example, is as much a part of the
+    model as the weights, which are about to be copied from worker 0. All ranks must call this.
     """
     local = buffers_of(module, persistent=False)
     what = "the buffers of the model"

@@ -1,4 +1,4 @@
-"""Tell a worker from its child processes, which inherit the variables that give it its rank.
+"""Distinguish a worker from its child processes, which inherit its rank from the environment.
 
 A child that joined under that rank would hang, or end the run. So the worker leaves its process
 id in the environment, and a child behaves by what it is:
@@ -24,14 +24,14 @@ from arignote.comm.rendezvous import size_in_variables
 STARTED = "ARIGNOTE_STARTED"
 """`launch/ranks.py` sets this to the process id of the script that `arignote run` starts."""
 _TORCHRUN = "TORCHELASTIC_ERROR_FILE"
-"""A variable that changes if a worker starts torchrun."""
+"""An environment variable that changes if a worker starts torchrun."""
 _PLACE = ("RANK", "WORLD_SIZE", "LOCAL_RANK")
 UNKNOWN = -1
-"""The local rank of a worker that only learns it by joining."""
+"""The placeholder for a local rank that is not known until the worker joins the run."""
 
 
 class Identity(NamedTuple):
-    """A worker's place in its run."""
+    """A worker's rank, world size and local rank."""
 
     rank: int
     size: int
@@ -39,17 +39,17 @@ class Identity(NamedTuple):
 
 
 of_trainer: Identity | None = None
-"""That of a worker of `arignote train`, whose model may ask for it while the others wait."""
+"""The identity of an `arignote train` worker, whose model may ask for it while the others wait."""
 
 
 def announce(identity: Identity) -> None:
-    """Tell the children of this process its id, its job, its torchrun and its `Identity`."""
+    """Store this worker's pid, job and rank in the environment for its child processes to read."""
     numbers = os.getpid(), checksum(*OF_JOB), checksum(_TORCHRUN), *identity
     os.environ[JOINED_VARIABLE] = " ".join(map(str, numbers))
 
 
 def prepare_forks(*, has_launcher: bool) -> None:
-    """Let what `multiprocessing` forks, such as a loader, outlive SIGUSR1 but not this worker.
+    """Make processes forked by `multiprocessing` ignore SIGUSR1 and exit with this worker.
 
     MPI's launchers send the request to save to all processes of a worker, and torch raises an error
     if a loader's process ends. They report a dead worker only when its children have ended too.
@@ -69,7 +69,7 @@ def prepare_forks(*, has_launcher: bool) -> None:
 
 
 def _joined_parent() -> Identity | None:
-    """Return the identity of the worker whose child this process is, if that has joined its run."""
+    """Return the parent worker's identity if this is a child of a worker that has joined a run."""
     if JOINED_VARIABLE not in os.environ:
         return None
     pid, job, torchrun, *identity = map(int, os.environ[JOINED_VARIABLE].split())
@@ -93,12 +93,12 @@ def is_helper() -> bool:
 
 
 def is_run_of_its_own() -> bool:
-    """Return whether a worker has started this process as another program."""
+    """Return whether a worker has started this process as a separate program."""
     return _joined_parent() is not None and not _is_of_multiprocessing()
 
 
 def identity_without_joining() -> Identity | None:
-    """Return the identity of a child process; None if this may be a script's worker itself."""
+    """Return this process's rank and world size if they are known without joining, or else None."""
     if of_trainer is not None:
         return of_trainer
     parent = _joined_parent()

@@ -1,4 +1,4 @@
-"""Notice a weight decay with which one worker erases what another one learns.
+"""Detect coupled weight decay that makes one worker erase the weights that another worker learns.
 
 Adam, RMSprop and their relatives add the decay to the gradient, and normalize the sum. So where a
 worker's data gives no gradient, it takes full steps toward 0. That does no harm if no worker has a
@@ -34,32 +34,32 @@ from arignote.rules.trickle.weight_decay import is_decoupled
 
 # These thresholds are reasoned. `test_coupled_decay.py` has the decays that they must tell apart.
 _ELEMENTS = 15_000
-"""With two bits for each, a note has less than 4 kB, which any MPI sends at once."""
+"""The sample size. At two bits each, a message is under 4 kB, which any MPI sends eagerly."""
 _REPORT_STEPS = (16, 32, 64, 128, 256, 512, 1024)
 _LEARNING_STEPS = 12
-"""A worker learns an element that had a gradient in so many steps.
+"""A worker learns an element if the element had a gradient in at least this many steps.
 
 If two workers draw from the same data, the chance that one of them gets all twelve is 2**-11.
 """
 _AMPLIFIED = 30
 """An erased element shrinks this many times faster than under AdamW. A momentum of 0.9 gives 10."""
 _LEAST_LOSS = 0.01
-"""It has also lost this part of its size, which a decay far below Adam's eps does not take."""
+"""The fraction of its magnitude that an erased element must lose; a decay below eps takes less."""
 _LEAST_SHARE = 0.02
-"""The part of a tensor's learned elements that must be erased; see `test_coupled_decay.py`."""
+"""The fraction of a tensor's learned elements that must be erased; see `test_coupled_decay.py`."""
 _LEAST_ELEMENTS = 4
 _MOST_OPTIMIZERS = 16
 """This only bounds the memory, if a script keeps changing which parameters it trains."""
 
 
 class _Decayed(NamedTuple):
-    """The parameters that an optimizer decays, as the replica has them."""
+    """The parameters to which an optimizer applies coupled weight decay."""
 
     key: int
     """A checksum of their names and shapes, which is equal on all workers."""
     parameters: list[Tensor]
     numbers: list[int]
-    """For each, the number of its group among those with such a decay."""
+    """For each parameter, the index of its group among the groups with coupled decay."""
     probe: Probe
 
 
@@ -67,7 +67,7 @@ _Groups = Sequence[Mapping[str, Any]]
 
 
 class DecayCheck:
-    """Watches the optimizers of `replica` whose weight decay may be a part of the gradient."""
+    """Warns if coupled weight decay (added to the gradient) erases what other workers learn."""
 
     def __init__(self, replica: ModuleReplica, comm: Communicator) -> None:
         self._replica = replica
@@ -87,7 +87,7 @@ class DecayCheck:
         self._has_warned = False
 
     def before_update(self, optimizer: Optimizer) -> None:
-        """Note the weights that `optimizer` is about to change."""
+        """Sample the weights that `optimizer` is about to update."""
         groups = self._groups_of(optimizer)
         if not groups:
             return
@@ -107,7 +107,7 @@ class DecayCheck:
             self._updating[id(optimizer)] = decayed, groups
 
     def _groups_of(self, optimizer: Optimizer) -> _Groups:
-        """Return the parameter groups whose decay may be a part of the gradient."""
+        """Return the parameter groups whose weight decay may be added to the gradient."""
         groups = []
         for inner in behind(optimizer):
             is_seen_itself = inner is not optimizer and inner in self._replica.optimizers
@@ -134,7 +134,7 @@ class DecayCheck:
         return _Decayed(key, parameters, [number for _, number in found], probe)
 
     def after_update(self, optimizer: Optimizer) -> str:
-        """Return a warning at most once, on worker 0, and otherwise an empty string."""
+        """Record the update and return a warning (at most once, on worker 0) or an empty string."""
         warning = ""
         if id(optimizer) in self._updating:
             decayed, groups = self._updating.pop(id(optimizer))
@@ -165,7 +165,7 @@ class DecayCheck:
 
 
 class _Tally:
-    """What the steps of one optimizer have done to a sample of its weights."""
+    """Statistics on how one optimizer's steps have changed a sample of its weights."""
 
     def __init__(self, optimizer_name: str, names: Sequence[str], sizes: Sequence[int]) -> None:
         self._optimizer_name = optimizer_name
@@ -173,7 +173,7 @@ class _Tally:
         self._strides = _strides_for(sizes)
         self._lengths = np.array([-(-size // self._strides[size]) for size in sizes])
         self.steps = 0
-        """The steps that are counted. The last one is not, so that no GPU is waited for."""
+        """The number of counted steps. Counting lags by one step to avoid a GPU synchronization."""
         self._uncounted: tuple[list[Reading], list[list[float]]] | None = None
         elements = self._lengths.sum()
         self._with_gradient = np.zeros(elements, int)
@@ -221,7 +221,7 @@ class _Tally:
         self._largest = np.maximum(self._largest, size)
 
     def flags(self) -> NDArray[np.bool_]:
-        """Return which elements this worker learns, and which it erases, as two rows."""
+        """Flag the sampled weights that this worker learns, and those that its decay erases."""
         limit = np.maximum(_AMPLIFIED * self._lost_if_decoupled, _LEAST_LOSS * self._largest)
         flags = np.zeros((2, _ELEMENTS), bool)
         flags[0, : len(limit)] = self._with_gradient >= _LEARNING_STEPS
@@ -229,7 +229,7 @@ class _Tally:
         return flags
 
     def warning(self, flags: NDArray[np.uint8]) -> str:
-        """Return the line for the union of the workers' `flags`, if they work against another."""
+        """Return a warning if the combined `flags` show workers erasing each other's progress."""
         parts = np.split(flags, self._lengths.cumsum()[:-1], axis=1)
         for name, (learned, erased) in zip(self._names, parts, strict=True):
             if (learned & erased).sum() >= max(_LEAST_ELEMENTS, _LEAST_SHARE * learned.sum()):
@@ -243,7 +243,10 @@ class _Tally:
 
 
 def _strides_for(sizes: Sequence[int]) -> dict[int, int]:
-    """Divide one half of the sample equally among the tensors, and the other half by size."""
+    """Return a sampling stride for each tensor size.
+
+    Half of the sample is divided equally among the tensors, and the other half by size.
+    """
     half = _ELEMENTS // 2
     total = sum(sizes)
     strides = {}

@@ -1,7 +1,7 @@
-"""Check that the workers of bsp still have the same weights and the same optimizer settings.
+"""Check that weights and optimizer settings stay equal across workers in synchronous training.
 
-bsp only averages gradients. If a script changes weights, gradients or a learning rate with values
-that only one worker has, the workers drift apart, and each trains another model.
+The rule bsp only averages gradients. If a script changes weights, gradients or a learning rate with
+values that only one worker has, the workers drift apart, and each trains a different model.
 
 So the small all-reduce of every step also carries, for a few numbers f, the sums of f and f^2.
 These give the spread of f over the workers. The numbers are the position (step and batch), a sum
@@ -29,11 +29,11 @@ from arignote.session.entry_point import Advice
 _WINDOW = 2048
 """Every fingerprint covers parameters up to this size completely."""
 _TURNS = 64
-"""So many fingerprints cover a larger one."""
+"""The maximum number of fingerprints needed to cover a larger parameter."""
 _PERIOD = 4
-"""After the first turns, only one step in so many takes a new one: it costs a small model 2 %."""
+"""After `_TURNS` updates, fingerprint only once per this many steps: it costs a small model 2%."""
 _STALE = 16
-"""After so many exchanges without a step of an attached optimizer, backward takes a fingerprint."""
+"""After this many exchanges without a tracked optimizer step, backward takes a fingerprint."""
 _SMALLEST = 1e-3
 """Rounding is judged relative to the weights, but not to weights that are smaller than this."""
 _SETTINGS_TOLERANCE = 1e-5
@@ -46,7 +46,7 @@ _USUAL_CAUSES = (
 
 
 class DriftCheck:
-    """The fingerprints of one attached module."""
+    """Detects workers that drift apart, using fingerprints of weights and hyperparameters."""
 
     def __init__(
         self,
@@ -74,13 +74,13 @@ class DriftCheck:
         self.follow(())
 
     def follow(self, parameters: Sequence[torch.Tensor]) -> None:
-        """Compare `parameters` from now on."""
+        """Set the parameters that are compared across workers."""
         self._parameters = parameters
         self._probe = Probe(parameters, flat_view, keeps_views=True)
         self._rounding = min((torch.finfo(one.dtype).eps for one in parameters), default=0.0)
 
     def take(self, parameters: Sequence[torch.Tensor], step: int) -> None:
-        """Take the fingerprints that the next exchange carries; call it after an update.
+        """Fingerprint the weights and optimizer settings after an update, for the next exchange.
 
         During backward the weights may differ on purpose, as in sharpness-aware minimization.
         """
@@ -119,7 +119,7 @@ class DriftCheck:
                             yield number, place, key, float(one)
 
     def take_if_stale(self, parameters: Sequence[torch.Tensor], exchanges: int) -> None:
-        """Call `take` if the loop's updates are not the steps of an attached optimizer."""
+        """Take a fingerprint if the script updates weights without a tracked optimizer."""
         age = self._age
         if not self._optimizers or age >= _STALE:
             self.take(parameters, exchanges)
@@ -127,7 +127,7 @@ class DriftCheck:
             self._age = age
 
     def numbers(self, step: int, batch: int) -> list[float]:
-        """Return what this worker adds to the sums of an exchange."""
+        """Return this worker's fingerprint values, to be summed in the step's all-reduce."""
         self._age += 1
         self._position = [step, batch]
         # `all_equal` needs an integer below 2**20.
@@ -141,7 +141,7 @@ class DriftCheck:
         return [position, position**2, settings, settings**2, weights, weights**2, length]
 
     def check(self, sums: Sequence[float], comm: Communicator) -> None:
-        """Look at the sums of `numbers` over all workers; collective if they show a spread.
+        """Check the all-reduced fingerprints for drift. All ranks must call this.
 
         Raises:
             UserError: the workers have drifted apart.
@@ -158,7 +158,7 @@ class DriftCheck:
             self._compare_weights(comm)
 
     def _tolerance(self, rounding: float) -> float:
-        """Return the relative difference that kinds of processor can reach by rounding alone."""
+        """Return the relative difference that rounding alone can cause between processor types."""
         return max(min(1e-5 + 2.4e-7 * self._step, 1e-3), 2 * rounding)
 
     def _compare_positions(self, comm: Communicator) -> None:
@@ -189,7 +189,7 @@ class DriftCheck:
                     )
 
     def compare_now(self, parameters: Sequence[torch.Tensor], comm: Communicator, why: str) -> None:
-        """Compare all weights, and name `why` as the cause if they differ; collective."""
+        """Compare all weights, citing `why` as the cause of a mismatch. All ranks call this."""
         self.take(parameters, self._step)
         self._compare_weights(comm, why)
 
@@ -227,7 +227,7 @@ def _describe_position(rank: int, step: int, batch: int) -> str:
 
 
 def _window(flat: torch.Tensor, turn: int) -> torch.Tensor:
-    """Return the elements of a parameter that the fingerprint with this number covers."""
+    """Return the slice of a flat parameter that fingerprint number `turn` covers."""
     length = flat.numel()
     if length <= _WINDOW:
         return flat
@@ -246,7 +246,7 @@ def _pattern(length: int) -> torch.Tensor:
 
 
 def _summary(flat: torch.Tensor) -> list[float]:
-    """Return the norm of the largest window, and two signed sums over each window."""
+    """Return a parameter's fingerprint: its largest window norm and two signed sums per window."""
     if not len(flat):
         return [1.0, 0.0]
     width = len(_window(flat, 0))
@@ -264,7 +264,7 @@ def _summary(flat: torch.Tensor) -> list[float]:
 
 
 def _level(value: float) -> float:
-    """Return a number that changes as much between 1e-8 and 2e-8 as between 1 and 2."""
+    """Map `value` to a logarithmic scale, so that differences measure relative change."""
     return math.asinh(value * 1e15) if math.isfinite(value) else 0.0
 
 
@@ -273,7 +273,7 @@ def _is_close(some: float, other: float) -> bool:
 
 
 def _spread(total: float, squares: float, workers: int) -> float:
-    """Return the root of the summed squares of the workers' distances from their mean."""
+    """Return the square root of the workers' summed squared deviations from their mean."""
     # What is subtracted last is the rounding error of the two sums themselves.
     variance = squares - total**2 / workers - 1e-15 * squares
     if variance <= 0:

@@ -1,4 +1,4 @@
-"""Pure functions that tell whether the script has replaced weights, from two readings of them.
+"""Decide from two samples of the weights whether the script has replaced them between steps.
 
 If the readings are equal, as after an EMA was swapped in and out again, nothing has happened.
 Otherwise the change is a replacement, unless it is a part of the step. That is so if
@@ -24,7 +24,7 @@ from arignote.rules.replaced import is_clipping
 _SIMILAR = 0.7
 """Weights are similar if the cosine between them is larger than this."""
 _RESEMBLING = 4
-"""A change resembles a recent one if it is at most so many times as large."""
+"""A change resembles a recent change if it is at most this many times as large."""
 _FEW = 1 / 8
 """If a larger fraction of the rows' elements has changed, `judge` sees that in its samples."""
 _LARGE = 0.25
@@ -42,7 +42,7 @@ def judge(
     steps: Sequence[Values],
     recent: float,
 ) -> tuple[list[bool], float]:
-    """Return whether each tensor is replaced, and the size of a change to remember.
+    """Return whether each tensor was replaced, and the size of the change for later comparisons.
 
     Args:
         steps: what each of the last steps has added to the elements.
@@ -60,7 +60,7 @@ def judge(
         moves = np.array([_sizes(step, lengths) for step in steps])
         # A parameter that has hardly moved is measured by the others.
         moves = np.maximum(moves, moves.mean(1, keepdims=True))
-        # The larger of two moves may be that of a round, which only a regular change undoes.
+        # The larger of two moves may come from an exchange, which only a regular change undoes.
         move = moves.max(0) if recent and is_similar else moves.min(0)
         limit = np.maximum(2 * move + precisions * _sizes(old, lengths), limit)
     is_replaced = change > limit
@@ -84,7 +84,7 @@ def _is_similar(old: Values, new: Values) -> bool:
 
 
 def are_rows_set(old: torch.Tensor, new: torch.Tensor) -> bool:
-    """Return whether a few rows of a tensor have changed by much, given some elements of each."""
+    """Return whether a few rows of a tensor changed substantially, given samples of each row."""
     change = (new - old).abs()
     if change.count_nonzero() > _FEW * len(change):
         return False

@@ -1,4 +1,4 @@
-"""What an entry point gives to a session: its choices, and what it does at a pass and a step."""
+"""The options and callbacks through which `attach` or a DDP wrapper configures a session."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from arignote.session.optimizer_steps import Step
 
 @dataclass(frozen=True)
 class Advice:
-    """The parts of messages that depend on how the script was written."""
+    """Fragments of warnings and errors that depend on which API the script uses."""
 
     start: str
     """The call with which the script has started the session."""
     rule_option: str
     """How the script chooses a rule, with `{}` for its name."""
     mean_of_loss: str
-    """How it averages a number over the workers."""
+    """How the script averages a number over the workers."""
     sharding: str
-    """How it divides its data among the workers."""
+    """How the script divides its data among the workers."""
     rank: str
-    """How it gets the worker's rank."""
+    """How the script gets the worker's rank."""
     without_drift_check: str
-    """How it can run although the workers drift apart."""
+    """How the script can disable the check for workers that drift apart."""
     manual_gradients: str = ""
-    """What it must do after it has set `.grad` itself, if anything."""
+    """What the script must do after it has set `.grad` itself, if anything."""
 
 
 @dataclass(frozen=True)
 class Choices:
-    """What differs between the entry points."""
+    """The session options that differ between `attach` and DDP scripts."""
 
     advice: Advice
     weighs_gradients: bool
@@ -51,29 +51,32 @@ class Choices:
 
 
 class EntryPoint:
-    """A session calls these methods. It keeps its entry point alive."""
+    """Callbacks that a session invokes during backward passes and optimizer steps.
+
+    The session keeps its entry point alive.
+    """
 
     def on_pass(self) -> None:
-        """A backward pass begins."""
+        """Handle the start of a backward pass."""
 
     def on_late_sync(self) -> None:
-        """A pass that began within `no_sync` ends, and will average its gradients after all."""
+        """Handle a backward pass that began in `no_sync` but averages its gradients after all."""
 
     def ignores(self, step: Step) -> bool:
-        """Return whether this call of `optimizer.step()` is of no concern to the rule."""
+        """Return whether the rule should ignore this call of `optimizer.step()`."""
         return False
 
     def before_step(self, step: Step) -> None:
-        """An optimizer's step begins; set `step.samples` unless all workers weigh alike."""
+        """Handle the start of an optimizer step. Set `step.samples` to weight workers unequally."""
 
     def before_rule(self, step: Step) -> None:
-        """The rule will run in this step, and may wait for other workers from now on."""
+        """Prepare for the synchronization rule, which runs in this step and may block."""
 
     def after_update(self, step: Step) -> None:
-        """An optimizer has changed the weights, which the rule exchanges."""
+        """Handle a completed weight update. Only called for rules that exchange weights."""
 
     def after_step(self, step: Step) -> None:
-        """An optimizer's step has ended; with `step.runs_rule`, set the samples to report."""
+        """Handle the end of an optimizer step. If `step.runs_rule`, set the sample counts."""
 
     def after_rule(self) -> None:
-        """The rule has run, in an optimizer's step or in `Session.step_without_update`."""
+        """Handle the end of the rule's step, whether or not the optimizer updated the weights."""

@@ -1,4 +1,4 @@
-"""Tell the engine's `EventLog` what a user's own loop has done, for `watch`, `report` and `--log`.
+"""Record a custom training loop's progress in the event log, for `watch`, `report` and `--log`.
 
 Only the summary is collective, so recording cannot change a script or make it hang.
 """
@@ -17,15 +17,15 @@ from arignote.session.record import of_process
 
 # This is an estimate, which no measurement or test set.
 _REPORT_SECONDS = 2.0
-"""Worker 0 waits this long for the others' phases; an asynchronous one may have had no batch."""
+"""How long worker 0 waits for the others' timings; an asynchronous worker may have had no batch."""
 
 
 class LoopEvents:
-    """Records a loop in `folder`, from its first step on.
+    """Writes the step, epoch and validation events of a training loop to the run directory.
 
     Attributes:
-        samples: of all workers since the start of the run; the caller adds to them.
-        weights_sha256: that of the module when the script dropped or detached it.
+        samples: the number of samples that all workers have trained on; the caller updates it.
+        weights_sha256: the hash of the weights when the script released or detached the module.
     """
 
     def __init__(self, folder: Path, engine: Engine, learning_rate: Callable[[], float]) -> None:
@@ -48,7 +48,7 @@ class LoopEvents:
         self._notes = Notes(self._comm, Topic.PHASES)
         recorded, of_process.recorded = of_process.recorded, {}
         self._steps_before = recorded.get("step", 0)
-        """Worker 0's steps before a hand-over, of which the rule knows nothing."""
+        """Worker 0's steps before the switch to `trickle`, which the rule has not counted."""
         self._log.earlier_seconds = recorded.get("seconds", {})
 
     @property
@@ -56,7 +56,7 @@ class LoopEvents:
         return int(self._steps_before + self._rule.steps)
 
     def begin(self) -> None:
-        """Write that training begins, once: in the first step, when any checkpoint is loaded."""
+        """Log the start of training once, in the first step, after any checkpoint is loaded."""
         if self._last:
             return
         steps = self._steps
@@ -91,21 +91,21 @@ class LoopEvents:
             self._losses[kind] = total + loss, count + 1
 
     def step(self, *, now: bool = False) -> None:
-        """Write an event `step` if it is due, or `now`, and there was a step since the last."""
+        """Log a `step` event if there is a new step and the event is due or forced by `now`."""
         if self._has_stepped("step"):
             if self._last["step"][0] == self._steps_before > 0 and not self._last["step"][1]:
                 self._count_earlier_samples()
             self._log.step(self._steps, self.samples, lambda: self._values("step"), now=now)
 
     def _count_earlier_samples(self) -> None:
-        """Nobody has counted the samples before the hand-over, so take those of the first step."""
+        """Estimate how many samples were trained on before the switch to `trickle`."""
         earlier = self._steps_before * self.samples / self._rule.steps
         self.samples += earlier
         self._last["step"] = self._steps_before, earlier
         self._log.last_consumed = earlier
 
     def epoch(self) -> None:
-        """Write that a loop over the training data has ended."""
+        """Log the end of an epoch."""
         if not self._has_stepped("epoch"):
             # The script has only looked at the data.
             self.samples = self._last["epoch"][1] if self._last else 0.0
@@ -120,7 +120,7 @@ class LoopEvents:
             self._log.epoch(seconds=[seconds, *self._others()], step=self._steps, **values)
 
     def _others(self) -> list[dict[str, float]]:
-        """Return the other workers' seconds by phase in this epoch, as far as they arrive."""
+        """Collect the other workers' per-phase timings for this epoch, waiting only briefly."""
         found: dict[int, dict[str, float]] = {}
         deadline = time.monotonic() + _REPORT_SECONDS
         while len(found) < self._comm.size - 1 and time.monotonic() < deadline:
@@ -134,7 +134,7 @@ class LoopEvents:
         return [found.get(rank, {}) for rank in range(1, self._comm.size)]
 
     def validation(self, metrics: Mapping[str, float]) -> None:
-        """Write the results of a validation; those before the first step wait for it."""
+        """Log validation metrics, deferring any that arrive before the first step."""
         self._metrics = self._metrics | dict(metrics)
         self.step(now=True)
         self._log.metrics(self._steps, metrics)
@@ -143,7 +143,7 @@ class LoopEvents:
         return kind in self._last and self._last[kind][0] != self._steps
 
     def _values(self, kind: str) -> dict[str, Any]:
-        """Return the fields of the next event of this kind, and begin to count anew."""
+        """Return the fields of the next `kind` event, and reset its sample and loss counters."""
         _, samples_before = self._last[kind]
         self._last[kind] = (self._steps, self.samples)
         total, count = self._losses.pop(kind, (0.0, 0))
@@ -156,7 +156,7 @@ class LoopEvents:
         }
 
     def close(self) -> None:
-        """Write the last step and the summary, after the rule has finished; collective."""
+        """Log the last step and the summary after the rule finishes. All ranks must call this."""
         what = "the summary of the run"
         self._notes.close(what)
         if any(self._comm.allgather_object(bool(self._last), what)):

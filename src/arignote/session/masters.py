@@ -1,4 +1,4 @@
-"""Find master weights, and pass on to them what a rule changes in the module's weights.
+"""Find an optimizer's master weights and keep them in sync when a rule changes the model weights.
 
 A master is a float tensor, or a slice of a flat one, that overwrites a parameter in each step. It
 would undo every exchange. There are two kinds:
@@ -42,11 +42,11 @@ _PATIENT_STEPS = 64
 """Up to this step, we search in every step while a copy equals weights that have not moved."""
 _VERIFIED_ELEMENTS = 32
 _PIECE_ELEMENTS = 1 << 20
-"""Temporary tensors have at most so many elements."""
+"""The maximum number of elements in a temporary tensor."""
 _TRIES = 8
-"""A tensor is compared with at most so many parameters that begin with the same value."""
+"""A tensor is compared with at most this many parameters that begin with the same value."""
 _DEPTH = 6
-"""We look into so many levels of containers."""
+"""The maximum nesting depth of the containers that are searched."""
 _STEPPED = "param_groups[...]['params']"
 _OF_TORCH = {
     f"optimizer.state[...][{key!r}]"
@@ -57,10 +57,10 @@ _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Kept(NamedTuple):
-    """A tensor that an optimizer keeps."""
+    """A tensor stored by an optimizer, which may turn out to be a master copy of the weights."""
 
     place: str
-    """The path to it without indices, which it shares with those for the other parameters."""
+    """The tensor's access path without indices, shared by the same state of other parameters."""
     tensor: Tensor
     owner: Tensor | None
     """The parameter under which it is stored, if any."""
@@ -75,7 +75,7 @@ class _Pair(NamedTuple):
 
     @property
     def key(self) -> tuple[str, int]:
-        """What stays the same when `load_state_dict` replaces the master."""
+        """An identifier that stays the same when `load_state_dict` replaces the master tensor."""
         return self.place, id(self.parameter)
 
     @property
@@ -89,11 +89,11 @@ class _Pair(NamedTuple):
 
 @dataclass
 class _Record:
-    """What we know of one optimizer."""
+    """The state of the search for master weights in one optimizer."""
 
     steps: int = 0
     is_scheduled: bool = False
-    """Whether the schedule has this step."""
+    """Whether `schedule.py` selects this step for a search."""
     search_until: int = schedule.FIRST_STEPS
     layout: tuple[int, ...] = ()
     kept: list[_Pair] = field(default_factory=list)
@@ -114,7 +114,11 @@ class _Record:
         self.search_until = self.steps + schedule.FIRST_STEPS - 1
 
     def accept(self, pairs: Sequence[_Pair], earlier: Mapping[int, Tensor]) -> list[_Pair]:
-        """Return the equal pairs in proven places, given `earlier` checksums of the weights."""
+        """Return the (parameter, master) pairs found in state entries known to hold masters.
+
+        A pair is proven if its weights have moved since the `earlier` checksums and are still
+        equal.
+        """
         for pair in pairs:
             old = earlier.get(id(pair.parameter))
             if old is None or pair.key in self.proven:
@@ -129,7 +133,7 @@ class _Record:
         return [pair for pair in pairs if pair.place in places]
 
     def verified(self, pairs: Sequence[_Pair]) -> list[_Pair]:
-        """Return the pairs that are still equal. If one is not, a search is due."""
+        """Return the pairs whose master weights still equal the parameter, or schedule a search."""
         flags = [_differs(pair, is_sampled=pair.key in self.proven) for pair in pairs]
         equal = [pair for pair, differs in zip(pairs, _read(flags), strict=True) if not differs]
         if len(equal) < len(pairs):
@@ -138,7 +142,7 @@ class _Record:
 
 
 class MasterWeights:
-    """The masters of a module's trained parameters."""
+    """Finds and updates the master copies that optimizers keep of a module's trained parameters."""
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self._parameters = [p for p in parameters if p.is_floating_point() and p.numel()]
@@ -165,7 +169,7 @@ class MasterWeights:
         return bool(record.stepped)
 
     def before_update(self, optimizer: Optimizer) -> None:
-        """Verify or find the masters that `optimizer` is about to step."""
+        """Verify or find the master weights that `optimizer` updates in place of the parameters."""
         # This runs in every step, whose calls are counted.
         record = self._records.get(optimizer) or self._record(optimizer)
         record.steps += 1
@@ -179,7 +183,7 @@ class MasterWeights:
             record.before_update = _checksums(self._parameters_in(optimizer))
 
     def after_update(self, optimizer: Optimizer) -> None:
-        """Verify or find the masters that `optimizer` keeps, and copy those that it has stepped."""
+        """Verify or find master weights in the optimizer; copy updated masters to the model."""
         record = self._records.get(optimizer) or self._record(optimizer)
         if record.stepped:
             self._copy_stepped(record)
@@ -200,14 +204,14 @@ class MasterWeights:
         record.before_update = {}
 
     def follow_weights(self) -> None:
-        """Give the masters what the rule has changed in the weights; they keep their lower bits."""
+        """Apply the rule's weight changes to the master weights, keeping their extra precision."""
         for record in self._records.values():
             for pair in (*record.kept, *record.stepped):
                 for master, weights in _pieces(pair.master, pair.parameter.data):
                     _follow(master, weights.to(master.device))
 
     def unexplained(self, optimizer: Optimizer) -> list[Kept]:
-        """Return the tensors that `optimizer` keeps in places without a verified master."""
+        """Return the tensors stored in `optimizer` that are not known to be master weights."""
         places = {pair.place for pair in self._record(optimizer).kept}
         return [kept for kept in self._kept_by(optimizer) if kept.place not in places]
 
@@ -255,7 +259,7 @@ class MasterWeights:
 
 
 def _is_plain(tensor: Tensor) -> bool:
-    """Return whether `tensor` has float elements in ordinary memory."""
+    """Return whether `tensor` is a non-empty, dense floating-point tensor with real storage."""
     if type(tensor) not in (Tensor, nn.Parameter) or tensor.layout != torch.strided:
         return False
     return tensor.is_floating_point() and tensor.numel() > 0 and not tensor.is_meta
@@ -294,7 +298,7 @@ def _walk(
 
 
 def _equal_pairs(tensors: Sequence[Kept], parameters: Sequence[Tensor]) -> list[_Pair]:
-    """Return the tensors and slices whose cast equals a parameter."""
+    """Match each parameter with the tensors or slices that equal it after a cast to its dtype."""
     if not tensors or not parameters:
         return []
     index = _Index(parameters)
@@ -318,7 +322,7 @@ class _Index:
                 self._numbers[parameter.dtype, first, condition].append(number)
 
     def pairs(self, kept: Kept, first: float) -> Iterator[_Pair]:
-        """Yield the pair of the whole tensor, or else those of its consecutive slices."""
+        """Yield the parameter matches for a stored tensor, as a whole or as consecutive slices."""
         tensor = kept.tensor
         if kept.owner is not None:
             pair = self._match(kept, 0, first, id(kept.owner))
@@ -363,7 +367,7 @@ def _fits(pair: _Pair) -> bool:
 
 
 def _read(scalars: Sequence[Tensor]) -> list[float]:
-    """Return the values of tensors with one element, with one wait for each device and dtype."""
+    """Return the values of one-element tensors, synchronizing once per device and dtype."""
     groups = defaultdict(list)
     for number, scalar in enumerate(scalars):
         groups[scalar.device, scalar.dtype].append(number)
@@ -379,7 +383,7 @@ def _bits(tensor: Tensor) -> Tensor:
 
 
 def _checksum(tensor: Tensor) -> Tensor:
-    """Return a sum that notices a change of any element. It overflows, and needs no copy."""
+    """Return a checksum of the tensor's bits, computed as a wrapping sum without a copy."""
     bits = _bits(tensor)
     return bits.sum(dtype=bits.dtype)
 
@@ -389,7 +393,10 @@ def _checksums(tensors: Sequence[Tensor]) -> dict[int, Tensor]:
 
 
 def _differs(pair: _Pair, *, is_sampled: bool) -> Tensor:
-    """Return whether the master's cast differs from the weights, without waiting for the answer."""
+    """Return a bool tensor that is true if the master weights differ from the parameter.
+
+    The master is cast to the parameter's dtype. This does not synchronize with the GPU.
+    """
     master = pair.master
     weights = pair.parameter.data
     if is_sampled:
@@ -400,7 +407,7 @@ def _differs(pair: _Pair, *, is_sampled: bool) -> Tensor:
 
 
 def _pieces(master: Tensor, weights: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield corresponding views of two tensors of one shape, small enough to be copied."""
+    """Split two same-shaped tensors into matching views that are small enough to copy."""
     if master.numel() <= _PIECE_ELEMENTS:
         yield master, weights
         return

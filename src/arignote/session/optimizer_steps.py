@@ -1,4 +1,4 @@
-"""See every `optimizer.step()` of a script, and let its sessions run their rules around it.
+"""Intercept every `optimizer.step()` of a script, so that synchronization rules can run around it.
 
 A rule may decide when the update runs, and whether it does. A hook cannot, so the method `step` is
 replaced. But others may have kept the old method, as Accelerate does for its GradScaler. Torch's
@@ -28,25 +28,25 @@ from arignote.replica.base import overwrite
 from arignote.replica.views import local, optimized
 
 _WRAPPERS = {"AcceleratedOptimizer", "LightningOptimizer", "_FabricOptimizer"}
-"""These only decide whether their `optimizer` makes a step. Others, such as Lookahead, do more."""
+"""Wrappers that only decide whether their `optimizer` steps. Others, such as Lookahead, do more."""
 
 
 class Listener(Protocol):
-    """A session, as far as the steps of its optimizers concern it."""
+    """The callbacks through which a training session is notified of optimizer steps."""
 
     def begin_step(self, step: Step) -> None:
         """Prepare the update, and fill in the fields of `step`."""
 
     def after_update(self, step: Step) -> None:
-        """The optimizer has changed the weights."""
+        """Handle a completed weight update by the optimizer."""
 
     def end_step(self, step: Step, update: Callable[[], None]) -> None:
-        """Complete the step. `update` does nothing if that has happened."""
+        """Complete the step. `update` applies the optimizer update if it is still pending."""
 
 
 @dataclass
 class Step:
-    """One call of `optimizer.step()`, as one session sees it."""
+    """The arguments and state of one `optimizer.step()` call, for one training session."""
 
     session: Listener
     optimizer: Optimizer
@@ -56,11 +56,11 @@ class Step:
     samples: float = 1.0
     """The weight of this worker's step in the rule's mean."""
     all_samples: float = 0.0
-    """Those of all workers, which are only reported."""
+    """The number of samples on all workers, used only for reporting."""
     runs_rule: bool = False
     """Whether the optimizer is the last one of its module."""
     only_follows: bool = False
-    """Whether it follows a step that is complete, as that of an EMA does."""
+    """Whether this call only follows a completed training step, as an EMA update does."""
     is_dropped: bool = False
     """Whether the update must not happen, because this worker has only repeated a batch."""
     weights_first: Sequence[torch.Tensor] = ()
@@ -72,14 +72,14 @@ _by_optimizer: weakref.WeakValueDictionary[int, OptimizerSteps] = weakref.WeakVa
 
 
 def unwrapped(optimizer: Any) -> Any:
-    """Return the optimizer that makes the real steps behind the wrappers of frameworks."""
+    """Return the underlying optimizer inside any Accelerate or Lightning wrappers."""
     while any(kind.__name__ in _WRAPPERS for kind in type(optimizer).__mro__):
         optimizer = optimizer.optimizer
     return optimizer
 
 
 def listen(optimizer: Optimizer, session: Listener) -> OptimizerSteps:
-    """Tell `session` of the optimizer's steps, until `remove` is called on the result."""
+    """Notify `session` of the optimizer's steps until `remove` is called on the result."""
     steps = _by_optimizer.get(id(optimizer))
     if steps is None:
         steps = OptimizerSteps(optimizer)
@@ -109,10 +109,10 @@ A gradient may overflow on one worker alone, and the others would then wait for 
 
 @dataclass
 class _Bypass:
-    """A running step that has not come through our `step`."""
+    """The state of an optimizer step that bypassed the patched `step` and was caught by hooks."""
 
     frame: types.FrameType
-    """That of torch's function which calls the hooks."""
+    """The frame of the torch function that calls the hooks."""
     steps: list[Step]
     gradients: list[tuple[torch.Tensor, torch.Tensor | None]] = field(default_factory=list)
     """The parameters whose gradients are hidden from the optimizer, with these gradients."""
@@ -138,11 +138,11 @@ class OptimizerSteps:
 
     @property
     def is_running(self) -> bool:
-        """Whether the optimizer is within its update."""
+        """Whether the optimizer is currently running its update."""
         return self._is_in_own_step or self._bypass is not None
 
     def remove(self, session: Listener) -> None:
-        """Stop telling `session`. After the last one, the optimizer gets its own `step` back."""
+        """Unregister `session`, and restore the original `optimizer.step` if no session remains."""
         self.sessions.remove(session)
         if self.sessions:
             return
@@ -152,7 +152,7 @@ class OptimizerSteps:
             self._undo.pop()()
 
     def skip(self) -> None:
-        """Tell the sessions of a step that has no update."""
+        """Notify the sessions of a step whose optimizer update was skipped."""
         _end(self._begin((), {}), no_update)
 
     def _replace_step(self) -> None:
@@ -226,7 +226,7 @@ class OptimizerSteps:
     def _pre_hook(
         self, optimizer: Optimizer, arguments: tuple[Any, ...], options: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-        """Begin a step that has not come through our `step`."""
+        """Begin an optimizer step that bypassed the patched `step` method."""
         # A wrapper may share its hooks with the optimizer that it wraps.
         if self._is_in_own_step or optimizer is not self.optimizer:
             return None
@@ -261,17 +261,17 @@ class OptimizerSteps:
 
 
 def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
-    """Return the tensors that `optimizer` updates, as a replica has them."""
+    """Return the tensors that `optimizer` updates, using the local shards of sharded parameters."""
     return [local(one) for group in optimizer.param_groups for one in group["params"]]
 
 
 def no_update() -> None:
-    """Stand for an update that is skipped, or that has happened already."""
+    """Do nothing. This is the placeholder for an update that was skipped or already applied."""
 
 
 @internals.not_compiled
 def _rule_decides(steps: list[Step]) -> bool:
-    """Return whether a rule must decide when the update runs, or whether it does."""
+    """Return whether a rule needs to delay or skip the optimizer update."""
     return any(map(attrgetter("is_dropped"), steps)) or any(map(attrgetter("weights_first"), steps))
 
 
@@ -288,7 +288,7 @@ def _end_after_update(steps: list[Step]) -> None:
 
 
 def _end(steps: list[Step], update: Callable[[], None]) -> None:
-    """End the step for all sessions. Their rules are nested, so that one update serves all."""
+    """End the step for all sessions, nesting their rules so that the update runs at most once."""
     if not steps:
         update()
         return
@@ -309,7 +309,7 @@ def _end(steps: list[Step], update: Callable[[], None]) -> None:
 
 
 def _postponed(before: Sequence[tuple[torch.Tensor, torch.Tensor]]) -> Callable[[], None]:
-    """Put the weights from `before` an update back, and return a function that repeats it."""
+    """Restore the weights from `before` an update; return a function that reapplies the update."""
     changes = [(parameter.data, old, parameter.data.clone()) for parameter, old in before]
     for weights, old, _ in changes:
         overwrite(weights, old)

@@ -1,4 +1,6 @@
-"""Notice an optimizer or a script that undoes the exchange in a way that `masters.py` cannot mend.
+"""Detect an optimizer or script that overwrites the weight updates received from other workers.
+
+This covers the cases that `masters.py` cannot fix.
 
 *By behavior.* Some elements of the weights are read around an exchange and around the next update.
 An element's change is gone if the update leaves it near its value from before the exchange. A
@@ -34,17 +36,17 @@ from arignote.session.optimizer_steps import parameters_of
 # No measurement set these thresholds. In `test_overwrites.py`, they must name dual averaging and
 # a Lookahead within a few steps, and none of the HARMLESS optimizers.
 _ELEMENTS = 1 << 14
-"""About so many elements are read of all parameters together. An exchange may change few."""
+"""The approximate number of elements sampled across all parameters. An exchange may change few."""
 _FEW_ELEMENTS = 64
 _FIRST_EXCHANGES = 12
 _IDLE_STEPS = 2048
-"""If the rule changes nothing in so many steps, as with equal data, we stop looking."""
+"""Stop checking if the rule changes nothing for this many steps, as with identical data."""
 _REPEATS = 3
-"""So many exchanges in a row must be undone."""
+"""The number of consecutive exchanges that must be undone before a warning."""
 _GONE_SHARE = 0.8
 """An exchange is undone if this share of its squared change is gone."""
 _SIGHTINGS = 2
-"""A tensor must be nearly the weights in so many of the first steps."""
+"""A tensor must be close to the weights in this many of the first steps."""
 _NEAR = 0.5
 """Its distance from them is then below this share of their standard deviation."""
 
@@ -56,7 +58,7 @@ _ADVICE = (
 
 @dataclass
 class _Exchange:
-    """The samples around one step of the rule, in the order in which they are taken."""
+    """Samples of the weights taken before and after one exchange and the next optimizer update."""
 
     step: int
     before: Reading
@@ -66,7 +68,7 @@ class _Exchange:
 
 
 class OverwriteCheck:
-    """Watches whether what a rule adds to the trained `parameters` of `module` stays there."""
+    """Checks that the optimizer or script does not undo the rule's changes to the weights."""
 
     def __init__(
         self, module: nn.Module, parameters: Sequence[nn.Parameter], masters: MasterWeights
@@ -89,12 +91,12 @@ class OverwriteCheck:
         self._sightings: Counter[tuple[Optimizer, str]] = Counter()
 
     def before_update(self) -> None:
-        """Note what the script has made of the weights; call it before any optimizer's step."""
+        """Sample the weights as the script has left them. Call this before any optimizer step."""
         if self._open is not None and self._open.before_update is None:
             self._open.before_update = self._probe.read()
 
     def after_update(self, optimizers: Sequence[Optimizer]) -> str:
-        """Return a warning, once, or an empty string; call it before the rule's changes."""
+        """Return a one-time warning if exchanges are being undone. Call this before the rule."""
         if self._is_done:
             return ""
         self._steps += 1
@@ -117,7 +119,7 @@ class OverwriteCheck:
         return ""
 
     def after_exchange(self) -> None:
-        """Note the weights that the rule's step has left, whether it has exchanged or not."""
+        """Sample the weights after the rule's step, whether or not it exchanged anything."""
         if self._open is not None:
             self._open.after = self._probe.read()
 
@@ -160,7 +162,7 @@ class OverwriteCheck:
         return ""
 
     def _plan(self, step: int) -> None:
-        """Choose the next step to look at, after an exchange in `step`."""
+        """Schedule the next check after an exchange in `step`."""
         self._exchanges += 1
         gap = step - self._last_exchange
         self._last_exchange = step
@@ -188,7 +190,7 @@ class OverwriteCheck:
         return ""
 
     def _unexplained(self, optimizer: Optimizer) -> Iterator[tuple[str, Reading, Reading]]:
-        """Yield each unexplained tensor's place, and samples of it and of its parameter."""
+        """Yield the location and samples of each non-master optimizer tensor and its parameter."""
         known = set(map(id, self._parameters))
         by_shape = defaultdict(list)
         for parameter in parameters_of(optimizer):
@@ -212,7 +214,7 @@ def _is_pinned(values: Values, lengths: Sequence[int]) -> NDArray[np.bool_]:
 
 
 def _is_undone(added: Values, left: Values) -> bool | None:
-    """Judge an exchange by what it has `added` and the next update has `left`; None if unclear."""
+    """Return whether the next update undid the change `added` by an exchange; None if unclear."""
     squares = added**2
     total = squares.sum()
     if total <= 2 * squares.max(initial=0):
@@ -223,7 +225,7 @@ def _is_undone(added: Values, left: Values) -> bool | None:
 
 
 def _places_near_weights(samples: Sequence[tuple[str, Reading, Reading]]) -> list[str]:
-    """Return the places in which most tensors are nearly their parameters."""
+    """Return the optimizer state entries whose tensors are mostly close to their parameters."""
     votes: defaultdict[str, list[bool]] = defaultdict(list)
     for place, kept, own in samples:
         weights = values_of(own)

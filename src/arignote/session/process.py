@@ -1,4 +1,4 @@
-"""This process as a member of the run: how it joins, reports its errors, and leaves."""
+"""Manage a worker process's lifecycle: joining the run, reporting errors and shutting down."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ _JOIN_SECONDS = 300.0
 _FIRST = 100
 """The priority of a finalizer that runs before those of multiprocessing itself."""
 _LIBRARIES = str(Path(__file__).parents[2]), str(Path(torch.__file__).parents[1])
-"""The folders of arignote and installed packages, as opposed to the user's code."""
+"""The directories of Arignote and installed packages, as opposed to the user's code."""
 
 
 class Process:
-    """This process as a member of the run, from the first call to the end of the script.
+    """The state of this worker process, from its first Arignote call until the script ends.
 
     Args:
         rendezvous: how the workers find each other without MPI, if the script has said so.
@@ -53,9 +53,9 @@ class Process:
         attachments: those that are still open, in the order of the `attach` calls.
         attached, sharded: how many modules were attached so far, and how many loaders sharded.
         loops: the open loops over sharded loaders.
-        before_leaving: it is called when the script ends, and returns whether this worker has
+        before_leaving: called when the script ends, and returns whether this worker has
             ended its training without the others. If not, all workers close together.
-        last_words: these are called first when the script has ended well, and must not wait.
+        last_words: callbacks that run first when the script ends successfully. They must not block.
     """
 
     def __init__(self, rendezvous: Rendezvous | None = None) -> None:
@@ -72,7 +72,7 @@ class Process:
         self._status: Any = None
         """The argument that the script passed to `sys.exit`."""
         self._patches = [internals.patch_of_excepthook(self._uncaught).hold()]
-        """They outlast `detach`, since an error must end all workers as long as the run goes on."""
+        """These patches outlast `detach`, since an error must end all workers at any time."""
         self.groups = self._join(rendezvous)
         everyone = self.groups.whole
         workers = self.groups.workers
@@ -137,7 +137,7 @@ class Process:
         return open_groups(_JOIN_SECONDS, rendezvous)
 
     def refuse_if_joined_too_early(self) -> None:
-        """Raise a UserError if this process took itself for the only worker, and is not."""
+        """Raise a UserError if Arignote started with one worker but the process group has more."""
         if self._size != 1 or started_by_mpi():
             return
         size = default_group_size()
@@ -150,17 +150,17 @@ class Process:
 
     @property
     def sessions(self) -> list[Any]:
-        """The `Session` of each module that the script has not dropped."""
+        """The sessions of all attached modules that have not been garbage-collected."""
         return [session for one in self.attachments if (session := one.owner()) is not None]
 
     @property
     def batch(self) -> BatchInfo:
-        """The batch that the script is working on, for a collective call that depends on it."""
+        """The current batch. Reading it also tells idle workers to join the upcoming collective."""
         self.loops.before_collective()
         return self.loops.batch
 
     def close(self, attachment: Attachment) -> None:
-        """End the training of an attached module, which may be gone; collective."""
+        """End training for an attached module, even if it was freed. All ranks must call this."""
         session = attachment.owner()
         if session is not None:
             session.close()
@@ -192,7 +192,7 @@ class Process:
         self._name_shares()
 
     def _name_shares(self) -> None:
-        """Write the last line of a script that has gone wrong without a report of ours."""
+        """At exit, print a hint if uneven batches (`--shares`) may have broken the script."""
         if changed_batches.current is None:
             return
         line = changed_batches.current.last_line()
@@ -206,7 +206,7 @@ class Process:
             sys.stderr.write(log.on_own_line(f"arignote: worker {self._rank}: {line}\n"))
 
     def _leave_as_child(self) -> None:
-        """End a worker that multiprocessing has started, which calls no `sys.excepthook`."""
+        """Shut down a worker started by `multiprocessing`, which does not call `sys.excepthook`."""
         error = sys.exc_info()[1]
         if isinstance(error, Exception):
             failure.report_and_exit(error, self._rank)
@@ -230,7 +230,7 @@ class Process:
         error: BaseException,
         trace: TracebackType | None,
     ) -> None:
-        """Replace `sys.excepthook`: our own errors take one line, and an error ends all workers."""
+        """Replace `sys.excepthook` to report an uncaught exception and end all workers."""
         # The hook of torch.distributed gives this one a buffer, and prints it if we return.
         sys.stderr = sys.__stderr__ or sys.stderr
         if self._size != 1 and os.getpid() == self.pid:
@@ -244,7 +244,7 @@ class Process:
         raise SystemExit(error.exit_code)
 
     def _exit(self, status: Any = None, /) -> NoReturn:
-        """Replace `sys.exit`: remember the status or message, which `leave` reports only once."""
+        """Replace `sys.exit` to record the exit status or message for `leave` to report."""
         if isinstance(status, int):
             # The system keeps only the lowest byte of a status, and 0 is no failure.
             self._status = (status & 255) or None
@@ -282,7 +282,7 @@ def process(rendezvous: Rendezvous | None = None) -> Process:
 
 
 def identity() -> children.Identity:
-    """Return this worker's place in the run, without joining it where that is possible."""
+    """Return this worker's rank, world size and local rank, without joining the run if possible."""
     if _process is not None:
         return _process.identity
     return children.identity_without_joining() or process().identity
@@ -295,7 +295,7 @@ def current_share() -> float:
 
 
 def at_line(name: str) -> str:
-    """Announce a collective call, and return its name with the current line of the user's script.
+    """Prepare for a collective call, and return `name` with the calling line of the user's script.
 
     An example is `arignote.save (train.py:12)`.
     """

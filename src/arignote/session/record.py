@@ -1,4 +1,4 @@
-"""What a script has done, and the verdict on whether its rule ran.
+"""Count a script's backward passes, steps and exchanges to determine whether its rule ever ran.
 
 Each session has a record, and so has the process. The advice depends on the kind of script, and is
 in `alone.py`, `attachment.py`, `unchanged/checks/unused.py` and `script/unseen.py`.
@@ -16,19 +16,22 @@ Verdict = Literal[
 
 @dataclass
 class Record:
-    """The passes, steps and exchanges of a module or a process. No checkpoint changes them."""
+    """Counts of the backward passes, steps and exchanges of a module or process.
+
+    Loading a checkpoint does not change them.
+    """
 
     passes: int = 0
     """DDP's synchronizing backward passes; for a module, those since its last step."""
     most_passes: int = 1
     """The most passes that a step has had."""
     steps: float = 0
-    """Those of all optimizers together."""
+    """The number of steps of all optimizers together."""
     rule_steps: int = 0
-    """Those of the rule, with an update or without."""
+    """The number of steps of the rule, with or without an optimizer update."""
     has_exchanged: bool = False
     checksums: set[int] = field(default_factory=set)
-    """Those of the weights that were seen since the last step."""
+    """The weight checksums seen since the last step."""
     needs_wrapper: bool = False
     """Whether this is a process whose rule can only start in a DDP wrapper."""
     rank: int | None = None
@@ -39,14 +42,17 @@ class Record:
     has_warned: bool = False
     has_named_same_batches: bool = False
     recorded: dict[str, Any] = field(default_factory=dict)
-    """The last event `step` before a hand-over, from which the first session counts on."""
+    """The last `step` event before the switch to `trickle`; the first session continues from it."""
 
 
 of_process = Record()
 
 
 def verdict(record: Record, loads: int = 0) -> Verdict:
-    """Return whether the rule ran, or why not; `loads` changes of the weights are no updates."""
+    """Classify whether the synchronization rule ran and, if it did not, why.
+
+    Up to `loads` changes of the weights are treated as loads instead of updates.
+    """
     if len(record.checksums) - 1 > loads:
         return "unseen updates"
     if record.is_taken_over or (record.has_exchanged and not record.needs_wrapper):

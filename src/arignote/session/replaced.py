@@ -1,4 +1,4 @@
-"""Notice weights that the script replaces between two steps, by whatever means.
+"""Detect weights that the script replaces between steps, for example by loading a checkpoint.
 
 A few elements of every parameter are read after each step and before the next one. `edits.py`
 judges a change, and the rule is told of a replacement (`rules/replaced.py`). A change between the
@@ -36,15 +36,15 @@ from arignote.session import edits
 
 # No measurement set these thresholds. `test_replaced.py` and `test_rows.py` have their scripts.
 _ELEMENTS = 64
-"""So many elements of each parameter are read, at most. Stored states have this layout."""
+"""The maximum number of elements sampled per parameter. Stored states depend on this layout."""
 _COLUMNS = 4
-"""So many elements of each row are read. They share a line of the cache."""
+"""The number of elements sampled per row. They share a cache line."""
 _REMEMBERED_STEPS = 8
-"""A change that was a part of a step counts as recent for so many steps."""
+"""A change that was part of a step counts as recent for this many steps."""
 _LONGEST_DELAY = 8
-"""The workers may need so many steps beyond a period to agree on replaced weights."""
+"""The workers may need this many steps beyond a period to agree on replaced weights."""
 _HABITUAL = 3
-"""So many replacements by similar weights, as by a Lookahead, get the warning."""
+"""Warn after this many replacements by similar weights, such as Lookahead makes."""
 _OVERWRITES = (
     "the script has overwritten the weights between steps several times. If it restores them "
     "from a separate copy, as the Lookahead optimizer does, it undoes some of the other workers' "
@@ -53,7 +53,7 @@ _OVERWRITES = (
 
 
 class ReplacedWeights:
-    """Watches the weights of a module whose rule exchanges them."""
+    """Detects when the script replaces a module's weights, and notifies the rule."""
 
     def __init__(self, replica: ModuleReplica, rule: Rule) -> None:
         self._replica = replica
@@ -71,7 +71,7 @@ class ReplacedWeights:
         self._early: Reading | None = None
         """The sample from the beginning of the last backward pass."""
         self._first: Reading | None = None
-        """That from the first since a meeting. Later ones may only try weights, as SAM does."""
+        """The sample from the first pass since `meet`. Later passes may perturb weights (SAM)."""
         self._edits: deque[tuple[int, float]] = deque()
         """The step and the size of each change that the workers may not have compared yet."""
         self._overwrites = 0
@@ -79,11 +79,11 @@ class ReplacedWeights:
         self._forget()
 
     def _remember(self) -> None:
-        """Take the present weights as those that the script has not touched."""
+        """Sample the current weights as the baseline for detecting changes by the script."""
         self._after = self._probe.read()
         self._rows_after = self._rows.join() if self._row_parts else None
         self._rows_differed: Reading | None = None
-        """Whether they had changed at the beginning of the last backward pass."""
+        """Whether the sampled rows had changed at the beginning of the last backward pass."""
 
     def _forget(self) -> None:
         self._remember()
@@ -97,19 +97,19 @@ class ReplacedWeights:
         """The size of each recent change, and for how many more steps it counts."""
 
     def before_backward(self) -> None:
-        """Read the weights now, since what follows is a part of the step; no GPU is waited for."""
+        """Sample the weights asynchronously. Later changes count as part of the optimizer step."""
         self._early = self._probe.read()
         self._first = self._first or self._early
         if self._rows_after is not None:
             self._rows_differed = Reading((self._rows.join() != self._rows_after).any())
 
     def after_backward(self) -> None:
-        """Wait for that reading while the GPU has the whole pass before it, and not in the step."""
+        """Wait for the weight sample now, while the GPU is busy, instead of during the step."""
         if self._early is not None:
             self._early.get()
 
     def after_common_load(self) -> None:
-        """All workers may have loaded the same weights; collective.
+        """Record tensors that all workers have loaded with equal values. All ranks must call this.
 
         If one worker has just saved those, it sees no change, and would seem not to have loaded.
         """
@@ -121,7 +121,7 @@ class ReplacedWeights:
             self._loaded = list(compress(self._tensors, (len(set(one)) == 1 for one in by_tensor)))
 
     def before_step(self, *, runs_rule: bool) -> bool:
-        """Tell the rule what the script has replaced since the last step; it may be collective.
+        """Notify the rule of weights replaced since the last step. This may run a collective.
 
         Returns:
             Whether the workers have agreed on new weights, which may have changed this worker's.
@@ -146,7 +146,10 @@ class ReplacedWeights:
         return agrees
 
     def meet(self) -> bool:
-        """Run a meeting of the rule, and return whether it has changed weights; collective."""
+        """Run the rule's pending collectives; return whether the weights may have changed.
+
+        All ranks must call this.
+        """
         replica = self._replica
         before = self._probe.read()
         replica.collect_parameters()
@@ -163,7 +166,7 @@ class ReplacedWeights:
         return True
 
     def _follow_rule(self, before: Reading) -> None:
-        """Note that what has changed since `before` is the rule's work, and not the script's."""
+        """Update the baseline so that changes since `before` are not attributed to the script."""
         old = before.get()
         now = self._probe.read().get()
         known = self._after.get()
@@ -171,7 +174,7 @@ class ReplacedWeights:
         self._after = Reading(torch.where(known == old, now, known + (now - old)))
 
     def after_step(self, *, ran_rule: bool) -> None:
-        """Note the weights that an optimizer's step and its exchange have left."""
+        """Sample the weights after an optimizer step and its exchange."""
         self._remember()
         before = self._before
         if self._step_goes_on:
@@ -181,7 +184,7 @@ class ReplacedWeights:
         self._step_goes_on = not ran_rule
 
     def before_first_epoch(self, trains: bool) -> None:
-        """If no worker has made a step yet, let all start from what was loaded; collective."""
+        """Synchronize loaded weights if no worker has stepped yet. All ranks must call this."""
         rule = self._rule
         replica = self._replica
         has_begun = bool(rule.steps or self._steps)
@@ -222,7 +225,7 @@ class ReplacedWeights:
         return parts
 
     def _note_edit(self, parts: list[Part], size: float) -> None:
-        """Let the rule know how much the script has changed since the workers last agreed."""
+        """Tell the rule the size of the script's largest recent change to the weights."""
         rule = self._rule
         if size or parts:
             self._edits.append((rule.steps, size or math.inf))
@@ -236,7 +239,7 @@ class ReplacedWeights:
                 session_logger.warning(_OVERWRITES)
 
     def _judge(self, now: Reading) -> tuple[list[Part], float]:
-        """Return the parts that are replaced `now`, and the size of a change to remember."""
+        """Return which parameters were replaced, and the size of the change, given a new sample."""
         if torch.equal(now.get(), self._after.get()):
             return [], 0.0
         is_replaced, size = edits.judge(
@@ -251,7 +254,7 @@ class ReplacedWeights:
 
     @contextmanager
     def _set_aside(self) -> Iterator[replaced.Values]:
-        """Yield what was replaced since the last step; the script may yet put it back.
+        """Yield the weights replaced since the last step, and restore them when the block exits.
 
         In the block, a rule may mix in messages. That is no change by the script, and it must not
         reach the replaced weights.
@@ -273,7 +276,10 @@ class ReplacedWeights:
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
-        """Enter the rule's consensus, which has replaced weights as they are; collective."""
+        """Temporarily load the weights for validation and saving. All ranks must call this.
+
+        Weights that the script has replaced take precedence over the rule's consensus.
+        """
         rule = self._rule
         replica = self._replica
         with self._set_aside() as fresh:
@@ -295,7 +301,7 @@ class ReplacedWeights:
                 yield
 
     def state(self) -> dict[str, Any]:
-        """Return the rule's state, and the script's changes if there are any; collective."""
+        """Return the rule's state and the script's pending weight edits. All ranks call this."""
         with self._set_aside() as fresh:
             state: dict[str, Any] = {"rule": self._rule.state_dict()}
         starts = self._driver.replaced | fresh
@@ -312,7 +318,7 @@ class ReplacedWeights:
         return state
 
     def restore(self, states: Sequence[dict[str, Any]], *, same_workers: bool) -> None:
-        """Go on from what `state` has returned, once the rule is restored; collective."""
+        """Restore the output of `state` after the rule is restored. All ranks must call this."""
         rule = self._rule
         replica = self._replica
         saved = chain.from_iterable(state.get("replaced", ()) for state in states)

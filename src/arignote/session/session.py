@@ -1,11 +1,11 @@
-"""One module that the workers train together, in a loop that belongs to the script.
+"""Connect a module in the user's training loop to a synchronization rule.
 
-`attach` and DDP scripts both stand on this interface:
+`attach` and DDP scripts both use this interface:
 
     start         `start_session` builds the rule, and gives all workers worker 0's weights.
     a pass        `begin_pass` is called when a backward pass begins.
     a step        `begin_step` and `end_step` surround each `optimizer.step()`. The rule runs in
-                  that of the last optimizer.
+                  the last optimizer's step.
     close         `close` finishes the rule, and removes all hooks.
 
 What differs between them is in `entry_point.py`. Only rules that average gradients, and scripts
@@ -56,21 +56,21 @@ from arignote.session.replaced import ReplacedWeights
 from arignote.session.weights import LocalWeights
 
 stop_flag = StopFlag()
-"""One flag serves all sessions, because a signal has only one handler."""
+"""All sessions share one flag, because a signal has only one handler."""
 
 
 class Session:
-    """The training of one module, from its start until `close`; building it is collective.
+    """Manages the distributed training of one module. All ranks must construct it together.
 
     Args:
         name: the rule's name, as the script has given it.
-        out: the folder for the events of the run, if they are recorded.
+        out: the directory for the events of the run, if they are recorded.
         loops: the script's loops over sharded loaders, which give the batches their weights.
         kept: the ids of the buffers and frozen parameters that do not take worker 0's values.
 
     Attributes:
-        optimizers: those whose steps are followed. The caller may change their order.
-        entry_point: it is told of passes and steps; the caller sets it.
+        optimizers: the optimizers whose steps are tracked. The caller may change their order.
+        entry_point: callbacks for backward passes and steps, set by the caller.
         backward: None unless gradients are averaged or weighted.
         averaging: None unless this worker's gradients are exchanged.
         weights: None unless the rule exchanges weights.
@@ -176,7 +176,7 @@ class Session:
         self._followed = [optimizer_steps.listen(one, self) for one in self.replica.optimizers]
 
     def _synchronize_batch_norm(self) -> None:
-        """Let SyncBatchNorm sum over our communicator, since torch's needs torch.distributed."""
+        """Make SyncBatchNorm layers use Arignote's communicator instead of `torch.distributed`."""
         layers = self.module.modules()
         self.synced_layers: list[Any] = [one for one in layers if isinstance(one, nn.SyncBatchNorm)]
         for layer in self.synced_layers:
@@ -187,17 +187,17 @@ class Session:
 
     @property
     def steps(self) -> int:
-        """The rule's steps so far, including those before a resume."""
+        """The number of steps that the rule has run, including steps before a resume."""
         return self.rule.steps
 
     @property
     def replaced(self) -> ReplacedWeights | None:
-        """What tells the rule of weights that the script replaces, if it needs to know."""
+        """The detector for weights that the script replaces, or None if the rule needs none."""
         return None if self.weights is None else self.weights.replaced
 
     @property
     def is_updating(self) -> bool:
-        """Whether one of the optimizers is within its update."""
+        """Whether any of the session's optimizers is currently running its update."""
         return any(map(attrgetter("is_running"), self._followed))
 
     @property
@@ -206,16 +206,16 @@ class Session:
         return self.attachment.is_closed
 
     def warn(self, line: str) -> None:
-        """Print a line that all workers have, once."""
+        """Log a warning on rank 0 only, for a condition that all workers detect."""
         if self.comm.rank == 0:
             session_logger.warning(line)
 
     def checksum(self) -> int:
-        """Return a number that changes with an update of the weights; it waits for their device."""
+        """Return a checksum of sampled weights, to detect updates. This synchronizes the device."""
         return Probe(self.replica.trained).checksum()
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
-        """Follow the steps of a further optimizer, which becomes the last one if it trains.
+        """Track another optimizer. If it trains the module, the rule now runs in its step.
 
         Raises:
             UserError: the rule cannot work with it.
@@ -228,7 +228,7 @@ class Session:
         self._followed.append(optimizer_steps.listen(optimizer, self))
 
     def begin_pass(self) -> None:
-        """A backward pass begins."""
+        """Notify the weight checks and the entry point that a backward pass is starting."""
         if self.weights is not None:
             self.weights.before_backward()
         self.entry_point.on_pass()
@@ -237,7 +237,7 @@ class Session:
         self.entry_point.on_late_sync()
 
     def begin_step(self, step: Step) -> None:
-        """Prepare the update, and fill in the fields of `step`; it may be collective."""
+        """Prepare for an optimizer update and fill in `step`. This may run a collective."""
         rule = self.rule
         weights = self.weights
         is_last = step.optimizer is self.optimizers[-1]
@@ -266,13 +266,13 @@ class Session:
             self.weights.before_update(step.optimizer, runs_rule=step.runs_rule)
 
     def after_update(self, step: Step) -> None:
-        """An optimizer has changed the weights."""
+        """Notify the weight checks and the entry point of a completed optimizer update."""
         if self.weights is not None and not step.only_follows:
             self.weights.after_update(step.optimizer, runs_rule=step.runs_rule)
             self.entry_point.after_update(step)
 
     def end_step(self, step: Step, update: Callable[[], None]) -> None:
-        """Complete the step; it may be collective. `update` does nothing if that has happened."""
+        """Complete the step, calling `update` if it is still pending. This may run a collective."""
         if step.only_follows:
             update()
         elif step.runs_rule:
@@ -283,7 +283,7 @@ class Session:
             self._after_step(step)
 
     def _run_rule(self, step: Step | None, update: Callable[[], None]) -> None:
-        """Make the rule's step; `step` is None if the script has skipped it."""
+        """Run one step of the rule. `step` is None if the script skipped `optimizer.step()`."""
         replica = self.replica
         replica.collect_parameters()
         replica.run_update = update
@@ -319,7 +319,7 @@ class Session:
 
     @property
     def stepping_together(self) -> list[Session]:
-        """The sessions whose rules run in the same `optimizer.step()`, in order; this one too."""
+        """The sessions, including this one, whose rules run in the same `optimizer.step()`."""
         if not self.optimizers:
             return [self]
         last = self.optimizers[-1]
@@ -330,7 +330,7 @@ class Session:
 
     @staticmethod
     def step_without_update(sessions: Sequence[Session]) -> None:
-        """Run these rules for a step that the script has skipped on this worker; collective.
+        """Run the sessions' rules for a step that this worker skipped, to match the other workers.
 
         They are prepared and nested as in the other workers' `optimizer.step()`, so that their
         collectives come in the same order.
@@ -348,7 +348,7 @@ class Session:
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
-        """Within the context, the module holds the weights to validate and save; collective."""
+        """Temporarily load the weights for validation and saving. All ranks must call this."""
         if self.is_closed:
             yield
             return
@@ -359,7 +359,7 @@ class Session:
             yield
 
     def rule_state(self) -> dict[str, Any]:
-        """Return the state that the rule needs to resume; collective."""
+        """Return the state that the rule needs to resume. All ranks must call this."""
         if self.events is not None:
             # A resumed run reads from this event how far it is.
             self.events.step(now=True)
@@ -369,7 +369,7 @@ class Session:
         return {"name": self.name, "rule": self.rule.state_dict()}
 
     def load_rule_state(self, states: Sequence[dict[str, Any]], *, same_workers: bool) -> None:
-        """Resume from this worker's `rule_state`, or from those of all workers of the saved run."""
+        """Restore the rule from this worker's saved state, or from all workers' saved states."""
         self.replica.collect_parameters()
         same_rule = states[0]["name"] == self.name
         of_rule = [state["rule"] for state in states]
@@ -381,7 +381,10 @@ class Session:
             self.backward.hook_anew()
 
     def close_with_consensus(self, *, keeps_buffers: bool = False) -> None:
-        """Close, and leave the weights and buffers of `consensus` in the module; collective."""
+        """Close the session, leaving the final shared weights in the module.
+
+        These are the weights and buffers of `consensus`. All ranks must call this.
+        """
         # Our advice for unfrozen layers is to start another session, which comes here.
         self._checks_layers = False
         agreed = []
@@ -398,7 +401,7 @@ class Session:
         self.replica.load_buffer_state(buffers)
 
     def close(self) -> None:
-        """Finish the rule, and remove all hooks; collective."""
+        """Finish the rule and remove all hooks. All ranks must call this."""
         if self.is_closed:
             return
         here = process()
@@ -427,7 +430,7 @@ class Session:
         self.weights = None
 
     def _note_weights(self) -> None:
-        """Hash the final weights for the summary, by when the module may be gone."""
+        """Hash the final weights now, since the module may be freed before the run summary."""
         recorded = vars(self).get("events")
         if recorded is not None and not recorded.weights_sha256 and self.comm.rank == 0:
             weights = self.module.state_dict().items()
@@ -438,12 +441,12 @@ class Session:
             recorded.weights_sha256 = weights_sha256(dense)
 
     def check_at_end(self) -> None:
-        """Look once at what the checks have not seen since their last step (`schedule.py`)."""
+        """Run the periodic checks one last time, to cover the steps since they last ran."""
         if not vars(self).pop("_is_unchecked", False):
             return
         if self.weights is not None:
             self.weights.at_end()
-        # A step has refused those that an optimizer had then.
+        # `begin_step` has already rejected new parameters that belong to an optimizer.
         known = set(map(id, (*self.replica.trained, *self.replica.optimized())))
         if self._checks_layers and any(id(one) not in known for one in self.replica.missing()):
             # The script may have unfrozen them after its training, so this is no error.

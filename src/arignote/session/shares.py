@@ -1,7 +1,8 @@
-"""Shares in a script: which loops are divided by them, and how the rule learns their weights.
+"""Decide which data loops get uneven per-worker batches (`--shares`), and tell the rule the sizes.
 
-A loop is divided or not from its first batch on, because loaders work ahead. Only a backward pass
-shows that it trains, so we guess, and check the guess. The weights always follow the actual counts.
+The decision is made before a loop's first batch, because data loaders prefetch. Only a backward
+pass shows that a loop trains, so Arignote guesses and then checks the guess. The averaging weights
+always follow the actual batch sizes.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ if TYPE_CHECKING:
 Stack = tuple[tuple[str, int], ...]
 WHOLE_BATCHES = "pass each batch from the data loader to the model without splitting it"
 _REMEMBERED = 8
-"""So many earlier training loops are recognized."""
+"""The number of earlier training loops that are remembered."""
 _READ_AHEAD = 2
-"""The loaders of Accelerate and Lightning may take so many batches before the first one trains."""
+"""Accelerate and Lightning may prefetch this many batches before the first one is trained on."""
 
 
 @dataclass(eq=False)
 class Epoch:
-    """One iteration over a loader that we could divide."""
+    """One iteration over a data loader whose batches may be split unevenly across workers."""
 
     dataset: Callable[[], Any]
     stack: Stack
-    """The calls through which the script has begun it."""
+    """The call stack from which the script started the iteration."""
     is_divided: bool
     full: tuple[int, ...] = ()
     """Each worker's samples in its first step."""
@@ -53,7 +54,7 @@ class Epoch:
 
 
 class Division:
-    """Decides which loops of a script are divided by `shares`."""
+    """Decides which of a script's loops split their batches unevenly according to `shares`."""
 
     def __init__(self, shares: Shares, rank: int) -> None:
         self.shares = shares
@@ -65,7 +66,7 @@ class Division:
         self.changed = changed_batches.ChangedBatches(shares.option, rank)
 
     def begin_epoch(self, dataset: Any, *, in_training_mode: bool, own_sampler: str = "") -> Epoch:
-        """The script begins a loop over `dataset`."""
+        """Start an epoch over `dataset`, guessing whether it trains and gets uneven batches."""
         stack = tuple((frame.f_code.co_filename, line) for frame, line in walk_stack(None))
         if own_sampler:
             alike = (1,) * len(self.shares.ratio)
@@ -81,32 +82,32 @@ class Division:
         return epoch
 
     def divide(self, epoch: Epoch, samples: int) -> None:
-        """Divide a full step of so many samples, before the first batch of `epoch` is loaded."""
+        """Split a global batch of `samples` across the workers, before `epoch` loads any data."""
         epoch.full = self.shares.counts(samples)
         self.say(self.shares.describe(epoch.full))
         self.changed.note_division(epoch.full)
 
     def note_batch(self, epoch: Epoch, counts: tuple[int, ...]) -> None:
-        """The script takes a batch of `epoch`."""
+        """Record that the script has taken a batch of `epoch`."""
         epoch.taken += epoch.is_divided
         if counts == epoch.full:
             self.changed.note_batch(counts)
 
     def end_epoch(self, epoch: Epoch, *, will_train: bool = False) -> None:
-        """The loader has yielded its last batch."""
+        """Record that the data loader has yielded the last batch of `epoch`."""
         if epoch.is_divided and not epoch.trains:
             self._ended = epoch
         if epoch.taken > _READ_AHEAD and not will_train:
             self.changed.warn_if_nothing_trains()
 
     def forget(self) -> None:
-        """A further module begins to train, perhaps on other data."""
+        """Forget earlier training loops, because another module may now train on different data."""
         self._trained.clear()
         self.changed.forget_training()
         self._ended = None
 
     def note_training(self, epoch: Epoch) -> None:
-        """A backward pass follows a batch of `epoch`.
+        """Record that a batch of `epoch` was used in a backward pass.
 
         Raises:
             UserError: other workers may have divided this epoch, and this one has not.
@@ -128,7 +129,7 @@ class Division:
         self._ended = None
 
     def remember(self, epoch: Epoch) -> None:
-        """Divide later loops that are like `epoch`, which trains, perhaps beside another one."""
+        """Mark `epoch` as a training loop, so that similar loops are split unevenly later."""
         if epoch.trains:
             return
         epoch.trains = True
@@ -153,13 +154,13 @@ class Division:
         )
 
     def say(self, line: str) -> None:
-        """Say once what all workers see."""
+        """Log a warning once, on rank 0, for a condition that all workers detect."""
         if self._rank == 0 and line not in self._said:
             self._said.add(line)
             session_logger.warning(line)
 
     def refusal(self, what: str, advice: str) -> UserError:
-        """Return the error for a script that does `what`."""
+        """Return the error for script behavior `what` that `--shares` does not support."""
         return UserError(
             f"{self.shares.option} does not support a script that {what}. Either {advice}, or "
             "leave out the shares."
@@ -175,7 +176,7 @@ def _reference(dataset: Any) -> Callable[[], Any]:
 
 
 def check_same_shares(comm: Communicator) -> None:
-    """Raise a UserError unless all workers have the same shares, or none; collective."""
+    """Raise a UserError if `--shares` differs between workers. All ranks must call this."""
     texts = comm.allgather_object(os.environ.get(SHARES_VARIABLE, ""), "the shares")
     for peer, text in zip(comm.peers, texts, strict=True):
         if text != texts[0]:
@@ -189,7 +190,7 @@ _division: Division | None = None
 
 
 def division_for(rule: Rule, *, is_new: bool = True) -> Division | None:
-    """Return the division for a session; see `division_among`.
+    """Return the batch-splitting state for a session that uses `rule`, or None without `--shares`.
 
     Raises:
         UserError: the shares do not suit the workers or the rule.
@@ -203,7 +204,7 @@ def division_for(rule: Rule, *, is_new: bool = True) -> Division | None:
 
 
 def division_among(comm: Communicator, *, is_new: bool) -> Division | None:
-    """Return the division that all modules share; None without shares.
+    """Return the batch-splitting state that all modules use, or None without `--shares`.
 
     Args:
         is_new: whether a module begins to train, and does not only get another rule.
@@ -227,7 +228,7 @@ def division_among(comm: Communicator, *, is_new: bool) -> Division | None:
 
 
 class Weighting:
-    """Checks how the batches of one module are divided, and tells its session's rule, if any."""
+    """Validates one module's uneven batch split, and passes the batch sizes to its rule."""
 
     def __init__(self, division: Division, comm: Communicator, rule: Rule | None = None) -> None:
         self.division = division
@@ -238,10 +239,10 @@ class Weighting:
         self.tell_rule(division.shares.ratio)
 
     def note_training(self, epoch: Epoch, shapes: Sequence[torch.Size] = ()) -> None:
-        """The module trains on a batch of `epoch`; the first call is collective.
+        """Record that the module trains on a batch of `epoch`. All ranks must make the first call.
 
         Args:
-            shapes: those of the module's inputs, if they must differ between the workers.
+            shapes: the shapes of the module's inputs, if they must differ between the workers.
 
         Raises:
             UserError: the workers have divided their batches differently, or do not use them.
@@ -267,7 +268,7 @@ class Weighting:
             raise self.division.refusal(what, WHOLE_BATCHES)
 
     def tell_rule(self, counts: tuple[float, ...]) -> None:
-        """Let the workers weigh in this ratio from the rule's next step on."""
+        """Make the rule weight the workers in proportion to `counts` from its next step on."""
         if self._rule is None:
             return
         # Workers under qsgd import this file, and need no rule.

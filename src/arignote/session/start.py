@@ -1,4 +1,4 @@
-"""Start a session on all workers, beside those that the process has already."""
+"""Start and end training sessions on all workers. A process may have several sessions at once."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def start_session(
     kept: Set[int] | None = None,
     peers: Communicator | None = None,
 ) -> Session:
-    """Begin to train `module` with its peers; all workers of the run must call this.
+    """Start a distributed training session for `module`. All ranks must call this.
 
     An earlier session for the same parameters ends, and leaves its consensus in the module.
 
@@ -90,14 +90,14 @@ def start_session(
 
 
 def detach(session: Session, *, keeps_buffers: bool = False) -> None:
-    """End a session, and leave the weights of its consensus in the module; collective."""
+    """End a session, leaving the consensus weights in the module. All ranks must call this."""
     if not session.is_closed:
         session.close_with_consensus(keeps_buffers=keeps_buffers)
         _divide_parameters(process())
 
 
 def end_dropped() -> None:
-    """End the sessions whose modules the script has dropped on any worker; collective."""
+    """End sessions whose module was garbage-collected on any worker. All ranks must call this."""
     _make_room(process(), set(), keeps_buffers=True)
 
 
@@ -115,21 +115,21 @@ def _check_run(here: Process, rule: RuleSpec) -> None:
 
 
 def _folder(here: Process, comm: Communicator) -> Path | None:
-    """Return the folder for the events of a new session, if they are recorded; collective."""
+    """Return the directory for a new session's event log, or None. All ranks must call this."""
     out = comm.allgather_object(os.environ.get(OUT_VARIABLE), "the broadcast of the run directory")[
         0
     ]
-    # Of several groups of peers, only that of worker 0 records.
+    # Of several groups of peers, only the group that contains worker 0 logs events.
     if not out or comm.peers[0] != here.groups.workers.peers[0]:
         return None
-    # The first module has the run's folder, and each further one a folder in it.
+    # The first module uses the run directory, and each later module a subdirectory.
     if here.attached:
         return Path(out, f"module-{here.attached + 1}")
     return Path(out)
 
 
 def _make_room(here: Process, trained: set[int], *, keeps_buffers: bool) -> None:
-    """Close what the script has dropped, or what is about to be trained again; collective."""
+    """Close sessions whose module was freed or is being reattached. All ranks must call this."""
     if not here.attachments:
         return
     gc.collect()
@@ -149,7 +149,7 @@ def _make_room(here: Process, trained: set[int], *, keeps_buffers: bool) -> None
 
 
 def _divide_parameters(here: Process) -> None:
-    """Let the session that started last average a parameter that several have; collective."""
+    """Assign each shared parameter to the newest session that trains it. All ranks call this."""
     taken: set[int] = set()
     for session in reversed(here.sessions):
         own = {id(parameter) for parameter in session.module.parameters()}

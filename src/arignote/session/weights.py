@@ -1,11 +1,11 @@
-"""What a rule that exchanges weights needs around the optimizer's update.
+"""Run the checks that a weight-exchanging rule needs around each optimizer update.
 
 The rule changes the module's weights, but it is not the only one to do so. The script may replace
 them (`replaced.py`). The optimizer may overwrite them from master weights, which must then follow
 the exchange (`masters.py`), or from something else, which is reported (`overwrites.py`). So is
 a weight decay that works against the other workers (`coupled_decay.py`).
 
-They read through `replica/probe.py`, at these moments of a step:
+These checks sample the weights through `replica/probe.py`, at these moments of a step:
 
                      replaced     masters          overwrites   coupled_decay
     before_backward  reads
@@ -34,7 +34,7 @@ from arignote.session.replaced import ReplacedWeights
 
 
 class LocalWeights:
-    """Follows this worker's own weights through the steps of a script.
+    """Tracks changes to this worker's weights by the script, the optimizer and the rule.
 
     Attributes:
         replaced: None if the rule need not know of weights that the script replaces.
@@ -53,23 +53,23 @@ class LocalWeights:
         self._is_step_complete = False
 
     def only_follows(self, optimizer: Optimizer) -> bool:
-        """Return whether the step of an optimizer that is not the last is of no concern."""
+        """Return whether `optimizer` only follows a completed step, as an EMA update does."""
         return self._is_step_complete and self._replica.is_follower(optimizer)
 
     def before_backward(self) -> None:
-        """A backward pass begins."""
+        """Record the start of a backward pass."""
         self._is_step_complete = False
         if self.replaced is not None:
             self.replaced.before_backward()
 
     def meet(self) -> None:
-        """Let the rule make its collectives, before an update; see `rules/slots.py`."""
+        """Run the rule's pending collectives before an update; see `rules/slots.py`."""
         assert self.replaced is not None
         if self.replaced.meet():
             self.masters.follow_weights()
 
     def before_update(self, optimizer: Optimizer | None, *, runs_rule: bool) -> None:
-        """A step begins; it may be collective if it `runs_rule`.
+        """Run the checks before an optimizer update. With `runs_rule`, this may be collective.
 
         Args:
             optimizer: None if the script has skipped the step, or if we do not follow it yet.
@@ -83,7 +83,7 @@ class LocalWeights:
             self._decay.before_update(optimizer)
 
     def from_current_weights(self, update: Callable[[], None]) -> Callable[[], None]:
-        """Return `update` for a rule that may change the weights before it."""
+        """Wrap `update` so that it first applies the rule's changes to the master weights."""
 
         def follow_and_update() -> None:
             self.masters.follow_weights()
@@ -92,7 +92,7 @@ class LocalWeights:
         return follow_and_update
 
     def after_update(self, optimizer: Optimizer, *, runs_rule: bool) -> None:
-        """The optimizer has changed the weights, or their masters."""
+        """Run the checks that follow an optimizer update, and log their warnings."""
         self.masters.after_update(optimizer)
         if warning := self._decay.after_update(optimizer):
             self._warn(warning)
@@ -101,7 +101,7 @@ class LocalWeights:
             self._warn(warning)
 
     def after_step(self, *, ran_rule: bool) -> None:
-        """A step has ended, and with `ran_rule` its exchange too."""
+        """Sample the weights after a step and, if the rule ran, update the master weights."""
         self._is_step_complete = ran_rule
         if ran_rule:
             self.masters.follow_weights()
@@ -110,7 +110,7 @@ class LocalWeights:
             self.replaced.after_step(ran_rule=ran_rule)
 
     def at_end(self) -> None:
-        """Judge the samples for which no further step will come."""
+        """Check the last weight samples for overwritten updates when training ends."""
         if warning := self._overwrites.at_end(self._replica.optimizers):
             self._warn(warning)
 
