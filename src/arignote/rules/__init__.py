@@ -1,6 +1,6 @@
-"""When workers exchange, with whom, and how what they get is mixed in; one file a rule.
+"""Synchronization rules, which decide when workers communicate and how they merge the results.
 
-A rule gets local tensors and a communicator of peers. `base.py` is the contract, and its private
-hooks are only reached through `driver.py`. The rules qsgd and auto need no engine, and lie in
-`unchanged/`.
+Each rule has its own module or subpackage, and works with local tensors and a communicator.
+`base.py` defines the interface, and other packages reach its private hooks only through
+`driver.py`. The rules `qsgd` and `auto` do not use the engine and are defined in `unchanged/`.
 """

@@ -1,4 +1,4 @@
-"""AD-PSGD: a worker averages its weights with a random other, and trains on meanwhile.
+"""AD-PSGD: each worker asynchronously averages its weights with a random peer while it trains.
 
 After every H-th step of worker i, unless its last request is still open, with j at its next step:
 
@@ -17,7 +17,7 @@ does not change in between, both end at the mean. Any worker may ask any other.
 
 Requests can cross: i and j ask each other, both answer and are at the mean, and when the answers
 arrive each moves the same way once more. They would have swapped their weights and be as far apart
-as before. So of two crossing requests only that of the lower rank counts. Both workers notice,
+as before. So of two crossing requests only the lower rank's request counts. Both workers notice,
 since messages between two ranks arrive in order: a request from the worker that one has asked, with
 no answer before it, means that the other sees the same.
 
@@ -43,13 +43,13 @@ _ANSWER = 1.0
 
 @jit
 def half_difference_(theirs: Array, mine: Array, half: float) -> None:
-    """theirs <- half * (theirs - mine); all of one dtype, shapes (n,), (n,), ()."""
+    """Replace `theirs` in place with `half * (theirs - mine)`. All arguments share one dtype."""
     for i in range(theirs.size):
         theirs[i] = half * (theirs[i] - mine[i])
 
 
 class ADPSGDOptions(RuleOptions):
-    """Options of adpsgd."""
+    """Options of the `adpsgd` rule (asynchronous pairwise weight averaging)."""
 
     asynchronous = True
 
@@ -59,7 +59,7 @@ class ADPSGDOptions(RuleOptions):
 
 
 class ADPSGD(Gossip):
-    """Pairwise averaging on request."""
+    """Asynchronous decentralized SGD, in which a worker asks a random peer to average weights."""
 
     name = "adpsgd"
     options_type = ADPSGDOptions
@@ -71,7 +71,7 @@ class ADPSGD(Gossip):
     """The worker whose answer is still to come."""
 
     def send_due(self, box: VectorMailbox) -> None:
-        """Send a request, if it is time and the last answer has arrived."""
+        """Send an averaging request to a random peer if one is due and no answer is pending."""
         if self.steps % self.options.period:
             return
         to = self.pick(box)
@@ -90,7 +90,7 @@ class ADPSGD(Gossip):
     def receive(
         self, box: VectorMailbox, message: PeerMessage, theirs: list[Array], mine: list[Array]
     ) -> None:
-        """Answer a request, or apply an answer."""
+        """Answer a peer's averaging request, or apply the answer to this worker's request."""
         kind, steps, *_ = message.numbers
         if kind == _ANSWER:
             self.asked = None
@@ -100,7 +100,7 @@ class ADPSGD(Gossip):
             self.recorder.exchanges += 1
             return
         if self.asked == message.source:
-            # The two requests have crossed, and only that of the lower rank counts.
+            # The two requests have crossed, and only the lower rank's request counts.
             if self.comm.rank < message.source:
                 return
             self.asked = None

@@ -1,4 +1,4 @@
-"""ASGD: workers push what they have learned to a parameter server, and pull its weights.
+"""ASGD: workers asynchronously push their updates to a parameter server and pull its weights.
 
 After every tau-th step of a worker, and of it alone:
 
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
 
 class ASGDOptions(RuleOptions):
-    """Options of asgd."""
+    """Options of the `asgd` rule (asynchronous SGD with a parameter server)."""
 
     asynchronous = True
     has_servers = True
@@ -77,14 +77,17 @@ class ASGDOptions(RuleOptions):
 
 @jit
 def push_(payload: Array, weights: Array, share: float) -> None:
-    """weights <- weights + share * payload, payload <- weights; shapes (n,), (n,), ()."""
+    """Add `share * payload` to `weights` in place, and copy the new weights into `payload`."""
     for i in range(payload.size):
         weights[i] += share * payload[i]
         payload[i] = weights[i]
 
 
 class Push:
-    """The update on the server. With compensation, its state is MS (if adaptive) and each b_i."""
+    """The server-side ASGD update, which adds a worker's update to the server's weights.
+
+    With delay compensation, its state is the mean square MS (if adaptive) and each worker's b_i.
+    """
 
     loops: Sequence[Any] = (push_,)
 
@@ -107,7 +110,7 @@ class Push:
         staleness: int,
         round_trip: Callable[[], None] | None,
     ) -> None:
-        """Add the update D in `payload` to `weights`, and leave the new weights in `payload`.
+        """Add the worker's update in `payload` to `weights`, and copy the result into `payload`.
 
         Args:
             numbers: with compensation, the learning rate and the row of `state` that is b_i. A
@@ -158,7 +161,7 @@ class ASGD(ParameterServerRule):
         return Push(options)
 
     def start(self, replica: Replica) -> None:
-        """See `Rule.start`.
+        """Connect to the parameter server and initialize its weights. All ranks must call this.
 
         Raises:
             UserError: the compensation needs a learning rate that the model does not show.

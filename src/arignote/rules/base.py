@@ -1,4 +1,4 @@
-"""The contract of a rule: when workers exchange, and what they do with what they get.
+"""The base class for synchronization rules, which decide when and how workers exchange updates.
 
 A rule defines `step`, in which `replica.parameters` are this worker's weights as flat vectors.
 It has four methods to work with:
@@ -36,7 +36,7 @@ class Rule(Lifecycle, ABC):
 
     @abstractmethod
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
-        """Update the weights after a backward pass, and exchange if it is time.
+        """Update the weights after a backward pass, and communicate if an exchange is due.
 
         If it raises, the weights may already have changed, because rules with local steps update
         first and wait for the others afterward.
@@ -73,7 +73,7 @@ class Rule(Lifecycle, ABC):
         return self._send_signals(step_input).wait(f"step {self.steps + 1}")
 
     def average(self, vectors: Sequence[torch.Tensor], weight: float | None = None) -> None:
-        """Replace each vector by its mean over all workers; collective.
+        """Average each vector in place across all workers. All ranks must call this.
 
         Args:
             weight: this worker's weight in the mean. The weights average to 1, and None means 1.
@@ -106,7 +106,7 @@ class Rule(Lifecycle, ABC):
 
 
 def host_of(vector: torch.Tensor) -> torch.Tensor:
-    """Return `vector` if it is on the CPU in float32 or float64, or else such a copy."""
+    """Return `vector` on the CPU as float32 or float64, copying it only if necessary."""
     dtype = vector.dtype
     if dtype not in (torch.float32, torch.float64):
         # NumPy has no bfloat16, and our compiled loops have no float16.
@@ -116,7 +116,7 @@ def host_of(vector: torch.Tensor) -> torch.Tensor:
 
 @contextmanager
 def on_host(vectors: Sequence[torch.Tensor]) -> Iterator[list[Array]]:
-    """Yield `vectors` as arrays, and copy changes to them back."""
+    """Yield `vectors` as NumPy arrays on the CPU, and copy any changes back afterward."""
     hosts = [host_of(vector) for vector in vectors]
     yield [host.numpy() for host in hosts]
     for host, vector in zip(hosts, vectors, strict=True):

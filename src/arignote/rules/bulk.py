@@ -1,9 +1,10 @@
-"""Broadcast or average many tensors at once, over a link that may need an hour for them.
+"""Broadcast or average many tensors in chunks, so that a slow network does not cause a timeout.
 
-The tensors are laid end to end and cut into pieces. So small tensors share a message, only one
-piece is staged in host memory, and a deadline holds for one piece instead of the whole transfer.
-All workers meet after each piece, so none waits longer than a piece takes while others are served.
-There they choose the size of the next piece from the time that the last one took.
+The tensors are treated as one concatenated vector and cut into pieces. Small tensors therefore
+share a message, only one piece is staged in host memory, and the timeout applies to each piece
+instead of the whole transfer, which may take an hour. All workers synchronize after each piece, so
+no worker waits for longer than one piece takes. They then choose the size of the next piece from
+the duration of the last.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ _REPORT_EVERY_SECONDS = 30.0
 
 
 class Term(NamedTuple):
-    """This worker's part in the mean of one vector."""
+    """This worker's contribution to the average of one vector, and where to store the result."""
 
     own: torch.Tensor | None
     """What this worker adds, if anything."""
@@ -45,7 +46,7 @@ class Term(NamedTuple):
 
 
 class _Span(NamedTuple):
-    """The elements of one tensor that travel in one piece."""
+    """The range of one tensor's elements that is sent in one chunk of a transfer."""
 
     number: int
     in_tensor: slice
@@ -53,7 +54,7 @@ class _Span(NamedTuple):
 
 
 def broadcast_(tensors: Sequence[torch.Tensor], comm: Communicator, what: str) -> None:
-    """Give `tensors`, of any dtypes, strides and devices, the values of worker 0; collective."""
+    """Broadcast worker 0's `tensors` in place, whatever their dtypes. All ranks must call this."""
     from arignote.replica.base import overwrite
 
     for spans in _pieces([tensor.nbytes for tensor in tensors], 1, comm, what):
@@ -86,7 +87,7 @@ def _flattened(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def average_(terms: Sequence[Term], comm: Communicator, what: str) -> None:
-    """Write the mean of each term, which is summed in at least 32 bits; collective."""
+    """Average each term across workers in at least 32-bit precision. All ranks must call this."""
     by_dtype: dict[torch.dtype, list[Term]] = {}
     for term in terms:
         wide = torch.promote_types(term.mean.dtype, torch.float32)
@@ -121,7 +122,7 @@ def _average_piece(
 def _pieces(
     lengths: Sequence[int], element_bytes: int, comm: Communicator, what: str
 ) -> Iterator[list[_Span]]:
-    """Cut vectors of these lengths into pieces, each of which the caller sends; collective."""
+    """Yield chunks for the caller to send, sized by measured speed. All ranks must call this."""
     total = sum(lengths)
     progress = _Progress(what, total * element_bytes)
     piece_bytes = _SMALLEST_PIECE_BYTES
@@ -139,7 +140,7 @@ def _pieces(
 
 
 def _spans_between(start: int, stop: int, lengths: Sequence[int]) -> list[_Span]:
-    """Return the elements from `start` to `stop` of vectors that are laid end to end."""
+    """Map the range `start:stop` of the concatenated vectors to a slice of each vector."""
     spans = []
     offset = 0
     for number, length in enumerate(lengths):
@@ -163,14 +164,14 @@ def _next_piece_bytes(piece_bytes: int, seconds: float, timeout_seconds: float) 
 
 
 class _Progress:
-    """Logs the size of a transfer as soon as it proves long, and then how far it has come."""
+    """Logs the progress of a transfer that is expected to take a long time."""
 
     def __init__(self, what: str, total_bytes: int) -> None:
         self._what = what
         self._total_bytes = total_bytes
         self._begun = monotonic()
         self._reported: float | None = None
-        """The seconds that had passed at the last line."""
+        """The elapsed seconds at the last progress message."""
 
     def report(self, sent_bytes: int) -> None:
         seconds = monotonic() - self._begun

@@ -1,4 +1,4 @@
-"""The consensus: the averaged model that is validated and saved, and held only for a while."""
+"""Temporarily average the workers' models into the consensus model that is validated and saved."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @contextmanager
 def restored(replica: Replica, vectors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """Yield copies of `vectors`, which may change in the block and get their values back after."""
+    """Yield copies of `vectors`, and restore the vectors from these copies when the block exits."""
     own = [vector.clone() for vector in vectors]
     try:
         yield own
@@ -33,7 +33,7 @@ def restored(replica: Replica, vectors: Sequence[torch.Tensor]) -> Iterator[list
 
 
 class Consensus:
-    """Averages the weights and buffers of one rule's workers."""
+    """Temporarily averages weights and buffers across workers for validation and saving."""
 
     def __init__(self, comm: Communicator, exchange: Exchange, recorder: Recorder) -> None:
         self._comm = comm
@@ -45,7 +45,7 @@ class Consensus:
     def mean(
         self, replica: Replica, weights: Sequence[torch.Tensor], weight: float | None = None
     ) -> Iterator[None]:
-        """Within the block, `weights` and the buffers are means over the workers; collective.
+        """Average `weights` and buffers for the duration of the block. All ranks must call this.
 
         Args:
             weight: this worker's weight in the mean, as `Rule.average` takes it.
@@ -79,7 +79,7 @@ class Consensus:
     def note_distance(
         self, means: Sequence[torch.Tensor], own: Sequence[torch.Tensor], what: str
     ) -> None:
-        """Record the consensus distance: the root mean square of |x_i - mean|, over |mean|."""
+        """Record the RMS distance of the workers' weights from their mean, relative to its norm."""
         squared_distance = sum(
             float((x - m).square().sum()) for x, m in zip(own, means, strict=True)
         )

@@ -1,4 +1,4 @@
-"""DiLoCo, and its streaming form: long periods alone, then a step of an outer optimizer.
+"""DiLoCo and Streaming DiLoCo: many local steps, followed by a step of an outer optimizer.
 
 `diloco`, after every H-th step of all workers:
 
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
 
 class DiLoCoOptions(PeriodicOptions):
-    """Options of diloco."""
+    """Options of the `diloco` rule (local steps with an outer optimizer)."""
 
     period: Period = 50
     """The number of local steps between synchronization rounds (H in the DiLoCo paper)."""
@@ -74,7 +74,7 @@ class DiLoCoOptions(PeriodicOptions):
 
 
 class StreamingDiLoCoOptions(DiLoCoOptions):
-    """Options of streaming-diloco."""
+    """Options of the `streaming-diloco` rule, which synchronizes one model fragment at a time."""
 
     fragments: Annotated[int, Field(ge=1, le=1024)] = 4
     """The number of fragments that the model is split into. Each fragment is synchronized on its
@@ -109,14 +109,14 @@ def nesterov_(
     rate: float,
     momentum: float,
 ) -> None:
-    """Make the outer step: `old` becomes the new theta, and `delta` is overwritten."""
+    """Apply the outer Nesterov step in place to `old` and `velocity`, overwriting `delta`."""
     velocity.mul_(momentum).add_(delta)
     delta.add_(velocity, alpha=momentum)
     old.add_(delta, alpha=-rate)
 
 
 def due_fragment(step: int, *, period: int, fragments: int) -> int | None:
-    """Return the one fragment whose round follows `step`, or None if there is none."""
+    """Return the index of the model fragment to synchronize after `step`, or None."""
     for fragment in range(fragments):
         if (step + fragment * period // fragments) % period == 0:
             return fragment
@@ -124,7 +124,7 @@ def due_fragment(step: int, *, period: int, fragments: int) -> int | None:
 
 
 def cut_near_borders(shapes: Sequence[torch.Size], parts: int) -> list[slice]:
-    """Cut a vector of tensors of these `shapes` into `parts` slices of nearly equal length.
+    """Split a flat vector into `parts` nearly equal slices, preferably at tensor boundaries.
 
     A cut moves to the nearest end of a tensor, by at most a quarter of a slice.
     """
@@ -140,7 +140,7 @@ def cut_near_borders(shapes: Sequence[torch.Size], parts: int) -> list[slice]:
 
 
 class DiLoCo(Periodic):
-    """The mean change of all workers feeds an outer optimizer, every period."""
+    """Periodically applies the workers' average weight change with an outer Nesterov optimizer."""
 
     options_type = DiLoCoOptions
     options: DiLoCoOptions
@@ -172,7 +172,7 @@ class DiLoCo(Periodic):
         self._outer_step(replica, everything)
 
     def _take_change(self, replica: Replica, part: Sequence[slice]) -> None:
-        """delta <- theta_old - this worker's weights; `part` is a slice of each vector."""
+        """Store the pseudo-gradient (old global weights minus local weights) for slices `part`."""
         for delta, old, vector, cut in zip(
             self._deltas, self._old, replica.parameters, part, strict=True
         ):
@@ -181,14 +181,14 @@ class DiLoCo(Periodic):
     def _mean_change(
         self, part: Sequence[slice], weight: float | None, what: str, exchange: Exchange
     ) -> int:
-        """delta <- its mean over the workers; returns the bytes that this worker sent."""
+        """Average the pseudo-gradients of `part` across workers, and return the bytes sent."""
         return sum(
             exchange.mean_(delta[cut], weight=weight, what=what)
             for delta, cut in zip(self._deltas, part, strict=True)
         )
 
     def _outer_step(self, replica: Replica, part: Sequence[slice], own: float = 0.0) -> None:
-        """Update theta; the worker's weights become (1 - own) theta + own x_i."""
+        """Update the global weights and merge them in, keeping a fraction `own` of local ones."""
         rate = self.options.outer_learning_rate
         momentum = self.options.outer_momentum
         for delta, old, velocity, vector, cut in zip(
@@ -206,7 +206,7 @@ class DiLoCo(Periodic):
 
 @dataclass
 class Flight:
-    """A round of a fragment that was started, and is not merged yet."""
+    """A model fragment's synchronization that has started but has not been merged yet."""
 
     fragment: int
     due: int
@@ -216,13 +216,13 @@ class Flight:
 
 
 class StreamingDiLoCo(DiLoCo):
-    """DiLoCo by fragments, merged late."""
+    """DiLoCo that synchronizes one model fragment at a time and merges the result after a delay."""
 
     options_type = StreamingDiLoCoOptions
     options: StreamingDiLoCoOptions
 
     def start(self, replica: Replica) -> None:
-        """See `Rule.start`.
+        """Split the model into fragments and set up their exchange. All ranks must call this.
 
         Raises:
             UserError: there are fewer parameters than fragments.
@@ -249,7 +249,7 @@ class StreamingDiLoCo(DiLoCo):
 
         threaded = options.delay > 0 and self.comm.thread_multiple and self.comm.size > 1
         if self._rule_within_host is not None and self.exchange.route.is_queued:
-            # With two levels, NCCL would run this exchange and that of the inner rule at once.
+            # With two levels, NCCL would run this exchange and the inner rule's at the same time.
             threaded = False
         self._background: BackgroundExchange | None = None
         if threaded:
@@ -257,13 +257,13 @@ class StreamingDiLoCo(DiLoCo):
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
-        """See `Rule.consensus`; the thread must not use the route meanwhile."""
+        """Wait for background exchanges, and then load the averaged model for the block."""
         self.deliver()
         with super().consensus(replica):
             yield
 
     def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
-        """See `Rule._restart_from`; the rounds in flight no longer change these tensors."""
+        """Restart from replaced weights, and discard the in-flight updates to those tensors."""
         self.deliver()
         super()._restart_from(replica, starts)
         for part in starts:
@@ -274,17 +274,17 @@ class StreamingDiLoCo(DiLoCo):
         return due_fragment(self.steps, period=options.period, fragments=options.fragments)
 
     def is_due(self, replica: Replica) -> bool:
-        """Return whether a fragment is due."""
+        """Return whether a model fragment must be synchronized after this step."""
         return self._due() is not None
 
     def samples_of_round(self) -> float:
-        """Return this worker's samples since the last round of the fragment that is due."""
+        """Return this worker's sample count since the due fragment was last synchronized."""
         fragment = self._due()
         assert fragment is not None
         return self._since[fragment] + self._samples
 
     def round(self, replica: Replica, weight: float | None) -> None:
-        """Start the round of the fragment that is due; see `Periodic.round`."""
+        """Start synchronizing the model fragment that is due; see `Periodic.round`."""
         fragment = self._due()
         assert fragment is not None
         self._since = [samples + self._samples for samples in self._since]
@@ -303,11 +303,11 @@ class StreamingDiLoCo(DiLoCo):
         self.settle(replica)
 
     def settle(self, replica: Replica) -> None:
-        """Merge the fragments that are due."""
+        """Merge the synchronized model fragments whose delay has elapsed."""
         due = [flight for flight in self._flights if flight.due <= self.steps]
         for flight in due:
             self._await(flight)
-            # Until the workers agree on replaced weights, theta is still that of the old ones.
+            # Until the workers agree on replaced weights, theta still belongs to the old weights.
             newer = replaced.read(replica.parameters, self._replaced_weights)
             self._outer_step(replica, self._parts[flight.fragment], own=self.options.own)
             replaced.write(replica.parameters, newer)
@@ -320,7 +320,7 @@ class StreamingDiLoCo(DiLoCo):
             flight.sent = None
 
     def finish(self, replica: Replica) -> None:
-        """See `Rule.finish`; rounds in flight are discarded, as said at the top of this file."""
+        """End training. In-flight fragment updates are awaited and then discarded."""
         self.deliver()
         self._flights.clear()
         super().finish(replica)
@@ -335,7 +335,7 @@ class StreamingDiLoCo(DiLoCo):
         return [self.options.fragments, self.options.period, self.options.delay]
 
     def state_dict(self) -> dict[str, Any]:
-        """See `Rule.state_dict`; waits for the rounds in flight, and includes them."""
+        """Return the rule's state, including in-flight fragment updates once they have arrived."""
         flights = []
         for flight in self._flights:
             self._await(flight)

@@ -1,7 +1,7 @@
-"""What the engine and the sessions ask of a rule, beyond its public members.
+"""Give the engine and training sessions access to the private hooks of a synchronization rule.
 
-Every public member of `Rule` is promised to users forever. So the hooks that only our own rules
-need are private, and this is the only way to them from outside `rules/`.
+Every public member of `Rule` is a permanent API. The hooks that only the built-in rules need are
+therefore private, and code outside `rules/` reaches them only through this module.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 
 
 def uses_route(spec: RuleSpec) -> bool:
-    """Return whether the rule between the hosts sends weights or gradients through its exchange."""
+    """Return whether the cross-host rule sends weights or gradients through its `Exchange`."""
     return bool(getattr(spec.options, "outer", spec).type._uses_route)
 
 
 class Driver:
-    """A view of `rule` without a state of its own; `Lifecycle` explains the hooks behind it."""
+    """A stateless wrapper that exposes a rule's private hooks, which `Lifecycle` documents."""
 
     def __init__(self, rule: Rule) -> None:
         self._rule = rule
@@ -48,7 +48,7 @@ class Driver:
 
     @property
     def distorts_edits(self) -> bool:
-        """Whether it would repeat or undo a change by the script that it is not told of."""
+        """Whether the rule would repeat or undo a weight change that it is not notified of."""
         return self._across_hosts._distorts_edits
 
     @property
@@ -58,45 +58,45 @@ class Driver:
 
     @property
     def has_ended_period(self) -> bool:
-        """Whether all workers have waited for each other in a round of the last step."""
+        """Whether the last step ended with a periodic synchronization of all workers."""
         rule = self._across_hosts
         return isinstance(rule, Periodic) and rule._step_of_last_round == rule.steps
 
     @property
     def batch_sizes(self) -> list[float]:
-        """With shares, each worker's samples in a full batch."""
+        """Each worker's size of a full batch when `--shares` is used."""
         return list(self._rule._batch_sizes)
 
     def weigh_by(self, batch_sizes: Sequence[float]) -> None:
-        """Let the workers' weights in a mean follow these sizes."""
+        """Weight each worker in the rule's averages in proportion to its batch size."""
         self._rule._batch_sizes[:] = batch_sizes
 
     def continue_at(self, steps: int) -> None:
-        """Count on from the steps that another rule has made."""
+        """Set the rule's step counter to continue from the steps that another rule has run."""
         self._rule.steps = steps
 
     def before_optimizers(self, replica: Replica) -> None:
-        """The first optimizer of a script's step is about to run."""
+        """Notify the rule that the first optimizer of a training step is about to run."""
         self._rule._before_optimizers(replica)
 
     @property
     def replaced(self) -> Values:
-        """The weights that this worker has replaced since the workers last agreed."""
+        """The weights that this worker's script has replaced and that are not yet synchronized."""
         return dict(self._rule._replaced_weights)
 
     def note_replaced(self, replica: Replica, starts: Values) -> None:
-        """This worker's script has set some tensors to `starts`."""
+        """Notify the rule that the script has replaced some weights with the values in `starts`."""
         if starts and self.restarts_alone:
             self._rule._restart_from(replica, starts)
         else:
             self._rule._replaced_weights.update(starts)
 
     def forget_replaced(self) -> None:
-        """A checkpoint has overwritten what the script had replaced."""
+        """Discard the recorded weight replacements, because a checkpoint has overwritten them."""
         self._rule._replaced_weights.clear()
 
     def note_edit(self, size: float) -> None:
-        """See `Replacements.edit_size`."""
+        """Record the size of the largest change that the script recently made to the weights."""
         self._rule._replaced_weights.edit_size = size
 
     @property
@@ -109,32 +109,32 @@ class Driver:
         return rule.steps == 0 or not rule._agrees_in_rounds
 
     def any_has_replaced(self) -> bool:
-        """Return whether any worker has replaced weights; collective."""
+        """Return whether any worker has replaced weights. All ranks must call this."""
         return self._rule._any_has_replaced()
 
     def agree(self, replica: Replica, starts: Values | None = None) -> bool:
-        """Start anew from `starts` and all that is replaced; return if there is any; collective."""
+        """Synchronize replaced weights and return whether any exist. All ranks must call this."""
         self._rule._replaced_weights.update(starts or {})
         return self._across_hosts._agree_on_replaced(replica)
 
     def use_slots(self) -> Slots | None:
-        """Let the rule follow a DDP script's passes, if it can; see `slots.py`."""
+        """Enable support for skipped steps in a DDP script, if the rule has it; see `slots.py`."""
         return self._rule._use_slots()
 
     def share_link(self, host: Communicator) -> SharedLink | None:
-        """Let the rules of a host's shards choose together what they send, if they choose."""
+        """Let the rules for a host's model shards decide jointly what to send, if supported."""
         return self._rule._share_link(host)
 
     @property
     def wants_meeting(self) -> bool:
-        """Whether it asks for a meeting when the next slot opens."""
+        """Whether the rule needs to run collectives on all workers before its next round."""
         return self._rule._wants_meeting
 
     def meet(self, replica: Replica) -> bool:
-        """Make a meeting's collectives, and return whether they may have changed the weights."""
+        """Run the rule's pending collectives, and return whether they may have changed weights."""
         return self._across_hosts._meet(replica)
 
     def free(self) -> None:
-        """Drop the vectors of a rule that has finished, since a script may keep its replica."""
+        """Free a finished rule's tensors, since the script may keep a reference to the rule."""
         for name in vars(self._rule).keys() - {"options", "recorder", "steps"}:
             delattr(self._rule, name)

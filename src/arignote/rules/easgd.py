@@ -1,4 +1,4 @@
-"""EASGD: an elastic force between each worker and a center variable.
+"""EASGD: elastic averaging, which pulls each worker and a shared center model toward each other.
 
 `easgd`, after every tau-th step of a worker, and of it alone:
 
@@ -67,7 +67,7 @@ Rate = Annotated[float, Field(gt=0, le=1)]
 
 @jit
 def pull_center_(payload: Array, center: Array, rate: float) -> None:
-    """payload <- payload - center, center <- center + rate * payload; shapes (n,), (n,), ()."""
+    """Subtract `center` from `payload`, then move `center` by `rate` times that difference."""
     for i in range(payload.size):
         payload[i] -= center[i]
         center[i] += rate * payload[i]
@@ -75,7 +75,7 @@ def pull_center_(payload: Array, center: Array, rate: float) -> None:
 
 @jit_measure
 def square(vector: Array) -> Any:
-    """Return the sum of the squares of a few numbers; shape (n,)."""
+    """Return the sum of the squares of a short vector."""
     total = vector[0] * vector[0]
     for i in range(1, vector.size):
         total += vector[i] * vector[i]
@@ -84,7 +84,7 @@ def square(vector: Array) -> Any:
 
 @jit
 def pull_worker_(own: Array, difference: Array, rate: float) -> tuple[float, float]:
-    """own <- own + rate * difference; returns the squared norms of the difference and of `own`."""
+    """Add `rate * difference` to `own` in place; return the squared norms of both vectors."""
     squared_distance = 0.0
     squared_norm = 0.0
     for start in range(0, own.size, _CHUNK_ELEMENTS):
@@ -123,7 +123,7 @@ def exchange_(
 
 
 class Elastic:
-    """The update on the server, which moves the center variable."""
+    """The server-side EASGD update, which moves the shared center weights toward a worker."""
 
     loops: Sequence[Any] = (pull_center_, square, pull_worker_, exchange_)
 
@@ -150,7 +150,7 @@ class Elastic:
 
 
 class EASGDSyncOptions(RuleOptions):
-    """Options of easgd-sync."""
+    """Options of the `easgd-sync` rule (synchronous elastic averaging SGD)."""
 
     alpha: Rate = 0.5
     """The fraction of the distance to the center variable (the shared copy of the weights) that a
@@ -165,7 +165,10 @@ class EASGDSyncOptions(RuleOptions):
     """The factor by which `server_alpha` is multiplied after every epoch."""
 
     def server_rate(self, default: float, epoch: int | None) -> float:
-        """Return beta after `epoch` completed epochs; `default` replaces an unset server_alpha."""
+        """Return the rate at which the center variable moves after `epoch` epochs of decay.
+
+        `default` is used if `server_alpha` is not set.
+        """
         if epoch is None and self.server_decay != 1:
             # This is not an error, because the first release accepted it.
             warnings.warn(
@@ -178,7 +181,7 @@ class EASGDSyncOptions(RuleOptions):
 
 
 class EASGDOptions(EASGDSyncOptions):
-    """Options of easgd."""
+    """Options of the `easgd` rule (elastic averaging SGD with a parameter server)."""
 
     asynchronous = True
     has_servers = True
@@ -188,7 +191,7 @@ class EASGDOptions(EASGDSyncOptions):
     without momentum. Set it to 0 to disable it."""
 
     def check(self, settings: Settings) -> None:
-        """See `RuleOptions.check`: two momentums would multiply."""
+        """Reject the `momentum` option if the optimizer already has momentum."""
         optimizer = settings.optimizer
         if self.momentum and (optimizer.momentum or optimizer.name.startswith("adam")):
             own = f"momentum {optimizer.momentum:g}" if optimizer.momentum else "moment estimates"
@@ -200,7 +203,7 @@ class EASGDOptions(EASGDSyncOptions):
 
 
 class EASGD(ParameterServerRule):
-    """Elastic averaging with a parameter server, which each worker uses at its own time."""
+    """Elastic averaging SGD, in which workers access a parameter server asynchronously."""
 
     name = "easgd"
     options_type = EASGDOptions
@@ -294,7 +297,7 @@ class EASGD(ParameterServerRule):
 
 
 class EASGDSync(Periodic):
-    """Elastic averaging of all workers together; each keeps a copy of the center variable."""
+    """Synchronous elastic averaging SGD, in which each worker keeps a copy of the center model."""
 
     options_type = EASGDSyncOptions
     options: EASGDSyncOptions
@@ -315,7 +318,10 @@ class EASGDSync(Periodic):
         self._center = [vector.clone() for vector in replica.parameters]
 
     def round(self, replica: Replica, weight: float | None) -> None:
-        """Move the center to c + n beta (mean - c), with a mean that only shares weight."""
+        """Move the workers' weights and the center variable toward each other.
+
+        The center becomes c + n beta (mean - c). The mean is weighted only if `--shares` is set.
+        """
         for mean, vector in zip(self._means, replica.parameters, strict=True):
             mean.copy_(vector)
         self.average(self._means, self._own_weight)
@@ -325,7 +331,7 @@ class EASGDSync(Periodic):
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
-        """Within the block, the replica holds the center variable."""
+        """Temporarily load the center variable (the shared weights) into the model."""
         with restored(replica, replica.parameters) as own:
             for vector, center in zip(replica.parameters, self._center, strict=True):
                 vector.copy_(center)

@@ -1,8 +1,8 @@
-"""Give all workers the values of worker 0, and send only the tensors that differ.
+"""Broadcast worker 0's initial weights to all workers, sending only the tensors that differ.
 
 Seeded or pretrained tensors are equal already, and a slow link would need minutes for them.
 
-Unlike machines may keep frozen weights in different dtypes, and each keeps its own. Checksums
+Mixed machines may keep frozen weights in different dtypes, and each keeps its own. Checksums
 cannot compare those: a number that is rounded to fp16 and then to bf16 is not always the one that
 is rounded to bf16 at once. So the workers compare a few sums with random signs of each block of
 elements. Rounding changes such a sum by less than the precision times the block's norm.
@@ -24,26 +24,26 @@ from arignote.replica.constants import rounded
 from arignote.rules import bulk
 
 _BLOCK_ELEMENTS = 1 << 16
-"""One new row of an embedding stands out from the rounding of so many (`test_first_values.py`)."""
+"""A new embedding row exceeds the rounding error of a block this size (`test_first_values.py`)."""
 _LEAST_BLOCKS = 16
 _SUMS = 4
 _PIECE_ELEMENTS = 1 << 20
 _STAGED_BYTES = 1 << 28
-"""About so much is held on the host in worker 0's dtypes."""
+"""The approximate number of bytes staged in host memory, in worker 0's dtypes."""
 
 
 class _Unlike(NamedTuple):
-    """A tensor, and its dtype on each worker."""
+    """A tensor whose dtype differs between workers, with its dtype on each worker."""
 
     tensor: Tensor
     dtypes: list[torch.dtype]
 
 
 def broadcast_differing_(tensors: Sequence[Tensor], comm: Communicator, what: str) -> int:
-    """Broadcast the plain `tensors` that differ by more than their dtypes explain; collective.
+    """Broadcast the tensors that differ beyond dtype rounding. All ranks must call this.
 
     Returns:
-        The bytes of those.
+        The total size of the broadcast tensors in bytes.
 
     Raises:
         UserError: the dtypes of a tensor differ, and are not all floating-point ones.
@@ -80,7 +80,7 @@ def broadcast_differing_(tensors: Sequence[Tensor], comm: Communicator, what: st
 
 
 def _beyond_rounding(unlike: list[_Unlike], comm: Communicator, what: str) -> list[_Unlike]:
-    """Return those whose values on some worker are not those of worker 0; collective."""
+    """Return the tensors that differ from worker 0's beyond rounding. All ranks must call this."""
     generator = torch.Generator("cpu").manual_seed(0)
     bits = torch.randint(2, (_BLOCK_ELEMENTS, _SUMS), generator=generator, device="cpu")
     signs = 2 * bits.double() - 1
@@ -96,7 +96,7 @@ def _beyond_rounding(unlike: list[_Unlike], comm: Communicator, what: str) -> li
 
 
 def _sums_of(unlike: _Unlike, signs: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the sums of each block, and how far rounding may have moved them."""
+    """Return randomly signed sums over each block of a tensor, and their rounding tolerance."""
     formats = [torch.finfo(dtype) for dtype in unlike.dtypes]
     precision = max(one.eps for one in formats)
     smallest = max(one.tiny * one.eps for one in formats)

@@ -1,4 +1,4 @@
-"""GoSGD: now and then a worker pushes its weights, and half of their weight, to a random other.
+"""GoSGD: gossip SGD, in which each worker occasionally pushes its weights to a random peer.
 
 After each step of a worker, for every message (x_r, w_r) that has arrived, and then with
 probability p:
@@ -39,12 +39,12 @@ LEAST_WEIGHT = 1e-30
 
 
 def mixed_in(weight: float, theirs: float) -> tuple[float, float]:
-    """Return the part that a message of weight `theirs` has in the mix, and the new weight."""
+    """Return the mixing fraction for a message with gossip weight `theirs`, and the new total."""
     return theirs / (weight + theirs), weight + theirs
 
 
 class GOSGDOptions(RuleOptions):
-    """Options of gosgd."""
+    """Options of the `gosgd` rule (gossip SGD)."""
 
     asynchronous = True
 
@@ -57,7 +57,7 @@ class GOSGDOptions(RuleOptions):
 
 
 class GOSGD(Gossip):
-    """Gossip by pushes."""
+    """Gossip SGD, in which workers push their weights to random peers without waiting."""
 
     name = "gosgd"
     options_type = GOSGDOptions
@@ -73,7 +73,7 @@ class GOSGD(Gossip):
     def receive(
         self, box: VectorMailbox, message: PeerMessage, theirs: list[Array], mine: list[Array]
     ) -> None:
-        """Mix the message in. Its staleness is how many steps apart the two workers are."""
+        """Mix a peer's weights into this worker's weights, and record the message's staleness."""
         weight, steps, *_ = message.numbers
         part, self.weight = mixed_in(self.weight, weight)
         mix(mine, theirs, part)

@@ -1,7 +1,7 @@
-"""What the rules without a server have in common: workers that send each other their weights.
+"""Base classes for decentralized rules, in which workers send their weights directly to peers.
 
-`Gossip` is the base of rules whose workers step alone (gosgd, adpsgd). sgp, which keeps step, uses
-only `PeerToPeer`.
+`Gossip` is the base of rules whose workers step asynchronously (gosgd, adpsgd). The rule sgp, whose
+workers run in lockstep, uses only `PeerToPeer`.
 
 Workers wait for messages only where all of them sync (validation, checkpoint, end): there they
 first receive all that are in flight, so that a saved state has none. A run that saves more often
@@ -39,7 +39,7 @@ _NAP_SECONDS = 0.0005
 
 @jit
 def mix_(mine: Array, theirs: Array, part: float) -> None:
-    """mine <- mine + part (theirs - mine); all of one dtype, shapes (n,), (n,), ().
+    """Move `mine` toward `theirs` in place by the fraction `part`. All must have the same dtype.
 
     In this form equal vectors stay exactly what they are.
     """
@@ -49,7 +49,7 @@ def mix_(mine: Array, theirs: Array, part: float) -> None:
 
 @jit
 def keep_rest_(mine: Array, arrives: Array) -> None:
-    """mine <- mine + (mine - arrives); shapes (n,), (n,).
+    """Add the compression error of a sent message (`mine - arrives`) back to `mine` in place.
 
     Of two equal halves one was sent, and arrives as the codec could carry it. The other half takes
     the rounding error, so that their sum stays what it was.
@@ -59,13 +59,16 @@ def keep_rest_(mine: Array, arrives: Array) -> None:
 
 
 def mix(mine: Sequence[Array], theirs: Sequence[Array], part: float) -> None:
-    """Apply `mix_` to all vectors."""
+    """Move each vector in `mine` toward its counterpart in `theirs` by the fraction `part`."""
     for own, other in zip(mine, theirs, strict=True):
         mix_(own, other, own.dtype.type(part))
 
 
 def keep_newer(mine: Sequence[Array], own: int, theirs: Sequence[Array], other: int) -> int:
-    """Overwrite the weights of the older generation with the newer ones; return the newer."""
+    """Overwrite whichever weights have the lower generation number, and return the higher number.
+
+    A worker's generation increases whenever its script replaces the weights.
+    """
     for my_vector, their_vector in zip(mine, theirs, strict=True):
         if own < other:
             my_vector[:] = their_vector
@@ -86,7 +89,7 @@ def own_stream(seed: int, rank: int, steps: int = 0) -> np.random.Generator:
 
 
 class PeerToPeer(Rule):
-    """A rule whose workers send their weights to single peers, in generations."""
+    """Base class for rules in which workers send their weights to individual peers."""
 
     name: ClassVar[str]
     """The rule's name, for warnings."""
@@ -117,7 +120,7 @@ class PeerToPeer(Rule):
     def send(
         self, box: VectorMailbox, to: int, numbers: Sequence[float], vectors: list[Array]
     ) -> list[Array]:
-        """Send `numbers`, the generation and `vectors`; return what arrives of the vectors."""
+        """Send `numbers` and `vectors` to a peer; return the vectors as the peer decodes them."""
         arrives = box.send_vectors(to, [*numbers, self._generation], vectors)
         self.recorder.sent(box.size)
         return arrives
@@ -125,7 +128,7 @@ class PeerToPeer(Rule):
     def send_half(
         self, box: VectorMailbox, to: int, numbers: Sequence[float], mine: list[Array]
     ) -> None:
-        """Send the weights, and keep what the codec rounds away, so that their sum is preserved."""
+        """Send the weights and keep the compression error locally, preserving their sum."""
         arrives = self.send(box, to, numbers, mine)
         if not box.lossless:
             for own, other in zip(mine, arrives, strict=True):
@@ -135,7 +138,7 @@ class PeerToPeer(Rule):
         self._generation += 1
 
     def _catch_up(self, what: str) -> None:
-        """Give all workers weights of the newest generation; collective."""
+        """Copy the most recently replaced weights to outdated workers. All ranks must call this."""
         replica = self._replica
         generations = self.comm.allgather_object(self._generation, what)
         newest = max(generations)
@@ -152,20 +155,20 @@ class PeerToPeer(Rule):
 
 
 class Gossip(PeerToPeer):
-    """A rule whose workers step alone and send each other messages."""
+    """Base class for rules in which workers step asynchronously and send messages to peers."""
 
     answered: ClassVar[bool] = False
     """Whether messages are answered."""
 
     @abstractmethod
     def send_due(self, box: VectorMailbox) -> None:
-        """Send a message if it is time. This runs after a step has received its messages."""
+        """Send a message to a peer if one is due. Called after a step has handled its messages."""
 
     @abstractmethod
     def receive(
         self, box: VectorMailbox, message: PeerMessage, theirs: list[Array], mine: list[Array]
     ) -> None:
-        """Apply a message.
+        """Apply a peer's message to this worker's weights.
 
         Args:
             theirs: its vectors; may be changed.
@@ -177,7 +180,7 @@ class Gossip(PeerToPeer):
         return True
 
     def share(self) -> float | None:
-        """Return this worker's weight in the consensus, where 1 is the mean; None means 1."""
+        """Return this worker's relative weight in the averaged model, or None for a weight of 1."""
         return None
 
     def start(self, replica: Replica) -> None:
@@ -195,7 +198,7 @@ class Gossip(PeerToPeer):
         return step_input.alone()
 
     def pick(self, box: VectorMailbox) -> int | None:
-        """Return a random other worker that still trains, or None if there is none."""
+        """Return the rank of a random peer that is still training, or None if there is none."""
         rank = self.comm.rank
         others = [r for r in range(self.comm.size) if r != rank and r not in box.gone]
         if not others:
@@ -223,7 +226,7 @@ class Gossip(PeerToPeer):
             self.receive(self._box, message, theirs, mine)
 
     def drain(self, what: str, *, leaving: bool = False) -> None:
-        """Receive all messages, so that none is in flight; collective."""
+        """Receive all in-flight messages. All ranks must call this."""
         box = self._box
         if box is None:
             return
@@ -245,13 +248,13 @@ class Gossip(PeerToPeer):
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
-        """Like `Rule.consensus`, once all messages have been received."""
+        """Receive all in-flight messages, and then load the averaged model for the block."""
         self.drain("the delivery of pending messages before averaging")
         with self._worker_means.mean(replica, replica.parameters, self.share()):
             yield
 
     def finish(self, replica: Replica) -> None:
-        """Like `Rule.finish`; tell the others to send nothing more, and receive what they sent."""
+        """End training: tell the peers to stop sending, and receive their remaining messages."""
         if self._box is not None:
             what = "the delivery of pending messages at the end of the run"
             self._box.say_goodbye()

@@ -1,4 +1,4 @@
-"""What the engine calls around the steps of a rule: its start, its state and its end.
+"""The lifecycle methods of a synchronization rule: startup, checkpointing and shutdown.
 
 Every method has a default that suits a rule which exchanges weights and keeps no state, so the
 author of a rule rarely needs this file. `base.py` has what every author needs. Callers outside
@@ -68,7 +68,7 @@ def _untrained_tensors(replica: Replica) -> list[torch.Tensor]:
 
 
 class Lifecycle:
-    """The base class of `Rule`.
+    """The base class of `Rule`, with default methods for startup, checkpointing and shutdown.
 
     Args:
         options: an instance of `options_type`.
@@ -128,7 +128,7 @@ class Lifecycle:
         comm.step_seconds = recorder.step_seconds
         self.seed = seed
         self.warnings: list[str] = []
-        """`start` may add lines that the user is shown."""
+        """Warnings to show to the user, which `start` may add to."""
         self.steps = 0
         self._replaced_weights = replaced.Replacements()
         self._batch_sizes: list[float] = []
@@ -136,7 +136,7 @@ class Lifecycle:
 
     @property
     def _own_weight(self) -> float | None:
-        """This worker's weight by the shares, as `average` takes it; None if all weigh alike."""
+        """This worker's averaging weight under `--shares`, or None if all weights are equal."""
         sizes = self._batch_sizes
         if len(set(sizes)) <= 1:
             return None
@@ -144,12 +144,12 @@ class Lifecycle:
 
     @cached_property
     def _worker_means(self) -> Consensus:
-        """What averages the workers' models for validation and checkpoints."""
+        """The helper that averages the workers' models for validation and checkpoints."""
         # It is built at its first use, because a subclass may replace its exchange before.
         return Consensus(self.comm, self.exchange, self.recorder)
 
     def start(self, replica: Replica) -> None:
-        """Prepare the exchange, and give all workers the weights of worker 0; collective.
+        """Prepare the exchange and broadcast worker 0's weights. All ranks must call this.
 
         Raises:
             UserError: the workers' parameters differ in shape or order.
@@ -166,7 +166,7 @@ class Lifecycle:
         self.exchange.prepare(self.exchanged(replica), replica.shapes)
 
     def _check_same_shapes(self, replica: Replica, untrained: Sequence[torch.Tensor]) -> None:
-        """Raise a UserError unless all workers have tensors of the same shapes; collective."""
+        """Raise a UserError if tensor shapes differ between workers. All ranks must call this."""
         # Flat vectors of the same length would be averaged without an error, whatever they hold.
         own = {
             "parameters": _checksum_of_shapes(replica.shapes),
@@ -183,13 +183,13 @@ class Lifecycle:
 
     @property
     def description(self) -> str:
-        """How vectors are sent, for the summary of the run."""
+        """A description of how this rule sends its data, for the run summary."""
         if self.averages or self.comm.size == 1:
             return self.exchange.name
         return f"messages in {self.exchange.codec}"
 
     def adopt(self, replica: Replica) -> None:
-        """Start from the replica's current weights, which are equal on all workers; collective.
+        """Reset the rule's state from weights that are equal on all workers. All ranks call this.
 
         It is called after `start` if the weights come from a checkpoint of another rule or
         another number of workers, and whenever the script has loaded other weights.
@@ -198,41 +198,41 @@ class Lifecycle:
 
     @property
     def _distorts_edits(self) -> bool:
-        """Whether the rule would repeat or undo a change by the script that it is not told of.
+        """Whether the rule would repeat or undo a weight change that it is not notified of.
 
         That is so if it compares the weights with a state of its own, as an outer optimizer does.
         """
         return type(self).adopt is not Lifecycle.adopt and not self.options.asynchronous
 
     def _use_slots(self) -> Slots | None:
-        """Follow the backward passes of a DDP script, if the rule can; see `slots.py`."""
+        """Enable support for skipped steps in a DDP script, if the rule has it; see `slots.py`."""
         return None
 
     def _share_link(self, host: Communicator) -> SharedLink | None:
-        """The other workers of `host` run this rule too, on other shards of the same model."""
+        """Coordinate with the workers on `host` that hold other model shards, if supported."""
         return None
 
     @property
     def _wants_meeting(self) -> bool:
-        """With slots, whether `_meet` is due."""
+        """Whether the rule needs `_meet` to run its collectives before the next round."""
         return False
 
     def _meet(self, replica: Replica) -> bool:
-        """Make the collectives that the next round needs; return whether weights may be changed."""
+        """Run the collectives for the next round; return whether weights may have changed."""
         return False
 
     def _before_optimizers(self, replica: Replica) -> None:
-        """Called in a script before the first optimizer of a step; not collective."""
+        """Prepare for the first optimizer of a training step. This must not run collectives."""
         return
 
     def _any_has_replaced(self) -> bool:
-        """Return whether any worker has `_replaced_weights`; collective."""
+        """Return whether any worker's script has replaced weights. All ranks must call this."""
         own = StepInput(samples=0, checks=[bool(self._replaced_weights)])
         summed = self._send_signals(own).wait(f"step {self.steps + 1}")
         return summed.checks[0] > 0
 
     def _agree_on_replaced(self, replica: Replica) -> bool:
-        """Start anew from the replaced weights of all, and return if there were any; collective."""
+        """Synchronize replaced weights and return whether any exist. All ranks must call this."""
         starts = replaced.share(self._replaced_weights, replica, self.comm, self._room_for_starts())
         self._replaced_weights.clear()
         if starts:
@@ -241,11 +241,13 @@ class Lifecycle:
         return bool(starts)
 
     def _room_for_starts(self) -> Sequence[torch.Tensor]:
-        """Return the vectors into which `_restart_from` copies its `starts`, if there are any."""
+        """Return the vectors that `_restart_from` overwrites, for reuse as receive buffers."""
         return ()
 
     def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
-        """Treat some tensors as if the training had begun with `starts`; collective.
+        """Reset the rule's state as if some tensors had started from the values in `starts`.
+
+        All ranks must call this, unless the rule sets `_restarts_alone`.
 
         The replica keeps its weights, which may be some steps further. By default `adopt` does the
         work, and the other tensors get their parts of `common_state` back.
@@ -287,11 +289,11 @@ class Lifecycle:
         return replica.gradients or replica.parameters
 
     def common_state(self) -> Sequence[torch.Tensor]:
-        """Return vectors besides the weights that are equal on all workers, to be saved too."""
+        """Return the state vectors, other than weights, that are equal on all workers and saved."""
         return ()
 
     def sum_on_device(self) -> Callable[[torch.Tensor, str], None] | None:
-        """Return what layers may use during a step to sum over all workers; see `Exchange`."""
+        """Return an on-device all-reduce function for layers to call, or None if unavailable."""
         if self.exchange.has_thread:
             # That thread's collectives and the layers' would have no common order on the workers.
             return None
@@ -299,11 +301,11 @@ class Lifecycle:
 
     @property
     def gradient_comm(self) -> Communicator:
-        """The workers whose gradients `average_gradients` averages."""
+        """The communicator across which `average_gradients` averages."""
         return self.comm
 
     def average_gradients(self, replica: Replica, step_input: StepInput) -> StepResult:
-        """Replace the gradients by their means, if `exchanges_gradients`.
+        """Average the gradients across workers. Only called if `exchanges_gradients` is true.
 
         The engine may call it at the end of a backward pass; `StepInput.is_averaged` then tells
         `step` only to update.
@@ -315,7 +317,7 @@ class Lifecycle:
         raise NotImplementedError
 
     def gradients_moved(self, replica: Replica) -> None:
-        """Follow the replica, which trains other parameters from now on.
+        """Adapt to a change in the set of trained parameters.
 
         Raises:
             UserError: this rule has a state for every parameter, and cannot.
@@ -327,12 +329,12 @@ class Lifecycle:
         )
 
     def link_changed(self, replica: Replica) -> None:
-        """Follow `exchange.link`, to which a checkpoint has given another rate; collective."""
+        """Adapt to a different bandwidth restored from a checkpoint. All ranks must call this."""
         return
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
-        """Within the block, the replica holds the weights to validate and save; collective.
+        """Temporarily load the weights for validation and saving. All ranks must call this.
 
         By default these are the means over the workers. Afterwards the worker's own weights are
         back, so that saving more often does not change the training.
@@ -344,23 +346,23 @@ class Lifecycle:
             yield
 
     def flush(self, replica: Replica) -> None:
-        """Apply gradients that are still in flight at the end of an epoch or run; collective."""
+        """Apply pending gradients at the end of an epoch or run. All ranks must call this."""
         return
 
     def finish(self, replica: Replica) -> None:
-        """End the training: complete what is in flight; collective."""
+        """End training and complete any pending communication. All ranks must call this."""
         self._send_signals(StepInput(samples=0), leaving=True).wait(f"step {self.steps + 1}")
         self.exchange.close()
 
     def deliver(self) -> None:
-        """Wait for the messages that the last steps have begun to send; it is not collective.
+        """Wait for the messages of earlier steps to be sent. This is not a collective call.
 
         A worker of a DDP script calls this in place of `finish`, if it can end without the others.
         """
         return
 
     def state_dict(self) -> dict[str, Any]:
-        """Return everything that a resumed rule needs, as plain values and tensors; collective."""
+        """Return the state to resume from, as plain values and tensors. All ranks call this."""
         return {
             "steps": self.steps,
             "exchange_name": self.exchange.name,
@@ -371,7 +373,7 @@ class Lifecycle:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from the `state` of the same worker, in a run of as many workers."""
+        """Restore this worker's saved `state` when resuming with the same number of workers."""
         self.steps = int(state["steps"])
         # The state of another route or codec has another layout.
         if state["exchange_name"] == self.exchange.name:
@@ -379,7 +381,7 @@ class Lifecycle:
         self._load_common(state)
 
     def merge_state_dicts(self, states: Sequence[dict[str, Any]]) -> None:
-        """Continue from the `states` of all workers of a run that had more or fewer of them.
+        """Restore from all workers' saved `states` when resuming with a different worker count.
 
         The error feedback of the compressors is not merged: it starts again from zero.
         """
@@ -391,7 +393,7 @@ class Lifecycle:
             vector.copy_(saved)
 
     def check_layout(self, layout: int) -> None:
-        """Raise a UserError unless all workers train parameters of this `layout`; collective."""
+        """Raise a UserError if the workers train different parameters. All ranks must call this."""
         self._send_signals(StepInput(samples=0, layout=layout)).wait(f"step {self.steps + 1}")
 
     def _send_signals(self, step_input: StepInput, *, leaving: bool = False) -> Signals:

@@ -1,4 +1,4 @@
-"""Local SGD: every worker trains alone for a period, then all take the mean.
+"""Local SGD: each worker trains independently for several steps, then all average their weights.
 
 After step t of all workers, if a round is due:
 
@@ -13,9 +13,9 @@ After step t of all workers, if a round is due:
 `local-sgd`: Stich, arXiv 1805.09767. Optimizer states (momentum) stay each worker's own. With H = 1
 this is `bsp:scheme=weights`. One difference from the paper: workers with more samples weigh more.
 
-`post-local`: Lin, Stich, Patel, Jaggi, arXiv 1808.07217: large steps find the valley together,
-small ones its floor alone. The rule notices the drop by itself, and stays with the period even if
-the rate rises again. The first worker whose rate drops decides for all.
+`post-local`: Lin, Stich, Patel, Jaggi, arXiv 1808.07217: workers synchronize in every step
+while the learning rate is high. The rule detects the drop automatically, and keeps the period even
+if the rate rises again. The first worker whose rate drops decides for all.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ if TYPE_CHECKING:
 
 
 class LocalSGD(Periodic):
-    """Averages the weights of all workers once in every period."""
+    """Averages the weights of all workers every `period` steps."""
 
     def round(self, replica: Replica, weight: float | None) -> None:
         self.average(replica.parameters, weight)
 
 
 class PostLocalOptions(PeriodicOptions):
-    """Options of post-local."""
+    """Options of the `post-local` rule, which starts local SGD after the learning rate drops."""
 
     drop: Annotated[float, Field(gt=0, lt=1)] = 0.5
     """The workers switch to local steps once the learning rate has dropped to this fraction of its
@@ -50,12 +50,12 @@ class PostLocalOptions(PeriodicOptions):
 
     @property
     def steps_apart(self) -> float:
-        """See `RuleOptions.steps_apart`: it exchanges every step at first."""
+        """The number of steps between exchanges, which is 1 until the learning rate drops."""
         return 1.0
 
 
 class PostLocal(LocalSGD):
-    """Averages the weights in every step until the learning rate drops, and then once a period."""
+    """Averages the weights in every step until the learning rate drops, then periodically."""
 
     options_type = PostLocalOptions
     options: PostLocalOptions
@@ -95,7 +95,7 @@ class PostLocal(LocalSGD):
         self._dropped = bool(state["dropped"])
 
     def merge_state_dicts(self, states: Sequence[dict[str, Any]]) -> None:
-        """See `Rule.merge_state_dicts`.
+        """Restore the state when resuming with a different number of workers.
 
         The highest rate is forgotten, because it may depend on the number of workers. A resume
         with fewer of them must not look like a drop.

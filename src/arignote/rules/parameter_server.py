@@ -1,4 +1,4 @@
-"""What the rules with a parameter server have in common: workers step alone, and use it in turn."""
+"""The base class and server entry point for asynchronous rules that use a parameter server."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class ParameterServerRule(Rule):
     @staticmethod
     @abstractmethod
     def server_side(options: Any) -> ServerSide:
-        """Return the part of the rule that runs where the server's weights are."""
+        """Return the part of the rule that runs on the parameter server."""
 
     @abstractmethod
     def exchange_with_server(self, number: int, vector: torch.Tensor) -> None:
@@ -64,7 +64,7 @@ class ParameterServerRule(Rule):
         return f"messages to {where} in {self.exchange.codec}"
 
     def update(self, replica: Replica, step_input: StepInput) -> None:
-        """Make the worker's own step, before it uses the server."""
+        """Run this worker's local optimizer step, before any exchange with the server."""
         self.local_step(replica, step_input)
 
     def start(self, replica: Replica) -> None:
@@ -89,7 +89,7 @@ class ParameterServerRule(Rule):
         self._write([host_of(vector) for vector in replica.parameters])
 
     def _restart_from(self, replica: Replica, starts: replaced.Values) -> None:
-        """Write `starts` to the server. Others may push meanwhile, and lose that update."""
+        """Write replaced weights to the server. Other workers' concurrent updates may be lost."""
         if self._servers:
             weights = [server.read() for server in self._servers]
             replaced.write(weights, starts)
@@ -97,7 +97,7 @@ class ParameterServerRule(Rule):
                 server.write(vector)
 
     def _write(self, vectors: Sequence[torch.Tensor], row: int = 0) -> None:
-        """Worker 0 writes the server's weights, or another `row`; collective."""
+        """Write worker 0's `vectors` to the server's weights or state. All ranks call this."""
         if self.comm.rank == 0:
             for server, vector in zip(self._servers, vectors, strict=False):
                 server.write(vector, row)
@@ -137,7 +137,7 @@ class ParameterServerRule(Rule):
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
-        """Within the block, the replica holds the server's weights."""
+        """Temporarily load the parameter server's weights into the model."""
         with restored(replica, replica.parameters):
             self._read_into(replica)
             # The server has no buffers, so those are averaged over the workers.
@@ -145,13 +145,13 @@ class ParameterServerRule(Rule):
                 yield
 
     def _read_into(self, replica: Replica) -> None:
-        """Read the server's weights into the replica; collective."""
+        """Load the parameter server's weights into the model. All ranks must call this."""
         for vector, weights in zip(replica.parameters, self._read(everywhere=True), strict=False):
             vector.copy_(weights)
         replica.publish_parameters()
 
     def _read(self, *, everywhere: bool, row: int = 0) -> list[torch.Tensor]:
-        """Read the server's weights, or another `row`, on worker 0 or `everywhere`; collective."""
+        """Read the server's weights or state on worker 0 or `everywhere`. All ranks call this."""
         # The two barriers keep every worker from pushing while another one reads.
         self.comm.synchronize(_WHAT)
         weights = []
@@ -161,7 +161,7 @@ class ParameterServerRule(Rule):
         return weights
 
     def finish(self, replica: Replica) -> None:
-        """Like `Rule.finish`; the replica keeps the server's weights, and the servers may end."""
+        """End training: load the server's final weights into the model and disconnect."""
         self._read_into(replica)
         super().finish(replica)
         for server in self._servers:
@@ -177,7 +177,7 @@ class ParameterServerRule(Rule):
 
 
 def serve(groups: ProcessGroups) -> None:
-    """Run a server process until the workers have finished; collective."""
+    """Run this process as a parameter server until the workers have finished."""
     from arignote.exchange.servers import remote as remote_server
 
     def find(description: Any, codec: str) -> tuple[ServerSide, Codec]:

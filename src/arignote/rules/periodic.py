@@ -1,4 +1,4 @@
-"""The base classes of rules whose workers make the same number of steps, each on its own.
+"""Base classes for rules in which all workers take local steps and synchronize periodically.
 
 A subclass of `Periodic` defines `round`, in which all workers exchange and change
 `replica.parameters`; see `examples/pair_mean.py`.
@@ -31,14 +31,14 @@ SIGNAL_STEPS = 8
 
 
 class PeriodicOptions(RuleOptions):
-    """Options of a rule whose workers exchange every period."""
+    """Options of a rule that synchronizes the workers at a fixed interval."""
 
     period: Period = 8
     """The number of local steps between synchronization rounds."""
 
 
 class Lockstep(Rule):
-    """A rule that does not wait for all workers in every step, but stops them at the same one."""
+    """Base class for rules that take local steps but stop all workers at the same step."""
 
     weights_are_local = True
 
@@ -49,11 +49,11 @@ class Lockstep(Rule):
     _rule_within_host: Rule | None = None
 
     def step_with(self, inner: Rule) -> None:
-        """Let the rule `inner` make the steps between the rounds, instead of each worker alone."""
+        """Use the rule `inner` for the steps between rounds, instead of purely local steps."""
         self._rule_within_host = inner
 
     def update(self, replica: Replica, step_input: StepInput) -> None:
-        """Make the step itself; by default from this worker's gradient alone."""
+        """Run one optimizer step, using only this worker's gradient unless an inner rule is set."""
         if self._rule_within_host is None:
             self.local_step(replica, step_input)
         else:
@@ -106,7 +106,7 @@ class Lockstep(Rule):
 
 
 class Periodic(Lockstep):
-    """A rule with rounds of all workers; a subclass defines what happens in a round."""
+    """Base class for rules that synchronize all workers periodically. Subclasses define `round`."""
 
     options_type: ClassVar[type[RuleOptions]] = PeriodicOptions
     _agrees_in_rounds = True
@@ -116,7 +116,7 @@ class Periodic(Lockstep):
 
     @abstractmethod
     def round(self, replica: Replica, weight: float | None) -> None:
-        """Exchange, and change `replica.parameters`; all workers call it after the same step.
+        """Synchronize `replica.parameters` across workers. All ranks call this after the same step.
 
         Args:
             weight: this worker's samples since the last round, divided by their mean over the
@@ -124,12 +124,12 @@ class Periodic(Lockstep):
         """
 
     def is_due(self, replica: Replica) -> bool:
-        """Return whether a round follows step `self.steps`; all workers must answer alike."""
+        """Return whether to synchronize after this step. All workers must get the same result."""
         period: int = self.options.period  # type: ignore[attr-defined]
         return self.steps % period == 0
 
     def random_partner(self) -> int:
-        """Return this round's partner. The pairs are disjoint, and both of a pair know it.
+        """Return this worker's partner in the current round's random pairing of all workers.
 
         One of an odd number of workers gets itself as partner.
         """
@@ -139,7 +139,7 @@ class Periodic(Lockstep):
         return random_partners(self.comm.size, number, self.seed)[self.comm.rank]
 
     def samples_of_round(self) -> float:
-        """Return this worker's samples in the round that is due, which are its weight there."""
+        """Return this worker's sample count since the last round, used to weight the average."""
         return self._samples
 
     def _agree_on_replaced(self, replica: Replica) -> bool:

@@ -1,4 +1,4 @@
-"""Weights that the script has replaced between two steps, and how the workers agree on them.
+"""Synchronize weights that the script replaced between steps, such as by loading a checkpoint.
 
 A rule would take loaded weights for the result of a step. So the entry point tells it which tensors
 are new (`Driver.note_replaced`), and the rule starts these anew from their new values. If
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 _WHAT = "the synchronization of weights that the script replaced"
 # This is for the Lookahead in `test_replaced.py`; no measurement set it.
 _ALIKE = 8
-"""Changes are of about one size if the largest is less than so many times the smallest."""
+"""Changes count as similar in size if the largest is less than this many times the smallest."""
 
 
 class Part(NamedTuple):
-    """The place of one tensor in `replica.parameters`."""
+    """The location of one tensor within the flat vectors of `replica.parameters`."""
 
     vector: int
     start: int
@@ -45,7 +45,7 @@ Values: TypeAlias = "dict[Part, torch.Tensor]"
 
 
 class Replacements(dict[Part, "torch.Tensor"]):
-    """The values to which this worker's script has set tensors, until the workers agree on them."""
+    """The new values of tensors that this worker's script replaced, pending synchronization."""
 
     edit_size = 0.0
     """The size of the largest change that the script has lately made between two steps, whether or
@@ -53,7 +53,7 @@ class Replacements(dict[Part, "torch.Tensor"]):
 
 
 def parts_of(replica: Replica) -> list[Part]:
-    """Return the places of all trained tensors, in the order of `replica.shapes`."""
+    """Return each trained tensor's location in the flat vectors, in `replica.shapes` order."""
     parts: list[Part] = []
     for number, shapes in enumerate(replica.shapes):
         ends = accumulate((shape.numel() for shape in shapes), initial=0)
@@ -62,12 +62,12 @@ def parts_of(replica: Replica) -> list[Part]:
 
 
 def read(vectors: Sequence[torch.Tensor], parts: Iterable[Part]) -> Values:
-    """Return copies of these parts of `vectors`."""
+    """Return copies of the given slices of the flat `vectors`."""
     return {part: part.of(vectors).clone() for part in parts}
 
 
 def current(replica: Replica, parts: Iterable[Part], *, lasting: bool) -> Values:
-    """Return these parts of the weights, without more memory on a GPU if the replica allows it.
+    """Return the current values of the given parameters, avoiding GPU copies where possible.
 
     Args:
         lasting: whether the values must stay when the weights change; otherwise they may be views.
@@ -89,7 +89,7 @@ def _tensors_of(replica: Replica) -> Values:
 
 
 def write(vectors: Sequence[torch.Tensor], values: Values) -> None:
-    """Copy `values` to their places in `vectors`."""
+    """Copy each tensor in `values` into its slice of the flat `vectors`."""
     for part, value in values.items():
         part.of(vectors).copy_(value)
 
@@ -97,7 +97,7 @@ def write(vectors: Sequence[torch.Tensor], values: Values) -> None:
 def means_of(
     own: Values, replica: Replica, comm: Communicator, room: Values | None = None
 ) -> tuple[Values, list[Part]]:
-    """Average each part over the workers that pass values for it; collective.
+    """Average each tensor over the workers that provide a value for it. All ranks must call this.
 
     Args:
         room: where the means may be written, which saves memory.
@@ -134,7 +134,7 @@ def means_of(
 def share(
     starts: Replacements, replica: Replica, comm: Communicator, into: Sequence[torch.Tensor] = ()
 ) -> Values:
-    """Return what the replaced tensors start from, equal on all workers; collective.
+    """Agree on common starting values for the replaced tensors. All ranks must call this.
 
     Workers that have not replaced a tensor get what the others have made of it since.
 
@@ -157,7 +157,10 @@ def share(
 
 
 def _hand_on(parts: Sequence[Part], starts: Values, replica: Replica, comm: Communicator) -> None:
-    """Give all workers the mean weights of those that have `starts` for them; collective."""
+    """Send the mean weights of the workers that replaced `parts` to all other workers.
+
+    All ranks must call this.
+    """
     from arignote.replica.base import overwrite
 
     weights = current(replica, parts, lasting=False)
@@ -170,7 +173,7 @@ def _hand_on(parts: Sequence[Part], starts: Values, replica: Replica, comm: Comm
 
 
 def _drop_borderline_edits(starts: Replacements, comm: Communicator) -> None:
-    """If all workers have made changes of about one size, keep only what all call replaced.
+    """If all workers made similar-sized edits, keep only the replacements that all detected.
 
     The same change, such as the step of a Lookahead, may be just above the limit on one worker and
     just below it on another. That other worker must not lose its work to a load that never was.

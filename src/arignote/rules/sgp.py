@@ -1,4 +1,4 @@
-"""SGP: at every step each worker pushes half of its weights to another peer.
+"""SGP (stochastic gradient push): in every step, each worker pushes its weights to one peer.
 
 Step k of worker i of n, whose replica holds z_i = x_i / w_i, where its gradient is computed:
 
@@ -49,13 +49,13 @@ if TYPE_CHECKING:
 
 
 def hop(step: int, workers: int) -> int:
-    """Return the distance to the peer of `step` (from 0): 1, 2, 4, ... below `workers`, in turn."""
+    """Return the peer's rank offset for `step`, cycling through powers of two below `workers`."""
     distances = (workers - 1).bit_length()
     return 1 << (step % distances)
 
 
 def stretch_(z: torch.Tensor, before: torch.Tensor, weight: float) -> None:
-    """z <- before + (z - before) / weight: a change of x, as one of z = x / weight."""
+    """Divide the optimizer's update `z - before` by `weight` in place, overwriting `before`."""
     # `before` is overwritten with the change, so that no further vector is allocated.
     torch.sub(z, before, out=before)
     z.add_(before, alpha=1 / weight - 1)
@@ -63,7 +63,7 @@ def stretch_(z: torch.Tensor, before: torch.Tensor, weight: float) -> None:
 
 @dataclass
 class Flight:
-    """The message of a step, which is in flight or waits until it is due."""
+    """An incoming message that is in flight, or has arrived but is not yet due to be mixed in."""
 
     step: int
     incoming: PeerMessage | None
@@ -75,7 +75,7 @@ class Flight:
 
 
 class SGPOptions(RuleOptions):
-    """Options of sgp."""
+    """Options of the `sgp` rule (stochastic gradient push)."""
 
     overlap: Annotated[int, Field(ge=0, le=64)] = 0
     """The number of steps by which a message from another worker may be late (tau in the SGP
@@ -97,7 +97,7 @@ class SGP(Lockstep, PeerToPeer):
         self._flights: deque[Flight] = deque()
 
     def update(self, replica: Replica, step_input: StepInput) -> None:
-        """Make a step with the gradient at z, and apply it to x."""
+        """Run a local optimizer step, and rescale the update by the inverse push-sum weight."""
         divisor = self.weight / (self._own_weight or 1)
         if divisor == 1:
             # Then z is x, and the optimizer's step needs no scaling.
@@ -109,7 +109,7 @@ class SGP(Lockstep, PeerToPeer):
             stretch_(vector, old, divisor)
 
     def settle(self, replica: Replica) -> None:
-        """Push, and mix in the message that is due."""
+        """Push the weights to this step's peer, and mix in the incoming message that is due."""
         if self._box is None:
             return
         box = self._box
@@ -135,7 +135,7 @@ class SGP(Lockstep, PeerToPeer):
         self.recorder.end("comm")
 
     def _arrive(self, flight: Flight) -> None:
-        """Wait for a message. Its vectors are valid until the next one arrives."""
+        """Wait for an incoming message. Its vectors stay valid until the next message arrives."""
         if flight.incoming is not None:
             assert self._box is not None
             message = self._box.wait(flight.incoming, f"step {flight.step + 1}")
@@ -161,7 +161,7 @@ class SGP(Lockstep, PeerToPeer):
         self._box.wait_until_sent("the last messages")
 
     def _leave_one_generation(self) -> None:
-        """Receive all messages, and leave no weights from before a replacement; collective."""
+        """Receive all messages and propagate any replaced weights. All ranks must call this."""
         self.deliver()
         self._catch_up("the last messages")
         newest = self._generation
@@ -173,7 +173,7 @@ class SGP(Lockstep, PeerToPeer):
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
-        """Inside, the replica holds the mean of x over the workers, with messages not yet due."""
+        """Temporarily load the workers' average weights, including messages not yet mixed in."""
         self._leave_one_generation()
         weight = self.weight
         with restored(replica, replica.parameters):
@@ -187,7 +187,10 @@ class SGP(Lockstep, PeerToPeer):
                 yield
 
     def finish(self, replica: Replica) -> None:
-        """Like `Rule.finish`; messages that are not yet due stay part of the consensus."""
+        """Receive all remaining messages and end training.
+
+        Messages that are not yet due remain part of the consensus.
+        """
         if self._box is not None:
             self._box.say_goodbye()
             self.deliver()

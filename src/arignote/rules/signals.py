@@ -1,4 +1,4 @@
-"""The one small all-reduce of a step, and what goes into it and comes out of it.
+"""The small all-reduce that shares sample counts, losses and control flags between workers.
 
 It carries the samples, the loss and the control flags. So all workers learn at the same step of a
 NaN, of a request to stop, or of a worker that has left.
@@ -21,7 +21,7 @@ _CHECKS = 12
 
 @dataclass(frozen=True)
 class StepInput:
-    """What one worker knows when its backward pass is done."""
+    """One worker's input to a rule's step: its sample count, loss and control flags."""
 
     samples: float
     """The number of samples in its batch, which weights its gradient. An empty batch has 0."""
@@ -55,7 +55,7 @@ class StepInput:
 
 @dataclass(frozen=True)
 class StepResult:
-    """What the training loop learns from a step.
+    """The outcome of a rule's step: the sample count, the mean loss and whether to stop.
 
     If the workers synchronized in this step, it covers all of them; otherwise this worker alone.
     """
@@ -77,7 +77,7 @@ class StepResult:
 
 
 class _Fields(NamedTuple):
-    """These numbers are summed. A sum and a sum of squares tell whether all values are equal."""
+    """The values summed in the all-reduce. The squares reveal whether all workers' values match."""
 
     samples: float
     samples_squared: float
@@ -94,7 +94,7 @@ class _Fields(NamedTuple):
 
 
 class Signals:
-    """Starts the all-reduce of the control flags at once; `wait` reads its result later.
+    """Starts a non-blocking all-reduce of a step's control flags; `wait` returns the result.
 
     Args:
         leaving: this worker has ended its loop. It joins the same sum, so that it matches whatever
@@ -132,7 +132,7 @@ class Signals:
         self.request = comm.iallreduce_scalars([*fields, *own.checks, *padding])
 
     def wait(self, what: str) -> StepResult:
-        """Wait for the other workers, and combine the inputs of all; `what` names the step."""
+        """Wait for the all-reduce and return the combined result. `what` is used in errors."""
         comm = self._comm
         workers = comm.size
         waits_for = "the end of the training loop" if self._leaving else what

@@ -1,4 +1,4 @@
-"""Let a rule go on although some workers of a DDP script skip steps.
+"""Keep a rule from deadlocking when some workers of a DDP script skip optimizer steps.
 
 A synchronizing backward pass opens a *slot*. The following step fills it with a *round*, in which
 the rule sends its message. Otherwise the next pass leaves it empty. Each worker tells the others
@@ -18,7 +18,7 @@ With at most one step after each pass, no skip can cause a deadlock, whatever th
    wait for the answers. Until the meeting, they leave their slots empty, so the others catch up.
 
 That alone would pause the exchange while a worker skips. So a worker with more empty slots than
-before its last step asks the others for their rounds, and makes those that it lacks without a step.
+before its last step asks the others for their rounds, and makes the missing rounds without a step.
 It does so in the pass, which is safe by 1. The argument holds whether it asks or not.
 
 Nothing that a peer has sent after its opening of the present slot is read, so no result depends on
@@ -41,17 +41,17 @@ from arignote.comm.notes import Notes, Topic
 
 
 class _Stage(IntEnum):
-    """How far a worker is beyond its last pass."""
+    """A worker's progress since its last backward pass."""
 
     IN_STEPS = 0
     BEFORE_PASS = 1
-    """It will open no further slot before that of its next pass."""
+    """The worker will open no further slot before its next backward pass."""
     ENDED = 2
-    """It needs nothing more."""
+    """The worker needs nothing more from its peers."""
 
 
 class _State(NamedTuple):
-    """What a worker tells.
+    """The progress that a worker reports to its peers.
 
     The first four fields name its slot, and compare in the order of the slots. Each of them starts
     anew when one before it changes.
@@ -66,7 +66,7 @@ class _State(NamedTuple):
 
 
 class Slots:
-    """The slots of one module, on this worker and on its peers."""
+    """Tracks each worker's opportunities to synchronize (slots), and which of them were used."""
 
     def __init__(self, comm: Communicator) -> None:
         self.comm = comm
@@ -84,7 +84,10 @@ class Slots:
         self._usual_empty = 0
 
     def rounds_to_catch_up(self, what: str) -> int:
-        """At the end of a pass, return the rounds to make without a step before `open`."""
+        """Return how many synchronization rounds this worker must run to catch up with its peers.
+
+        Call this at the end of a backward pass, before `open`. The rounds run without a step.
+        """
         self._empty += self.is_open
         # An accumulation must not ask in each pass, since the answer waits behind our messages.
         if self._empty <= self._usual_empty:
@@ -101,7 +104,7 @@ class Slots:
         return missing
 
     def open(self, what: str, *, is_pass: bool, wants_meeting: bool) -> bool:
-        """Open the next slot, and return whether all workers meet now."""
+        """Open the next synchronization slot; return whether all workers run collectives now."""
         passes, stage, closings, extra_steps, *_ = self._own
         slot = (passes + 1, 0, 0, 0) if is_pass else (passes, stage, closings, extra_steps + 1)
         self._tell(_State(*slot, self.rounds, wants_meeting))
@@ -112,13 +115,13 @@ class Slots:
         return wants_meeting and all(peer == self._own for peer in self._peers.values())
 
     def after_step(self) -> None:
-        """The script has made the step of the present slot."""
+        """Record that the script has run the optimizer step for the current slot."""
         self.is_open = False
         self._usual_empty = self._empty
         self._empty = 0
 
     def all_have_made(self, rounds: int, what: str) -> bool:
-        """Return whether all peers have made so many rounds before the present slot."""
+        """Return whether every peer has completed `rounds` rounds, waiting until that is known."""
         have_all = True
         for rank, known in self._peers.items():
             peer = known
@@ -128,13 +131,13 @@ class Slots:
         return have_all
 
     def fill(self) -> None:
-        """This worker makes a round."""
+        """Record that this worker runs a synchronization round, and notify its peers."""
         self._passes_at_last_round = self._own.passes
         self.rounds += 1
         self._tell(self._own._replace(rounds=self.rounds, wants_meeting=False))
 
     def before_collective(self) -> None:
-        """The script is about to wait for all workers, or to end."""
+        """Notify the peers that the script is about to enter a collective or exit."""
         passes, stage, closings, *_ = self._own
         self._tell(_State(passes, stage, closings + 1, rounds=self.rounds))
         # In a long validation, nothing else would take these notes out of memory.
@@ -144,7 +147,7 @@ class Slots:
                 self._peers[rank] = _State(*note.value)
 
     def rounds_behind(self, what: str) -> int:
-        """Return how many rounds this worker is behind the one with the most; collective.
+        """Return how many rounds this worker is behind the fastest one. All ranks must call this.
 
         Raises:
             UserError: a worker has left its loop before another one's last round.
@@ -160,7 +163,7 @@ class Slots:
         return int(max(rounds)) - self.rounds
 
     def leave(self, deliver: Callable[[], None], what: str) -> None:
-        """Wait until no peer needs this worker; `deliver` completes the messages of its rounds."""
+        """Wait until no peer needs this worker, calling `deliver` to finish sending messages."""
 
         def is_settled(peer: _State) -> bool:
             # A peer that has left its loop never is, and whoever observes the wait names it.
@@ -177,7 +180,7 @@ class Slots:
             self._wait_for_all(lambda peer: peer.stage == _Stage.ENDED, what)
 
     def close(self, what: str) -> None:
-        """Complete the notes; collective."""
+        """Close the channel for progress messages. All ranks must call this."""
         self._notes.close(what)
 
     def _tell(self, state: _State) -> None:

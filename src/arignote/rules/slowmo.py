@@ -1,4 +1,4 @@
-"""SlowMo: local SGD whose rounds have a momentum of their own.
+"""SlowMo: local SGD with an outer (slow) momentum step after each weight averaging.
 
 After every H-th step of all workers:
 
@@ -46,7 +46,7 @@ def slow_step_(
     beta: float,
     rate: float,
 ) -> None:
-    """Apply the formulas above: `weights` (x') and `old` both become x, and `momentum` is u."""
+    """Apply the slow momentum update to the averaged `weights`, and copy the result into `old`."""
     change = old.sub_(weights)
     # Zero terms are left out, because adding 0 would turn -0 into 0.
     if alpha != 1:
@@ -58,7 +58,7 @@ def slow_step_(
 
 
 class SlowMoOptions(PeriodicOptions):
-    """Options of slowmo."""
+    """Options of the `slowmo` rule (local SGD with slow momentum)."""
 
     alpha: Positive = 1.0
     """The learning rate of the outer update (the slow learning rate in the SlowMo paper)."""
@@ -67,7 +67,7 @@ class SlowMoOptions(PeriodicOptions):
 
 
 class SlowMo(Periodic):
-    """Averages the weights every period, and then makes a step with the slow momentum."""
+    """Periodically averages the weights, and then applies an outer momentum step."""
 
     options_type = SlowMoOptions
     options: SlowMoOptions

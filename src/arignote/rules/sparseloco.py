@@ -1,4 +1,4 @@
-"""SparseLoCo: long periods alone, then top-k sparsification with 2-bit values and error feedback.
+"""SparseLoCo: many local steps, then top-k sparsification with 2-bit values and error feedback.
 
 After every H-th step of all workers:
 
@@ -50,7 +50,7 @@ _MEANS = 2 * _BINS
 
 
 class SparseLoCoOptions(PeriodicOptions):
-    """Options of sparseloco."""
+    """Options of the `sparseloco` rule (local steps with sparse, quantized updates)."""
 
     period: Period = 15
     """The number of local steps between synchronization rounds (H in the SparseLoCo paper)."""
@@ -88,7 +88,7 @@ def _refuse_codec(name: str) -> None:
 
 
 def encode(chunks: torch.Tensor, k: int) -> torch.Tensor:
-    """Return the message for `chunks` of shape (n, 4096), as int16 of shape (n, k + 8)."""
+    """Encode the top `k` values of each row of `chunks` as an int16 message of shape (n, k + 8)."""
     indices = chunks.abs().topk(k, dim=1, sorted=False).indices
     values = chunks.gather(1, indices).float()
     center = values.mean(1, keepdim=True)
@@ -115,12 +115,12 @@ def decode(message: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 def count_chunks(shapes: Sequence[torch.Size]) -> int:
-    """Return the number of chunks of a vector; each tensor begins a new one."""
+    """Return the total number of chunks for tensors of `shapes`. Tensors never share a chunk."""
     return sum(math.ceil(shape.numel() / CHUNK) for shape in shapes)
 
 
 def _has_whole_tiles(shape: torch.Size) -> bool:
-    """Return whether a tensor, as a matrix with `shape[0]` rows, consists of whole tiles."""
+    """Return whether a tensor, as a matrix with `shape[0]` rows, splits into 64 x 64 tiles."""
     if len(shape) < 2 or not shape.numel():
         return False
     columns = shape.numel() // shape[0]
@@ -130,7 +130,7 @@ def _has_whole_tiles(shape: torch.Size) -> bool:
 def _pairs(
     vector: torch.Tensor, chunks: torch.Tensor, shapes: Sequence[torch.Size]
 ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Yield views of each tensor, in `vector` and in `chunks`, whose elements correspond."""
+    """Yield matching views of each tensor in the flat `vector` and in the chunked layout."""
     first = 0
     parts = vector.split_with_sizes([shape.numel() for shape in shapes])
     for part, shape in zip(parts, shapes, strict=True):
@@ -144,7 +144,7 @@ def _pairs(
 
 
 class SparseLoCo(Periodic):
-    """The workers all-gather their top-k changes every period, and keep the rest for later."""
+    """Periodically all-gathers each worker's top-k weight changes, with error feedback."""
 
     options_type = SparseLoCoOptions
     options: SparseLoCoOptions
@@ -157,7 +157,7 @@ class SparseLoCo(Periodic):
         return f"{self.options.k} of {CHUNK:,} changes in 2 bits"
 
     def start(self, replica: Replica) -> None:
-        """See `Rule.start`.
+        """Broadcast the initial weights and allocate the error feedback. All ranks must call this.
 
         Raises:
             UserError: the exchange has a lossy codec.
@@ -216,7 +216,10 @@ class SparseLoCo(Periodic):
         return everyone.to(message.device).unbind()
 
     def _merge(self, messages: Sequence[torch.Tensor], out: torch.Tensor) -> None:
-        """Write the outer step to `out`. Each operation rounds once, alike on every processor."""
+        """Average the workers' sparse messages into `out`, scaled by the outer learning rate.
+
+        Each operation rounds once, so the result is the same on every processor.
+        """
         senders = torch.zeros_like(out) if self.options.merge == "senders" else None
         out.zero_()
         for indices, values in map(decode, messages):

@@ -1,4 +1,4 @@
-"""Swap: every worker trains alone; every period, random pairs swap their weights.
+"""Swap: workers train independently, and random pairs periodically swap their weights.
 
 After every H-th step of all workers, of the p vectors x_0 ... x_{p-1}:
 
@@ -8,7 +8,7 @@ After every H-th step of all workers, of the p vectors x_0 ... x_{p-1}:
     H    steps between rounds                                     options.period
 
 Nothing is averaged: after a round all vectors still exist, each on another worker. The rule is made
-for GANs whose model shows only its critic as `params`: critics then travel between generators, and
+for GANs whose model shows only its critic as `params`: critics then move between generators, and
 no generator can settle on what a single critic overlooks.
 
 Generative Adversarial Parallelization: Im, Ma, Kim, Taylor, arXiv 1612.04021; `swap` in Theano-MPI,
@@ -17,7 +17,7 @@ by the same group. As there, optimizer states stay with the worker. Differences:
 - every worker draws the matching by itself, from the seed and the number of the round;
 - any number of workers: one of an odd number, drawn at random, keeps its weights in a round;
 - all start from worker 0's weights, as in every rule here, and differ from the first step on;
-- batch-norm statistics travel with the weights on which they were measured.
+- batch-norm statistics are sent with the weights on which they were measured.
 
 Each worker validates its own weights, and the reported figures are means over the workers. The
 global model of a checkpoint is worker 0's. Each worker's own weights are saved beside it, for a run
@@ -40,14 +40,14 @@ if TYPE_CHECKING:
 
 
 class SwapOptions(PeriodicOptions):
-    """Options of swap."""
+    """Options of the `swap` rule, in which random pairs of workers swap their weights."""
 
     period: Period = 50
     """The number of local steps between the rounds in which workers swap weights."""
 
 
 class Swap(Periodic):
-    """Random pairs swap their weights, every period."""
+    """Periodically swaps the weights between random pairs of workers."""
 
     options_type = SwapOptions
     averages = False
@@ -64,5 +64,5 @@ class Swap(Periodic):
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
-        """Keep each worker's own weights, because a mean of different critics is useless."""
+        """Keep each worker's own weights for validation, since averaging GAN critics is useless."""
         yield

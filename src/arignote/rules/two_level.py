@@ -1,4 +1,4 @@
-"""Two levels: one rule among the workers of a host, and another across hosts, less often.
+"""Hierarchical synchronization: one rule within each host, and a less frequent one across hosts.
 
 In every step, with S_h the workers of host h:
 
@@ -46,7 +46,7 @@ OUTER = ("local-sgd", "post-local", "slowmo", "diloco", "streaming-diloco", "tri
 
 
 class TwoLevelOptions(RuleOptions):
-    """The two rules of INNER/OUTER; each keeps its own options."""
+    """The inner and outer rule of a specification such as `bsp/diloco`, each with its options."""
 
     inner: RuleSpec = RuleSpec("bsp")
     """The rule that synchronizes the workers within each host."""
@@ -94,7 +94,7 @@ class TwoLevelOptions(RuleOptions):
 
 
 class TwoLevel(Rule):
-    """An inner rule over each host, and an outer one over all workers."""
+    """Combines an inner rule within each host with an outer rule across all workers."""
 
     options_type = TwoLevelOptions
     options: TwoLevelOptions
@@ -165,7 +165,7 @@ class TwoLevel(Rule):
         return opened
 
     def _exchange_inside(self, replica: Replica) -> Exchange:
-        """Return an exchange for this host, in the outer exchange's shared memory if it has any."""
+        """Return the exchange for the workers on this host, reusing shared memory if available."""
         from arignote.exchange.codecs.fp32 import FP32
         from arignote.exchange.exchange import Exchange, open_exchange
 

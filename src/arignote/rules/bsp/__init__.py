@@ -1,4 +1,4 @@
-"""BSP: all workers exchange in every step, and continue with the same weights.
+"""BSP (bulk synchronous parallel): workers synchronize in every step and keep identical weights.
 
 Exchanges after each backward (scheme gradient) or each update (scheme weights):
 
@@ -76,22 +76,22 @@ class BSP(Rule):
 
     @property
     def exchanges_weights(self) -> bool:  # type: ignore[override]
-        """Whether the scheme is `weights`, which `auto` chooses for a model without gradients."""
+        """Whether weights are averaged. Scheme `auto` does so if the model exposes no gradients."""
         scheme = self.options.scheme
         return scheme == "weights" or (scheme == "auto" and not self._shows_gradients)
 
     @property
     def exchanges_gradients(self) -> bool:  # type: ignore[override]
-        """Whether the scheme is `gradient`."""
+        """Whether the workers average gradients instead of weights."""
         return not self.exchanges_weights
 
     @property
     def optimizer_is_local(self) -> bool:  # type: ignore[override]
-        """In scheme weights, each worker's optimizer sees its own gradients."""
+        """Whether optimizer state differs between workers, as it does when weights are averaged."""
         return self.exchanges_weights
 
     def start(self, replica: Replica) -> None:
-        """See `Rule.start`; chooses how `step` updates the weights.
+        """Broadcast the initial weights and choose the update strategy. All ranks must call this.
 
         Raises:
             UserError: the model shows no gradients, and the scheme, the codec or another option
@@ -156,7 +156,7 @@ class BSP(Rule):
         return self._update.average_gradients(replica, step_input)
 
     def flush(self, replica: Replica) -> None:
-        """With delay=1, update with the gradients of the last step."""
+        """Apply the last step's gradients if `delay=1` has left them pending."""
         self._update.flush(replica)
 
     def gradients_moved(self, replica: Replica) -> None:
@@ -184,7 +184,7 @@ class BSP(Rule):
 
 
 def select(rule: Rule, selection: Selection) -> bool:
-    """Let `rule` average only `selection` from now on, and return whether it can."""
+    """Restrict `rule` to averaging the gradients in `selection`; return False if unsupported."""
     # The state of a codec belongs to fixed places in the vectors, and a subclass may read those.
     if type(rule) is not BSP or not rule.exchange.codec.on_devices:
         return False

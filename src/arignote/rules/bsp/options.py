@@ -1,4 +1,4 @@
-"""The options of bsp."""
+"""The options of the `bsp` rule (synchronous data-parallel training) and their validation."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class BSPOptions(RuleOptions):
-    """Options of bsp."""
+    """Options of the `bsp` rule (synchronous data-parallel training)."""
 
     scheme: Literal["auto", "gradient", "weights"] = "auto"
     """What the workers average. `gradient` averages the gradients before the optimizer step (cdd in
@@ -40,7 +40,7 @@ class BSPOptions(RuleOptions):
 
     @property
     def required(self) -> list[str]:
-        """The options that are set to `on`, all of which need gradients."""
+        """The names of the options that are set to `on`. Each of them requires gradients."""
         return [name for name in ("sharded", "overlap", "factors") if getattr(self, name) == "on"]
 
     @model_validator(mode="after")
@@ -70,7 +70,7 @@ class BSPOptions(RuleOptions):
         return self
 
     def check(self, settings: Settings) -> None:
-        """See `RuleOptions.check`: a late gradient would be unscaled by a newer loss scale."""
+        """Reject `delay=1` with fp16, where a late gradient would get the wrong loss scale."""
         if self.delay and settings.train.precision == "fp16":
             raise UserError(
                 "bsp:delay=1 does not work with train.precision=fp16. Use bf16 instead."

@@ -1,4 +1,4 @@
-"""The ways in which bsp turns the gradients of all workers into new weights.
+"""The strategies that the `bsp` rule uses to turn all workers' gradients into new weights.
 
 Replicated       average the gradients; then every worker updates all weights
 Sharded          every worker averages and updates one slice; then all gather the weights
@@ -31,13 +31,13 @@ _SWAP_ELEMENTS = 1 << 18
 
 
 class Selection(Protocol):
-    """Gradients that an entry point has chosen, to be averaged in place of the whole vectors."""
+    """A subset of the gradients to average instead of the whole flat gradient vectors."""
 
     def checksum(self) -> int:
-        """Return a positive number below 2**20, which tells what this worker has chosen."""
+        """Return a checksum in (0, 2**20) that identifies the gradients this worker selected."""
 
     def average(self, what: str, *, is_agreed: bool) -> int:
-        """Average them, and return the bytes that this worker sent; collective.
+        """Average the selected gradients and return the bytes sent. All ranks must call this.
 
         Args:
             is_agreed: whether all workers have the same checksum.
@@ -45,7 +45,7 @@ class Selection(Protocol):
 
 
 class Update(ABC):
-    """One way to make a step; creating it is collective."""
+    """Base class for the update strategies of `bsp`. All ranks must construct it together."""
 
     overlap: Overlap | None = None
     """The thread that exchanges gradients, if there is one."""
@@ -58,32 +58,32 @@ class Update(ABC):
 
     @abstractmethod
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
-        """See `Rule.step`."""
+        """Synchronize with the other workers and update the weights; see `Rule.step`."""
 
     def plan(self, replica: Replica) -> None:
-        """Follow a change of the replica's parameters, or of the link rate; collective."""
+        """Adapt to a change of trained parameters or bandwidth. All ranks must call this."""
 
     def flush(self, replica: Replica) -> None:
-        """See `Rule.flush`."""
+        """Apply any gradients that are still pending; see `Rule.flush`."""
 
     def unapplied(self) -> Sequence[torch.Tensor]:
         """Return the mean gradients that a later step will apply, once they have arrived."""
         return ()
 
     def restore(self, unapplied: Sequence[torch.Tensor]) -> None:
-        """Continue with what `unapplied` has returned; other ways to update drop it."""
+        """Restore pending gradients from a checkpoint. Only the `Delayed` strategy uses them."""
 
     def close(self) -> None:
-        """End the thread; collective."""
+        """Stop the background exchange thread, if any. All ranks must call this."""
         if self.overlap is not None:
             self.overlap.close()
 
     def what(self) -> str:
-        """Name the running exchange, for errors."""
+        """Return a description of the current exchange for error messages."""
         return f"the gradient exchange of step {self.rule.steps + 1}"
 
     def synchronize(self, step_input: StepInput) -> StepResult:
-        """Wait for all workers, and combine their inputs."""
+        """Wait for all workers, and combine their sample counts, losses and control flags."""
         self.recorder.end("calc")
         result = self.rule.synchronize(step_input)
         self.recorder.end("sync")
@@ -101,7 +101,7 @@ class Update(ABC):
         self.recorder.end("comm")
 
     def shard(self, replica: Replica, rows: Sequence[Any] = ()) -> bool:
-        """Let `replica` update only a slice; return whether the workers share one copy of it all.
+        """Shard the optimizer update; return whether the workers share the weights in memory.
 
         Args:
             rows: see `Shards.rows`.
@@ -125,7 +125,7 @@ class Update(ABC):
         return bool(common)
 
     def update_slices(self, replica: Replica) -> None:
-        """Update this worker's slices of the weights, and gather those of the others."""
+        """Update this worker's shard of the weights, and all-gather the other shards."""
         self.recorder.end("comm")
         replica.update()
         self.recorder.end("calc")
@@ -164,7 +164,7 @@ class Replicated(Update):
             return
         options = self._options
         exchange = self.exchange
-        # NCCL cannot serve a thread and synchronized batch norm at once.
+        # NCCL cannot be used by the overlap thread and by synchronized batch norm at once.
         is_taken = exchange.route.is_queued and replica.has_synchronized_layers
         by_itself = (self._across_hosts or exchange.is_on_gpus) and not is_taken
         overlaps = options.wants("overlap", by_itself=by_itself, reason_not=self._one_thread)
@@ -182,7 +182,10 @@ class Replicated(Update):
         )
 
     def _open_factors(self, replica: Replica, overlaps: bool) -> str:
-        """Set `_factors`; return a note if dense layers cannot send their sufficient factors."""
+        """Set up sending layer inputs and output gradients (sufficient factors) where it helps.
+
+        Returns a note for the report if dense layers cannot use them, or else an empty string.
+        """
         from arignote.exchange.factors import Factors, reason_products_differ
 
         options = self._options
@@ -225,7 +228,7 @@ class Replicated(Update):
         return result
 
     def average_gradients(self, replica: Replica, step_input: StepInput) -> StepResult:
-        """See `Rule.average_gradients`; with `overlap`, most are averaged when backward ends."""
+        """Average the gradients, or finish averaging them if that overlaps with backward."""
         replica.collect_gradients()
         before = self.recorder.wire_bytes
         if self.overlap is None:
@@ -248,7 +251,7 @@ class Replicated(Update):
         return result
 
     def average_selection(self, selection: Selection, step_input: StepInput) -> StepResult:
-        """Average only these gradients; their checksum travels in place of the probe."""
+        """Average only the gradients in `selection`, after comparing the workers' selections."""
         result = self.synchronize(replace(step_input, probe=selection.checksum(), incomplete=False))
         self.recorder.sent(selection.average(self.what(), is_agreed=result.same_gradient))
         self.recorder.end("comm")
@@ -256,7 +259,7 @@ class Replicated(Update):
 
 
 class Sharded(Update):
-    """Each worker averages and updates its slice; then all gather the new weights."""
+    """Each worker averages and updates one shard of the weights, followed by an all-gather."""
 
     def __init__(self, rule: Rule, replica: Replica) -> None:
         super().__init__(rule)
@@ -286,7 +289,7 @@ class Sharded(Update):
 
 
 class FixedOrder(Update):
-    """The mean of the logical workers' gradients comes from `exchange.tree`."""
+    """Sums the gradients of logical (virtual) workers in a fixed order, for reproducibility."""
 
     def __init__(self, rule: Rule, replica: Replica, options: BSPOptions) -> None:
         super().__init__(rule)
@@ -351,7 +354,7 @@ class Delayed(Update):
         self._late = tuple(allocate(v.numel(), v.dtype, v.device) for v in replica.gradients)
         """The last step's gradients, which become their means during this step."""
         self._has_late = False
-        """Whether there are any: not before the first step, nor after `flush`."""
+        """Whether gradients are pending. False before the first step and after `flush`."""
         self.exchange.prepare(self._late, replica.shapes)
         self.overlap = Overlap(self.exchange, self._late, buckets_of(replica.shapes), self.what)
         self.exchange.report["update"] = (
@@ -399,7 +402,7 @@ class Delayed(Update):
 
 
 def _swap(some: torch.Tensor, other: torch.Tensor) -> None:
-    """Swap their values, in parts that fit into the cache."""
+    """Swap the values of two vectors in place, in chunks that fit in the CPU cache."""
     for start in range(0, some.numel(), _SWAP_ELEMENTS):
         part = slice(start, start + _SWAP_ELEMENTS)
         kept = some[part].clone()
@@ -408,7 +411,7 @@ def _swap(some: torch.Tensor, other: torch.Tensor) -> None:
 
 
 class AverageWeights(Update):
-    """Each worker updates with its own gradients; then all average the weights."""
+    """Each worker runs a local optimizer step, and then the workers average their weights."""
 
     def __init__(self, rule: Rule, replica: Replica) -> None:
         super().__init__(rule)
