@@ -1,9 +1,10 @@
-"""What the ssh tunnel and Lightning cost two emulated hosts with a round trip of 50 ms.
+"""Measure the overhead of the ssh tunnel and of Lightning on two emulated hosts 50 ms apart.
 
     python benchmarks/distant_host.py [--rounds N] [--results FILE] [tunnel] [lightning]
 
-The steps sleep, and R is 1, as in many_hosts.py. The rows of a table take turns in each round. A
-step is the mean of a loop's last steps, and a cell has the median and the range of the rounds.
+As in many_hosts.py, steps sleep instead of computing, and the communication-to-computation ratio is
+1. The rows of a table are measured in interleaved rounds. The step time is the mean over a loop's
+last steps, and each cell shows the median and range over the rounds.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from many_hosts import Run, measure
 from unchanged_script import echo_headings, echo_row
 
 Steps = dict[str, list[float]]
-"""The seconds of a step in each round, by the row."""
+"""The step time of each round in seconds, by table row."""
 
 
 def time_loops(run: Run, loops: list[str], settling: int, timed: int) -> Steps:
@@ -30,7 +31,7 @@ def time_loops(run: Run, loops: list[str], settling: int, timed: int) -> Steps:
 
 
 def tunnel(rounds: int) -> tuple[Steps, Steps]:
-    """Return the steps of two hosts, and those of a machine that only sleeps."""
+    """Return the step times with and without the ssh tunnel, and the sleep-only baseline."""
     seconds = 0.075
     steps = defaultdict(list)
     for _ in range(rounds):
@@ -42,7 +43,7 @@ def tunnel(rounds: int) -> tuple[Steps, Steps]:
 
 
 def lightning(rounds: int) -> tuple[Steps, Steps]:
-    """Return the steps of two hosts, and those of the same loop on one."""
+    """Return the step times of plain and Lightning loops on two hosts and on one host."""
     loops = ["plain", "Lightning", "Lightning with its broadcast"]
     steps = time_loops(Run(2, 1, 0.2, "direct", "trickle"), loops * rounds, 20, 30)
     alone = time_loops(Run(1, 1, 0.2, "near", "DDP"), loops[:2] * rounds, 3, 12)

@@ -1,4 +1,4 @@
-"""Count the bytes that a step of fine-tuning distilgpt2 sends, beside those of DDP.
+"""Compare the bytes that `attach` and DDP send per step when fine-tuning distilgpt2.
 
     python benchmarks/factor_bytes.py
 

@@ -1,4 +1,4 @@
-"""The Trainer fine-tunes distilgpt2 on rows of 64 tokens; `same_job.py` launches this script.
+"""Fine-tune distilgpt2 with the Hugging Face Trainer. `same_job.py` launches this script.
 
     python fine_tune.py MODEL TEXT ACCUMULATION STEPS [fp16-hook | CONTROLLER]
 
@@ -34,21 +34,21 @@ TURN_STEPS = 4
 
 
 class Clock(transformers.TrainerCallback):
-    """Notes the time and the processor time at the start of a step, and around its update."""
+    """Records wall-clock and CPU time at the start of each step and around its optimizer update."""
 
     def __init__(self, controller: int) -> None:
         self.controller = controller
         self.readings: list[list[float]] = []
 
     def read(self, *_: object, **__: object) -> None:
-        """Note the time, that of this thread in the program and in the kernel, and all threads'."""
+        """Record the wall-clock time, this thread's user and system time, and total CPU time."""
         own = resource.getrusage(resource.RUSAGE_THREAD)
         self.readings.append([time.time(), own.ru_utime, own.ru_stime, time.process_time()])
 
     on_train_begin = on_pre_optimizer_step = on_optimizer_step = read
 
     def on_step_end(self, _, state, *__, **___) -> None:
-        """Let the other job have its turn, and begin the next step."""
+        """Pause every few steps so that the other job can run, then start timing the next step."""
         if self.controller and state.global_step % TURN_STEPS == 0:
             os.kill(self.controller, signal.SIGRTMIN)
             signal.sigwait([signal.SIGRTMIN])
@@ -56,12 +56,12 @@ class Clock(transformers.TrainerCallback):
 
 
 class Hooked(transformers.Trainer):
-    """A Trainer with torch's fp16 hook, for which it has no setting."""
+    """A Trainer that registers PyTorch's fp16 gradient compression hook."""
 
     has_hook = False
 
     def training_step(self, model, *arguments, **options):
-        """Register the hook before the first pass."""
+        """Register the fp16 hook on the first call, then run the training step."""
         if not self.has_hook:
             self.has_hook = True
             model.register_comm_hook(None, fp16_compress_hook)

@@ -1,4 +1,4 @@
-"""When the first and the tenth step of a DDP script end, under torchrun on two emulated hosts.
+"""Measure the time to the first and tenth step of a DDP script on two emulated hosts.
 
     python benchmarks/first_step.py [--starts 5] [--link 1gbit] [--beside FOLDER] [RULE ...]
 
@@ -23,14 +23,14 @@ import click
 from unchanged_script import NETLAB, echo_headings, echo_row
 
 RELEASED_ENTRY = Path(__file__).resolve().parents[1] / "tests/support/released_entry"
-"""It gives torch an entry point that every version has."""
+"""Provides a PyTorch entry point that works with every version of Arignote."""
 HERE = Path(__file__).resolve()
 TOKENS = 128
 MARKS = ("worker starts", "torch imported", "group made", "wrapped", "step 1", "step 10")
 
 
 def work(folder):
-    """Be one of the two workers."""
+    """Train for ten steps as one of the two workers, and save the startup timestamps."""
     marks = [time.time()]
     import torch
     import torch.distributed as dist
@@ -58,7 +58,7 @@ def work(folder):
 
 
 def measure(link, variables, cold=False):
-    """Return the seconds until each of the marks."""
+    """Launch one run, and return the seconds until each startup milestone in `MARKS`."""
     with TemporaryDirectory() as folder:
         variables += f" NUMBA_CACHE_DIR={folder}/numba" if cold else ""
         # ssh passes no variables on, and `env -i` lets the first host begin with the same ones.

@@ -1,4 +1,4 @@
-"""Compare our rules under FSDP with plain FSDP, hybrid sharding, and `trickle` under DDP.
+"""Compare Arignote's rules under FSDP with plain FSDP, hybrid sharding and `trickle` under DDP.
 
     python benchmarks/fsdp.py bytes TEXT    # bytes and memory on 2 x 2 workers
     python benchmarks/fsdp.py time TEXT     # the step on 2 x 1 workers; it needs an idle machine
@@ -31,11 +31,11 @@ FAST_MBIT = 5000
 WARM_UP_STEPS = 6
 DENSE = "trickle:one_in=15,delay=1"
 _VARIABLES = "OMP_NUM_THREADS=1", "GLIBC_TUNABLES=glibc.malloc.hugetlb=1", "HF_HUB_OFFLINE=1"
-"""Huge pages shorten the page faults of each new tensor, of which a GPU's allocator has none."""
+"""Huge pages reduce the page faults for new tensors, which a GPU's allocator does not have."""
 
 
 def run(text: str, wrapper: str, steps: int, per_host: int, rule: str = "") -> dict[str, Any]:
-    """Return what `fsdp_trainer.py` finds on two hosts."""
+    """Run `fsdp_trainer.py` on two emulated hosts and return its measurements."""
     files = ["*.json", "*.txt", "*.safetensors"]
     model = snapshot_download("distilbert/distilgpt2", allow_patterns=files)
     script = [str(SCRIPT), model, os.path.realpath(text), wrapper, str(steps)]
@@ -57,19 +57,19 @@ def run(text: str, wrapper: str, steps: int, per_host: int, rule: str = "") -> d
 
 
 def per_step(readings: list[float]) -> float:
-    """Return the mean difference of neighboring readings."""
+    """Return the mean difference between consecutive readings."""
     return (readings[-1] - readings[0]) / (len(readings) - 1)
 
 
 @click.group()
 def main() -> None:
-    """Print a table in Markdown."""
+    """Benchmark FSDP and print the results as a Markdown table."""
 
 
 @main.command("bytes")
 @click.argument("text")
 def echo_bytes(text: str) -> None:
-    """Print the bytes and the memory."""
+    """Print the bytes sent per step and the peak memory of each method."""
     sides = {"plain FSDP": run(text, "fsdp", 3, 2), "hybrid sharding": run(text, "hybrid", 3, 2)}
     sides["`qsgd:bits=4`"] = run(text, "fsdp", 3, 2, "qsgd:bits=4")
     sides[f"`{DENSE}`"] = run(text, "fsdp", 12, 2, DENSE)
@@ -86,7 +86,7 @@ def echo_bytes(text: str) -> None:
 @click.option("--turns", default=3)
 @click.option("--steps", default=10, help="The timed steps of a turn.")
 def echo_time(text: str, turns: int, steps: int) -> None:
-    """Print the median step of `trickle` under FSDP and under DDP, which take turns."""
+    """Print the median step time of `trickle` under FSDP and DDP, from interleaved runs."""
 
     def seconds(wrapper: str) -> float:
         times = run(text, wrapper, WARM_UP_STEPS + steps, 1, "trickle")["times"]

@@ -31,18 +31,18 @@ ALL_STEPS = 100
 
 
 class Meter(transformers.TrainerCallback):
-    """Notes the time and the host's bytes after each step, and the peak of memory in the steps."""
+    """Records the time, the bytes sent and the peak memory after each step."""
 
     def __init__(self, steps: int) -> None:
         self._steps = steps
         self.found: dict[str, Any] = {"times": [], "bytes": []}
 
     def on_train_begin(self, *_: Any, **__: Any) -> None:
-        """Forget the peak of the loading."""
+        """Reset the peak memory counter, so that model loading is not counted."""
         Path("/proc/self/clear_refs").write_text("5")
 
     def on_step_end(self, _settings: Any, state: Any, control: Any, **_: Any) -> None:
-        """Read the meters."""
+        """Record this step's measurements, and stop training after the requested steps."""
         self.found["times"].append(time.time())
         self.found["bytes"].append(psutil.net_io_counters(pernic=True)["eth0"].bytes_sent)
         status = Path("/proc/self/status").read_text()
@@ -59,7 +59,7 @@ def shard_within_hosts() -> None:
 
 
 def main(folder: str, text: str, wrapper: str, steps: str) -> None:
-    """Train, and print what the meter has found."""
+    """Train the model and print the measurements as JSON."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     tokens = torch.tensor(tokenizer(Path(text).read_text()[:400_000], verbose=False).input_ids)
     rows = tokens.unfold(0, TOKENS, TOKENS)

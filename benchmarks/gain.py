@@ -1,4 +1,4 @@
-"""The gain that a run under `auto` estimates beside the measured one, and what its shares gain.
+"""Compare the speedup that `auto` estimates with the measured one, with and without `--shares`.
 
     python benchmarks/gain.py estimate [--hosts 2] [--ratio 10]
     python benchmarks/gain.py shares [--script trainer] [--ratio 10]
@@ -35,7 +35,7 @@ RATIOS = 1, 10
 
 
 def sleeping_model(slower):
-    """Return a model that takes `slower` times `SECONDS` for a batch of the usual size."""
+    """Return a model that sleeps instead of computing, for `slower * SECONDS` per full batch."""
     import torch
     from torch import nn
 
@@ -67,7 +67,7 @@ def sleeping_model(slower):
 
 
 def gpt_with_samples(text, count):
-    """Return the GPT with its loss, and so many samples of the text."""
+    """Return a GPT that computes its own loss, and `count` training samples from `text`."""
     import torch
     from links.train import CONTEXT, Gpt
 
@@ -82,7 +82,7 @@ def gpt_with_samples(text, count):
 
 
 def work(script, slower, text=""):
-    """Be a worker, or the one process; worker 0 prints the samples per second."""
+    """Train as a worker or as a single process. Worker 0 prints the samples per second."""
     import torch
     import torch.distributed as dist
     from torch.utils.data import DataLoader, DistributedSampler
@@ -134,13 +134,13 @@ def output_of(command):
 
 
 def alone(script, text=""):
-    """Return the samples per second of the first host."""
+    """Return the throughput of a single process in samples per second."""
     python = "env", "OMP_NUM_THREADS=1", sys.executable
     return output_of([*python, HERE, "worker", script, "1", text])[0]
 
 
 def together(hosts, mbit, script, slower, *, shares="", text=""):
-    """Return the samples per second, the chosen rule, and the line with the gain."""
+    """Train on emulated hosts; return the throughput, chosen rule and speedup message."""
     variables = "OMP_NUM_THREADS=1", "ARIGNOTE_RULE=auto", f"ARIGNOTE_SHARES={shares}"
     torchrun = ["env", *variables, sys.executable, "-m", "torch.distributed.run"]
     torchrun += [f"--nnodes={hosts}", "--master-addr=h0"]
@@ -154,7 +154,7 @@ def together(hosts, mbit, script, slower, *, shares="", text=""):
 
 
 def gains(line, measured):
-    """Return the cells with the estimated and the measured gain."""
+    """Return the table cells for the estimated and the measured speedup."""
     return re.search(r"at most ([\d.]+)x", line)[1], f"{measured:.2f}"
 
 
@@ -167,7 +167,7 @@ def main():
 @click.option("--hosts", multiple=True, default=(2, 4), type=click.IntRange(2))
 @click.option("--ratio", multiple=True, default=RATIOS, type=click.IntRange(1))
 def estimate(hosts, ratio):
-    """Compare the estimate with the measured gain."""
+    """Compare the estimated speedup with the measured speedup."""
     one = alone("plain")
     echo_headings("hosts", "R", "speed of the second", "rule", "estimated", "measured")
     for count, r, slower in product(hosts, ratio, (1, 2, 3)):
@@ -180,7 +180,7 @@ def estimate(hosts, ratio):
 @click.option("--script", multiple=True, default=("plain", "trainer"))
 @click.option("--ratio", multiple=True, default=RATIOS, type=click.IntRange(1))
 def shares(script, ratio):
-    """Follow the advice of a run whose second host has half the speed."""
+    """Measure the speedup from the recommended `--shares` when one host runs at half speed."""
     echo_headings("script", "R", "without shares", "advised", "rule", "estimated", "measured")
     for name in script:
         one = alone(name)
@@ -195,7 +195,7 @@ def shares(script, ratio):
 @main.command()
 @click.argument("text", type=click.Path(resolve_path=True))
 def gpt(text):
-    """Compare the estimate with the measured gain, for steps that compute."""
+    """Compare the estimated and measured speedups for a GPT that really computes."""
     one = alone("plain", text)
     echo_headings("R", "rule", "estimated", "measured")
     for r in RATIOS:

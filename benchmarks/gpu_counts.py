@@ -1,4 +1,6 @@
-"""Count what a step of trickle asks of a GPU, for the shapes of GPT-2. It needs no GPU.
+"""Count the kernel launches, synchronizations and memory traffic of a `trickle` step for GPT-2.
+
+The benchmark uses meta tensors and Triton's interpreter, so it needs no GPU.
 
     PYTHONPATH=.venv/triton TRITON_INTERPRET=1 python benchmarks/gpu_counts.py
 
@@ -44,7 +46,7 @@ def gpt2(width, layers):
 
 
 class Device(TorchDispatchMode):
-    """Counts the operations on meta tensors, and lets copies from them give zeros."""
+    """Counts operations on meta tensors and simulates copies between them and the CPU."""
 
     def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
         kwargs = kwargs or {}
@@ -64,7 +66,7 @@ class Device(TorchDispatchMode):
 
 
 def count_step(shapes, kind, device, dtype=torch.float32):
-    """Return the counts of a step in which messages are due."""
+    """Return the operation counts of one `trickle` step that applies incoming messages."""
     module = nn.ParameterList(torch.ones(shape, dtype=dtype, device=device) for shape in shapes)
     optimizer = torch.optim.AdamW(module.parameters())
     for one in module:

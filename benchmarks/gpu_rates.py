@@ -43,7 +43,7 @@ _WHAT = "a round of the bench"
 
 
 class Bench:
-    """The measurements of one worker."""
+    """Runs the bandwidth, exchange and training step benchmarks on one worker."""
 
     def __init__(self, comm: Communicator, kind: str) -> None:
         self.comm = comm
@@ -61,7 +61,7 @@ class Bench:
             accelerator.wait_for_stream(self.device)
 
     def seconds(self, work: Callable[[], object], comm: Communicator | None = None) -> float:
-        """The median time of `work` on the slower worker; all workers start at the same time."""
+        """Return the median time of `work` on the slowest worker, with synchronized starts."""
         comm, times = comm or self.comm, []
         for _ in range(self.rounds + 2):
             self.wait()
@@ -73,7 +73,7 @@ class Bench:
         return float(max(comm.allgather_object(median(times[2:]), _WHAT)))
 
     def copies(self) -> dict[str, float]:
-        """Measure the bandwidth of the bus and of the device."""
+        """Time a round-trip copy through host memory and a copy within the device."""
         vector = torch.zeros(self.elements, device=self.device)
         other = torch.zeros_like(vector)
         staging = Staging(self.device)
@@ -89,7 +89,7 @@ class Bench:
         }
 
     def routes(self) -> dict[str, Any]:
-        """Measure an exchange with each route."""
+        """Time gradient averaging with each all-reduce algorithm (route)."""
         found: dict[str, Any] = {}
         places = [(name, self.device) for name in ("asa", "shm", "allreduce", "ipc", "nccl")]
         for name, device in (*places, ("host_asa", torch.device("cpu"))):
@@ -118,12 +118,12 @@ class Bench:
         return nn.Sequential(*layers).to(self.device)
 
     def batch(self) -> torch.Tensor:
-        """Inputs, which also serve as targets."""
+        """Return a random batch of inputs, which are also used as the targets."""
         shape = (BATCH, WIDTH) if self.on_gpu else (64, 256)
         return torch.randn(shape, device=self.device)
 
     def step_seconds(self, comm: Communicator, spec: str, rule_text: str) -> float:
-        """Duration of a BSP step over `comm`."""
+        """Return the duration of a synchronous (BSP) training step over `comm`."""
         module, batch = self.module(), self.batch()
         exchange = open_exchange(spec, comm, self.device)
         options: Any = RuleSpec(rule_text).options
@@ -143,7 +143,7 @@ class Bench:
         return found
 
     def plain(self, *, every_worker: bool) -> float:
-        """Duration of a step with torch only, on worker 0 or on every worker at the same time."""
+        """Return the duration of a plain PyTorch step, on worker 0 or on all workers at once."""
         module, batch = self.module(), self.batch()
         optimizer = torch.optim.SGD(module.parameters(), lr=1e-4, momentum=0.9)
 
@@ -158,7 +158,7 @@ class Bench:
         return self.seconds(step)
 
     def steps(self) -> dict[str, Any]:
-        """Measure steps of all workers, then of one."""
+        """Time training steps on all workers, and then on a single worker."""
         asa = "asa:fp32"
         found: dict[str, Any] = {
             "calc": self.plain(every_worker=True),

@@ -1,4 +1,4 @@
-"""Measure two hosts on links from fast to slow: their speed, their loss, and whole runs.
+"""Measure throughput, loss and end-to-end time on two hosts at different network bandwidths.
 
     python benchmarks/links_measure.py DATA [PART...] [--results FILE] [--list]
 
@@ -35,7 +35,7 @@ from arignote.base.topology import processor_name
 
 
 def circumstances() -> Result:
-    """Return the code and the machine that a run is about to use."""
+    """Return the software versions, commit and hardware to record with a result."""
 
     def git(*words: str) -> str:
         done = subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True, check=True)
@@ -53,7 +53,7 @@ def circumstances() -> Result:
 
 
 def selected(parts: tuple[str, ...]) -> list[Run]:
-    """Return the runs of these parts, in the order in which they are named."""
+    """Return the runs that match the name prefixes in `parts`, in the order given."""
     found: list[Run] = []
     for part in parts or [one for one in plan.PARTS if one != plan.MORE]:
         runs = [run for run in plan.runs() if f"{run.name}/".startswith(f"{part.rstrip('/')}/")]
@@ -75,7 +75,7 @@ def echo_minutes(runs: list[Run]) -> None:
 
 
 def measure(run: Run, data: Path, results: Path) -> Result:
-    """Make a run. A whole command is compared with DDP's run in `results`."""
+    """Execute one run. End-to-end runs use DDP's loss in `results` as their target."""
     if not run.is_whole:
         return result_of(run, data)
     ddp, done = plan.whole_run(plan.DDP, run.seed), plan.measured(results)

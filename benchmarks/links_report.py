@@ -20,7 +20,7 @@ _BLOCK = re.compile(r"(<!-- links: (\S+) -->\n).*?(?=<!-- end -->)", re.DOTALL)
 
 
 def rewrite(page: Path, tables: dict[str, str]) -> None:
-    """Put the tables between their markers."""
+    """Replace the text between the `<!-- links: NAME -->` markers of `page` with the tables."""
     text = page.read_text()
     names = {name for _, name in _BLOCK.findall(text)}
     if not names or names - tables.keys():

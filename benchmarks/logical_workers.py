@@ -1,4 +1,4 @@
-"""What logical workers cost, and what they gain on unequal machines.
+"""Measure the overhead of logical (virtual) workers, and their speedup on unequal machines.
 
 arignote run -n 2 benchmarks/logical_workers.py
 """
@@ -33,7 +33,7 @@ SETTINGS = {
 
 
 def slowed(work: Callable[..., Any], is_slow: bool) -> Callable[..., Any]:
-    """Return `work`, which on a slow worker then sleeps for as long as it has taken."""
+    """Return `work`, wrapped to take twice as long if `is_slow` is true."""
 
     def twice_as_long(*arguments: Any) -> Any:
         begun = time.perf_counter()
@@ -45,7 +45,7 @@ def slowed(work: Callable[..., Any], is_slow: bool) -> Callable[..., Any]:
 
 
 def trainer(model: str, logical: int, folder: Path) -> Any:
-    """Return a trainer that is ready for its steps."""
+    """Return an initialized trainer for `model` with `logical` logical workers."""
     given = SETTINGS | {"run.model": model, "train.logical_workers": logical}
     built = trainer_for(given, process().groups, folder)
     built.begin()
@@ -53,13 +53,13 @@ def trainer(model: str, logical: int, folder: Path) -> Any:
 
 
 def ours(name: str, built: Any, *, is_slow: bool = False) -> Case:
-    """Return the steps of `arignote train`."""
+    """Return a benchmark case that runs one step of `arignote train`."""
     built.task.train = slowed(built.task.train, is_slow)
     return Case(name, lambda: built._train(0, arignote.rank()), peer=name == "plain")
 
 
 def accumulated(name: str, task: Any, pieces: int, *, is_slow: bool = False) -> Case:
-    """Return the steps of a loop that adds `pieces` gradients, with attach or with DDP."""
+    """Return a benchmark case that accumulates `pieces` gradients, with `attach` or DDP."""
     module = task.model.build()
     optimizer = task.model.optimizer(module.parameters())
     wrapper: Any = (
@@ -89,7 +89,7 @@ def accumulated(name: str, task: Any, pieces: int, *, is_slow: bool = False) -> 
 
 
 def cases_of(row: str, model: str, folder: Path) -> list[Case]:
-    """Return logical workers and their peer."""
+    """Return the benchmark cases for a table row: logical workers and their baseline."""
     plain, is_slow = trainer(model, 0, folder), arignote.rank() == 1
     if row == "n = K = 2":
         return [ours("logical", trainer(model, 2, folder)), ours("plain", plain)]
@@ -104,7 +104,7 @@ def cases_of(row: str, model: str, folder: Path) -> list[Case]:
 @click.command()
 @click.option("--seconds", default=10.0, show_default=True, help="For each row.")
 def main(seconds: float) -> None:
-    """Time steps with logical workers and with a peer, in turns."""
+    """Compare step times with logical workers against a baseline, in interleaved runs."""
     comm = process().groups.workers
     table = [["workers", "model", "step, ms", "peer", "its step, ms", "ours / peer's"]]
     with gloo_group(comm), TemporaryDirectory() as folder:

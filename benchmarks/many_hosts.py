@@ -1,8 +1,8 @@
-"""The speed of two to eight emulated hosts whose steps sleep, and of two that are far apart.
+"""Measure the speedup on two to eight emulated hosts, and on two hosts with high latency.
 
     python benchmarks/many_hosts.py [--results FILE] [--jobs N] [PATTERN ...]
 
-This makes the runs that the results lack, and prints the tables. A pattern such as '8/*/auto'
+This executes the runs that have no result yet, and prints the tables. A pattern such as '8/*/auto'
 selects runs of sleeping_ddp.py by their names: hosts/R/seconds/way/method. R is the time
 that a link needs for the fp32 gradients, divided by the sleep of a step. A speed is the hosts times
 that sleep, divided by the mean of the run's last steps.
@@ -45,7 +45,10 @@ mkdir home/project; cp sleeping_*.py home/project; cd home/project
 
 
 class Run(NamedTuple):
-    """`way` is direct or ssh with latency; otherwise near, or cold if Numba must compile."""
+    """The settings of one benchmark run on emulated hosts.
+
+    `way` is "direct" or "ssh" with latency, and otherwise "near", or "cold" if Numba must compile.
+    """
 
     hosts: int
     ratio: int
@@ -59,7 +62,7 @@ class Run(NamedTuple):
 
     @property
     def steps(self) -> tuple[int, int]:
-        """The steps in which a method settles, and the timed ones after them."""
+        """The number of warm-up steps and the number of timed steps."""
         if self.method not in RULES:
             # DDP rebuilds its buckets in the second step. At R = 10, a step takes up to 20 s.
             return (2, 4) if self.ratio == 1 else (2, 1)
@@ -107,7 +110,7 @@ def commands(run: Run, folder: str, arguments: list[str]) -> str:
 
 
 def measure(run: Run, arguments: list[str] | None = None) -> dict:
-    """Make a run, and return the ends of its steps and the lines of its rule."""
+    """Execute a run, and return the end time of each step and the rule's log messages."""
     link = [str(run.hosts), f"{GRADIENT_MBIT / run.ratio / run.seconds:.2f}mbit"]
     link += ["--delay", str(ROUND_TRIP_MS)] * (run.way in ("direct", "ssh"))
     with TemporaryDirectory() as folder:

@@ -1,4 +1,4 @@
-"""Compare forwarded connections with gloo's direct ones, on two emulated hosts.
+"""Compare Arignote's single-port forwarding with direct gloo connections on two emulated hosts.
 
     python benchmarks/one_port.py messages
     python benchmarks/one_port.py start
@@ -57,7 +57,7 @@ mkdir home/project; cd home/project
 
 
 def on_hosts(link, task, mode, setup="true", master="h0"):
-    """Run `task` on two hosts, and return what the first has measured."""
+    """Run `task` on two emulated hosts, and return the first host's measurements."""
     variables = f"ARIGNOTE_RULE=bsp ARIGNOTE_CONNECT={mode} MASTER_ADDR={master} MASTER_PORT=29500"
     program = shlex.join([sys.executable, str(Path(__file__).resolve()), "worker", task])
     command = f"{variables} RANK=$N WORLD_SIZE=2 OMP_NUM_THREADS=1 {program}"
@@ -76,12 +76,12 @@ def on_hosts(link, task, mode, setup="true", master="h0"):
 
 @click.group()
 def main():
-    """Print a table."""
+    """Benchmark forwarded connections and print the results as a table."""
 
 
 @main.command()
 def messages():
-    """Send 8 MB both ways at once, and 8 bytes there and back."""
+    """Measure bandwidth with 8 MB messages in both directions, and latency with 8 bytes."""
     long = "8 MB direct, Mbit/s", "forwarded", "ratio"
     echo_headings("link", "through", *long, "8 bytes direct, ms", "forwarded")
     for link in LINKS:
@@ -94,7 +94,7 @@ def messages():
 
 @main.command()
 def start():
-    """Time `init_process_group`. The firewall drops packets without an answer."""
+    """Time `init_process_group` with and without a firewall that silently drops packets."""
     echo_headings("link", "`direct`, s", "`auto`", "`auto` behind a firewall")
     ways = ("direct", "true"), ("auto", "true"), ("auto", obstacles.firewall())
     for link in list(LINKS)[1:]:
@@ -146,7 +146,7 @@ def tunnel(beside, runs, link):
 @main.command("in-tunnel", hidden=True)
 @click.argument("version")
 def in_tunnel(version):
-    """Measure as one of the two workers of `arignote run`."""
+    """Time collectives through the ssh tunnel as one of two `arignote run` workers."""
     import torch
     import torch.distributed as dist
 
@@ -223,7 +223,7 @@ def in_tunnel(version):
 @main.command(hidden=True)
 @click.argument("task")
 def worker(task):
-    """Measure as one of the two workers."""
+    """Run the `messages` or `start` benchmark as one of the two workers."""
     import torch
     import torch.distributed as dist
 

@@ -49,7 +49,7 @@ WRAPPERS: dict[str, Callable[[nn.Module, Any], nn.Module]] = {
 
 
 def case(name: str, module: nn.Module, inputs: torch.Tensor) -> Case:
-    """A training step with a copy of `module`."""
+    """Return a benchmark case that runs a training step on a copy of `module`."""
     module = copy.deepcopy(module)
     optimizer = torch.optim.SGD(module.parameters(), lr=1e-4, momentum=0.9)
     wrapped = WRAPPERS[name](module, optimizer)

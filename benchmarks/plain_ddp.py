@@ -59,7 +59,7 @@ def mlp() -> Task:
 
 
 class GPT(nn.Module):
-    """Four causal blocks over bytes."""
+    """A byte-level GPT with four causal transformer blocks."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -120,7 +120,7 @@ def measure(name: str, seconds: float) -> dict[str, object]:
 
 
 def main() -> None:
-    """Measure the models that the command line names."""
+    """Benchmark the models that are listed on the command line."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
     torch.manual_seed(dist.get_rank())

@@ -79,7 +79,7 @@ def output_of(*words: str) -> str:
 
 
 def predicted_seconds(arguments: list[str], link: str) -> float:
-    """Return the step that `arignote predict` gives for plain averaging between two hosts."""
+    """Return the step time that `arignote predict` estimates for `bsp` on two hosts."""
     choice = ("--workers=2", f"--link={link}", "--rules=bsp", "--exchanges=auto")
     printed = output_of(*ARIGNOTE, "predict", *arguments, *choice, f"--seconds={SECONDS}", "--json")
     (row,) = json.loads(printed)["rows"]
@@ -100,7 +100,7 @@ def measured_seconds(arguments: list[str], link: str, steps: int) -> float:
 
 @main.command()
 def measure() -> None:
-    """Print the predicted and the measured step of each case."""
+    """Print the predicted and the measured step time of each case."""
     table = [["model", "link", "predicted, ms", "measured, ms", "error"]]
     with TemporaryDirectory() as folder:
         text = Path(folder, "text")
@@ -119,7 +119,7 @@ def measure() -> None:
 
 @main.command("theano-mpi")
 def theano_mpi() -> None:
-    """Predict the times of 4 and 8 GPUs from those of 1 and 2, and print the errors."""
+    """Predict Theano-MPI's 4- and 8-GPU times from its 1- and 2-GPU times; print the errors."""
     errors: dict[int, list[float]] = defaultdict(list)
     choice = (RuleSpec("bsp:overlap=off"), ExchangeSpec("asa"))
     for batch_size, one, (two, exchange), four, eight in THEANO_MPI.values():

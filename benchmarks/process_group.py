@@ -42,12 +42,12 @@ def repeat(tensor: torch.Tensor, group: Any, times: int) -> None:
 
 
 def read_and_write(tensor: torch.Tensor) -> None:
-    """The least that a sum in place does."""
+    """Read and write `tensor` once, which is a lower bound for an in-place all-reduce."""
     tensor.neg_()
 
 
 def all_reduce(groups: dict[str, Any], seconds: float) -> list[Row]:
-    """Sums of one tensor; the floor is to read and write it once, in place."""
+    """Time all-reduces of several sizes, with one in-place read and write as the lower bound."""
     comm, found = process().groups.workers, []
     for elements in SMALL + LARGE:
         times = REPEATS if elements in SMALL else 1
@@ -64,7 +64,7 @@ def all_reduce(groups: dict[str, Any], seconds: float) -> list[Row]:
 
 
 def ddp(groups: dict[str, Any], seconds: float) -> list[Row]:
-    """Steps of plain DistributedDataParallel; the floor is DDP with a hook that sends nothing."""
+    """Time DDP steps on each backend, with a no-op communication hook as the lower bound."""
     comm, found = process().groups.workers, []
     for widths in LAYERS:
         cases, models = [], {}

@@ -1,4 +1,4 @@
-"""Measure tables of the pages in docs/benchmarks again, and rewrite them in place.
+"""Rerun the benchmarks behind the tables in docs/benchmarks, and update the pages in place.
 
     python benchmarks/refresh.py                      # lists the tables
     python benchmarks/refresh.py straggler exchange   # measures these two
@@ -43,14 +43,14 @@ _BLOCK = re.compile(
 
 @dataclass(frozen=True)
 class Table:
-    """A table of a page, and the commands that produce it."""
+    """A benchmark table in a documentation page, and the commands that produce it."""
 
     page: Path
     block: re.Match[str]
 
     @property
     def commands(self) -> list[tuple[list[str], str]]:
-        """The words of each command, and the comment after it."""
+        """The argument list and trailing comment of each command."""
         lines = self.block["commands"].replace("\\\n", " ").splitlines()
         parts = (line.removeprefix("$ ").partition("# ") for line in lines)
         return [(shlex.split(command), comment) for command, _, comment in parts]
@@ -95,14 +95,14 @@ def result_of(table: Table) -> str:
 
 
 def joined(outputs: Sequence[Sequence[str]]) -> Iterator[str]:
-    """The lines of several Markdown tables with the same headings, as one table."""
+    """Concatenate Markdown tables that have the same headings, and yield the lines."""
     yield from outputs[0]
     for lines in outputs[1:]:
         yield from lines[2:]
 
 
 def comparison(groups: dict[str, list[dict[str, Any]]], peer: str, unit: str | None) -> str:
-    """A table with a line for each group of the harness's rows, and a column for each case."""
+    """Return a Markdown table with a row per group of results and a column per case."""
     names = list(dict.fromkeys(row["name"] for rows in groups.values() for row in rows))
     lines = [["", *names]]
     for label, rows in groups.items():
@@ -117,7 +117,7 @@ def comparison(groups: dict[str, list[dict[str, Any]]], peer: str, unit: str | N
 
 
 def cell(row: dict[str, Any], peer: str, unit: str | None) -> str:
-    """The time or rate of a case with its quartiles, and its ratio to the peer's."""
+    """Format a case's time or rate with its quartiles and its ratio to the baseline `peer`."""
     seconds, ratio = row["median_seconds"], row["ratios"][peer]
     times = seconds, *row["quartiles"]
     if unit:
@@ -132,7 +132,7 @@ def cell(row: dict[str, Any], peer: str, unit: str | None) -> str:
 
 
 def machine() -> str:
-    """A sentence about the hardware; the README of the pages names the software."""
+    """Return a sentence that names the Arignote version and the hardware."""
     return f"Arignote {__version__} measured this on {os.cpu_count()} cores ({processor_name()})."
 
 

@@ -1,4 +1,4 @@
-"""Train with logical workers on every number of processes, and count the different results.
+"""Check that training with logical workers gives identical weights for any process count.
 
 python benchmarks/same_bits.py
 scripts/netlab 3 1gbit -- python benchmarks/same_bits.py --hosts 3
@@ -19,7 +19,7 @@ MODEL = f"{Path(__file__).parents[1] / 'tests/support/worker_checks/noisy_model.
 @click.command()
 @click.option("--hosts", default=0, help="Spread the processes over so many emulated hosts.")
 def main(hosts: int) -> None:
-    """Print the hashes of the weights for K = 6 and 8, and n from 1 to K."""
+    """Print the distinct weight hashes for K = 6 and 8 logical workers on 1 to K processes."""
     with one_fork_server() as variables, TemporaryDirectory() as folder:
         for logical in (6, 8):
             hashes = set()

@@ -1,4 +1,4 @@
-"""Time one fine-tuning recipe on one machine, and with half of its accumulation on two hosts.
+"""Time the same fine-tuning job on one machine and on two hosts, with the same global batch.
 
     python benchmarks/same_job.py measure DATA [RUN...]
     python benchmarks/same_job.py profile DATA [--python PYTHON]
@@ -8,11 +8,11 @@
 DATA has Tiny Shakespeare as input.txt, and the files of distilbert/distilgpt2 in distilgpt2/. The
 runs need root, sshd, transformers and two idle cores. `fine_tune.py` has the recipe.
 
-`measure` times whole commands, and appends each to the results. It leaves out those that are there
-already, so it can be stopped at any time. A RUN is a job or a round of one, such as auto or auto/2.
+`measure` times end-to-end runs and appends each to the results. It skips runs that already have a
+result, so it can be stopped at any time. A RUN is a job or a round of one, such as auto or auto/2.
 
-`profile` lets `auto` and the limit take turns of four steps, since this machine's speed drifts
-too much to compare the steps of whole runs.
+`profile` interleaves `auto` and the no-communication baseline every four steps, since a machine's
+speed drifts too much to compare the steps of separate runs.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ HERE = Path(__file__).resolve()
 RESULTS = HERE.parents[1] / "docs/benchmarks/same-job.jsonl"
 RATE, STEPS, ACCUMULATION = "100mbit", 60, 8
 DDP_STEPS = 4
-"""Plain DDP would take over half an hour, so its time is calculated from so many steps."""
+"""Plain DDP would take over half an hour, so its time is extrapolated from this many steps."""
 TITLES = {
     "alone": "one idle machine",
     "limit": "no-communication baseline",
@@ -59,9 +59,9 @@ PLAN = (
     *("auto/2", "limit/2", "fp16/2"),
     *("limit/3", "auto/3", "ddp/3"),
 )
-"""A run is compared with the limit of its round."""
+"""Each run is compared with the no-communication baseline ("limit") of its round."""
 TURN_STEPS, LEAD_TURNS, TURNS = 4, 3, 4
-"""In its first turns, `auto` hands over, and `trickle` chooses its options. The first step of a
+"""In its first turns, `auto` switches to `trickle`, which chooses its options. The first step of a
 turn does not count, because no message is on its way after a pause."""
 _MOST_SECONDS = 3600
 
@@ -91,7 +91,7 @@ def command_of(job: str, data: Path, python: str, steps: int, mode: str = "") ->
 
 
 def in_lab(command: str, data: Path, *, is_copied: bool) -> tuple[str, float, float]:
-    """Return what a command prints on the first host, and the times of its start and its end."""
+    """Run `command` on the first emulated host; return its output and its start and end times."""
     with TemporaryDirectory(prefix="arignote-same-job-") as name:
         top = Path(name)
         (top / "setup.sh").write_text(OWN_MACHINE)
@@ -121,13 +121,13 @@ def in_lab(command: str, data: Path, *, is_copied: bool) -> tuple[str, float, fl
 
 
 def workers_in(output: str) -> list[Result]:
-    """Return what the workers have printed, with worker 0 first."""
+    """Parse the workers' JSON results from `output`, sorted by rank."""
     found = map(json.loads, re.findall(r"RESULT (\{.*\})", output))
     return sorted(found, key=lambda worker: worker["rank"])
 
 
 def whole_command(job: str, data: Path, python: str) -> Result:
-    """Run a job, and return its times from the start of its command."""
+    """Run a job end to end, and return its loss and its timings relative to the launch."""
     steps, mode = DDP_STEPS if job == "ddp" else STEPS, "fp16-hook" * (job == "fp16")
     command = command_of(job, data, python, steps, mode)
     source = subprocess.check_output([python, "-c", "import arignote; print(*arignote.__path__)"])
@@ -148,19 +148,19 @@ def whole_command(job: str, data: Path, python: str) -> Result:
 
 
 def stored(results: Path) -> dict[str, Result]:
-    """Return the results by their runs."""
+    """Load the saved results, keyed by run name."""
     lines = results.read_text().splitlines() if results.exists() else []
     return {result["run"]: result for result in map(json.loads, lines)}
 
 
 def steady_step(result: Result) -> float:
-    """Return the median of the second half of the steps."""
+    """Return the median step time over the second half of a run."""
     steps = np.diff(result["ends"])
     return median(steps[len(steps) // 2 :].tolist())
 
 
 def whole_seconds(result: Result) -> float:
-    """Return the time of the command, with steady steps for those that it has not made."""
+    """Return the end-to-end time, extrapolated to `STEPS` steps if the run was shorter."""
     return result["seconds"] + (STEPS + 1 - len(result["ends"])) * steady_step(result)
 
 
@@ -178,7 +178,7 @@ _results = click.option("--results", type=click.Path(path_type=Path), default=RE
 @click.argument("runs", nargs=-1, type=click.Choice([*TITLES, *PLAN]), metavar="[RUN]...")
 @_results
 def measure(data: Path, runs: tuple[str, ...], results: Path) -> None:
-    """Make the runs that the results lack."""
+    """Execute the runs that have no result yet."""
     subprocess.run([sys.executable, "-c", _FILL_CACHES], check=True)
     for run in PLAN:
         job = run.partition("/")[0]
@@ -192,7 +192,7 @@ def measure(data: Path, runs: tuple[str, ...], results: Path) -> None:
 @main.command()
 @_results
 def table(results: Path) -> None:
-    """Print the whole commands."""
+    """Print the table of end-to-end results."""
     found = stored(results)
     echo_headings(
         *("job", "runs", "total time (s)", "fraction of baseline speed", "time to first step (s)"),
@@ -242,7 +242,7 @@ def headline(results: Path) -> None:
 @_data
 @click.option("--python", default=sys.executable, help="The Python whose Arignote runs.")
 def profile(data: Path, python: str) -> None:
-    """Print what a steady step costs under `auto`, and in the limit."""
+    """Break down the steady-state step time of `auto` and of the no-communication baseline."""
     subprocess.run([python, "-c", _FILL_CACHES], check=True)
     controller = shlex.join([sys.executable, str(HERE), "take-turns", str(data), python])
     output, *_ = in_lab(controller, data, is_copied=True)
@@ -271,7 +271,7 @@ def profile(data: Path, python: str) -> None:
 @_data
 @click.argument("python")
 def take_turns(data: Path, python: str) -> None:
-    """Within the lab, start both jobs, and let one at a time make its steps."""
+    """Start both jobs on the emulated hosts, and let them alternate every few steps."""
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMIN])
 
     def paused() -> Iterator[int]:

@@ -1,4 +1,4 @@
-"""The speedup of the paper's models on all workers, in turns with one worker alone.
+"""Measure the multi-worker speedup of the Theano-MPI paper's models over a single worker.
 
     arignote run -n 2 benchmarks/scaling.py alexnet:128 googlenet:32
 
@@ -27,12 +27,12 @@ from arignote.tools.bench.harness import Case, measure
 from arignote.trainer.torch_task import TorchTask
 
 IMAGES = 5120
-"""The paper gives its times for so many."""
+"""The paper reports its times for this many images."""
 CPU = torch.device("cpu")
 
 
 def stepper(model: str, batch_size: int, groups: ProcessGroups) -> Callable[[], None]:
-    """Return a function that loads a batch and makes a step of bsp on these workers."""
+    """Return a function that loads a batch and runs one `bsp` training step on `groups`."""
     source, comm = find_model(model), groups.workers
     own = {
         "run.model": model,
@@ -58,12 +58,12 @@ def stepper(model: str, batch_size: int, groups: ProcessGroups) -> Callable[[], 
 
 
 def with_range(values: Sequence[float], form: str) -> str:
-    """Return the median, and in brackets the lowest and the highest value."""
+    """Format `values` as their median, followed by their range in parentheses."""
     return f"{median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
 
 
 def row(model: str, batch_size: int, rounds: int) -> list[str]:
-    """Measure a model; collective."""
+    """Benchmark a model and return its table row. All ranks must call this."""
     groups = process().groups
     comm = groups.workers
     together = Case("all", stepper(model, batch_size, groups))
@@ -83,7 +83,7 @@ def row(model: str, batch_size: int, rounds: int) -> list[str]:
 @click.argument("models", nargs=-1, required=True)
 @click.option("--rounds", type=click.IntRange(1), default=5, show_default=True)
 def main(models: Sequence[str], rounds: int) -> None:
-    """Print the table."""
+    """Benchmark each model and print a table of speedups."""
     torch.set_num_threads(1)
     comm = process().groups.workers
     # The steps below do not go through `attach`, which would tell this itself.

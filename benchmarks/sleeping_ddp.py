@@ -1,8 +1,8 @@
-"""A plain DDP script whose steps sleep, as a host does while its GPU computes.
+"""A plain DDP script that sleeps in each step to emulate a host waiting for its GPU.
 
     torchrun ... benchmarks/sleeping_ddp.py SECONDS STEPS [--fp16] [--bucket-mb MB]
 
-So two cores can stand for eight hosts. The gradients and the optimizer are real. Worker 0 prints
+Two cores can thus emulate eight hosts. The gradients and the optimizer are real. Worker 0 prints
 when each step has ended.
 """
 
@@ -24,7 +24,7 @@ LAYERS = 12
 
 
 class Model(nn.Module):
-    """Equal layers, which sleep for a third of `seconds` in forward, and the rest in backward."""
+    """Linear layers that sleep for a third of `seconds` in forward and the rest in backward."""
 
     def __init__(self, width: int, seconds: float) -> None:
         super().__init__()
@@ -32,7 +32,7 @@ class Model(nn.Module):
         self._nap_seconds = seconds / LAYERS / 3
 
     def forward(self, values: Tensor) -> Tensor:
-        """Return the layers' result. Each layer's gradient is ready only after its sleep."""
+        """Run the layers, with hooks that delay each layer's gradient in the backward pass."""
         for layer in self.layers:
             time.sleep(self._nap_seconds)
             change = layer(values)

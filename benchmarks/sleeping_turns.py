@@ -1,4 +1,4 @@
-"""Train the model of sleeping_ddp.py in several ways, one after the other.
+"""Train the model from sleeping_ddp.py with several training loops, one after another.
 
     torchrun ... benchmarks/sleeping_turns.py SECONDS STEPS LOOP...
 
@@ -78,7 +78,7 @@ def with_lightning(model: nn.Module, loader: DataLoader) -> list[float]:
 
 
 def with_its_broadcast(model: nn.Module, loader: DataLoader) -> list[float]:
-    """Give Lightning its own check for SIGTERM back."""
+    """Train with Lightning's original SIGTERM broadcast, which Arignote normally patches."""
     from lightning.pytorch.loops import _TrainingEpochLoop as Loop
 
     name = "_broadcast_sigterm_tensor"

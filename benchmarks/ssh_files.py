@@ -1,4 +1,4 @@
-"""What it costs that the workers on two hosts see the same files.
+"""Measure the overhead of synchronizing files between the workers on two hosts.
 
 \b
     python benchmarks/ssh_files.py --beside PYTHON_OF_ANOTHER_VERSION [PART]...
@@ -139,7 +139,7 @@ if os.environ["RANK"] == "1" and sys.argv[1:]:
 
 
 def measure(script: str, files: str, rate: str, lines: list[str]) -> Figures:
-    """Run shell lines in a folder that `FILL` has given `files`; return the printed figures."""
+    """Run shell commands on emulated hosts with generated `files`; parse the measurements."""
     with TemporaryDirectory() as folder:
         Path(folder, "setup.sh").write_text(DISK + obstacles.OWN_MACHINE)
         Path(folder, "fill.py").write_text(FILL)
@@ -158,7 +158,7 @@ def measure(script: str, files: str, rate: str, lines: list[str]) -> Figures:
 
 
 def beside_folder(files: int) -> list[str]:
-    """Return the lines that give the working folder a link to an outside one with these files."""
+    """Return shell commands that create `files` files in `../data` and a symlink to it."""
     fill = f"{shlex.quote(sys.executable)} $TOP/fill.py {files} empty"
     return [f"mkdir ../data; (cd ../data; {fill}); ln -s ../data"] if files else []
 
@@ -166,7 +166,7 @@ def beside_folder(files: int) -> list[str]:
 def training(
     pythons: dict[str, str], runs: int, parts: list[str], save_mb: int, shard_mb: int, outside: int
 ) -> Figures:
-    """Measure the parts that need a process group, all in the same runs."""
+    """Run the benchmarks that need a process group, together in the same training runs."""
     # With fixed bits, every step sends the same.
     script = f"--rule qsgd:bits=32 train.py {{}} {save_mb} {shard_mb} {' '.join(parts)}"
     turn = [
@@ -191,7 +191,7 @@ def training(
 
 
 def start(pythons: dict[str, str], runs: int, files: int, outside: int) -> Figures:
-    """Let each version make its own mirror, and measure the later starts."""
+    """Time each version's first copy of the files, and then its starts with no changes."""
     first, turn = [], []
     for name, python in pythons.items():
         run = f"{python} {RUN} train.py"
@@ -203,7 +203,7 @@ def start(pythons: dict[str, str], runs: int, files: int, outside: int) -> Figur
 
 
 def echo(figures: Figures, columns: list[str]) -> None:
-    """Print the medians, with the least and the most."""
+    """Print each measurement as a table row of medians and ranges."""
 
     def text(values: list[float]) -> str:
         spread = f" ({min(values):.3g} to {max(values):.3g})" if values[1:] else ""

@@ -1,4 +1,4 @@
-"""When the first step ends with `arignote run` over ssh, and with two torchruns by hand.
+"""Compare the time to the first step of `arignote run` over ssh and of manual torchrun launches.
 
     python benchmarks/ssh_start.py [--bare first|again]
 

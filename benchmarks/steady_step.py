@@ -1,4 +1,4 @@
-"""What a steady step of trickle costs the host, beside another source of Arignote, in turns.
+"""Measure the CPU overhead of a steady-state `trickle` step, optionally against another checkout.
 
     python benchmarks/steady_step.py [OTHER_SRC] [--turns 3]
 
@@ -87,7 +87,7 @@ def small_gpt():
 
 
 def time_kernel():
-    """Return a list whose only item is the thread's time in the kernel so far."""
+    """Instrument the Numba kernel, and return a one-item list that accumulates its CPU time."""
     from arignote.rules.trickle.passes import with_numba
 
     total = [0.0]

@@ -38,7 +38,7 @@ def main(rules: tuple[str, ...], **options: Any) -> None:
 def measure(
     rule: str, slow: float, step_seconds: float, elements: int, seconds: float
 ) -> tuple[float, float]:
-    """Return the steps per second of all workers, and how many their sleeping alone would allow."""
+    """Return the total steps per second of all workers, and the ideal rate with no overhead."""
     module = torch.nn.Linear(elements, 1, bias=False)
     optimizer = torch.optim.SGD(module.parameters(), lr=1e-4)
     replica = arignote.attach(module, optimizer, rule=rule)

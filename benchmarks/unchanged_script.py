@@ -32,7 +32,7 @@ ONE_HOST = "one-host"
 
 @dataclass(frozen=True)
 class Setting:
-    """Where the workers run, and what is measured there."""
+    """A benchmark setup: the network between the workers, and the models to time on it."""
 
     title: str
     bits_per_second: float | None
@@ -70,7 +70,7 @@ def torchrun(link: str, script: list[str], variables: tuple[str, ...] = ()) -> l
 
 
 def arignote_run(link: str, script: list[str]) -> list[str]:
-    """Return the command that starts `script` with our rule."""
+    """Return the command that starts `script` with `arignote run --rule=bsp`."""
     run = [sys.executable, "-m", "arignote", "run", "--rule=bsp", "--set=launch.threads=1"]
     if link == ONE_HOST:
         return [*run, "-n", "2", *script]
@@ -80,14 +80,14 @@ def arignote_run(link: str, script: list[str]) -> list[str]:
 
 @dataclass
 class Times:
-    """What the starts of one launcher have measured, in seconds."""
+    """The timings in seconds collected from repeated runs with one launcher."""
 
     to_first_step: list[float] = field(default_factory=list)
     steps: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
     gradient_bytes: dict[str, int] = field(default_factory=dict)
 
     def add_start(self, command: list[str]) -> None:
-        """Run `command`, and keep what the script prints."""
+        """Run `command` and record the timings that the script prints."""
         begun = time.time()
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
@@ -113,7 +113,7 @@ def echo_headings(*cells: str) -> None:
 @click.command()
 @click.argument("links", nargs=-1, type=click.Choice(list(SETTINGS)))
 def main(links: tuple[str, ...]) -> None:
-    """Print the median step under both launchers, and the time to the end of the first step."""
+    """Print the median step time and the time to the first step under both launchers."""
     echo_headings("model", "workers on", "torchrun, ms", "`--rule bsp`, ms", "ratio", "floor, ms")
     starts = {}
     for link in links or SETTINGS:

@@ -1,4 +1,4 @@
-"""Compare `auto` under DeepSpeed with plain DeepSpeed, one idle machine and the limit.
+"""Compare `auto` under DeepSpeed with plain DeepSpeed, one machine and no communication.
 
     python benchmarks/zero.py losses TEXT        # it begins zero.jsonl
     python benchmarks/zero.py times TEXT         # it needs an idle machine
@@ -36,9 +36,9 @@ SETUPS = {
 }
 FAST_MBIT = 10_000
 STEPS, UNSTEADY = 16, 11
-"""The steps of a run whose loss counts, and the first ones, in which `auto` chooses the bits."""
+"""The total steps of a run that reports its loss, and the initial steps in which `auto` tunes."""
 SHORT, WARM_UP = 5, 2
-"""The same for a run without a rule that is only timed."""
+"""The total and warm-up steps of a run without a rule that is only timed."""
 _VARIABLES = (
     *("OMP_NUM_THREADS=1", "GLIBC_TUNABLES=glibc.malloc.hugetlb=1", "HF_HUB_OFFLINE=1"),
     *("DS_ACCELERATOR=cpu", "TORCHDYNAMO_DISABLE=1", "GLOO_SOCKET_IFNAME=eth0"),
@@ -48,7 +48,7 @@ _VARIABLES = (
 
 
 class Place(NamedTuple):
-    """What a line of the results belongs to."""
+    """The job, repetition and setup that identify one line of the results file."""
 
     job: str
     turn: int
@@ -56,7 +56,10 @@ class Place(NamedTuple):
 
 
 def run(script: list[str], hosts: int, *, rule: str = "", apart: bool = False) -> Any:
-    """Return what the script finds, with one worker on each host; `apart`, each trains alone."""
+    """Run the script with one worker per host, and return the slowest worker's measurements.
+
+    With `apart`, each host trains independently.
+    """
 
     def worker(host: int) -> str:
         rank, size, master = (0, 1, host) if apart else (host, hosts, 0)
@@ -85,18 +88,18 @@ def run(script: list[str], hosts: int, *, rule: str = "", apart: bool = False) -
 
 
 def per_step(found: dict[str, Any], key: str = "times") -> float:
-    """Return the mean of the steady steps."""
+    """Return the mean time or bytes per step, excluding the warm-up steps."""
     readings = found[key][(UNSTEADY if len(found[key]) == STEPS else WARM_UP) - 1 :]
     return (readings[-1] - readings[0]) / (len(readings) - 1)
 
 
 @click.group()
 def main() -> None:
-    """Measure, or print the table."""
+    """Benchmark DeepSpeed training, or print the table of results."""
 
 
 def side(text: str, results: Path, place: Place, *numbers: int, **options: Any) -> Any:
-    """Run one side with these numbers for the script, and append what it finds to `results`."""
+    """Run one setup with `numbers` as script arguments, and append its result to `results`."""
     files = ["*.json", "*.txt", "*.safetensors"]
     model = snapshot_download("distilbert/distilgpt2", allow_patterns=files)
     script = [str(SCRIPT), model, os.path.realpath(text), place.job, *map(str, numbers)]
@@ -112,7 +115,7 @@ def side(text: str, results: Path, place: Place, *numbers: int, **options: Any) 
 @click.argument("text")
 @click.option("--results", default=RESULTS, type=Path)
 def losses(text: str, results: Path) -> None:
-    """Begin the results with plain DeepSpeed's losses on a fast link. No time of these counts."""
+    """Start a new results file with plain DeepSpeed's reference losses on a fast network."""
     results.write_text("")
     for job in JOBS:
         side(text, results, Place(job, 0, "plain on a fast link"), STEPS)
@@ -123,7 +126,7 @@ def losses(text: str, results: Path) -> None:
 @click.option("--turns", default=2)
 @click.option("--results", default=RESULTS, type=Path)
 def times(text: str, turns: int, results: Path) -> None:
-    """Add one machine, the limit and `auto`, in turns."""
+    """Time one machine, the no-communication baseline and `auto` in interleaved runs."""
     mbit: dict[str, int] = {}
     for job, turn in product(JOBS, range(turns)):
         alone = side(text, results, Place(job, turn, "alone"), SHORT)
@@ -137,7 +140,7 @@ def times(text: str, turns: int, results: Path) -> None:
 @click.argument("job", type=click.Choice(list(JOBS)))
 @click.option("--results", default=RESULTS, type=Path)
 def plain_step(text: str, job: str, results: Path) -> None:
-    """Add one step of plain DeepSpeed on the link of the last turn. With LoRA it takes minutes."""
+    """Time one step of plain DeepSpeed at the bandwidth of the last `auto` run (slow with LoRA)."""
     rows = map(json.loads, results.read_text().splitlines())
     *_, last = (row for row in rows if (row["job"], row["side"]) == (job, "auto"))
     side(text, results, Place(job, last["turn"], "plain"), WARM_UP + 1, last["mbit"], WARM_UP)
@@ -146,7 +149,7 @@ def plain_step(text: str, job: str, results: Path) -> None:
 @main.command()
 @click.option("--results", default=RESULTS, type=Path)
 def table(results: Path) -> None:
-    """Print the table in Markdown. Each ratio is the median of those within a turn."""
+    """Print the results in Markdown. Each ratio is the median over the interleaved rounds."""
     rows = [json.loads(line) for line in results.read_text().splitlines()]
     speeds = "speedup over one machine", "fraction of baseline throughput"
     sizes = "sent per step (MB)", "peak memory (MB)"

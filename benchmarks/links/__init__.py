@@ -1,12 +1,15 @@
-"""The study of two hosts on every link; `links_measure.py` and `links_report.py` are its commands.
+"""A benchmark of two-host training at different network bandwidths.
 
-plan.py      the tasks, links, learning rates and seeds, and the runs that follow from them
-train.py     the training script
-turns.py     one host of the curve, on which the methods take turns
-launch.py    makes a run on emulated hosts
-whole.py     times a whole command over ssh, and finds when it has reached the loss of DDP
-choices.py   reads what a rule has chosen from the lines that it prints
-figures.py   what is calculated from the raw results
-tables.py    the tables, and the goals as met or missed
-chart.py     the chart of the curve
+`links_measure.py` runs it, and `links_report.py` reports the results. "The curve" is the throughput
+of each method as a function of the communication-to-computation ratio (R).
+
+plan.py      defines the tasks, bandwidths, learning rates and seeds, and lists the runs
+train.py     is the training script
+turns.py     times the methods in interleaved rounds on one host of the curve
+launch.py    launches a run on emulated hosts
+whole.py     times an end-to-end run over ssh, and finds when it reaches DDP's loss
+choices.py   parses the settings that a rule chose from its log messages
+figures.py   calculates statistics from the raw results
+tables.py    formats the tables, and reports which goals were met
+chart.py     plots the curve
 """

@@ -1,4 +1,4 @@
-"""The charts of the curve."""
+"""Plot each method's speedup against the communication-to-computation ratio."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def _mark_gpu_jobs(axes: Axes) -> None:
 
 
 def draw(results: Results, path: Path) -> None:
-    """Write the chart with a panel for each task, unless no link is measured yet."""
+    """Save a speedup chart with one panel per task. Do nothing if there are no results yet."""
     curves = [links for task in (plan.GPT, plan.CNN) if (links := links_of(results, task))]
     if not curves:
         return
@@ -83,7 +83,7 @@ def draw(results: Results, path: Path) -> None:
 
 
 def draw_overview(results: Results, path: Path) -> None:
-    """Write the README's chart, which has `auto` and torch's own methods for the GPT."""
+    """Save the README's chart, which compares `auto` with PyTorch's methods on the GPT task."""
     if not (links := links_of(results, plan.GPT)):
         return
     figure = Figure(figsize=(8, 4.4), layout="constrained")

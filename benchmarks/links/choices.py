@@ -1,4 +1,4 @@
-"""What a rule has chosen, as its lines say."""
+"""Parse Arignote's log messages to find the compression settings that a rule chose."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ _AMOUNT = r"trickle:(one_in=\d+,delay=\d+)"
 
 
 def lines_of_rules(output: str) -> list[str]:
-    """Return Arignote's lines in the output of a worker."""
+    """Return Arignote's log messages from a worker's output."""
     return re.findall(r"(?m)^arignote: (?:worker \d+: )?(.+)$", output)
 
 
 def has_chosen(rule: str, lines: list[str]) -> bool:
-    """Return whether the rule has ended its trials, so that its next steps are ordinary ones."""
+    """Return whether the log shows that the rule has finished tuning its compression."""
     text = "\n".join(lines)
     # auto only reports a bit width once it has decided to stay with qsgd.
     patterns = {plan.QSGD: _BITS, plan.AUTO: f"{_BITS}|{_AMOUNT}"}
@@ -24,7 +24,7 @@ def has_chosen(rule: str, lines: list[str]) -> bool:
 
 
 def choice_in(lines: list[str]) -> str:
-    """Return `trickle` in Markdown, or else the first and the last bits that a line names."""
+    """Summarize a rule's choice for a table: `trickle`, or the first and last bit width used."""
     text = "\n".join(lines)
     if re.search(_AMOUNT, text):
         return "`trickle`"

@@ -1,4 +1,4 @@
-"""The figures that the tables, the goals and the chart share, from the raw results alone."""
+"""Calculate the statistics for the bandwidth benchmark's tables and charts from raw results."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ _GPU_JOBS = {
     "Qwen2.5 1.5B, RTX 4090": (1.54e9, 3.5),  # LLaMA-Factory in IST-DASLab/llmq; 32,768 tokens
     "GPT-2, RTX 4090": (124e6, 0.074),  # tylerromero.com, scaled to 8,192 tokens
 }
-"""The trained weights of published jobs, and the seconds of their steps."""
+"""The trainable parameter count and step time in seconds of published training jobs."""
 GPU_RATIOS = {name: 32 * weights / 1e9 / step for name, (weights, step) in _GPU_JOBS.items()}
-"""Their R at 1 Gbit/s."""
+"""The communication-to-computation ratio (R) of each job at 1 Gbit/s."""
 TOO_LARGE_FOR_TRICKLE = ("Qwen2.5 1.5B, RTX 4090",)
 """Even in bf16 this job takes 15.4 GB, and `trickle` would need 7.7 GB more.
 
@@ -36,13 +36,13 @@ that long for a step, which takes about four times the job's batch.
 
 @dataclass(frozen=True)
 class Link:
-    """A point of the curve."""
+    """The throughput measurements of all methods at one network bandwidth."""
 
     run: Run
     result: Result
 
     def seconds(self, method: str) -> list[float]:
-        """Return the step of each round: that of the slower host, but the mean of two copies."""
+        """Return the step time of each round on the slower host (the mean for the baseline)."""
         if method == plan.WARMED_UP:
             whole = plan.WARM_UP * median(self.seconds(plan.DDP))
             return [whole + (1 - plan.WARM_UP) * one for one in self.seconds(plan.POWERSGD)]
@@ -50,31 +50,31 @@ class Link:
         return [of_both(hosts) for hosts in self.result["methods"][method]["step_seconds"]]
 
     def over(self, method: str, other: str = plan.COPY) -> list[float]:
-        """Return the samples a second over those of `other`, for each round that both have made."""
+        """Return the throughput of `method` relative to `other`, for each round that both ran."""
         samples = 2 if other == plan.COPY else 1
         pairs = zip(self.seconds(method), self.seconds(other), strict=False)
         return [samples * theirs / own for own, theirs in pairs]
 
     @property
     def ratio(self) -> float:
-        """R, with the step that was measured on this link."""
+        """The communication-to-computation ratio (R), based on the measured step time."""
         line_seconds = 32e-6 * self.run.task.weights / self.run.mbit
         return line_seconds / median(self.seconds(plan.COPY))
 
     @property
     def over_best_of_torch(self) -> list[float]:
-        """The speeds of `auto` over the method of torch beside which it does worst."""
+        """The per-round speedups of `auto` over PyTorch's best-performing method."""
         return min((self.over(plan.AUTO, other) for other in plan.OF_TORCH), key=median)
 
 
 def links_of(results: Results, task: Task) -> list[Link]:
-    """Return the measured links of a task's curve."""
+    """Return the throughput measurements of `task` at each bandwidth."""
     found = results.items()
     return [Link(run, one) for run, one in found if run.part == plan.CURVE and run.task == task]
 
 
 class Kind(NamedTuple):
-    """The runs that differ only in their seeds."""
+    """A benchmark configuration, which identifies the runs that differ only in their seed."""
 
     task: Task
     method: str
@@ -83,12 +83,12 @@ class Kind(NamedTuple):
 
     @staticmethod
     def of(run: Run) -> Kind:
-        """Return the kind of a run."""
+        """Return the configuration of `run`, without its seed."""
         return Kind(run.task, run.method, run.ratio, run.workers)
 
 
 def by_seed(results: Results, kind: Kind) -> dict[int, Result]:
-    """Return the runs of one kind that have trained to the end."""
+    """Return the results of the completed training runs of one configuration, by seed."""
     return {
         run.seed: result
         for run, result in results.items()
@@ -102,7 +102,7 @@ def score_of(result: Result) -> float:
 
 
 def beside_ddp(results: Results, kind: Kind) -> list[float]:
-    """Return the difference from DDP for each seed: in points of accuracy, or in % of the loss."""
+    """Return the difference from DDP per seed, in accuracy points or as a percentage of loss."""
     ddp = by_seed(results, Kind(kind.task, plan.DDP))
     return [
         own["accuracy"] - ddp[seed]["accuracy"]
@@ -114,7 +114,7 @@ def beside_ddp(results: Results, kind: Kind) -> list[float]:
 
 
 def further_steps(results: Results, harm: float) -> float | None:
-    """Return the part of its steps that the GPT needs to make up for `harm` % of its loss.
+    """Estimate the fraction of extra steps that the GPT needs to offset a `harm`% higher loss.
 
     That is calculated from DDP's loss after two numbers of steps, as a line over their logarithm.
     """
@@ -127,18 +127,18 @@ def further_steps(results: Results, harm: float) -> float | None:
 
 
 def unit_of(task: Task) -> str:
-    """Return the unit of `beside_ddp`."""
+    """Return the unit in which the task's difference from DDP is reported."""
     return "points" if task.name == plan.CNN.name else "%"
 
 
 def whole_runs(results: Results, method: str) -> dict[int, Result]:
-    """Return the whole commands of a method by their seeds."""
+    """Return the results of a method's end-to-end runs, by seed."""
     runs = (plan.whole_run(method, seed) for seed in plan.SEEDS)
     return {run.seed: results[run] for run in runs if run in results}
 
 
 def seconds_to_loss(result: Result) -> float:
-    """Return the time from the command's start to DDP's loss; infinity if it was not reached."""
+    """Return the seconds from launch until the run reached DDP's loss, or infinity."""
     return math.inf if result["reached"] is None else result["saved"][result["reached"]]
 
 
@@ -150,14 +150,14 @@ def whole_seconds(result: Result) -> float:
 def speedups(
     results: Results, method: str, other: str, seconds: Callable[[Result], float]
 ) -> list[float]:
-    """Return how many times as fast as `other` a method is, for each seed that has both times."""
+    """Return the speedup of `method` over `other`, for each seed that has both times."""
     own, theirs = whole_runs(results, method), whole_runs(results, other)
     pairs = [(seconds(theirs[seed]), seconds(own[seed])) for seed in own if seed in theirs]
     return [slow / fast for slow, fast in pairs if math.isfinite(slow + fast)]
 
 
 def winner_of_trial(results: Results) -> str:
-    """Return the best candidate of PowerSGD, or nothing while the trial is incomplete."""
+    """Return the best PowerSGD configuration, or an empty string until all have been measured."""
     scores = [
         (seconds_to_loss(result), result["loss"], run.method)
         for run, result in results.items()

@@ -1,4 +1,4 @@
-"""Make one run within `scripts/netlab`, whose end also ends all processes and namespaces."""
+"""Launch one benchmark run on emulated hosts with `scripts/netlab`, which also cleans up."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ date +%s.%N >> $TOP/times
 
 
 class RunError(Exception):
-    """A run has given no result."""
+    """A benchmark run failed to produce a result."""
 
 
 def result_of(run: Run, data: Path) -> Result:
-    """Make a run, and return what its workers have measured."""
+    """Execute a benchmark run and return its workers' measurements."""
     with TemporaryDirectory(prefix="arignote-links-") as name:
         folder = Path(name)
         _launch(run, data, folder)
@@ -66,7 +66,7 @@ def _launch(run: Run, data: Path, folder: Path) -> None:
 
 
 def run_lab(run: Run, hosts: list[str], script: str, folder: Path) -> None:
-    """Run shell lines in `folder` on the first host, and keep their output as run.log."""
+    """Run a shell script in `folder` on the first emulated host, logging to `run.log`."""
     # The signal also ends the lab if this process is killed.
     netlab = ["setpriv", "--pdeathsig", "TERM", sys.executable, str(ROOT / "scripts/netlab")]
     # The caller's other variables could change the speed.
@@ -91,7 +91,7 @@ def run_lab(run: Run, hosts: list[str], script: str, folder: Path) -> None:
 
 
 def _command(run: Run, host: int, data: Path, folder: Path) -> list[str]:
-    """Return the command of a host. Both begin with the same variables, whatever the caller's."""
+    """Return the command for one host, with a fixed environment independent of the caller's."""
     variables = {
         "PATH": os.defpath,
         "HOME": str(Path.home()),

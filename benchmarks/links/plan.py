@@ -1,4 +1,7 @@
-"""All that the study fixes before it measures. A result counts only while its settings are here."""
+"""The tasks, bandwidths, methods and seeds of the bandwidth benchmark, and its list of runs.
+
+A stored result is used only if its settings match a run that is listed here.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ Result = dict[str, Any]
 
 @dataclass(frozen=True)
 class Task:
-    """A model of `train.py`, and how two workers train it. More workers share their samples."""
+    """A model from `train.py` and its hyperparameters for two workers.
+
+    With more workers, the same global batch is split among them.
+    """
 
     name: str
     batch: int
@@ -22,7 +28,7 @@ class Task:
     learning_rate: float
     weights: int
     step_seconds: float
-    """About the step of one core of a 2 GHz Xeon. It turns R into the rates of the links."""
+    """The approximate step time on one 2 GHz Xeon core, used to convert R into a bandwidth."""
     bucket_share: float
     """The part of the gradients that fills a bucket; 0 leaves DDP's default."""
 
@@ -34,7 +40,7 @@ GPT = Task("gpt", 8, 660, 1e-3, 1_829_441, 0.32, 25 / 498)
 CNN = Task("cnn", 48, 400, 0.04, 1_886_122, 0.3, 25 / 102)
 DISTILGPT2 = Task("distilgpt2", 2, 40, 1e-4, 81_912_576, 1.7, 0)
 SHORT_GPT = replace(GPT, steps=495)
-"""Its loss tells what a step is worth, which turns a higher loss into further steps."""
+"""A shorter run, whose loss is used to convert a loss difference into extra steps."""
 HASTY = tuple(replace(one, learning_rate=4 * one.learning_rate) for one in (CNN, DISTILGPT2))
 """These tasks have four times the learning rate."""
 
@@ -49,9 +55,9 @@ LOOPBACK = 0
 ONE = "one"
 """One idle machine accumulates the batches of both workers."""
 HALF = "half"
-"""One idle machine makes a step for each of these batches."""
+"""One idle machine takes a separate step for each worker's batch."""
 COPY = "copy"
-"""Both hosts train, each for itself."""
+"""The no-communication baseline: both hosts train independently."""
 DDP, FP16, POWERSGD = OF_TORCH = "ddp", "fp16", "powersgd"
 QSGD, TRICKLE, AUTO = RULES = "qsgd", "trickle", "auto"
 WARMED_UP = "powersgd with its warm-up"
@@ -59,33 +65,35 @@ WARM_UP = 0.1
 """Torch advises that PowerSGD sends whole gradients for this part of the steps."""
 CHOSEN = {2: "trickle:one_in=15,delay=1", 4: "trickle:one_in=15,delay=1"}
 CHOSEN[8] = "trickle:one_in=42,delay=1"
-"""What `auto` chooses for so many hosts at R = 10. With fixed options, the result of `trickle` does
-not depend on the link."""
+"""The settings that `auto` chooses at R = 10, by number of hosts.
+
+With fixed options, the result of `trickle` does not depend on the bandwidth.
+"""
 LATER_OF_8 = "trickle:one_in=31,delay=2"
-"""The link of eight hosts also carries these options."""
+"""Alternative `trickle` options that the bandwidth of eight hosts also allows."""
 FEWEST_BITS, FAST = "qsgd:bits=4", 0.2
-"""Its result does not depend on the link either, but qsgd needs two hosts, which get this R."""
+"""The 4-bit result does not depend on bandwidth, but `qsgd` needs two hosts, which use this R."""
 SPARSE = tuple(f"trickle:one_in={one_in},delay=2" for one_in in (127, 508))
-"""These show the limit of `trickle`."""
+"""Very sparse settings that show where `trickle` stops working well."""
 IN_TURNS = "turns"
-"""The method of a run of the curve, which has all of `CURVE_METHODS`."""
+"""The method name of a throughput run, which interleaves all of `CURVE_METHODS`."""
 CURVE_METHODS = (COPY, *OF_TORCH, *RULES)
 
 WHOLE_GPT = replace(GPT, steps=330)
 SMALL_BATCH_GPT = replace(GPT, batch=GPT.batch // 2)
-"""With it, two hosts make the steps that `HALF` makes with `WHOLE_GPT`."""
+"""With this task, two hosts take the same steps that `HALF` takes with `WHOLE_GPT`."""
 WHOLE_RATIO = 3
-"""Whole commands train this task on this link. On a slower one, DDP's runs would take hours."""
+"""The R of the end-to-end runs. On a slower link, DDP's runs would take hours."""
 CHECKPOINT_STEPS = 10
 """This divides the steps, so that the last checkpoint has the final weights."""
 LOSS_TOLERANCE = 0.01
-"""A checkpoint has DDP's loss if it is at most this part above the final one of the same seed."""
+"""A checkpoint reaches DDP's loss if it is at most this fraction above it for the same seed."""
 CANDIDATES = {
     f"{POWERSGD}:rank={rank},warm_up={percent}": (rank, percent)
     for rank in (4, 16, 32)
     for percent in (2, 10)
 }
-"""PowerSGD's trial. The candidate that first has DDP's loss wins, or else that with the lowest."""
+"""The PowerSGD settings to try. The first to reach DDP's loss wins, or else the lowest loss."""
 TUNED = "powersgd:rank=16,warm_up=2"
 """The winner of the trial."""
 
@@ -96,20 +104,20 @@ SIZES_STEPS = 12
 
 @dataclass(frozen=True)
 class Run:
-    """One launch, which gives one line of the results."""
+    """The settings of one benchmark run, which produces one line of the results file."""
 
     part: str
     task: Task
     method: str
     ratio: float = LOOPBACK
-    """R: the time that the link needs for the fp32 gradients, divided by that of a step."""
+    """R: the time to send the fp32 gradients over the link, divided by the step time."""
     seed: int = 0
     rounds: int = 0
     workers: int = 2
 
     @property
     def name(self) -> str:
-        """A path whose beginnings select runs on the command line."""
+        """The run's path-like name. A prefix of it selects runs on the command line."""
         task = (
             self.task.name + "-hasty" * (self.task in HASTY) + "-short" * (self.task == SHORT_GPT)
         )
@@ -119,12 +127,12 @@ class Run:
 
     @property
     def is_whole(self) -> bool:
-        """Whether the run is timed as a whole command."""
+        """Whether the run is timed end to end, including startup."""
         return self.part in (WHOLE, TRIAL)
 
     @property
     def mbit(self) -> float:
-        """The rate of the link, with two digits."""
+        """The link's bandwidth in Mbit/s, rounded to two significant digits."""
         return float(f"{32e-6 * self.task.weights / self.task.step_seconds / self.ratio:.2g}")
 
     def to_json(self) -> str:
@@ -138,18 +146,18 @@ class Run:
 
 
 def whole_run(method: str, seed: int) -> Run:
-    """Return the run that times the whole command of a method."""
+    """Return the run that measures a method's end-to-end time."""
     return Run(WHOLE, WHOLE_GPT, method, WHOLE_RATIO, seed)
 
 
 def small_batch_runs(seed: int) -> tuple[Run, Run]:
-    """Return a further run of `HALF`, and the run of two hosts that takes turns with it."""
+    """Return a single-machine control run and the matching two-host run with a small batch."""
     control = replace(whole_run(HALF, seed), rounds=2)
     return control, Run(WHOLE, SMALL_BATCH_GPT, AUTO, WHOLE_RATIO, seed)
 
 
 def runs() -> list[Run]:
-    """Return all runs in their order. Those that are compared by time follow each other."""
+    """Return all planned runs in order. Runs whose times are compared are adjacent."""
     found = [Run(SIZES, task, HALF) for task in (GPT, CNN, DISTILGPT2)]
     for task in GPT, CNN:
         found += [Run(CURVE, task, IN_TURNS, r, rounds=n) for r, n in CURVE_ROUNDS.items()]
@@ -184,23 +192,23 @@ def runs() -> list[Run]:
 
 
 def measured(path: Path) -> dict[Run, Result]:
-    """Return the last result of each planned run that the file has, in the order of the plan."""
+    """Return the latest result in `path` for each planned run, in the planned order."""
     lines = path.read_text().splitlines() if path.exists() else []
     found = {Run.of(result["run"]): result for result in map(json.loads, lines)}
     return {run: found[run] for run in runs() if run in found}
 
 
 _BYTES = {DDP: 1.05, FP16: 0.53, POWERSGD: 0.035, QSGD: 0.14}
-"""What a step waits for, as a part of the fp32 gradients. It sets lengths, and enters no result."""
+"""The fraction of the fp32 gradient bytes that a step waits for; used only to plan run lengths."""
 
 
 def expected_step(run: Run, method: str) -> float:
-    """Return roughly the seconds of a step."""
+    """Return a rough estimate of the step time in seconds."""
     return run.task.step_seconds * max(1.2, 0.5 + run.ratio * _BYTES.get(method, 0))
 
 
 class Turns(NamedTuple):
-    """How a method is timed on a link of the curve."""
+    """The numbers of warm-up steps, rounds and timed steps for one method at one bandwidth."""
 
     warm_up: int
     """The steps before the first round. A rule makes further ones until it has chosen."""
@@ -211,7 +219,7 @@ class Turns(NamedTuple):
 
 
 def turns_of(run: Run, method: str) -> Turns:
-    """Return few steps for a method that mostly waits for the link, whose rate does not vary."""
+    """Return how many steps to time for `method`. Network-bound methods need only a few."""
     if method in (TRICKLE, AUTO):
         # After a pause no message is on its way, so the first steps could not wait for one.
         return Turns(2, run.rounds, 3, 8)
@@ -224,7 +232,7 @@ def turns_of(run: Run, method: str) -> Turns:
 
 
 def expected_seconds(run: Run) -> float:
-    """Return roughly how long a run takes."""
+    """Return a rough estimate of a run's duration in seconds."""
     task = run.task
     start = 25 if task.name == DISTILGPT2.name else 10
     if run.part == SIZES:

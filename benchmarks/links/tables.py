@@ -1,4 +1,4 @@
-"""The tables of the study in Markdown. What is not measured yet has no row."""
+"""Format the bandwidth benchmark's results as Markdown tables, omitting unmeasured runs."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _table(headings: Row, rows: Iterable[Row]) -> str:
 
 
 def spread(values: Sequence[float], form: str = ".2f") -> str:
-    """Return the median, and in brackets the range."""
+    """Format `values` as their median, followed by their range in parentheses."""
     if len(values) < 2:
         return "".join(f"{value:{form}}" for value in values)
     return f"{median(values):{form}} ({min(values):{form}}\N{EN DASH}{max(values):{form}})"
@@ -66,7 +66,7 @@ def _choices(runs: Iterable[Result]) -> str:
 
 
 def sizes(results: Results) -> str:
-    """The tasks on one idle machine."""
+    """Return the table of each task's size and step time on one idle machine."""
     rows = []
     for run, result in results.items():
         if run.part != plan.SIZES:
@@ -96,7 +96,7 @@ def curve(results: Results) -> str:
 
 
 def ceiling(results: Results) -> str:
-    """The sentence about the best speedup that two cores of different speeds allow."""
+    """Return a sentence on the best speedup possible given the two cores' different speeds."""
     speeds = [
         2 * mean(hosts) / max(hosts)
         for task in (GPT, CNN)
@@ -112,7 +112,7 @@ def ceiling(results: Results) -> str:
 
 
 def _kinds() -> list[Kind]:
-    """Return the kinds of runs whose loss is compared, with each task's DDP first."""
+    """Return the configurations whose loss is compared, with DDP first for each task."""
     runs = (run for run in plan.runs() if run.part in (plan.LOSS, plan.MORE))
     kinds = {Kind.of(run) for run in runs if run.method in _WITH_LOSS}
     tasks, methods = list(TASK_TITLES), list(_WITH_LOSS)
@@ -200,7 +200,7 @@ def _small_batch_pairs(results: Results) -> list[tuple[Result, Result]]:
 
 
 def small_batch(results: Results) -> str:
-    """The sentence about two hosts with half of the global batch."""
+    """Return a sentence that summarizes the two-host runs with half the global batch size."""
     if not (pairs := _small_batch_pairs(results)):
         return ""
     in_samples, to_loss = (
@@ -221,7 +221,7 @@ def small_batch(results: Results) -> str:
 
 
 def trial(results: Results) -> str:
-    """The candidates of PowerSGD."""
+    """Return the table that compares the PowerSGD configurations."""
     rows = [
         [
             *map(str, plan.CANDIDATES[run.method]),
@@ -282,14 +282,14 @@ def _whole_goals(results: Results) -> Iterator[Row]:
 
 
 def goals(results: Results) -> str:
-    """What `auto` should reach, and whether it does."""
+    """Return the table of performance goals for `auto`, and whether each was met."""
     rows = [*_curve_goals(results, GPT), *_curve_goals(results, CNN)]
     rows += [*_loss_goals(results), *_whole_goals(results)]
     return _table(["metric", "goal", "measured", "result"], rows)
 
 
 def flaws(results: Results) -> Iterator[str]:
-    """Say where this machine or the runs are not as the plan assumes."""
+    """Yield a warning for each result that violates an assumption of the benchmark plan."""
     if (winner := winner_of_trial(results)) and winner != plan.TUNED:
         yield f"{winner} has won the trial: make it TUNED in links/plan.py"
     for run, result in results.items():
@@ -313,7 +313,7 @@ def flaws(results: Results) -> Iterator[str]:
 
 
 def machine(results: Results) -> str:
-    """The sentence about the software versions; the raw results have those of each run."""
+    """Return a sentence that lists the Arignote and PyTorch versions that were measured."""
     releases = sorted({tuple(map(int, one["version"].split(".")[:3])) for one in results.values()})
     first, last = (".".join(map(str, release)) for release in (releases[0], releases[-1]))
     arignote = first if first == last else f"{first} to {last}"
@@ -322,7 +322,10 @@ def machine(results: Results) -> str:
 
 
 def jobs(_: Results) -> str:
-    """The calculated table of published jobs on two GPUs; its links are relative to docs/."""
+    """Return the table of calculated two-GPU speedups for published training jobs.
+
+    Its hyperlinks are relative to docs/.
+    """
 
     def row(name: str, ratio: float, speed_of_other: float, advice: str) -> list[str]:
         # At best, the exchange overlaps with the backward pass, which is two thirds of a step.
@@ -351,6 +354,6 @@ def jobs(_: Results) -> str:
 
 
 def tables_of(results: Results) -> dict[str, str]:
-    """Return all tables and sentences by their names."""
+    """Return all generated tables and sentences, by name."""
     parts = sizes, curve, ceiling, loss, whole, small_batch, trial, goals, machine, jobs
     return {part.__name__: part(results) for part in parts}

@@ -1,4 +1,4 @@
-"""An ordinary script for DDP with three tasks. It knows nothing of the rules.
+"""A standard DDP training script with three benchmark tasks and no Arignote-specific code.
 
     torchrun --nproc-per-node 2 -m links.train RUN DATA FOLDER
 
@@ -35,7 +35,7 @@ WIDTH, HEADS, LAYERS, CONTEXT = 192, 3, 4, 128
 
 
 class Job(NamedTuple):
-    """What differs between the tasks."""
+    """The model, optimizer, loss and validation function of one benchmark task."""
 
     model: nn.Module
     optimizer: torch.optim.Optimizer
@@ -83,7 +83,7 @@ class Gpt(nn.Module):
 
 
 def gpt(data: Path, learning_rate: float) -> Job:
-    """Learn the characters of Tiny Shakespeare; its last twentieth validates."""
+    """Build a character-level GPT task on Tiny Shakespeare, with the last 5% for validation."""
     text = torch.frombuffer(bytearray((data / "input.txt").read_bytes()), dtype=torch.uint8)
     alphabet, tokens = text.unique(return_inverse=True)
     tokens, held = tokens.tensor_split([len(tokens) * 19 // 20])
@@ -123,7 +123,7 @@ class Residual(nn.Sequential):
 
 
 def read_images(folder: Path) -> tuple[Tensor, Tensor]:
-    """Return the images as bytes, and their classes. A file beside the folder keeps them."""
+    """Return the images in `folder` as uint8 and their labels, using a cache file."""
     from PIL import Image
 
     decoded = folder.with_suffix(".pt")
@@ -165,7 +165,7 @@ def cnn(data: Path, learning_rate: float) -> Job:
 
 
 def distilgpt2(data: Path, learning_rate: float) -> Job:
-    """Fine-tune all weights on rows of 64 tokens of Tiny Shakespeare; 48 rows validate."""
+    """Build the task of fully fine-tuning distilgpt2 on 64-token rows of Tiny Shakespeare."""
     import transformers
 
     folder = data / "distilgpt2"
@@ -188,7 +188,7 @@ def distilgpt2(data: Path, learning_rate: float) -> Job:
 
 
 def add_powersgd(wrapper: DistributedDataParallel, rank: int, warm_up: int) -> None:
-    """Compress with this rank after so many steps, while the backward pass goes on."""
+    """Register a PowerSGD hook that starts after `warm_up` steps and overlaps with backward."""
     from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as powersgd
 
     state = powersgd.PowerSGDState(None, matrix_approximation_rank=rank, start_powerSGD_iter=2)
@@ -216,7 +216,7 @@ def add_powersgd(wrapper: DistributedDataParallel, rank: int, warm_up: int) -> N
 
 
 class Training:
-    """One worker's model and loop.
+    """One worker's model and training loop.
 
     Attributes:
         update_seconds: the time of each `optimizer.step()`, which is a pass over the weights.
@@ -287,7 +287,7 @@ class Training:
 
 
 def main(run: Run, data: Path, folder: Path) -> None:
-    """Make a run to its end, or only the few steps that give the sizes."""
+    """Train for one run and save its results. Runs that only measure sizes stop early."""
     rank = int(os.environ.get("RANK", 0))
     training = Training(run, run.method, data)
     ends = [time.time()]

@@ -1,4 +1,4 @@
-"""One of the two hosts of a link of the curve.
+"""Time all methods at one bandwidth in interleaved rounds. Each of the two hosts runs this.
 
     RANK=0 TORCH_DEVICE_BACKEND_AUTOLOAD=0 python -m links.turns RUN DATA FOLDER
 
@@ -32,7 +32,7 @@ _WAIT_SECONDS = 120
 
 
 class OtherHost:
-    """A connection that does not use the link."""
+    """A control connection to the other host that bypasses the emulated network link."""
 
     def __init__(self, folder: Path) -> None:
         path = str(folder / "hosts")
@@ -88,7 +88,7 @@ class Worker:
             os._exit(1)
 
     def turn(self, lead_in: int, steps: int) -> dict[str, float]:
-        """Make so many steps, and return what `_serve` says of them."""
+        """Run `lead_in` untimed steps and `steps` timed steps, and return the measurements."""
         self._connection.send((lead_in, steps))
         self.steps += lead_in + steps
         return self._connection.recv()
@@ -117,7 +117,7 @@ def _serve(training: Training, method: str, host: Connection) -> NoReturn:
 
 
 def _wait_for_idle_link() -> None:
-    """Wait until all that this host has sent has arrived, or it would slow the next method."""
+    """Wait until all sent data is acknowledged, so that it cannot slow down the next method."""
     deadline = time.monotonic() + _WAIT_SECONDS
     while time.monotonic() < deadline:
         tables = (path.read_text().splitlines()[1:] for path in Path("/proc/net").glob("tcp*"))
@@ -140,7 +140,7 @@ def _warm_up(worker: Worker, run: Run, method: str, other: OtherHost) -> None:
 
 
 def measure(run: Run, workers: dict[str, Worker], other: OtherHost) -> dict[str, Any]:
-    """Let the workers take their turns, and return the result of the link."""
+    """Time each method in interleaved rounds, and return the results for this bandwidth."""
     found: dict[str, Any] = {
         method: {"warm_up_steps": one.steps, "step_seconds": []} for method, one in workers.items()
     }
@@ -167,7 +167,7 @@ def measure(run: Run, workers: dict[str, Worker], other: OtherHost) -> dict[str,
 
 
 def main(run: Run, data: Path, folder: Path) -> None:
-    """Measure one link. The launcher's deadline ends any wait for a worker or the other host."""
+    """Measure all methods at one bandwidth. The launcher's timeout ends any hang."""
     # The first optimizer would import this in each worker, which takes seconds.
     import_module("torch._dynamo")
     other = OtherHost(folder)

@@ -1,4 +1,4 @@
-"""Time a whole command between hosts with a real ssh and own disks, and validate its weights."""
+"""Time an end-to-end run on emulated hosts with real ssh, and validate its checkpoints."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from links.train import gpt
 
 
 def result_of(run: Run, data: Path, ddp_loss: float | None) -> Result:
-    """Make a run. DDP's own run has no `ddp_loss`, because it sets the target."""
+    """Execute an end-to-end run. `ddp_loss` is the target loss, or None for DDP's own run."""
     with TemporaryDirectory(prefix="arignote-links-") as name:
         top = Path(name)
         (top / "setup.sh").write_text(OWN_MACHINE)
@@ -53,7 +53,10 @@ def _command(run: Run) -> str:
 
 
 def _validate(project: Path, checkpoints: int, ddp_loss: float | None) -> Result:
-    """Return the final loss, and the first checkpoint that has DDP's. It assumes a falling loss."""
+    """Return the final loss and the first checkpoint that reaches DDP's loss.
+
+    The binary search assumes that the loss only decreases.
+    """
     torch.set_flush_denormal(True)
     job = gpt(project, learning_rate=0)
     job.model.eval().requires_grad_(False)
