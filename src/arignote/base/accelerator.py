@@ -10,6 +10,7 @@ import mmap
 import os
 import re
 import warnings
+import weakref
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
@@ -153,6 +154,18 @@ def peak_and_capacity(device: torch.device) -> tuple[int, int]:
     return peak, torch.cuda.get_device_properties(device).total_memory
 
 
+def spare_bytes(device: torch.device) -> tuple[int, int]:
+    """Return the memory left on a GPU at torch's peak usage and now, including torch's cache."""
+    free, _ = memory_bytes(device.index)
+    try:
+        usable = free + torch.cuda.memory_reserved(device)
+        # This peak may be older than the steps, but the script may rely on it, so it is not reset.
+        peak = torch.cuda.max_memory_allocated(device)
+        return max(usable - peak, 0), usable - torch.cuda.memory_allocated(device)
+    except RuntimeError:
+        return free, free  # A pluggable allocator has no statistics.
+
+
 def free_cached_memory() -> None:
     """Give the memory that torch keeps for later tensors back to the driver."""
     torch.cuda.empty_cache()
@@ -218,6 +231,29 @@ class PinnedMemory:
         if self.is_pinned:
             self._runtime.cudaHostUnregister(self._address)
             self.is_pinned = False
+
+
+def pinned_zeros(elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    """Like `host_memory`, but for large vectors, which torch would round up and never release."""
+    if not elements:
+        return torch.zeros(0, dtype=dtype, device="cpu")
+    memory = mmap.mmap(-1, elements * dtype.itemsize)
+    with using(device):
+        pinned = PinnedMemory(memory)
+    owner = os.getpid()
+
+    def release() -> None:
+        if os.getpid() == owner:
+            torch.cuda.synchronize(device)
+            pinned.close()
+            # Forked data loader workers share the mapping, and would keep its pages allocated.
+            with suppress(OSError):
+                memory.madvise(mmap.MADV_REMOVE)
+
+    # The array lives for as long as any view of the tensor does.
+    array = np.frombuffer(memory, np.uint8)
+    weakref.finalize(array, release).atexit = False
+    return torch.from_numpy(array).view(dtype)
 
 
 class DeviceClock:

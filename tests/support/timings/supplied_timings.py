@@ -1,6 +1,7 @@
 """Supply the times by which a run chooses and advises, so that the machine's load cannot.
 
     a step computes for      ARIGNOTE_TEST_STEP_SECONDS, on every worker
+    trickle's pass takes     ARIGNOTE_TEST_PASS_SECONDS, or no time, when auto measures it
     a transfer takes         its bytes / the rate that netlab has given its slowest link
 
 Each measurement still runs and sends its messages, and only its result is replaced. So all that
@@ -19,6 +20,7 @@ from importlib.machinery import PathFinder
 
 FOLDER = os.path.dirname(__file__)
 STEP_VARIABLE = "ARIGNOTE_TEST_STEP_SECONDS"
+PASS_VARIABLE = "ARIGNOTE_TEST_PASS_SECONDS"
 _STEP_SECONDS = 0.05
 """The shortest step that the manual expects."""
 _ROUND_TRIP_SECONDS = 0.0002
@@ -123,6 +125,10 @@ def _steps_of_trickle(module):
     _replace_result(module.Choice, "_follow_from", begin_to_follow)
 
 
+def _pass_of_trickle(module):
+    _replace_result(module, "pass_seconds", lambda *_: float(os.environ.get(PASS_VARIABLE, "0")))
+
+
 def _waits_for_the_link(module):
     def note(_, watch, rule):
         if watch._intervals:
@@ -164,6 +170,7 @@ SUPPLIERS = {
     "arignote.unchanged.speedup.step_timer": _steps_for_the_gain,
     "arignote.rules.trickle.amount": _link_of_trickle,
     "arignote.rules.trickle.choice": _steps_of_trickle,
+    "arignote.rules.trickle.cost": _pass_of_trickle,
     "arignote.engine.slow_link": _waits_for_the_link,
     "arignote.engine.unlike_workers": _speeds_of_workers,
     "arignote.unchanged.tracking.collectives": _collectives_of_a_script,

@@ -106,6 +106,9 @@ class TrickleOptions(RuleOptions):
     slices: Literal["auto", "on", "off"] = "auto"
     """Whether each sender averages one slice of the updates for all the others. This reduces
     network traffic when there are three or more senders."""
+    state: Literal["auto", "gpu", "host"] = "auto"
+    """Where to keep the rule's state when training on a GPU. With auto, Arignote uses host memory
+    only if the GPU has no room. Host memory is slower, but the results are the same."""
 
     @property
     def carries(self) -> Literal["gradients", "weights", "deltas"]:
@@ -160,7 +163,9 @@ class Trickle(Lockstep):
         self._transport = Transport(self.comm, host_comm, self.exchange.link.mbit)
         self._transport.batch_sizes = self._batch_sizes
         self.exchange.announcement = {}
-        self._weights = Weights(replica, self._transport)
+        self._weights = Weights(
+            replica, self._transport, self.options.state, len(self.comm.neighbors)
+        )
         given = Amount(self.options.one_in, self.options.delay)
         self._state = State(self._weights, given, self.options.slices, self._clock)
         self._consensus_weights: Sequence[torch.Tensor] = ()

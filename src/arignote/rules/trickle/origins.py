@@ -114,7 +114,7 @@ class Finder:
             self.decay_rates = weight_decay.decay_rates(groups)
         copied: Sequence[int] = range(len(tensors))
         # Of several optimizers, each may make any number of steps before the rule runs.
-        if len(groups.optimizers) == 1 and _is_known(groups.optimizers[0]):
+        if len(groups.optimizers) == 1 and is_known(groups.optimizers[0]):
             copied = copied if self.keeps_copies else groups.without_group
         if not (copied or self._copies):
             return
@@ -146,7 +146,8 @@ class Finder:
         return Origins(terms, firsts, layouts.fit(tensors, seconds, names[1]), counters)
 
 
-def _is_known(optimizer: Optimizer) -> bool:
+def is_known(optimizer: Optimizer) -> bool:
+    """Return whether the optimizer's state gives the origins, without a copy of the weights."""
     # A subclass may make another step.
     return type(optimizer) in (SGD, Adam, AdamW)
 

@@ -128,7 +128,7 @@ def coefficients_of(rule: Rule, state: State, replica: Replica, *, is_due: bool)
     disagreement = disagreement_for(ratios.of_model(shares), shares)
     decay = residual_decay_for(one_in, disagreement, caution)
     # A model that fills no block has fewer rows, so its elements wait less.
-    rows = math.ceil(max(map(len, state.weights.common)) / COLUMNS)
+    rows = math.ceil(state.weights.longest_vector / COLUMNS)
     look_ahead = look_ahead_for(noise_left, state.weights.lag, min(one_in, rows))
     return Coefficients(stretch, decay, look_ahead * stretch)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
@@ -10,9 +11,10 @@ import numpy as np
 import torch
 
 from arignote.base.accelerator import Mark, Reading, is_gpu
+from arignote.base.log import session_logger
 from arignote.rules import replaced
 from arignote.rules.replaced import Part
-from arignote.rules.trickle import samples
+from arignote.rules.trickle import placement, samples
 from arignote.rules.trickle.amount import Amount
 from arignote.rules.trickle.code import Code, Rows
 from arignote.rules.trickle.coefficients import Coefficients, sampled_elements
@@ -30,6 +32,8 @@ if TYPE_CHECKING:
 
 _SEGMENT_ELEMENTS = 1 << 20
 """Tensors that are shorter than this share their blocks, which saves bytes."""
+_MOST_STEPS_WITHOUT_STATE = 20
+"""An optimizer allocates its state in the first step that does not overflow, if it has any."""
 
 
 def segments_of(tensors: Sequence[Part]) -> dict[Part, list[Part]]:
@@ -47,9 +51,16 @@ def segments_of(tensors: Sequence[Part]) -> dict[Part, list[Part]]:
 
 
 class Weights:
-    """Encodes a replica's steps into the messages of `transport`, and adds those that arrive."""
+    """Encodes a replica's steps into the messages of `transport`, and adds those that arrive.
 
-    def __init__(self, replica: Replica, transport: Transport) -> None:
+    Args:
+        state: the option that says where the state of GPU weights is kept.
+        workers_on_host: how many of the rule's workers run on this host.
+    """
+
+    def __init__(
+        self, replica: Replica, transport: Transport, state: str, workers_on_host: int
+    ) -> None:
         self.transport = transport
         self._tensors = replaced.parts_of(replica)
         self.segments = segments_of(self._tensors)
@@ -64,27 +75,63 @@ class Weights:
         self.sampled = sampled_elements([tensor.stop - tensor.start for tensor in self._tensors])
         self._tail = Tail(len(self._tensors), sum(map(len, self.sampled)))
         self._vectors: list[Vector] = []
+        self._counts = transport.senders, workers_on_host
+        self._steps_on_trial: int | None = None
+        """The steps so far, while the state is on the host until the GPU's peak usage is known."""
         if transport.senders > 1:
-            self._vectors = list(self._build_vectors(replica._tensors()))
+            tensors = replica._tensors()
+            if state == "auto" and placement.starts_on_host(tensors, *self._counts):
+                state, self._steps_on_trial = "host", 0
+            self._vectors = list(self._build_vectors(tensors, is_on_host=state == "host"))
         self._passes = [FastestPass(vector) for vector in self._vectors]
         self._layouts: Layouts | None = None
         """Those of the tensors for which the passes have planned."""
-        self.common = [vector.common for vector in self._vectors]
-        """z, in at least float32. A single sender does not need it."""
+        self.longest_vector = max((len(vector.common) for vector in self._vectors), default=0)
         self.adopt(replica)
         self._on_gpus = [vector for vector in self._vectors if is_gpu(vector.device)]
         self._devices = {vector.device for vector in self._vectors} - {transport.buffer.device}
         if self._on_gpus:
             transport.use_gpu(self._on_gpus[0].device)
 
-    def _build_vectors(self, tensors: Sequence[torch.Tensor]) -> Iterator[Vector]:
+    def _build_vectors(self, tensors: Sequence[torch.Tensor], is_on_host: bool) -> Iterator[Vector]:
         for number, members in enumerate(self._members):
             segments = {
                 index: range(segment.start, segment.stop)
                 for index, segment in enumerate(self.segments)
                 if segment.vector == number
             }
-            yield Vector(tensors[members], segments, self.sampled[members])
+            yield Vector(tensors[members], segments, self.sampled[members], is_on_host=is_on_host)
+
+    def _idle_vectors(self) -> list[Vector]:
+        """Return the vectors, after waiting for the copies of their state to host memory."""
+        for vector in self._vectors:
+            vector.wait()
+        return self._vectors
+
+    @property
+    def common(self) -> list[torch.Tensor]:
+        """z, in at least float32, until the next step. A single sender does not need it."""
+        return [vector.common for vector in self._idle_vectors()]
+
+    def _settle(self, replica: Replica, steps: int) -> None:
+        """Move the state to the GPU if it fits, once a step has run with the optimizer's state."""
+        self._steps_on_trial = steps + 1
+        has_state = all(optimizer.state for optimizer in replica._groups().optimizers)
+        if not steps or (not has_state and steps < _MOST_STEPS_WITHOUT_STATE):
+            return
+        self._steps_on_trial = None
+        if lack := placement.why_stay_on_host(replica._tensors(), *self._counts):
+            session_logger.warning(
+                f"{lack}. Its state therefore stays in host memory, which makes each step slower. "
+                "To keep the state on the GPU anyway, set trickle's option state=gpu."
+            )
+            return
+        # The estimate does not account for fragmentation.
+        with suppress(torch.OutOfMemoryError):
+            for vector in self._on_gpus:
+                vector.move_to_device()
+        self._passes = [FastestPass(vector) for vector in self._vectors]
+        self._layouts = None
 
     def adopt(self, replica: Replica) -> None:
         """Let z start from the replica's weights."""
@@ -181,6 +228,8 @@ class Weights:
         # The last step's message has left by now, unless the host is a whole step ahead of its GPU.
         self.transport.background.wait()
         replica.free_copies()
+        if self._steps_on_trial is not None:
+            self._settle(replica, self._steps_on_trial)
         tensors, _ = self._planned(replica)
         self._origins.before_step(replica, tensors)
         for one, members in zip(self._passes, self._members, strict=True):
@@ -281,14 +330,16 @@ class Weights:
         """Return this part of the rule's state; the weights of a consensus have no lower bits."""
         return {
             "before": [],
-            "lower_bits": [vector.lower_bits for vector in self._vectors if not is_consensus],
+            "lower_bits": [
+                vector.lower_bits for vector in self._idle_vectors() if not is_consensus
+            ],
             "keeps_copies": self._origins.keeps_copies,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore what `state_dict` returned."""
         self._origins.keeps_copies = bool(state.get("keeps_copies"))
-        for number, vector in enumerate(self._vectors):
+        for number, vector in enumerate(self._idle_vectors()):
             if state.get("lower_bits"):
                 vector.lower_bits.copy_(state["lower_bits"][number])
             elif state["before"] and vector.has_lower_bits:
@@ -303,7 +354,7 @@ class Weights:
         transport = self.transport
         for number, segment in enumerate(self.segments):
             # The sum is formed in the dtype of z, which may be wider than that of the weights.
-            values = segment.of(self.common).clone()
+            values = segment.of(self.common).to(segment.of(weights).device, copy=True)
             for gather in transport.in_flight:
                 for row, share in transport.terms(gather).items():
                     self._code.add_(values, number, transport.buffer[row], share)

@@ -21,7 +21,7 @@ All passes give z the same bits: they round each product and each sum, in the or
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -30,9 +30,11 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from arignote.base import accelerator
 from arignote.rules.trickle.code import Code, Rows
 from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origins
+from arignote.rules.trickle.passes.windows import Windows
 
 DECAY_LIMIT = 4.0
 """An element of the residual decays by at most so many times the size of its step."""
@@ -49,10 +51,16 @@ class Vector:
     Args:
         segments: the elements of each segment, by its number in the `Code`.
         sampled: the elements of each tensor that are read before and after a step.
+        is_on_host: keep the state (`common` and `lower_bits`) of GPU tensors in host memory.
     """
 
     def __init__(
-        self, tensors: Sequence[Tensor], segments: dict[int, range], sampled: Sequence[range]
+        self,
+        tensors: Sequence[Tensor],
+        segments: dict[int, range],
+        sampled: Sequence[range],
+        *,
+        is_on_host: bool = False,
     ) -> None:
         self.dtype = tensors[0].dtype
         self.precision = torch.finfo(self.dtype).eps
@@ -63,19 +71,42 @@ class Vector:
         """Where each tensor begins, and where the last one ends."""
         elements = sum(self.lengths)
         wide = torch.promote_types(self.dtype, torch.float32)
-        self.common = torch.empty(elements, dtype=wide, device=self.device)
+        is_on_host = is_on_host and accelerator.is_gpu(self.device)
+        self.windows = Windows(self.device) if is_on_host else None
+        allocate: Callable[..., Tensor] = accelerator.pinned_zeros if is_on_host else torch.empty
+        self.common = allocate(elements, dtype=wide, device=self.device)
         """z, in at least float32."""
         self.has_lower_bits = wide != self.dtype
-        self.lower_bits = torch.zeros(
+        self.lower_bits = allocate(
             elements * self.has_lower_bits, dtype=torch.bfloat16, device=self.device
-        )
+        ).zero_()
         """The changes that were too small for 16-bit weights, until they have added up."""
         self.sampled = sampled
         numbers = np.repeat(np.arange(len(sampled)), [len(elements) for elements in sampled])
         places = np.fromiter(chain.from_iterable(sampled), np.int64)
         self.probes = np.stack([numbers, places])
         """For each sample, the number of its tensor and its index there; shape (2, samples)."""
-        self.samples = self.common.new_zeros(3, len(places))
+        self.samples = torch.zeros(3, len(places), dtype=wide, device=self.device)
+
+    def update(self, windows: Sequence[range], work: Callable[[int, Tensor, Tensor], None]) -> None:
+        """Call `work(index, common, lower_bits)` to change each window's state on the device."""
+        state = self.common, self.lower_bits
+        if self.windows is not None:
+            self.windows.update(state, windows, work)
+            return
+        for number, window in enumerate(windows):
+            work(number, *(one[window.start : window.stop] for one in state))
+
+    def wait(self) -> None:
+        """Wait until the state may be accessed outside a pass."""
+        if self.windows is not None:
+            self.windows.done.wait()
+
+    def move_to_device(self) -> None:
+        """Move the state out of host memory. The passes must then be built again."""
+        self.wait()
+        self.common, self.lower_bits = self.common.to(self.device), self.lower_bits.to(self.device)
+        self.windows = None
 
 
 class Messages(NamedTuple):

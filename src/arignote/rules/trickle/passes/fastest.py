@@ -70,7 +70,7 @@ class FastestPass(Pass):
         super().__init__(vector)
         self._general: Pass = TorchPass(vector)
         self._compiled: Pass | None = None
-        if vector.common.is_cpu and not vector.has_lower_bits:
+        if vector.samples.is_cpu and not vector.has_lower_bits:
             # Importing Numba is slow.
             from arignote.rules.trickle.passes.with_numba import NumbaPass
 

@@ -279,6 +279,7 @@ def advance(
         slots: the first byte of the `own` messages, of those that have `arrived`, and of the new.
         factors: k, and then the share of each message that has arrived.
         shape: that of the code, from `tables.shape_of`.
+        all_common: z from the start of the first of `segments` on; `lower_bits` likewise.
         all_scales: the messages as float32; `all_codes` is the same memory.
     """
     block = tl.program_id(0).to(tl.int64)
@@ -290,6 +291,7 @@ def advance(
     stop = tl.minimum(start + height * _COLUMNS, tl.load(segment + tables.STOP))
     scale = all_scales + tl.load(segment + tables.SCALES_AT) + block
     codes = all_codes + tl.load(segment + tables.CODES_AT) + block * _COLUMNS
+    in_window = start - tl.load(segments + tables.START)
     has_stepped = tl.load(verdict) != _SKIPPED
     key = tl.zeros((_COLUMNS,), tl.int32)
     picked = tl.zeros((_COLUMNS,), tl.float32)
@@ -324,10 +326,10 @@ def advance(
                     has_stepped & (_magnitude(origin) < _INFINITY_BITS), origin, weights
                 )
                 step = weights - origin
-                common = tl.load(all_common + start + place, inside, 0.0)
+                common = tl.load(all_common + in_window + place, inside, 0.0)
                 common *= tl.load(own_numbers + tables.KEPT)
                 if dtype != tl.float32:
-                    lower = _widen(tl.load(lower_bits + start + place, inside, 0))
+                    lower = _widen(tl.load(lower_bits + in_window + place, inside, 0))
                     origin += lower
                     weights += lower
 
@@ -351,10 +353,10 @@ def advance(
                 weights = tl.where(tl.load(row + tables.IS_HELD) != 0, weights, weights + change)
                 stored = _narrow(weights, dtype)
                 tl.store(memory + at, stored, inside)
-                tl.store(all_common + start + place, common, inside)
+                tl.store(all_common + in_window + place, common, inside)
                 if dtype != tl.float32:
                     left = _narrow(weights - _widen(stored), tl.int16)
-                    tl.store(lower_bits + start + place, left, inside)
+                    tl.store(lower_bits + in_window + place, left, inside)
         key, picked = _keep_band(key, picked, keys, largest)
     new = tl.load(slots + own + arrived)
     _encode(key, picked, _shifted(scale, new), codes + new, shape)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from functools import cache
 from typing import Any
@@ -21,7 +22,7 @@ WEIGHTS, CHANNELS, PIXELS, IS_HELD, FIRST, SECOND, IS_ADAM, STEPS, ADDRESS_COLUM
 A, B, C, BETA1, BETA2, KEPT, STRETCH, AHEAD, NUMBER_COLUMNS = range(9)
 """The columns of `numbers_of`."""
 START, STOP, SCALES_AT, CODES_AT, FIRST_BLOCK, SEGMENT_COLUMNS = range(6)
-"""The columns of `segments_of`."""
+"""The columns of `windows_of`."""
 HEIGHT, BAND_ROWS, BAND_BITS, LEVELS = range(4)
 """The items of `shape_of`."""
 
@@ -82,14 +83,29 @@ def numbers_of(step: Step, dtype: npt.DTypeLike) -> npt.NDArray[Any]:
     return table
 
 
-def segments_of(segments: dict[int, range], code: Code) -> tuple[Table, int]:
-    """Return a row for each of `Vector.segments`, and the number of their blocks."""
-    rows = []
-    blocks = 0
-    for number, elements in segments.items():
-        rows.append((elements.start, elements.stop, *code.starts[number], blocks))
-        blocks += divide_up(len(elements), code.height * COLUMNS)
-    return np.array(rows, np.int64).reshape(-1, SEGMENT_COLUMNS), blocks
+def windows_of(vector: Vector, code: Code, elements: int | None) -> list[tuple[Table, int]]:
+    """Split the vector between blocks, into windows of about so many `elements`, or into one.
+
+    Returns:
+        For each window, a table with a row for each part of a segment, and the number of blocks.
+    """
+    size = code.height * COLUMNS
+    most = divide_up(elements, size) if elements else sys.maxsize
+    windows: list[list[tuple[int, ...]]] = []
+    counts: list[int] = []
+    for number, segment in vector.segments.items():
+        scales_at, codes_at = code.starts[number]
+        while segment:
+            if not counts or counts[-1] == most:
+                windows.append([])
+                counts.append(0)
+            blocks = min(most - counts[-1], divide_up(len(segment), size))
+            part, segment = segment[: blocks * size], segment[blocks * size :]
+            windows[-1].append((part.start, part.stop, scales_at, codes_at, counts[-1]))
+            counts[-1] += blocks
+            scales_at += blocks
+            codes_at += blocks * COLUMNS
+    return [(np.array(rows, np.int64), count) for rows, count in zip(windows, counts, strict=True)]
 
 
 def shape_of(code: Code) -> npt.NDArray[np.int32]:

@@ -1,8 +1,11 @@
-"""The pass on CPUs, for float32 and float64: one compiled call, block by block in the cache."""
+"""The pass on CPUs, for float32 and float64: compiled code that works block by block in the cache."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from queue import Empty, SimpleQueue
 from typing import Any, TypeAlias
 
 import numba
@@ -32,13 +35,15 @@ from arignote.rules.trickle.passes.tables import Table
 
 _Values: TypeAlias = npt.NDArray[Any]
 """An array in the dtype of the weights."""
+_WINDOW_ELEMENTS = 1 << 20
+"""A thread takes this many elements at a time, which is a few milliseconds of work."""
 
 
 class NumbaPass(Pass):
     """Reads and writes the tensors through their addresses."""
 
-    _views: tuple[Code, Tensor, tuple[Table, Floats, _Values]] | None = None
-    """A code and a buffer, with the segments, and the buffer as scales and as codes."""
+    _views: tuple[Code, Tensor, tuple[list[Table], Floats, _Values]] | None = None
+    """A code and a buffer, with the windows, and the buffer as scales and as codes."""
 
     def __init__(self, vector: Vector) -> None:
         super().__init__(vector)
@@ -56,10 +61,10 @@ class NumbaPass(Pass):
         vector = self.vector
         code, buffer, rows, shares = messages
         if self._views is None or self._views[0] is not code or self._views[1] is not buffer:
-            segments = tables.segments_of(vector.segments, code)[0]
-            views = segments, buffer.view(torch.float32).numpy(), buffer.view(code.dtype).numpy()
+            windows = [table for table, _ in tables.windows_of(vector, code, _WINDOW_ELEMENTS)]
+            views = windows, buffer.view(torch.float32).numpy(), buffer.view(code.dtype).numpy()
             self._views = code, buffer, views
-        segments, scales, codes = self._views[2]
+        windows, scales, codes = self._views[2]
         if (origins := step.origins.corrected()) is not step.origins:
             step = step._replace(origins=origins)
         samples = self._samples
@@ -70,24 +75,57 @@ class NumbaPass(Pass):
         if is_skipped(samples):
             addresses[:, tables.FIRST :] = 0
             numbers[:, tables.C] = 1
-        _one_pass(
-            addresses,
-            numbers,
-            vector.bounds,
-            segments,
-            self._common,
-            scales,
-            codes,
-            np.array(rows.own, np.int64),
-            np.array(rows.arrived, np.int64),
-            rows.new,
-            np.float32(step.coefficients.residual_decay),
-            np.array(shares, np.float32),
-            code.shape,
-            np.empty((5, code.height * COLUMNS), self._common.dtype),
-            np.empty(COLUMNS, np.int32),
-            np.empty(COLUMNS, np.float32),
-        )
+
+        def advance_window(segments: Table) -> None:
+            _one_pass(
+                addresses,
+                numbers,
+                vector.bounds,
+                segments,
+                self._common,
+                scales,
+                codes,
+                np.array(rows.own, np.int64),
+                np.array(rows.arrived, np.int64),
+                rows.new,
+                np.float32(step.coefficients.residual_decay),
+                np.array(shares, np.float32),
+                code.shape,
+                np.empty((5, code.height * COLUMNS), self._common.dtype),
+                np.empty(COLUMNS, np.int32),
+                np.empty(COLUMNS, np.float32),
+            )
+
+        _in_threads(advance_window, windows)
+
+
+def _in_threads(work: Callable[[Table], None], windows: Sequence[Table]) -> None:
+    """Process all windows with as many threads as torch uses, and wait for them.
+
+    Blocks do not depend on each other, so any number of threads gives the same bits.
+    """
+    helpers = min(torch.get_num_threads(), len(windows)) - 1
+    if helpers < 1:
+        for window in windows:
+            work(window)
+        return
+    left = SimpleQueue[Table]()
+    for window in windows:
+        left.put(window)
+
+    def drain() -> None:
+        with suppress(Empty):
+            while True:
+                work(left.get_nowait())
+
+    jobs = []
+    with ThreadPoolExecutor(helpers, "trickle-pass") as pool:
+        # The last pass may run in an exit handler, where an executor accepts no jobs.
+        with suppress(RuntimeError):
+            jobs = [pool.submit(drain) for _ in range(helpers)]
+        drain()
+    for job in jobs:
+        job.result()
 
 
 def compile_loops() -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,6 +19,7 @@ from arignote.replica.base import overwrite
 from arignote.rules.trickle.code import COLUMNS, Code, divide_up
 from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origins, Terms
+from arignote.rules.trickle.passes import windows
 from arignote.rules.trickle.passes.base import (
     AHEAD_LIMIT,
     DECAY_LIMIT,
@@ -31,12 +32,15 @@ from arignote.rules.trickle.passes.base import (
     is_skipped,
 )
 
-_CHUNK_ELEMENTS = 1 << 23
-"""A chunk has about so many elements, which bounds the temporary memory."""
 _MOST_CHUNKS = 64
 """A large model has longer chunks, which bounds the calls."""
 _CPU_CHUNK_ELEMENTS = 1 << 18
 """On a CPU, calls are cheap, and a chunk should stay in the cache."""
+
+
+def chunk_elements(length: int) -> int:
+    """Return the approximate size of a chunk on a GPU, which bounds the temporary memory."""
+    return max(windows.ELEMENTS, length // _MOST_CHUNKS)
 
 
 class _Piece(NamedTuple):
@@ -77,9 +81,15 @@ class _Chunk:
         """Return the pieces of a tensor that `join` has made."""
         return [joined[piece.in_chunk] for piece in self.pieces]
 
-    def of_vector(self, vector: Tensor) -> list[Tensor]:
-        """Return the pieces of a flat vector."""
-        return [vector[piece.in_vector] for piece in self.pieces]
+    @property
+    def window(self) -> range:
+        """The elements of the vector that this chunk covers."""
+        return range(self.pieces[0].in_vector.start, self.pieces[-1].in_vector.stop)
+
+    def split(self, window: Tensor) -> list[Tensor]:
+        """Return the pieces of this chunk's `window` of a flat vector."""
+        lengths = [piece.in_vector.stop - piece.in_vector.start for piece in self.pieces]
+        return list(window.split_with_sizes(lengths))
 
     def join(self, parts: Sequence[Tensor]) -> Tensor:
         """Return the chunk with these values of its pieces."""
@@ -147,8 +157,8 @@ class TorchPass(Pass):
 
     def _cut(self, code: Code) -> Iterator[_Chunk]:
         size = code.height * COLUMNS
-        most = max(_CHUNK_ELEMENTS, len(self.vector.common) // _MOST_CHUNKS)
-        if self.vector.common.is_cpu:
+        most = chunk_elements(len(self.vector.common))
+        if self.vector.samples.is_cpu:
             most = _CPU_CHUNK_ELEMENTS
         most = divide_up(most, size) * size
         bounds = self.vector.bounds.tolist()
@@ -178,31 +188,34 @@ class TorchPass(Pass):
             self._chunks = [chunk for chunk in self._cut(messages.code) if chunk.length]
         coefficients = step.coefficients.of_each(len(step.tensors))
         step = step._replace(coefficients=coefficients)
-        factors = _corrected_on_device(step.origins, self.vector.common)
+        factors = _corrected_on_device(step.origins, self.vector.samples)
         samples = self.vector.samples
         samples[NEW] = self._probes.read(step.tensors, step.tensors[0])
         samples[ORIGIN] = _origin_of(self._probes, samples[NEW], step, factors)
         has_stepped = ~is_skipped(samples)
-        for chunk in self._chunks:
-            self._advance_chunk(chunk, step, messages, has_stepped, factors)
+        work = partial(self._advance_chunk, step, messages, has_stepped, factors)
+        self.vector.update([chunk.window for chunk in self._chunks], work)
 
     def _advance_chunk(
         self,
-        chunk: _Chunk,
         step: Step,
         messages: Messages,
         has_stepped: Tensor,
         factors: Tensor | None,
+        number: int,
+        stored_common: Tensor,
+        stored_lower_bits: Tensor,
     ) -> None:
         vector = self.vector
+        chunk = self._chunks[number]
         weights = chunk.read(step.tensors, step.tensors[0])
         origin = _origin_of(chunk, weights, step, factors)
         origin = torch.where((origin.abs() < torch.inf) & has_stepped, origin, weights)
-        common = chunk.join(chunk.of_vector(vector.common))
+        common = chunk.join(chunk.split(stored_common))
         chunk.scale_(common, step.kept)
         moved = weights - origin
         if vector.has_lower_bits:
-            lower_bits = chunk.join(chunk.of_vector(vector.lower_bits))
+            lower_bits = chunk.join(chunk.split(stored_lower_bits))
             origin += lower_bits
             weights += lower_bits
         blocks = Blocks(messages, chunk.scales_at, chunk.codes_at, chunk.length)
@@ -210,12 +223,12 @@ class TorchPass(Pass):
         held = [change[piece.in_chunk] for piece in chunk.pieces if piece.tensor in step.held]
         internals.for_each("zero_", held)
         weights += change
-        internals.for_each("copy_", chunk.of_vector(vector.common), chunk.views(common))
+        internals.for_each("copy_", chunk.split(stored_common), chunk.views(common))
         rounded = weights.to(vector.dtype)
         chunk.write(step.tensors, rounded)
         if vector.has_lower_bits:
             lower_bits = weights.sub_(rounded).to(vector.lower_bits.dtype)
-            internals.for_each("copy_", chunk.of_vector(vector.lower_bits), chunk.views(lower_bits))
+            internals.for_each("copy_", chunk.split(stored_lower_bits), chunk.views(lower_bits))
 
 
 def _corrected_on_device(origins: Origins, like: Tensor) -> Tensor | None:

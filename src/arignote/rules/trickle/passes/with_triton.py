@@ -14,7 +14,7 @@ from torch import Tensor
 
 from arignote.base import accelerator
 from arignote.rules.trickle.code import Code, divide_up
-from arignote.rules.trickle.passes import kernels, tables
+from arignote.rules.trickle.passes import kernels, tables, windows
 from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector
 
 _DTYPES = {torch.float32: tl.float32, torch.float16: tl.float16, torch.bfloat16: tl.int16}
@@ -55,8 +55,11 @@ class TritonPass(Pass):
         code, buffer, rows, shares = messages
         if code is not self._code:
             self._code = code
-            segments, self._blocks = tables.segments_of(vector.segments, code)
-            self._segments, self._shape = upload(vector.device, segments, tables.shape_of(code))
+            cut = tables.windows_of(vector, code, windows.ELEMENTS if vector.windows else None)
+            segments = [table for table, _ in cut]
+            self._blocks = [blocks for _, blocks in cut]
+            self._windows = [range(one[0, tables.START], one[-1, tables.STOP]) for one in segments]
+            *self._segments, self._shape = upload(vector.device, *segments, tables.shape_of(code))
         *of_step, rows_at, factors = upload(
             vector.device,
             tables.addresses_of(step, self._addresses),
@@ -66,25 +69,29 @@ class TritonPass(Pass):
             np.array([step.coefficients.residual_decay, *shares], np.float32),
         )
         self._sample(*of_step, is_after_step=True)
-        launch(
-            kernels.advance,
-            self._blocks,
-            *of_step,
-            self._segments,
-            self._bounds,
-            rows_at,
-            factors,
-            self._shape,
-            vector.common,
-            vector.lower_bits.view(torch.int16),
-            buffer.view(torch.float32),
-            buffer.view(code.dtype),
-            len(step.tensors),
-            len(vector.segments),
-            len(rows.own),
-            len(rows.arrived),
-            self._dtype,
-        )
+
+        def advance_window(number: int, common: Tensor, lower_bits: Tensor) -> None:
+            launch(
+                kernels.advance,
+                self._blocks[number],
+                *of_step,
+                self._segments[number],
+                self._bounds,
+                rows_at,
+                factors,
+                self._shape,
+                common,
+                lower_bits.view(torch.int16),
+                buffer.view(torch.float32),
+                buffer.view(code.dtype),
+                len(step.tensors),
+                len(self._segments[number]) // tables.SEGMENT_COLUMNS,
+                len(rows.own),
+                len(rows.arrived),
+                self._dtype,
+            )
+
+        vector.update(self._windows, advance_window)
 
 
 def reduce(

@@ -1,0 +1,147 @@
+"""Decide whether the state of `trickle` fits on the GPU, or else in host memory.
+
+The results are bitwise identical in both places, so each worker decides alone. The sizes are
+estimates that follow "Memory usage of trickle" in docs/gpus.md. They leave out fragmentation and
+the memory of qsgd's messages, which need not be allocated at the peak of a step.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from typing import Literal, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from arignote.base import accelerator, limits
+from arignote.rules.trickle.origins import is_known
+from arignote.rules.trickle.passes import windows, with_torch
+
+_MESSAGE_BYTES_PER_HOST = 0.5
+_MOST_MESSAGE_BYTES = 4
+"""Per parameter. The first is for `one_in=15` with slices and a delay of 2. A network that is too
+slow for 4 bits carries about one byte per step, so the second holds the messages of four steps."""
+_TEMPORARY_BYTES = 31
+"""What the pass needs without Triton, per element of a chunk."""
+_CHECKPOINT_COPIES = 3
+"""Saving a checkpoint may copy the weights and Adam's two moments from the GPU to the host."""
+# No measurement set this.
+_NEGLIGIBLE = 0.01
+"""State that takes at most this fraction of the free GPU memory, as with LoRA, starts there."""
+
+
+class Placement(NamedTuple):
+    """A value for the option `state`, and why there is no room if the state fits nowhere."""
+
+    state: Literal["gpu", "host"]
+    obstacle: str = ""
+
+
+class Sizes(NamedTuple):
+    """The sizes in bytes of the weights on one device, and of what `trickle` adds for them."""
+
+    weights: int
+    state: int
+    messages: float
+    temporaries: float
+    """What a pass needs on the GPU if the state is on the host."""
+
+
+def sizes_of(weights: Sequence[Tensor], hosts: int) -> dict[torch.device, Sizes]:
+    """Return the sizes for each device that has some of the `weights`."""
+    found = {}
+    for device in dict.fromkeys(one.device for one in weights):
+        own = [one for one in weights if one.device == device]
+        count = sum(one.numel() for one in own)
+        # 16-bit weights have float32 common weights, and 16 lower bits.
+        state = sum(one.numel() * (one.itemsize if one.itemsize >= 4 else 6) for one in own)
+        messages = count * min(_MESSAGE_BYTES_PER_HOST * hosts, _MOST_MESSAGE_BYTES)
+        chunk = min(count, with_torch.chunk_elements(count))
+        temporaries = chunk * _TEMPORARY_BYTES + min(state, windows.BUFFERS * chunk * 8)
+        found[device] = Sizes(sum(one.nbytes for one in own), state, messages, temporaries)
+    return found
+
+
+def choose(
+    weights: Sequence[Tensor],
+    optimizers: Sequence[Optimizer],
+    *,
+    hosts: int,
+    workers_on_host: int,
+    frees_buckets: bool = False,
+) -> Placement:
+    """Place the state of a model that has already trained for a few steps. Call it between steps.
+
+    Args:
+        frees_buckets: whether the switch to `trickle` frees a copy of the gradients.
+    """
+    sizes = sizes_of(weights, hosts)
+    copies = (len(optimizers) != 1 or not is_known(optimizers[0])) - frees_buckets
+    is_on_host = False
+    for device in filter(accelerator.is_gpu, sizes):
+        own = sizes[device]
+        needed = own.messages + copies * own.weights
+        at_peak, now = accelerator.spare_bytes(device)
+        if needed + own.state > at_peak:
+            is_on_host = True
+            what = f"extra memory on GPU {device.index} even with its state in host memory"
+            if lack := _lack(needed, at_peak, what) or _lack(needed + own.temporaries, now, what):
+                return Placement("gpu", lack)
+    needed = _host_bytes(sizes, is_on_host=is_on_host, copies=max(copies, 0))
+    lack = _lack(needed * workers_on_host, limits.free_memory_bytes(), "extra host memory")
+    if is_on_host and lack:
+        return Placement("gpu", f"the GPU has no room for trickle's state, and {lack}")
+    return Placement("host" if is_on_host else "gpu", lack)
+
+
+def starts_on_host(weights: Sequence[Tensor], hosts: int, workers_on_host: int) -> bool:
+    """Return whether the state should stay on the host until a step has shown the GPU's peak."""
+    sizes = sizes_of(weights, hosts)
+    gpus = filter(accelerator.is_gpu, sizes)
+    if all(sizes[one].state <= _NEGLIGIBLE * accelerator.spare_bytes(one)[1] for one in gpus):
+        return False
+    return _host_has(_host_bytes(sizes, is_on_host=True), workers_on_host)
+
+
+def why_stay_on_host(weights: Sequence[Tensor], hosts: int, workers_on_host: int) -> str:
+    """Return why state that started on the host should not move to the GPU, or an empty string."""
+    sizes = sizes_of(weights, hosts)
+    # The script may have filled the host since the start. A GPU at least fails with an error.
+    allocated = sum(own.state for own in sizes.values())
+    if not _host_has(_host_bytes(sizes, is_on_host=True) - allocated, workers_on_host):
+        return ""
+    for device in filter(accelerator.is_gpu, sizes):
+        needed = sizes[device].state + sizes[device].messages
+        at_peak, _ = accelerator.spare_bytes(device)
+        if lack := _lack(needed, at_peak, f"extra memory on GPU {device.index}"):
+            return lack
+    return ""
+
+
+def _host_has(bytes_per_worker: float, workers: int) -> bool:
+    # Under FSDP and DeepSpeed, the rule's communicator has only one worker from each host.
+    workers = max(workers, int(os.environ.get("LOCAL_WORLD_SIZE") or 1))
+    return bytes_per_worker * workers <= limits.free_memory_bytes()
+
+
+def _host_bytes(sizes: dict[torch.device, Sizes], *, is_on_host: bool, copies: int = 0) -> float:
+    """Return the host memory that one worker needs, including room to save a checkpoint."""
+    total = 0.0
+    for device, own in sizes.items():
+        if accelerator.is_gpu(device):
+            # PyTorch rounds the pinned message buffer up to a power of two.
+            total += 2 * own.messages + is_on_host * (own.state + _CHECKPOINT_COPIES * own.weights)
+        else:
+            total += own.messages + own.state + (copies + 1) * own.weights
+    return total
+
+
+def _lack(needed: float, free: int, what: str) -> str:
+    if needed <= free:
+        return ""
+    return (
+        f"trickle needs about {needed / 1e6:,.0f} MB of {what}, but only "
+        f"{free / 1e6:,.0f} MB is free during training"
+    )
