@@ -5,7 +5,7 @@
 1. `import torch` calls `register` in `worker_entry.py`, which installs `ddp/`, `fsdp/` and `zero/`.
 2. `init_process_group` joins the run (`groups/process_group.py`).
 3. DDP's constructor gets the hook of qsgd (`ddp/with_qsgd.py`, or `fsdp/with_qsgd.py`).
-4. Each backward pass rounds the gradients, and sums them over the hosts (`qsgd/hook.py`).
+4. Each backward pass rounds the gradients, and sums them over the hosts (`ddp/hook.py`).
 5. If the first steps still wait for the link, `auto/trial.py` hands the model over.
 6. From then on, a session runs each step through the engine and `rules/trickle/step.py`.
 

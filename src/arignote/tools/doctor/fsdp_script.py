@@ -22,7 +22,7 @@ from arignote.base.rule_names import RULE_VARIABLE
 from arignote.comm.base import Communicator
 from arignote.session.process import process
 from arignote.tools.doctor.ddp_script import differences_of, report
-from arignote.unchanged.fsdp.hosts import ranks_by_host
+from arignote.unchanged.tracking.workers import ranks_by_host
 
 
 def _pretend_hosts(workers: Communicator) -> None:

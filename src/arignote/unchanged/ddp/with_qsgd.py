@@ -11,14 +11,13 @@ import time
 import weakref
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from arignote.base import env_vars, internals, rule_names, wording
-from arignote.base.errors import UserError
 from arignote.base.internals import reducer
 from arignote.base.internals.ddp import patch_of_optimizers
 from arignote.base.internals.reducer import CommHook, Wrapper
@@ -29,13 +28,13 @@ from arignote.unchanged.checks.own_exchange import own_exchange
 from arignote.unchanged.ddp import patches
 from arignote.unchanged.qsgd.choice import Choice
 from arignote.unchanged.tracking import collectives, optimizers
-from arignote.unchanged.unsupported import rule_option, sharding, stop
+from arignote.unchanged.tracking.collectives import watched
+from arignote.unchanged.unsupported import sharding
 
 if TYPE_CHECKING:
     from arignote.unchanged.qsgd.route import Route
     from arignote.unchanged.speedup.step_timer import Meter
 
-T = TypeVar("T")
 _SECONDS_WITHOUT_WRAPPER = 60.0
 """A script that has a process group may first train something else, such as a baseline."""
 
@@ -46,11 +45,6 @@ def install() -> None:
     # By the time we need them, the script has built its optimizers and imported its names.
     patch_of_optimizers(lambda new: optimizers.created.setdefault(new, None)).hold()
     patches.watch_collectives()
-
-
-def watched(name: str, call: Callable[[], T]) -> T:
-    """Return `call()`, which may wait for other workers; see `checks/stalls.py`."""
-    return call() if collectives.stalls is None else collectives.stalls.run(name, call)
 
 
 class _Qsgd:
@@ -68,6 +62,7 @@ class _Qsgd:
         return rule_names.is_qsgd(rule_names.running_rule())
 
     def before_constructor(self, arguments: dict[str, Any]) -> None:
+        from arignote.unchanged.driver import given_bits
         from arignote.unchanged.qsgd.start import bucket_megabytes
 
         given_bits()  # A wrong option stops the run here, before anything is sent.
@@ -150,31 +145,27 @@ class _Passes:
     def __init__(self, wrapper: Wrapper, route: Route, meter: Meter) -> None:
         from arignote.unchanged.auto import handover, trial
         from arignote.unchanged.checks import weight_check
-        from arignote.unchanged.qsgd.hook import Hook
+        from arignote.unchanged.ddp.hook import Hook
+        from arignote.unchanged.driver import Driver, given_bits, minimum_over
 
         self._wrapper = wrapper
         self._meter = meter
         self._has_all = wrapper.group.size() == dist.get_world_size()
-        self._is_measured = False
         self._last_index = math.inf
         self._mail = weight_check.mail()
         self._check: weight_check.WeightCheck | None = None
         # Only all workers together can measure the link.
         choice = Choice(given_bits(), trial.measure_link if self._has_all else None)
-        self._hook = Hook(wrapper, route, choice)
-        report, self._trial = self._hook.report, None
+        least, prints = minimum_over(route.group), route.rank == 0
+        self._driver = Driver(wrapper.name, route, wrapper.device, choice, least, prints=prints)
+        self._hook = Hook(wrapper, self._driver)
         if self._has_all:
-            parameters = reducer.averaged_parameters(wrapper.ddp.module)
-            self._trial = trial.trial_for(
-                parameters,
+            self._driver.start_trial(
+                reducer.averaged_parameters(wrapper.ddp.module),
                 handover.LiveWrapper(wrapper, patches.prepare_for_sessions),
-                choice,
-                report,
             )
         elif rule_names.is_auto(rule_names.running_rule()):
-            trial.stay(report, "the model is trained by only a subset of the workers")
-        if self._trial:
-            self._hook.auto_is_deciding = self._trial.after_pass
+            trial.stay(self._driver.report, "the model is trained by only a subset of the workers")
         self._hook.on_pass = partial(_Passes.on_pass, weakref.proxy(self))
 
     def average(self, bucket: Any) -> Any:
@@ -201,15 +192,16 @@ class _Passes:
             # A worker that has run out of batches keeps its weights, and makes no steps.
             self._check.close()
         # A hand-over would bring the weights together.
-        self._check.on_pass(may_speak=self._trial not in open_trials)
-        if self._has_all and not self._is_measured and self._hook.choice.settled:
-            self._is_measured = True
+        self._check.on_pass(may_speak=self._driver.trial not in open_trials)
+        if self._has_all:
             module = weakref.ref(ddp.module)
-            choice, device = self._hook.choice, self._wrapper.device
-            measure_gain(choice, device, lambda: getattr(module(), "training", False))
+            self._driver.estimate_speedup(
+                takes_shares=not sharding.meshes,
+                is_training=lambda: getattr(module(), "training", False),
+            )
         if self._has_all and not optimizers.created and internals.is_in_backward():
             self._meter.after_step(self._hook)  # The script updates its weights by hand.
-        self._meter.note_pass(self._hook.choice.settled)
+        self._meter.note_pass(self._driver.choice.settled)
 
     def _begin(self, ddp: Any) -> None:
         from arignote.unchanged.auto import fallback, handover
@@ -224,35 +216,6 @@ class _Passes:
         ranks = dist.get_process_group_ranks(self._wrapper.group)
         title = self._wrapper.name
         self._check = weight_check.WeightCheck(title, ddp.module, names, ranks, self._mail)
-
-
-def measure_gain(
-    choice: Choice, device: torch.device, is_training: Callable[[], bool] = lambda: True
-) -> None:
-    """Begin to time the steps for the line with the gain, since `choice` has settled."""
-    from arignote.unchanged.speedup.estimate import Remedies
-    from arignote.unchanged.speedup.step_timer import Source, meter
-
-    def link_seconds(exchange: float) -> float:
-        timing = choice.settled
-        return exchange * (1 - timing.coding / timing.wait) if timing and timing.wait else exchange
-
-    is_auto = rule_names.is_auto(rule_names.running_rule())
-    auto = "" if is_auto else rule_option(rule_names.AUTO_RULE)
-    meter().begin(Source(device, Remedies(not sharding.meshes, auto), link_seconds, is_training))
-
-
-def given_bits() -> int | None:
-    """Return the bits that the user has set."""
-    from arignote.unchanged.qsgd.options import checked_options
-
-    rule, exchange = os.environ[rule_names.RULE_VARIABLE], os.getenv(rule_names.EXCHANGE_VARIABLE)
-    try:
-        options = checked_options(rule, exchange)
-        internals.require(reducer.HOOKS, "qsgd")
-    except UserError as error:
-        stop(str(error))
-    return None if options.bits == "auto" else int(options.bits)
 
 
 def _hosts_of(group: Any) -> list[str]:

@@ -18,6 +18,7 @@ from arignote.comm.rendezvous import dist
 from arignote.session.process import at_line, process
 from arignote.unchanged.groups import process_group
 from arignote.unchanged.tracking import collectives, workers
+from arignote.unchanged.tracking.workers import ranks_by_host
 
 meshes: dict[tuple[Any, ...], DeviceMesh] = {}
 """Those of this host, which `fully_shard` has got in place of the script's."""
@@ -26,14 +27,6 @@ kept: dict[DeviceMesh, int] = {}
 substitutes: dict[DeviceMesh, DeviceMesh] = {}
 """Its other meshes, with those of this host on which their parameters are instead."""
 _groups: dict[tuple[Any, ...], Any] = {}
-
-
-def ranks_by_host() -> list[list[int]]:
-    """Return the ranks of each host, beginning with that of worker 0."""
-    found: dict[str, list[int]] = {}
-    for peer in process().groups.workers.peers:
-        found.setdefault(peer.host, []).append(peer.rank)
-    return list(found.values())
 
 
 @functools.cache

@@ -19,16 +19,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from arignote.base import accelerator
 from arignote.base.internals.fsdp import Reduction
-from arignote.comm import waiting
+from arignote.unchanged.driver import Driver
 from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.qsgd.choice import Choice
-from arignote.unchanged.qsgd.code import BLOCK, Exact
-from arignote.unchanged.qsgd.report import Report
 from arignote.unchanged.qsgd.route import Route
 from arignote.unchanged.qsgd.sums import Sums
-from arignote.unchanged.qsgd.timer import Timer
+from arignote.unchanged.tracking.workers import ranks_by_host
 
 
 class ShardExchange:
@@ -42,29 +39,14 @@ class ShardExchange:
     """
 
     def __init__(self, group: Any, device: torch.device, choice: Choice) -> None:
-        self._route = Route(group, list(map(str, range(group.size()))))
-        self.timer = Timer(_timing_of_hosts, device)
-        self.choice = choice
-        self.device = device
+        self._route = route = Route(group, list(map(str, range(group.size()))))
+        prints = hosts.grid().everyone.rank == 0
+        self.driver = driver = Driver("", route, device, choice, _timing_of_hosts, prints=prints)
+        self.timer, self.choice, self.report = driver.timer, choice, driver.report
         self.has_sent = False
-        self._sums = Sums(self._route, self.timer)
-        self.report = Report("", choice, self._route.hosts, prints=hosts.grid().everyone.rank == 0)
+        self._sums = Sums(route, self.timer)
         self._pending: list[tuple[Tensor, Reduction]] = []
-        if accelerator.is_gpu(device):
-            self._connect(device)
-
-    def _connect(self, device: torch.device) -> None:
-        """NCCL allocates in the first call of each kind, and backward may leave it no memory."""
-        values = torch.zeros(BLOCK, dtype=torch.float32, device=device)
-        route = self._route
-        line = (
-            "qsgd is still waiting for its first exchange with the other hosts. Check the network "
-            "connection between the hosts."
-        )
-        with waiting.notice(line):
-            list(route.all_reduce_(values))
-            list(route.sum_(values, Exact(values.dtype), lambda: 0))
-            accelerator.wait_for_stream(device)
+        driver.warm_up()
 
     def average(self, gradients: Tensor, later: Reduction | None) -> None:
         """Average a unit's new gradients, on the stream of FSDP's hook; collective.
@@ -103,18 +85,12 @@ class ShardExchange:
         self._sums = Sums(self._route, self.timer)
         self._pending.clear()
 
-    def choose_bits(self) -> None:
-        """Rarely, the workers compare their timings, and may choose other bits; collective."""
-        if self.timer.passes >= self.choice.passes and (timing := self.timer.agree()):
-            self.choice.observe(timing)
-            self._route.is_eager = self.choice.settled is not None
-
 
 def _timing_of_hosts(seconds: Tensor) -> None:
     """Take the least of each shard's peers, and of these the largest, for which FSDP waits."""
     hosts.before_collective("the choice of qsgd's bits")
     found = hosts.grid().everyone.allgather_object(seconds.tolist(), "the choice of qsgd's bits")
-    by_host = [[found[rank] for rank in ranks] for ranks in hosts.ranks_by_host()]
+    by_host = [[found[rank] for rank in ranks] for ranks in ranks_by_host()]
     least, most = torch.tensor(by_host, dtype=seconds.dtype, device="cpu").amin(0).aminmax(dim=0)
     # Any worker may mark a pass as disturbed, by a negative time.
     seconds.copy_(torch.where(least < 0, least, most))

@@ -17,8 +17,8 @@ from torch import nn
 from arignote.base.env_vars import SHARES_VARIABLE
 from arignote.base.internals import works
 from arignote.base.internals.fsdp import root_of
-from arignote.unchanged.fsdp.hosts import ranks_by_host
 from arignote.unchanged.fsdp.meshes import Layout
+from arignote.unchanged.tracking.workers import ranks_by_host
 from arignote.unchanged.unsupported import ONLY_FSDP, OTHER_SHARDING, Obstacle, sharding
 
 _CONTEXT = Obstacle("context parallelism", ONLY_FSDP)

@@ -30,6 +30,7 @@ from arignote.unchanged.fsdp.meshes import Layout, shard_on_host
 from arignote.unchanged.fsdp.own_use import own_use
 from arignote.unchanged.fsdp.refusals import obstacle_to
 from arignote.unchanged.speedup.progress import record_steps
+from arignote.unchanged.tracking.workers import ranks_by_host
 from arignote.unchanged.unsupported import rule_option, sharding
 
 
@@ -48,7 +49,7 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
     of_process.has_wrapper = True
     if with_qsgd.is_running():
         record_steps()
-    if len(hosts.ranks_by_host()) == 1:
+    if len(ranks_by_host()) == 1:
         _leave_to_torch()
         returned = original(module, mesh=mesh, **options)
         # With `dp_mesh_dims`, torch may join some of the mesh's dimensions.

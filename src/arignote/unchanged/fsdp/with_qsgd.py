@@ -23,7 +23,7 @@ from arignote.comm.rendezvous import dist
 from arignote.unchanged.auto import handover, trial
 from arignote.unchanged.checks import stalls, unused
 from arignote.unchanged.ddp import patches
-from arignote.unchanged.ddp.with_qsgd import given_bits, measure_gain, watched
+from arignote.unchanged.driver import given_bits
 from arignote.unchanged.frameworks import trainer
 from arignote.unchanged.fsdp import hosts
 from arignote.unchanged.fsdp.drift import Comparison
@@ -32,6 +32,7 @@ from arignote.unchanged.fsdp.shards import Shard
 from arignote.unchanged.qsgd.choice import Choice
 from arignote.unchanged.speedup.step_timer import meter
 from arignote.unchanged.tracking import collectives
+from arignote.unchanged.tracking.collectives import watched
 from arignote.unchanged.unsupported import sharding
 
 rules: dict[tuple[Any, ...], Qsgd] = {}
@@ -72,10 +73,8 @@ class Qsgd:
         self.sees_end = False
         self.has_script_hook = False
         self._comparison = _comparison()
-        self._trial: trial.Trial | None = None
         self._has_begun = False
         self._meter = meter()
-        self._is_measured = False
         self._shards: WeakSet[Shard] = WeakSet()
         """Until auto has decided, those of all models that passes have reached."""
         self._first: set[int] = set()
@@ -102,17 +101,12 @@ class Qsgd:
         self._comparison.end_pass(shards)
         if not self._has_begun:
             self._begin(name, shards)
-        if self._trial is not None:
+        driver = self.link.driver
+        if driver.trial is not None:
             self._shards.update(shards)
-            if not self._trial.after_pass(self.link.timer):
-                self._trial = None
-        if self._trial is None:
-            self.link.choose_bits()
-        self.link.report.end_pass()
-        self._meter.note_pass(self.link.choice.settled)
-        if self.link.choice.settled and not self._is_measured:
-            self._is_measured = True
-            measure_gain(self.link.choice, self.link.device)
+        driver.choose()
+        self._meter.note_pass(driver.choice.settled)
+        driver.estimate_speedup(takes_shares=False)
 
     def _begin(self, name: str, shards: Sequence[Shard]) -> None:
         self._has_begun = True
@@ -124,7 +118,7 @@ class Qsgd:
             shard.refuse_subclass()
         parameters = [shard.parameter() for shard in trained]
         self._first = set(map(id, parameters))
-        self._trial = trial.trial_for(parameters, self, self.link.choice, self.link.report)
+        self.link.driver.start_trial(parameters, self)
 
     def obstacle(self) -> str:
         """See `trial.Model.obstacle`."""
@@ -145,7 +139,7 @@ class Qsgd:
         """The next backward pass starts a session, as the first one does under that rule."""
         patches.prepare_for_sessions()
         handover.replace_reducers()
-        self._trial = None
+        self.link.driver.trial = None
         trainer.count_tokens_alone()
         sharding.hosts_differ = True
 

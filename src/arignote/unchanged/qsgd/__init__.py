@@ -6,7 +6,6 @@
 they get the same g, and keep identical weights. It is a communication hook on torch's own reducer,
 so a script means what it means under DDP.
 
-    hook.py       a backward pass, from a bucket to its future; begin here
     sums.py       a bucket's pieces and their seeds; FSDP's units come here too
     route.py      the messages of one piece of a bucket, within a host and between the hosts
     over_gloo.py  how those between the hosts travel on CPUs under gloo
@@ -17,8 +16,9 @@ so a script means what it means under DDP.
     decision.py   whether the rule auto gains by handing over to `trickle`
     start.py      the size of the buckets, and the tensors that DDP's constructor sends
 
-`ddp/with_qsgd.py` gives the hook to a script's wrappers. The launcher imports this package for
-`options.py`, so this file imports nothing.
+Start reading at `ddp/hook.py`, which follows a backward pass from a bucket to its future. DDP,
+FSDP2 and DeepSpeed all use this package through `unchanged/driver.py`. The launcher imports this
+package for `options.py`, so this file imports nothing.
 
 Alistarh et al., QSGD, arXiv 1610.02132. Like Theano-MPI's `asa16`, it sends few bits and sums in
 full precision.

@@ -18,7 +18,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from traceback import walk_stack
 from types import FrameType
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import torch
 
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from arignote.unchanged.checks.desync import Progress
     from arignote.unchanged.checks.sharded_optimizers import DividedUpdates
 
+T = TypeVar("T")
 _WRAPPERS = (
     "torch.",
     "arignote.",
@@ -191,6 +192,11 @@ def of_rule() -> Iterator[None]:
 def is_of_rule() -> bool:
     """Return whether this thread is within `of_rule`."""
     return getattr(_of_rule, "is_inside", False)
+
+
+def watched(name: str, run: Callable[[], T]) -> T:
+    """Return `run()`, and report if it waits too long for other workers (`checks/stalls.py`)."""
+    return run() if stalls is None else stalls.run(name, run)
 
 
 @internals.not_compiled

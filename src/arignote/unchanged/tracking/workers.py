@@ -14,6 +14,14 @@ from arignote.unchanged.groups import process_group, warmup
 from arignote.unchanged.tracking import collectives
 
 
+def ranks_by_host() -> list[list[int]]:
+    """Return the ranks on each host, starting with the host of worker 0."""
+    found: dict[str, list[int]] = {}
+    for peer in process().groups.workers.peers:
+        found.setdefault(peer.host, []).append(peer.rank)
+    return list(found.values())
+
+
 def before_wrapper(call: str, group: Any, device: torch.device) -> None:
     """Prepare the start of a session, which is a collective of the script like any other."""
     timeout_seconds = process_group.timeout.total_seconds()

@@ -9,10 +9,9 @@ import torch.distributed as dist
 
 from arignote.session.process import process
 from arignote.session.record import of_process
-from arignote.unchanged.ddp.with_qsgd import watched
-from arignote.unchanged.fsdp.hosts import ranks_by_host
 from arignote.unchanged.groups import process_group
 from arignote.unchanged.tracking import collectives
+from arignote.unchanged.tracking.workers import ranks_by_host
 
 T = TypeVar("T")
 _grids: dict[Any, Grid] = {}
@@ -71,4 +70,4 @@ def together(name: str, call: Callable[[], T]) -> T:
     if collectives.stalls is not None:
         collectives.stalls.begin(name)
     with collectives.of_rule():
-        return watched(name, call)
+        return collectives.watched(name, call)

@@ -11,20 +11,16 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from arignote.base import accelerator, internals, rule_names
+from arignote.base import internals, rule_names
 from arignote.base.internals import deepspeed
 from arignote.session.process import process
 from arignote.unchanged.auto import trial
 from arignote.unchanged.checks import stalls, unused
-from arignote.unchanged.ddp.with_qsgd import given_bits
+from arignote.unchanged.driver import Driver, given_bits, minimum_over
 from arignote.unchanged.qsgd.choice import Choice
-from arignote.unchanged.qsgd.code import BLOCK, Exact
-from arignote.unchanged.qsgd.report import Report
 from arignote.unchanged.qsgd.route import Route
-from arignote.unchanged.qsgd.timer import Timer
-from arignote.unchanged.speedup.estimate import Remedies
 from arignote.unchanged.speedup.progress import Progress, progress
-from arignote.unchanged.speedup.step_timer import Source, meter
+from arignote.unchanged.speedup.step_timer import meter
 from arignote.unchanged.unsupported import refuse
 from arignote.unchanged.zero import hosts, pieces
 from arignote.unchanged.zero.drift import Drift
@@ -42,7 +38,7 @@ class Mean:
         # The measurement sends more than many steps of LoRA do, and fixed bits do not need it.
         bits = given_bits()
         self._choice = Choice(bits, None if bits else trial.measure_link)
-        self._has_begun = self._is_measured = False
+        self._has_begun = False
         self._was_read = False
         """Whether the script has read the gradients since the last backward pass."""
         self._is_ready = False
@@ -97,22 +93,19 @@ class Mean:
         def average() -> list[Tensor]:
             if not self._has_begun:
                 self._begin()
+            driver = self._driver
             self._drift.before_step(self._engine.module)
-            # Here DeepSpeed has not queued the update yet, for which `agree` would wait.
-            if self._timer.passes >= self._choice.passes and (timing := self._timer.agree()):
-                self._choice.observe(timing)
-                self._route.is_eager = self._choice.settled is not None
-                self._report.end_pass()
+            # DeepSpeed has not queued the update yet, so reading the timings does not wait for it.
+            driver.choose()
             dtype = pieces.common_dtype(groups, least)
-            with self._timer.waiting():
+            with driver.timer.waiting():
                 norms = self._averager.average_(groups, dtype, self._choice.bits, measures=measures)
             elements = sum(tensor.numel() for group in groups for tensor in group)
             workers = len(hosts.grid().own) if self._is_partitioned else 1
-            self._report.note(
+            driver.report.note(
                 torch.empty((), dtype=dtype, device=self._device).expand(workers, elements)
             )
-            self._timer.end_pass(self._report.sent_bytes)
-            self._report.end_pass()
+            driver.timer.end_pass(driver.report.sent_bytes)
             meter().note_pass(self._choice.settled)
             return norms
 
@@ -130,33 +123,22 @@ class Mean:
             has_nccl = f"{device.type}:nccl" in dist.get_backend_config()
             within = None if has_nccl or len(grid.ranks) == workers.size else grid.host
             route = Route(dist.group.WORLD, [peer.host for peer in workers.peers], within)
-        if accelerator.is_gpu(device):
-            # NCCL allocates in the first call of each kind, which must not be hours from now.
-            values = torch.zeros(BLOCK, dtype=torch.float32, device=device)
-            list(route.all_reduce_(values))
-            list(route.sum_(values, Exact(values.dtype), lambda: 0))
-        self._route = route
-        self._timer = Timer(partial(dist.all_reduce, op=dist.ReduceOp.MIN), device)
-        self._averager = pieces.Averager(route, self._timer, device)
-        self._drift = Drift(route.group, device)
         name = f"DeepSpeed({type(self._engine.module).__name__})"
-        self._report = Report(name, self._choice, route.hosts, prints=workers.rank == 0)
+        least, prints = minimum_over(dist.group.WORLD), workers.rank == 0
+        self._driver = driver = Driver(name, route, device, self._choice, least, prints=prints)
+        driver.warm_up()
+        self._averager = pieces.Averager(route, driver.timer, device)
+        self._drift = Drift(route.group, device)
         if rule_names.is_auto(rule_names.running_rule()):
-            trial.stay(self._report, "")
+            trial.stay(driver.report, "")
 
     def _count_step(self) -> None:
         """ZeRO calls the step of torch's optimizer for each group, so its hooks cannot count."""
-        if self._choice.settled and not self._is_measured:
-            self._is_measured = True
-            remedies = Remedies(takes_shares=False)
-            meter().begin(Source(self._device, remedies, self._link_seconds))
+        if self._has_begun:
+            self._driver.estimate_speedup(takes_shares=False)
         meter().after_step(self)
         if (recorder := _recorder()) is not None:
             recorder.after_step(self._engine.basic_optimizer)
-
-    def _link_seconds(self, exchange: float) -> float:
-        timing = self._choice.settled
-        return exchange * (1 - timing.coding / timing.wait) if timing and timing.wait else exchange
 
 
 @cache

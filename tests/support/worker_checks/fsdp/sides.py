@@ -12,8 +12,8 @@ from torch.distributed._composable.fsdp import fully_shard
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from arignote.base.internals.dtensor import mesh_of as mesh_of_tensor
-from arignote.unchanged.fsdp.hosts import ranks_by_host
 from arignote.unchanged.fsdp.own_use import own_use
+from arignote.unchanged.tracking.workers import ranks_by_host
 from arignote.unchanged.unsupported import sharding
 
 if os.environ["WORLD_SIZE"] == "2":

@@ -1,13 +1,12 @@
 """The communication hook: DDP calls it with each bucket of gradients, while backward goes on.
 
-hook = Hook(wrapper, Route(group, hosts=["a", "a", "b", "b"]), Choice(4))
+hook = Hook(wrapper, driver)
 future = hook.average(bucket)       # as in a hook for DDP's `register_comm_hook`
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import torch
@@ -17,11 +16,8 @@ from torch.futures import Future
 
 from arignote.base import internals
 from arignote.base.internals.reducer import Wrapper
-from arignote.unchanged.qsgd.choice import Choice
-from arignote.unchanged.qsgd.report import Report
-from arignote.unchanged.qsgd.route import Route
+from arignote.unchanged.driver import Driver
 from arignote.unchanged.qsgd.sums import Sums
-from arignote.unchanged.qsgd.timer import Timer
 
 
 @internals.not_compiled
@@ -29,20 +25,15 @@ class Hook:
     """Averages the gradients of one DDP wrapper.
 
     Attributes:
-        auto_is_deciding: called after each backward pass. While it returns True, we try no other
-            bits.
         on_pass: called before the first bucket of each pass, also on a worker under `join()`.
     """
 
-    def __init__(self, wrapper: Wrapper, route: Route, choice: Choice) -> None:
-        self.auto_is_deciding: Callable[[Timer], bool] = lambda _: False
+    def __init__(self, wrapper: Wrapper, driver: Driver) -> None:
         self._wrapper = wrapper
-        self._route = route
-        least = partial(dist.all_reduce, op=dist.ReduceOp.MIN, group=route.group)
-        self._timer = Timer(least, wrapper.device)
-        self._sums = Sums(route, self._timer)
-        self.report = Report(wrapper.name, choice, route.hosts, prints=route.rank == 0)
-        self.choice = choice
+        self._driver = driver
+        self._route = driver.route
+        self._timer = driver.timer
+        self._sums = Sums(driver.route, driver.timer)
         self.on_pass: Callable[[], None] = lambda: None
         # The attributes below describe the running backward pass.
         self._last_index = -1
@@ -53,7 +44,8 @@ class Hook:
         """Start to replace the bucket's gradients by their mean over the workers."""
         # DDP numbers the buckets anew in each pass, so an index that does not rise begins one.
         if bucket.index() <= self._last_index:
-            self._begin_next_pass()
+            self._timer.end_pass(self._driver.report.sent_bytes)
+            self._driver.choose()
         if bucket.index() <= self._last_index or self._last_index < 0:
             self.on_pass()
         self._last_index = bucket.index()
@@ -61,13 +53,13 @@ class Hook:
             self._workers = self._count_workers()
 
         gradients = bucket.buffer().detach()
-        self.report.note(gradients)
+        self._driver.report.note(gradients)
         future: Future[Tensor] = Future()
         self._pending.append((future, gradients))
         with self._timer.waiting():
             # Divide first, so that a sum in fp16 cannot overflow.
             gradients.mul_(1 / self._workers)
-            self._sums.begin(gradients, self.choice.bits)
+            self._sums.begin(gradients, self._driver.choice.bits)
             # If DDP skips the buckets without gradients, any bucket may be the last one.
             if bucket.is_last() or self._wrapper.skips_buckets:
                 self._sums.finish()
@@ -75,16 +67,6 @@ class Hook:
                     waiting, mean = self._pending.pop()
                     waiting.set_result(mean)
         return future
-
-    def _begin_next_pass(self) -> None:
-        """End the timing of the last pass, and choose the bits anew if that is due; collective."""
-        self._timer.end_pass(self.report.sent_bytes)
-        is_deciding = self.auto_is_deciding(self._timer)
-        is_due = not is_deciding and self._timer.passes >= self.choice.passes
-        if is_due and (timing := self._timer.agree()):
-            self.choice.observe(timing)
-            self._route.is_eager = self.choice.settled is not None
-        self.report.end_pass()
 
     def _count_workers(self) -> int:
         """Return the number by which DDP would divide the sum; collective."""
