@@ -1,10 +1,11 @@
 """Fine-tune distilgpt2 with DeepSpeed's engine; `zero.py` launches it on emulated hosts.
 
-    zero_loop.py MODEL TEXT {full,lora} STEPS [MBIT FAST_STEPS]
+    zero_loop.py MODEL TEXT {full,doubled,lora} STEPS [MBIT FAST_STEPS]
 
-`full` trains all weights under ZeRO-2, and `lora` trains adapters under ZeRO-3. Both use fp32 and
-AdamW. Worker 0 prints one line of JSON. After FAST_STEPS, the link slows down to MBIT, so that the
-loading does not lengthen the measurement.
+`full` trains all weights under ZeRO-2, and `lora` trains adapters under ZeRO-3. `doubled` is `full`
+with twice the gradient accumulation, which gives one machine the global batch of two. All jobs use
+fp32 and AdamW. Worker 0 prints one line of JSON. After FAST_STEPS, the link slows down to MBIT, so
+that loading the model does not lengthen the measurement.
 """
 
 from __future__ import annotations
@@ -37,9 +38,9 @@ def engine_for(folder: str, job: str) -> Any:
     """Load the model as the Trainer would, and return its engine."""
     config = {
         "train_micro_batch_size_per_gpu": ROWS,
-        "gradient_accumulation_steps": ACCUMULATION,
+        "gradient_accumulation_steps": ACCUMULATION * (2 if job == "doubled" else 1),
         "gradient_clipping": 1.0,
-        "zero_optimization": {"stage": 2 if job == "full" else 3, "reduce_bucket_size": 5e7},
+        "zero_optimization": {"stage": 3 if job == "lora" else 2, "reduce_bucket_size": 5e7},
     }
     active = HfDeepSpeedConfig(config)
     no_dropout = dict.fromkeys(("attn_pdrop", "embd_pdrop", "resid_pdrop"), 0.0)
@@ -50,7 +51,7 @@ def engine_for(folder: str, job: str) -> Any:
         adapters = peft.LoraConfig(r=16, target_modules="all-linear", fan_in_fan_out=True)
         model = peft.get_peft_model(model, adapters)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
-    optimizer = torch.optim.AdamW(trained, 1e-4 if job == "full" else 1e-3, fused=True)
+    optimizer = torch.optim.AdamW(trained, 1e-3 if job == "lora" else 1e-4, fused=True)
     return deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
 
 
@@ -80,7 +81,7 @@ def main(folder: str, text: str, job: str, steps: str, mbit: str = "", fast: str
     for step in range(int(steps)):
         if str(step) == fast:
             slow_down(float(mbit))
-        for _ in range(ACCUMULATION):
+        for _ in range(engine.gradient_accumulation_steps()):
             batch = next(own)
             engine.backward(engine(input_ids=batch, labels=batch).loss)
             engine.step()
