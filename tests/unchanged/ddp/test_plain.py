@@ -1,14 +1,9 @@
 """What the rule auto makes of a script's first steps, without any workers."""
 
-from types import SimpleNamespace
-
 import pytest
 import torch
 from torch import nn
-from torch.optim import AdamW, RMSprop
 
-from arignote.base import accelerator
-from arignote.unchanged.auto import memory_check
 from arignote.unchanged.auto.eligibility import Watch
 
 
@@ -46,38 +41,3 @@ class WithoutSlices(torch.Tensor):
 def test_a_tensor_subclass_is_an_obstacle_before_its_weights_are_read():
     parameter = nn.Parameter(torch.ones(3).as_subclass(WithoutSlices))
     assert "tensor subclass" in obstacle_after([parameter], [[0], [0]])
-
-
-@pytest.mark.parametrize(
-    ("dtype", "kinds", "hosts", "frees_buckets", "per_weight"),
-    [
-        (torch.float32, [AdamW], 2, False, 4 + 1),
-        (torch.float32, [AdamW], 2, True, 4 + 1 - 4),
-        (torch.bfloat16, [AdamW], 4, True, 6 + 2 - 2),
-        (torch.float32, [RMSprop], 2, False, 8 + 1),
-        (torch.bfloat16, [AdamW, AdamW], 64, False, 8 + 4),
-    ],
-)
-def test_the_memory_of_a_hand_over_is_the_manuals(dtype, kinds, hosts, frees_buckets, per_weight):
-    weights = [nn.Parameter(torch.ones(100, dtype=dtype))]
-    optimizers = [kind(weights) for kind in kinds]
-    needed = memory_check.needed_bytes(weights, optimizers, hosts, frees_buckets=frees_buckets)
-    assert needed == 100 * per_weight
-
-
-def test_the_cache_counts_as_free_beyond_the_peak_of_a_step(monkeypatch):
-    allocator = SimpleNamespace(memory_reserved=lambda _: 900, max_memory_allocated=lambda _: 700)
-    monkeypatch.setattr(torch, "get_device_module", lambda _: allocator)
-    monkeypatch.setattr(accelerator, "memory_bytes", lambda _: (30, 1000))
-    assert memory_check.spare_bytes(torch.device("cuda", 0)) == 230
-
-
-@pytest.mark.parametrize(("is_integrated", "spare"), [(0, 230), (1, 700)])
-def test_the_page_cache_counts_as_free_on_an_integrated_gpu(monkeypatch, is_integrated, spare):
-    allocator = SimpleNamespace(memory_reserved=lambda _: 900, max_memory_allocated=lambda _: 700)
-    properties = SimpleNamespace(is_integrated=is_integrated)
-    monkeypatch.setattr(torch, "get_device_module", lambda _: allocator)
-    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (30, 2000))
-    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: properties)
-    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=500))
-    assert memory_check.spare_bytes(torch.device("cuda", 0)) == spare

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from arignote.base import accelerator, limits
+from arignote.rules.trickle.amount import DENSE
 from arignote.rules.trickle.code import Code, Rows
 from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origins, Terms
@@ -24,7 +25,6 @@ _MOST_ELEMENTS = 4 * windows.ELEMENTS
 _ELEMENTS_PER_THREAD = 1 << 22
 _BYTES_PER_ELEMENT = 64
 """An upper bound for the sample, its state, and the temporaries of a pass without Triton."""
-_ONE_IN = 63
 _REPEATS = 3
 
 
@@ -64,7 +64,8 @@ def _time_sample(count: int, dtype: torch.dtype, device: torch.device, is_on_hos
     weights, first, second = (noise.repeat(count // len(noise) + 1)[:count] for _ in range(3))
     vector = Vector([weights], {0: range(count)}, [range(1)], is_on_host=is_on_host)
     vector.common.zero_()
-    code = Code(_ONE_IN, [count])
+    # Dense messages cost the most, and the pass matters most on networks that are fast enough.
+    code = Code(DENSE, [count])
     buffer = torch.zeros(4, code.message_bytes, dtype=torch.uint8, device=device)
     messages = Messages(code, buffer, Rows([0, 2], [0, 1], 3), [0.5, 0.5])
     origins = Origins(np.array([Terms(1e-2, 1e-3, is_adam=True)]), [first], [second], [None])

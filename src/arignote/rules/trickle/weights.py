@@ -59,7 +59,7 @@ class Weights:
     """
 
     def __init__(
-        self, replica: Replica, transport: Transport, state: str, workers_on_host: int
+        self, replica: Replica, transport: Transport, state: str = "gpu", workers_on_host: int = 1
     ) -> None:
         self.transport = transport
         self._tensors = replaced.parts_of(replica)

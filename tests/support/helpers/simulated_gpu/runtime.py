@@ -70,6 +70,9 @@ cuda = SimpleNamespace(
         lambda index: SimpleNamespace(uuid=f"GPU-{index}", total_memory=1 << 30)
     ),
     max_memory_reserved=_of_device(lambda index: 0),
+    memory_reserved=_of_device(lambda index: 0),
+    max_memory_allocated=_of_device(lambda index: 0),
+    memory_allocated=_of_device(lambda index: 0),
     get_device_capability=_of_device(lambda index: tuple(machine.capability)),
     mem_get_info=_of_device(lambda index: (1 << 30, 1 << 30)),
     nccl=SimpleNamespace(version=lambda: machine.nccl_version),

@@ -1,4 +1,4 @@
-"""The pass on CPUs, for float32 and float64: compiled code that works block by block in the cache."""
+"""The pass on CPUs, for float32 and float64: compiled code, block by block in the cache."""
 
 from __future__ import annotations
 

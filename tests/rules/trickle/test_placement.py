@@ -1,0 +1,167 @@
+"""Where trickle puts its state, given the free memory of the GPU, the host and the cgroup."""
+
+from types import SimpleNamespace
+
+import psutil
+import pytest
+import torch
+from torch.optim import AdamW, RMSprop
+
+from arignote.base import accelerator, limits
+from arignote.rules.trickle import placement
+
+GPU, CPU = torch.device("cuda", 0), torch.device("cpu")
+GB = 10**9
+PLENTY = 1000 * GB
+
+
+def billion(dtype=torch.bfloat16, device=GPU):
+    """Return what `placement` reads of a billion parameters."""
+    size = dtype.itemsize
+    return [SimpleNamespace(device=device, itemsize=size, nbytes=size * GB, numel=lambda: GB)]
+
+
+def choose(weights, kinds=(AdamW,), hosts=2, workers=1, **options):
+    optimizers = [object.__new__(kind) for kind in kinds]
+    return placement.choose(weights, optimizers, hosts=hosts, workers_on_host=workers, **options)
+
+
+@pytest.fixture
+def free(monkeypatch, tmp_path):
+    """The free bytes: on the GPU at the peak of a step and between steps, and on the host."""
+    free = SimpleNamespace(peak=0, now=PLENTY, host=PLENTY)
+    monkeypatch.setattr(accelerator, "spare_bytes", lambda _: (free.peak, free.now))
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=free.host))
+    monkeypatch.setattr(limits, "_CGROUPS", tmp_path)
+    monkeypatch.setattr(limits, "_OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.delenv("LOCAL_WORLD_SIZE", raising=False)
+    return free
+
+
+@pytest.mark.parametrize(
+    ("dtype", "kinds", "hosts", "frees_buckets", "per_parameter"),
+    [
+        (torch.float32, [AdamW], 2, False, 4 + 1),
+        (torch.float32, [AdamW], 2, True, 4 + 1 - 4),
+        (torch.bfloat16, [AdamW], 4, True, 6 + 2 - 2),
+        (torch.float32, [RMSprop], 2, False, 8 + 1),
+        (torch.bfloat16, [AdamW, AdamW], 64, False, 8 + 4),
+    ],
+)
+def test_the_state_stays_on_a_gpu_that_has_the_documented_room(
+    free, dtype, kinds, hosts, frees_buckets, per_parameter
+):
+    free.peak = per_parameter * GB
+    assert choose(billion(dtype), kinds, hosts, frees_buckets=frees_buckets) == ("gpu", "")
+    free.peak -= 1
+    assert choose(billion(dtype), kinds, hosts, frees_buckets=frees_buckets) == ("host", "")
+
+
+def test_the_messages_and_the_windows_still_need_the_gpu(free):
+    assert choose(billion()).obstacle == (
+        "trickle needs about 1,000 MB of extra memory on GPU 0 even with its state in host memory, "
+        "but only 0 MB is free during training"
+    )
+    assert choose(billion(), frees_buckets=True) == ("host", "")
+    free.peak = free.now = GB
+    assert "on GPU 0" in choose(billion()).obstacle
+
+
+@pytest.mark.parametrize("workers", [1, 4])
+@pytest.mark.parametrize(
+    ("weights", "peak", "per_parameter"),
+    [
+        (billion(), GB, 6 + 2 + 3 * 2),
+        (billion(), PLENTY, 2),
+        (billion(torch.float32, CPU), 0, 4 + 1 + 4),
+    ],
+    ids=["state on the host", "only pinned messages", "offloaded"],
+)
+def test_the_host_needs_room_for_all_workers_and_a_checkpoint(
+    free, weights, peak, per_parameter, workers
+):
+    free.peak, free.host = peak, workers * per_parameter * GB
+    assert not choose(weights, workers=workers).obstacle
+    free.host -= 1
+    found = choose(weights, workers=workers)
+    assert f"{workers * per_parameter},000 MB of extra host memory" in found.obstacle
+    assert found.state == "gpu"
+
+
+@pytest.mark.parametrize(
+    ("own", "folder", "limit", "usage", "cache"),
+    [
+        ("0::/job/step", "job", "memory.max", "memory.current", "inactive_file"),
+        (
+            "4:memory:/docker/abc",
+            "memory",
+            "memory.limit_in_bytes",
+            "memory.usage_in_bytes",
+            "total_inactive_file",
+        ),
+    ],
+    ids=["v2", "v1"],
+)
+def test_a_cgroup_limits_the_host_memory(free, tmp_path, own, folder, limit, usage, cache):
+    free.peak = GB
+    (tmp_path / "own").write_text(own)
+    group = tmp_path / folder
+    group.mkdir()
+    (group / usage).write_text(str(20 * GB))
+    (group / "memory.stat").write_text(f"{cache} {4 * GB}")
+    (group / limit).write_text(str(30 * GB))
+    assert choose(billion()) == ("host", "")
+    assert placement.starts_on_host(billion(), 2, 1) is False, "the state is negligible"
+    free.now = 20 * GB
+    assert placement.starts_on_host(billion(), 2, 1)
+    (group / limit).write_text(str(29 * GB))
+    assert choose(billion()).obstacle == (
+        "the GPU has no room for trickle's state, and trickle needs about 14,000 MB of extra host "
+        "memory, but only 13,000 MB is free during training"
+    )
+    assert not placement.starts_on_host(billion(), 2, 1)
+
+
+def test_an_explicit_rule_counts_the_local_workers_outside_its_communicator(free, monkeypatch):
+    free.now, free.host = 20 * GB, 27 * GB
+    assert placement.starts_on_host(billion(), 2, 1)
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
+    assert not placement.starts_on_host(billion(), 2, 1)
+
+
+def test_the_state_leaves_the_host_if_the_gpu_has_room_or_the_host_has_filled_up(free):
+    free.peak, free.host = 7 * GB - 1, 8 * GB
+    assert "7,000 MB of extra memory on GPU 0" in placement.why_stay_on_host(billion(), 2, 1)
+    free.host -= 1
+    assert not placement.why_stay_on_host(billion(), 2, 1)
+    free.peak, free.host = 7 * GB, PLENTY
+    assert not placement.why_stay_on_host(billion(), 2, 1)
+
+
+@pytest.fixture
+def allocator(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 900)
+    monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda _: 700)
+    monkeypatch.setattr(torch.cuda, "memory_allocated", lambda _: 400)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (30, 2000))
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=500))
+    properties = SimpleNamespace(is_integrated=0)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: properties)
+    return properties
+
+
+def test_torchs_cache_counts_as_free(allocator):
+    assert accelerator.spare_bytes(GPU) == (230, 530)
+
+
+def test_the_page_cache_counts_as_free_on_an_integrated_gpu(allocator):
+    allocator.is_integrated = 1
+    assert accelerator.spare_bytes(GPU) == (700, 1000)
+
+
+def test_an_allocator_without_statistics(allocator, monkeypatch):
+    def unsupported(_):
+        raise RuntimeError("CUDAPluggableAllocator does not yet support getDeviceStats")
+
+    monkeypatch.setattr(torch.cuda, "memory_reserved", unsupported)
+    assert accelerator.spare_bytes(GPU) == (30, 30)
