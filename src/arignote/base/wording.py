@@ -105,14 +105,46 @@ KEEPS_QSGD = r"\[qsgd:bits=\d+\]|before auto finished tuning"
 """A pattern for the two messages above, which show that auto did not switch to trickle."""
 
 
-def auto_hands_over(model: str, rule: str, steps: int, share: float | None) -> str:
+def auto_hands_over(
+    model: str, rule: str, steps: int, share: float | None, *, uses_host_memory: bool = False
+) -> str:
     """Return the message for the switch; `share` of a step waited, if that is the reason."""
     reason = f"an earlier model already uses {rule}"
     if share is not None:
         reason = f"{share:.0%} of each step was spent waiting for the network"
+    memory = (
+        " The rule's state does not fit on the GPU, so it is kept in host memory."
+        * uses_host_memory
+    )
     return (
         f"switching {model} to {rule} (local steps with sparse, asynchronous updates) after "
-        f"{steps} steps because {reason}. From now on, the workers' weights will differ."
+        f"{steps} steps because {reason}.{memory} From now on, the workers' weights will differ."
+    )
+
+
+def update_is_too_slow(update_seconds: float, wait_seconds: float) -> str:
+    """Return the obstacle for a model whose update pass would cancel the gain of a switch."""
+    if math.isinf(update_seconds):
+        return "a test of its update pass ran out of memory"
+    return (
+        f"its update pass would take about {1e3 * update_seconds:,.0f} ms per step, which is too "
+        f"long to gain from saving the {1e3 * wait_seconds:,.0f} ms spent waiting for the network"
+    )
+
+
+def reads_local_gradients(option: str) -> str:
+    """Return the warning for a DeepSpeed script that reads gradients under trickle."""
+    return (
+        "the script reads gradients from DeepSpeed, but with trickle they are averaged only "
+        f"within each host. If it needs the average over all workers, use {option} instead."
+    )
+
+
+def trains_second_engine(option: str) -> str:
+    """Return the warning for a second DeepSpeed engine that trains while trickle is running."""
+    return (
+        "the script trains a second DeepSpeed engine, but with trickle the hosts have different "
+        f"weights. If the engines need the same weights on all workers, use {option} instead."
     )
 
 

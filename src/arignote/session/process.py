@@ -51,6 +51,7 @@ class Process:
         groups: the workers, and the servers if there are any.
         device: this worker's device; None before the first call of `arignote.device`.
         attachments: those that are still open, in the order of the `attach` calls.
+        rules_without_session: the open rules of DeepSpeed engines, which end like attachments.
         attached, sharded: how many modules were attached so far, and how many loaders sharded.
         loops: the open loops over sharded loaders.
         before_leaving: it is called when the script ends, and returns whether this worker has
@@ -61,6 +62,7 @@ class Process:
     def __init__(self, rendezvous: Rendezvous | None = None) -> None:
         self.device: torch.device | None = None
         self.attachments: list[Attachment] = []
+        self.rules_without_session: list[Any] = []
         self.attached = 0
         self.sharded = 0
         self.loops = Loops()
@@ -185,6 +187,8 @@ class Process:
             if not self.before_leaving():
                 for attachment in list(self.attachments):
                     self.close(attachment)
+                for rule in list(self.rules_without_session):
+                    rule.close()
             self.groups.whole.close()
         except ArignoteError as error:
             failure.report_and_exit(error, self._rank)

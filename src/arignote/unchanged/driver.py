@@ -21,6 +21,7 @@ from arignote.base.errors import UserError
 from arignote.base.internals import reducer
 from arignote.comm import waiting
 from arignote.unchanged.auto import trial
+from arignote.unchanged.auto.eligibility import Watch
 from arignote.unchanged.qsgd.choice import Choice
 from arignote.unchanged.qsgd.code import BLOCK, Exact
 from arignote.unchanged.qsgd.options import checked_options
@@ -95,9 +96,11 @@ class Driver:
             list(self.route.sum_(values, Exact(values.dtype), lambda: 0))
             accelerator.wait_for_stream(self.device)
 
-    def start_trial(self, parameters: Sequence[Tensor], model: trial.Model) -> None:
+    def start_trial(
+        self, parameters: Sequence[Tensor], model: trial.Model, watch: Watch | None = None
+    ) -> None:
         """Under `auto`, start to decide whether `model` should switch to `trickle`."""
-        self.trial = trial.trial_for(parameters, model, self.choice, self.report)
+        self.trial = trial.trial_for(parameters, model, self.choice, self.report, watch)
 
     def choose(self) -> None:
         """Let `auto` vote, or update the bit width, if either is due. All ranks must call this.

@@ -129,6 +129,10 @@ def _pass_of_trickle(module):
     _replace_result(module, "pass_seconds", lambda *_: float(os.environ.get(PASS_VARIABLE, "0")))
 
 
+def _copies_of_deepspeed(module):
+    _replace_result(module.Candidate, "extra_seconds", lambda *_: 0.0)
+
+
 def _waits_for_the_link(module):
     def note(_, watch, rule):
         if watch._intervals:
@@ -171,6 +175,7 @@ SUPPLIERS = {
     "arignote.rules.trickle.amount": _link_of_trickle,
     "arignote.rules.trickle.choice": _steps_of_trickle,
     "arignote.rules.trickle.cost": _pass_of_trickle,
+    "arignote.unchanged.zero.switch": _copies_of_deepspeed,
     "arignote.engine.slow_link": _waits_for_the_link,
     "arignote.engine.unlike_workers": _speeds_of_workers,
     "arignote.unchanged.tracking.collectives": _collectives_of_a_script,

@@ -38,6 +38,7 @@ _PATCHED = {
     "runtime.zero.partition_parameters": (
         "Init.__init__",
         "GatheredParameters.__init__",
+        "GatheredParameters.__enter__",
         "GatheredParameters.__exit__",
     ),
     "runtime.zero.stage_1_and_2": (
@@ -47,6 +48,7 @@ _PATCHED = {
     ),
     "runtime.zero.stage3": (
         "DeepSpeedZeroOptimizer_Stage3.overlapping_partition_gradients_reduce_epilogue",
+        "DeepSpeedZeroOptimizer_Stage3.step",
         "DeepSpeedZeroOptimizer_Stage3._pre_step",
         "DeepSpeedZeroOptimizer_Stage3._update_scale",
         "DeepSpeedZeroOptimizer_Stage3.get_fp32_grad_for_param",

@@ -119,7 +119,7 @@ REASONS: dict[str, dict[str, str]] = {
         "DeepSpeedZeroOptimizer*": "step _pre_step _update_scale *_reduce_epilogue "
         "get_fp32_grad_for_param",
         "Init": "__init__",
-        "GatheredParameters": "__init__ __exit__",
+        "GatheredParameters": "__init__ __enter__ __exit__",
         "deepspeed": "broadcast _get_sequence_data_parallel_*",
     },
     "Load cached Numba kernels faster": {"numba": "_rebuild_env"},

@@ -95,7 +95,7 @@ def _train(comm: Communicator, device: torch.device) -> dict[str, dict[str, Any]
     missed = abs(own.loss() - alone.loss()) / (first - alone.loss())
     # Unlike Python's `max`, torch's keeps a NaN.
     apart, missed = torch.tensor(comm.allgather_object([apart, missed], _WHAT)).amax(0).tolist()
-    rule = rule_names.running_rule()
+    rule = rule_names.rule_name(rule_names.running_rule())
     return {
         "auto with qsgd": {
             "difference": apart,

@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from statistics import median_low
 from traceback import walk_stack
+from typing import Any
 from weakref import WeakSet
 
 import torch
@@ -221,8 +222,7 @@ class Watch:
                     f"{name} also updates tensors outside the model, such as master weights or a "
                     "second model"
                 )
-            is_decoupled = name in _WITH_ANY_DECAY or group.get("decoupled_weight_decay")
-            if group.get("weight_decay") and not is_decoupled:
+            if has_coupled_decay(name, group):
                 yield (
                     f"{name} uses coupled weight_decay (unlike AdamW), which can cancel out "
                     "updates from other workers"
@@ -268,6 +268,12 @@ def is_known(optimizer: object) -> bool:
     """Return whether we know how an optimizer steps. A subclass may step differently."""
     kind = type(optimizer)
     return kind.__name__ in _KNOWN and kind.__module__.startswith(_PACKAGES)
+
+
+def has_coupled_decay(name: str, group: Mapping[str, Any]) -> bool:
+    """Return whether the optimizer class `name` normalizes weight decay with the gradient."""
+    is_decoupled = name in _WITH_ANY_DECAY or group.get("decoupled_weight_decay")
+    return bool(group.get("weight_decay")) and not is_decoupled
 
 
 def _calling_optimizers() -> Iterator[object]:

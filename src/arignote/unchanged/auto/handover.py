@@ -9,10 +9,11 @@ from weakref import WeakSet
 import torch.distributed as dist
 from torch import Tensor
 
-from arignote.base import accelerator
+from arignote.base import accelerator, rule_names
 from arignote.base.internals import reducer
 from arignote.base.internals.reducer import Wrapper
 from arignote.unchanged import unsupported
+from arignote.unchanged.speedup.progress import progress
 from arignote.unchanged.tracking import optimizers
 from arignote.unchanged.tracking.optimizer_order import parameter_ids
 
@@ -42,11 +43,16 @@ class LiveWrapper:
         # Lazy buckets are gone after the pass, so the peak of a step may not include them.
         return not (ddp.gradient_as_bucket_view or getattr(ddp, "lazy_bucket_allocation", False))
 
+    def extra_seconds(self) -> float:
+        """See `trial.Model.extra_seconds`."""
+        return 0.0
+
     def hand_over(self, rule: str) -> None:
         """See `trial.Model.hand_over`."""
         from arignote.unchanged.checks import weight_check
         from arignote.unchanged.shares import weighted_gradients
 
+        use_sessions(rule)
         # The step has ended, so no sum of qsgd is under way, and torch's reducers can go. The
         # patches come first, because they are what makes DDP build our reducer.
         self._patch()
@@ -60,6 +66,13 @@ class LiveWrapper:
         self._wrapper.ddp.reducer.ours.take_over()
         # Until now they have kept the loaders divided.
         weighted_gradients.close_all()
+
+
+def use_sessions(rule: str) -> None:
+    """Make `rule` the running rule of the process. Its sessions record the steps from now on."""
+    if (recorder := progress()) is not None:
+        recorder.end()
+    rule_names.hand_over_to(rule)
 
 
 def obstacle_beside(parameters: Sequence[Tensor]) -> str:

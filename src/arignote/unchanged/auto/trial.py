@@ -3,7 +3,8 @@
     passes 1 to 5       are timed with 4 bits, or only three        qsgd/decision.py
     their steps         show whether the script is plain            eligibility.py, step_hooks.py
     the next pass       the workers vote: stay, or hand over        `Trial.after_pass`
-    its step            they vote again, and hand over              `Trial.after_step`
+    its step            they vote again, check that `trickle` fits  `Trial.after_step`
+                        and is fast enough, and hand over
 
 The first vote lies in the backward pass, because only that surely runs on all workers. A worker may
 skip the optimizer's step, and wait for the others in a collective of the script. So before the
@@ -13,10 +14,11 @@ second vote, the workers check with a deadline that all have come to the step (`
 collective comes next. So a worker never acts alone on its own clock or on an obstacle that it has
 found: it puts that into a vote, and all derive the next phase from the same votes.
 
-Each model has a trial of its own. But a hand-over is for all wrappers of the process, which from
-then on run as if the user had named that rule. A later wrapper begins with qsgd again
-(`fallback.py`). If an earlier model then goes on under `trickle`, the new one follows it there,
-since whatever joins the two, such as clipping, would let its weights differ too.
+Each model has a trial of its own. A DeepSpeed engine switches alone. Otherwise a hand-over is for
+all wrappers of the process, which from then on run as if the user had named that rule. A later
+wrapper begins with qsgd again (`fallback.py`). If an earlier model then goes on under `trickle`,
+the new one follows it there, since whatever joins the two, such as clipping, would let its weights
+differ too.
 """
 
 from __future__ import annotations
@@ -33,23 +35,23 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from arignote.base import failure, internals, rule_names, wording
+from arignote.base import accelerator, failure, internals, rule_names, wording
 from arignote.base.internals.ddp import Collective
 from arignote.base.log import logger
 from arignote.comm.link_rate import measure_at_best
 from arignote.comm.notes import Notes, Topic
 from arignote.comm.waiting import say
 from arignote.session.process import process
-from arignote.unchanged.auto import handover, memory_check, step_hooks
+from arignote.unchanged.auto import handover, step_hooks
 from arignote.unchanged.auto.eligibility import Watch, is_known
 from arignote.unchanged.auto.step_hooks import open_trials
+from arignote.unchanged.checks.payloads import dense_values
 from arignote.unchanged.groups import process_group
 from arignote.unchanged.qsgd import decision
 from arignote.unchanged.qsgd.choice import TRIAL_PASSES, Choice
 from arignote.unchanged.qsgd.report import Report
 from arignote.unchanged.qsgd.step import MeasuredLink, Timing
 from arignote.unchanged.qsgd.timer import Timer
-from arignote.unchanged.speedup.progress import progress
 from arignote.unchanged.tracking import collectives
 from arignote.unchanged.unsupported import rule_option
 
@@ -67,7 +69,7 @@ _WHAT = "the decision of the rule auto"
 
 
 class Model(Protocol):
-    """What a trial needs from a DDP wrapper, or from a model that FSDP has sharded."""
+    """What a trial needs from a DDP wrapper, an FSDP model or a DeepSpeed engine."""
 
     def obstacle(self) -> str:
         """Return why `trickle` cannot take the model over now, or an empty text."""
@@ -75,8 +77,11 @@ class Model(Protocol):
     def has_spare_buckets(self) -> bool:
         """Return whether the model keeps a copy of the gradients, which `hand_over` frees."""
 
+    def extra_seconds(self) -> float:
+        """Return what `trickle` adds to a step apart from its update pass; collective."""
+
     def hand_over(self, rule: str) -> None:
-        """Replace the reducers of all wrappers, and start this rule; collective."""
+        """Stop averaging gradients, and start this rule; collective."""
 
 
 class _Phase(Enum):
@@ -101,14 +106,14 @@ _numbers = itertools.count()
 
 
 def trial_for(
-    parameters: Sequence[Tensor], model: Model, choice: Choice, report: Report
+    parameters: Sequence[Tensor], model: Model, choice: Choice, report: Report, watch: Watch | None
 ) -> Trial | None:
     """Return a trial for a model that all workers train, if the rule is auto."""
     if not rule_names.is_auto(rule_names.running_rule()):
         return None
     _watch_steps()
     collectives.observer = _on_collective
-    trial = Trial(parameters, model, choice, report)
+    trial = Trial(parameters, model, choice, report, watch or Watch(parameters))
     open_trials.add(trial)
     return trial
 
@@ -139,14 +144,19 @@ class Trial:
     """
 
     def __init__(
-        self, parameters: Sequence[Tensor], model: Model, choice: Choice, report: Report
+        self,
+        parameters: Sequence[Tensor],
+        model: Model,
+        choice: Choice,
+        report: Report,
+        watch: Watch,
     ) -> None:
         self.number = next(_numbers)
         self._choice = choice
         self._report = report
         self._model = model
         self._parameters = parameters
-        self.watch = Watch(parameters)
+        self.watch = watch
         self._workers = process().groups.workers
         self._phase = _Phase.TIMING
         self._passes = 0
@@ -160,6 +170,9 @@ class Trial:
         self._earlier_steps = _steps_of_sessions()
         self._is_beside_trickle = False
         """Whether an earlier model has made steps under `trickle` during this trial."""
+        self._state = ""
+        """The value for `trickle`'s option `state`, if this worker's weights are on a GPU."""
+        self._uses_host_memory = False
 
     def after_pass(self, timer: Timer) -> bool:
         """Vote if that is due, and return whether the trial is still deciding; collective.
@@ -200,6 +213,8 @@ class Trial:
         obstacle = next(filter(None, obstacles), "")
         if not obstacle and max(rates) - min(rates) > _RATE_TOLERANCE * max(rates):
             obstacle = "the workers' learning rates differ"
+        if not (obstacle or self._is_beside_trickle):
+            obstacle = self._lack_of_room() or self._lack_of_gain()
         if obstacle:
             self._stay(obstacle)
         else:
@@ -285,13 +300,37 @@ class Trial:
             )
             return self._model.obstacle() or unknown or handover.refused_feature()
         own = self._model.obstacle() or self.watch.last_obstacle()
-        return own or handover.obstacle_beside(self._parameters) or self._lack_of_room()
+        return own or handover.obstacle_beside(self._parameters)
 
     def _lack_of_room(self) -> str:
-        # Within a host, the flat gradients of bsp take the place of the buckets.
-        frees_buckets = self._next_rule == "trickle" and self._model.has_spare_buckets()
-        own, hosts = self.watch.own_optimizers(), self._workers.host_count
-        return memory_check.obstacle(self._parameters, own, hosts, frees_buckets=frees_buckets)
+        """Choose where the rule's state goes, and return why a worker has no room; collective."""
+        from arignote.rules.trickle import placement
+
+        weights = list(map(dense_values, self._parameters))
+        state, lack = placement.choose(
+            weights,
+            self.watch.own_optimizers(),
+            hosts=self._workers.host_count,
+            workers_on_host=len(self._workers.neighbors),
+            # Within a host, the flat gradients of bsp take the place of the buckets.
+            frees_buckets=self._next_rule == "trickle" and self._model.has_spare_buckets(),
+        )
+        if any(accelerator.is_gpu(weight.device) for weight in weights):
+            self._state = state
+        states, lacks = zip(*self._gather([state, lack]), strict=True)
+        self._uses_host_memory = "host" in states
+        return next((f"on worker {rank}, {lack}" for rank, lack in enumerate(lacks) if lack), "")
+
+    def _lack_of_gain(self) -> str:
+        """Time the rule's update pass, and return an obstacle if it is too slow; collective."""
+        from arignote.rules.trickle import cost
+
+        extra = self._model.extra_seconds()
+        own = cost.pass_seconds(list(map(dense_values, self._parameters)), self._state or "gpu")
+        seconds = max(self._gather(own + extra))
+        if decision.trickle_pays(self._timing, self._workers.host_count, TRIAL_PASSES, seconds):
+            return ""
+        return wording.update_is_too_slow(seconds, self._timing.link)
 
     def _stay(self, obstacle: str) -> None:
         self.close()
@@ -313,12 +352,10 @@ class Trial:
         rule, timing = self._next_rule, self._timing
         if self._workers.rank == 0:
             share = None if self._is_beside_trickle else timing.link / timing.step
-            say(wording.auto_hands_over(self._report.name, rule, self.watch.steps + 1, share))
+            facts = self._report.name, rule, self.watch.steps + 1, share
+            say(wording.auto_hands_over(*facts, uses_host_memory=self._uses_host_memory))
         # Every worker has the same votes, and qsgd has left the same weights on all. So from here
         # on none may turn back: one that stayed with qsgd would wait for gradients that never come.
-        if (recorder := progress()) is not None:
-            recorder.end()
-        rule_names.hand_over_to(rule)
         collectives.observer = None
         failure.advice = (
             f"the auto rule switched to {rule} during this run, which you can prevent by using "
@@ -326,7 +363,7 @@ class Trial:
         )
         # The script may step within `no_grad`, but a session looks at the graph.
         with torch.inference_mode(False), torch.enable_grad():
-            self._model.hand_over(rule)
+            self._model.hand_over(f"{rule}:state={self._state}" if self._state else rule)
         logger.addFilter(_after_hand_over)
 
 

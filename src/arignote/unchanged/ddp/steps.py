@@ -28,18 +28,15 @@ from arignote.unchanged.checks.weight_check import WeightCheck, mail
 from arignote.unchanged.ddp.buffers import Receiver, Sender, follow_worker_0
 from arignote.unchanged.ddp.pass_start import PassStart
 from arignote.unchanged.frameworks import trainer
-from arignote.unchanged.qsgd.step import MeasuredLink
 from arignote.unchanged.shares import weighted_gradients
 from arignote.unchanged.shares.shares import WeightedSteps
 from arignote.unchanged.speedup.estimate import Remedies
 from arignote.unchanged.speedup.step_timer import Meter, Source, meter
+from arignote.unchanged.speedup.trickle_waits import UNSETTLED_STEPS, TrickleWaits
 from arignote.unchanged.tracking import collectives
 from arignote.unchanged.tracking.optimizer_order import Optimizers
 from arignote.unchanged.tracking.optimizers import open_steps
 from arignote.unchanged.unsupported import sharding
-
-_UNSETTLED_STEPS = 6
-"""`trickle` has timed its first steps and changed its amount after about so many."""
 
 
 class Steps(EntryPoint):
@@ -89,9 +86,9 @@ class Steps(EntryPoint):
         source = Source(
             session.replica.trained[0].device,
             Remedies(takes_shares=not sharding.meshes),
-            _Waits(session).since_last_call,
+            TrickleWaits(session.rule).since_last_call,
             lambda: getattr(module(), "training", False),
-            _UNSETTLED_STEPS,
+            UNSETTLED_STEPS,
         )
         self._meter = meter()
         self._meter.begin(source)
@@ -326,27 +323,6 @@ class Steps(EntryPoint):
         return [
             session.entry_point for session in sessions if isinstance(session.entry_point, Steps)
         ]
-
-
-class _Waits:
-    """The time for which `trickle` waits for messages, as far as the link explains it."""
-
-    def __init__(self, session: Session) -> None:
-        self._recorder = session.recorder
-        self._rule = weakref.ref(getattr(session.rule, "outer", None) or session.rule)
-        self._before = 0.0, 0
-
-    def since_last_call(self, _: float) -> float:
-        """See `Source.link_seconds`."""
-        recorder, (seconds, steps) = self._recorder, self._before
-        self._before = now = recorder.seconds["comm"] + recorder.seconds["sync"], recorder.steps
-        wait = (now[0] - seconds) / max(now[1] - steps, 1)
-        if load := getattr(self._rule(), "link_load", None):
-            link, size = load
-            return min(
-                wait, MeasuredLink(link.bytes_per_second, 2 * link.latency_seconds).explains(size)
-            )
-        return wait
 
 
 def _trickles(session: Session) -> bool:

@@ -135,8 +135,13 @@ class Qsgd:
         """See `trial.Model.has_spare_buckets`."""
         return False
 
+    def extra_seconds(self) -> float:
+        """See `trial.Model.extra_seconds`."""
+        return 0.0
+
     def hand_over(self, rule: str) -> None:
         """The next backward pass starts a session, as the first one does under that rule."""
+        handover.use_sessions(rule)
         patches.prepare_for_sessions()
         handover.replace_reducers()
         self.link.driver.trial = None

@@ -1,9 +1,12 @@
 """Decide whether `trickle` would reach a loss sooner than qsgd does with 4 bits.
 
-`trickle` saves the wait for the link, and its own pass takes about as long as the coding. But it
-needs more steps for the same loss. So it pays if
+`trickle` saves the wait for the network and the time for quantizing, but it adds an update pass
+over the weights, and it needs more steps to reach the same loss. So it pays if
 
-    step / (step - wait for the link) > 1 + EXTRA_STEPS_PER_HOST * hosts + _BY_CHANCE
+    step / (step - saved) > 1 + EXTRA_STEPS_PER_HOST * hosts + _BY_CHANCE
+    saved = wait for the network - max(update pass - quantizing, 0)
+
+The update pass is only measured if the switch would pay without it.
 """
 
 from __future__ import annotations
@@ -23,10 +26,13 @@ _FAR = 4
 so if the bytes alone need that wait, since later passes cannot hide more of them."""
 
 
-def trickle_pays(timing: Timing, hosts: int, passes: int = TRIAL_PASSES) -> bool | None:
+def trickle_pays(
+    timing: Timing, hosts: int, passes: int = TRIAL_PASSES, update_seconds: float = 0.0
+) -> bool | None:
     """Return whether a hand-over pays, or None if more `passes` with 4 bits must be timed."""
-    price = (EXTRA_STEPS_PER_HOST * hosts + _BY_CHANCE) * (timing.step - timing.link)
+    saved = timing.link - max(update_seconds - timing.coding, 0.0)
+    price = (EXTRA_STEPS_PER_HOST * hosts + _BY_CHANCE) * (timing.step - saved)
     if passes >= TRIAL_PASSES:
-        return timing.link > price
-    unhidden = min(timing.link, timing.transfer - timing.overlap)
-    return True if timing.link > _FAR * price or unhidden > price else None
+        return saved > price
+    unhidden = min(saved, timing.transfer - timing.overlap)
+    return True if saved > _FAR * price or unhidden > price else None

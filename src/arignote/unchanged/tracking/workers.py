@@ -49,7 +49,7 @@ def _end_of_script() -> bool:
     assert progress is not None
     # Exit handlers that run after ours may still call collectives.
     collectives.progress = None
-    attachments = process().attachments
+    attachments = [*process().attachments, *process().rules_without_session]
     progress.announce_end(ENDED)
     can_leave = progress.comm.uses_gloo and all(session.can_leave_alone for session in attachments)
     if can_leave:

@@ -1,4 +1,4 @@
-"""The entry point for DeepSpeed scripts: ZeRO stays within each host, and qsgd joins those.
+"""The entry point for DeepSpeed scripts: ZeRO stays within each host, and a rule joins the hosts.
 
     g = sum over the hosts of round(the host's mean of its partition / the number of hosts)
 
@@ -12,6 +12,10 @@ update. Only ZeRO gets the group of the host, and all else still counts all work
     the optimizer's step     first averages the gradients, in pieces      mean.py, pieces.py
     some of these steps      compare the hosts' weights                   drift.py
     a checkpoint             is that of the first host                    engines.py
+
+With `trickle`, each host makes its own update instead, and the peers exchange sparse changes to the
+master weights (`with_trickle.py`, `masters.py`). `switch.py` has the checks that `auto` makes
+before it switches.
 
 `import torch` calls `install`, so the other files are only imported when the script gets that far.
 """

@@ -2,11 +2,13 @@
 
 Before the steps 1, 2, 4 and so on, the peers reduce a sample of their weights to its largest and
 its least values. They look at these a step later, so nobody waits for a GPU.
+
+Under `trickle`, the trained weights differ by design, so the rule's common weights are compared.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -18,10 +20,14 @@ from arignote.replica.probe import can_sample, sample
 from arignote.unchanged.checks.weight_check import Layout, Values, differing
 from arignote.unchanged.unsupported import rule_option, stop
 
+if TYPE_CHECKING:
+    from arignote.unchanged.zero.with_trickle import Trickling
+
 _RARELY = 256
 """From this step on, the weights are compared once in so many steps."""
 _ELEMENTS = 16
 """A sample has at most this many elements of each tensor."""
+_COMMON_ELEMENTS = 4096
 
 
 class Drift:
@@ -34,35 +40,48 @@ class Drift:
         self._taken: tuple[Layout, Reading] | None = None
         self._first: tuple[Layout, Values] | None = None
 
-    def before_step(self, module: nn.Module) -> None:
+    def before_step(self, module: nn.Module, trickling: Trickling | None = None) -> None:
         """Look at the last sample, and take another one if that is due; collective."""
         if self._taken is not None:
             self._compare(*self._taken)
         self._steps = steps = self._steps + 1
         is_due = steps & (steps - 1) == 0 or steps % _RARELY == 0
-        self._taken = self._take(module) if is_due else None
+        self._taken = self._take(module, trickling) if is_due else None
 
-    def _take(self, module: nn.Module) -> tuple[Layout, Reading] | None:
+    def _take(
+        self, module: nn.Module, trickling: Trickling | None
+    ) -> tuple[Layout, Reading] | None:
         # Plain DeepSpeed too has a copy of each frozen weight that it does not partition.
         parts = {
             name: sample(part, _ELEMENTS)
             for name, weight in module.named_parameters()
-            if weight.requires_grad or deepspeed.group_of(weight) is not None
+            if (
+                trickling is None
+                if weight.requires_grad
+                else deepspeed.group_of(weight) is not None
+            )
             if can_sample(part := deepspeed.stored_part(weight)) and part.is_floating_point()
         }
+        if trickling is not None:
+            (common,) = trickling.rule.common_state()
+            parts["trickle's shared copy of the weights"] = sample(common, _COMMON_ELEMENTS)
         if not parts:
             return None
         precisions = [torch.finfo(part.dtype).eps for part in parts.values()]
         layout = Layout(list(parts), list(map(len, parts.values())), precisions)
         moved = [part.float().to(self._device, non_blocking=True) for part in parts.values()]
-        own = torch.cat(moved).nan_to_num_(0, 0, 0)
+        rounds = torch.full((1,), trickling.slots.rounds if trickling else 0, device=self._device)
+        own = torch.cat([*moved, rounds]).nan_to_num_(0, 0, 0)
         # One maximum also gives the minimum, as that of the negated numbers.
         bounds = torch.stack([own, -own])
         dist.all_reduce(bounds, dist.ReduceOp.MAX, self._group)
         return layout, Reading(bounds)
 
     def _compare(self, layout: Layout, reading: Reading) -> None:
-        largest, negated = reading.get().numpy()
+        bounds = reading.get().numpy()
+        if bounds[:, -1].sum():
+            return  # The common weights are only equal after the same number of rounds.
+        largest, negated = bounds[:, :-1]
         if self._first is None or self._first[0] != layout:
             self._first = layout, largest
         if names := differing(largest, -negated, layout, self._first[1]):

@@ -7,6 +7,7 @@ evaluates, or an engine that only runs a teacher, works under every rule.
 from __future__ import annotations
 
 import functools
+import gc
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -18,10 +19,13 @@ import torch.distributed as dist
 from arignote.base import failure, rule_names
 from arignote.base.internals import deepspeed
 from arignote.comm.waiting import say
+from arignote.session.process import process
 from arignote.session.record import of_process
 from arignote.unchanged.checks import unused
+from arignote.unchanged.tracking import collectives
 from arignote.unchanged.unsupported import Obstacle, has_our_launcher, refuse, rule_option, stop
 from arignote.unchanged.zero import hosts, known, weights
+from arignote.unchanged.zero.masters import unsupported_feature
 from arignote.unchanged.zero.mean import Mean
 
 _obstacles: WeakKeyDictionary[Any, Obstacle] = WeakKeyDictionary()
@@ -32,14 +36,27 @@ _building: list[bool] = []
 """While an engine is being built, whether it stays within the hosts."""
 
 
-def _has_qsgd() -> bool:
+def _trickle() -> str:
+    """Return `trickle` with its options if the user has chosen it, also as in `bsp/trickle`."""
+    outer = os.environ.get(rule_names.RULE_VARIABLE, "").rpartition("/")[2]
+    return outer if rule_names.rule_name(outer) == "trickle" else ""
+
+
+def _rule_applies(*, may_train: bool) -> bool:
+    """Return whether the rule may keep a model within the hosts.
+
+    Under trickle, a DDP script may use ZeRO-3 to spread a frozen teacher over all hosts. That model
+    is left alone if it has no optimizer, or if DDP is already running.
+    """
+    if _trickle():
+        return hosts.has_grid() or (may_train and collectives.progress is None)
     return rule_names.is_qsgd(os.environ.get(rule_names.RULE_VARIABLE))
 
 
 def begin_init(original: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
     """Replace the constructor of `zero.Init`."""
     given = deepspeed.arguments_of(original, *arguments, **options)
-    if _has_qsgd() and given.get("enabled", True) and all(_building):
+    if _rule_applies(may_train=True) and given.get("enabled", True) and all(_building):
         deepspeed.create_default_group()
         if hosts.are_several() and not (known.of_run() or known.of_init(given)):
             _prepare(has_zero=True)
@@ -60,6 +77,7 @@ def build(original: Callable[..., None], engine: Any, /, *arguments: Any, **opti
     is_served = obstacle is None and hosts.are_several()
     if is_served:
         _prepare(has_zero=given["config_class"].zero_enabled)
+        _forget_replaced(given["model"])
     is_within = is_served and hosts.grid().peers is not None
     with _built(is_within=is_within):
         original(engine, *arguments, **options)
@@ -86,7 +104,8 @@ def train(original: Callable[..., Any], engine: Any, /, *arguments: Any, **optio
 
 
 def _obstacle_of(given: dict[str, Any]) -> Obstacle | None:
-    if not _has_qsgd():
+    has_optimizer = given.get("optimizer") is not None or given["config_class"].optimizer_name
+    if not _rule_applies(may_train=bool(has_optimizer)):
         advice = (
             f"Use {rule_option(rule_names.AUTO_RULE)} instead, or run the script without a rule."
         )
@@ -120,6 +139,19 @@ def _prepare(*, has_zero: bool) -> None:
         )
 
 
+def _forget_replaced(module: Any) -> None:
+    """Before a new engine allocates its memory, let go of the engines that it replaces."""
+    if hosts.trained_engines:
+        gc.collect()
+    for engine in list(hosts.trained_engines):
+        if hosts.is_replaced(engine, module):
+            hosts.trained_engines.discard(engine)
+    if process().rules_without_session:
+        from arignote.unchanged.zero.with_trickle import end_replaced
+
+        end_replaced(module)
+
+
 def _serve(engine: Any) -> None:
     feature = known.of_optimizer(type(engine.basic_optimizer).__name__)
     if name := deepspeed.unknown_optimizer(engine, hosts.grid().host):
@@ -127,7 +159,11 @@ def _serve(engine: Any) -> None:
     if feature:
         _obstacles[engine] = Obstacle(feature, "")
         return
-    _means[engine] = mean = Mean(engine)
+    if _trickle() and (feature := unsupported_feature(engine)):
+        advice = f"Use {rule_option(rule_names.AUTO_RULE)} instead."
+        _obstacles[engine] = Obstacle(f"trickle with {feature}", advice)
+        return
+    _means[engine] = mean = Mean(engine, _trickle())
     if deepspeed.has_partitions(engine.optimizer):
         _means[engine.optimizer] = mean
         deepspeed.before_reading(engine.module, mean.before_reading)
@@ -144,13 +180,29 @@ def _install() -> None:
     for method, when, call in (
         (f"{stage_2}.overlapping_partition_gradients_reduce_epilogue", _after, Mean.after_backward),
         (f"{stage_3}.overlapping_partition_gradients_reduce_epilogue", _after, Mean.after_backward),
-        (f"{stage_2}.step", _before, Mean.before_step),
         (f"{stage_3}._pre_step", _after, Mean.before_step),
-        (f"{stage_2}._update_scale", _after, Mean.after_verdict),
-        (f"{stage_3}._update_scale", _after, Mean.after_verdict),
         (f"{stage_3}.get_fp32_grad_for_param", _before, Mean.before_reading),
     ):
         deepspeed.replace(method, functools.partial(when, call))
+    deepspeed.replace(f"{stage_2}.step", _step_of_stage_2)
+    deepspeed.replace(f"{stage_3}.step", _step)
+    for stage in (stage_2, stage_3):
+        deepspeed.replace(f"{stage}._update_scale", _update_scale)
+
+
+def _step(original: Callable[..., Any], zero: Any, *more: Any, **named: Any) -> Any:
+    update = functools.partial(original, zero, *more, **named)
+    return _means[zero].step(update) if zero in _means else update()
+
+
+def _step_of_stage_2(original: Callable[..., Any], zero: Any, *more: Any, **named: Any) -> Any:
+    return _step(functools.partial(_before, Mean.before_step, original), zero, *more, **named)
+
+
+def _update_scale(original: Callable[..., None], zero: Any, has_overflow: bool = False) -> None:
+    if zero in _means:
+        zero.overflow = has_overflow = _means[zero].shared_overflow(has_overflow)
+    _after(Mean.after_verdict, original, zero, has_overflow)
 
 
 def _before(
@@ -191,12 +243,12 @@ def _load_module(
 ) -> Any:
     if engine.zero_optimization_partition_weights():
         _check_size(engine, checkpoint.get("dp_world_size"))
-    return original(engine, checkpoint, *more, **named)
+    return _before(Mean.before_load, original, engine, checkpoint, *more, **named)
 
 
 def _load_partitions(original: Callable[..., Any], engine: Any, *more: Any, **named: Any) -> Any:
     _check_size(engine, engine.loaded_checkpoint_dp_world_size)
-    result = original(engine, *more, **named)
+    result = _before(Mean.before_load, original, engine, *more, **named)
     if engine.optimizer in _means:
         # The loading has given each parameter new methods.
         deepspeed.before_reading(engine.module, _means[engine].before_reading)

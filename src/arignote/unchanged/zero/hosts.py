@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 import torch.distributed as dist
 
@@ -16,6 +17,8 @@ from arignote.unchanged.tracking.workers import ranks_by_host
 T = TypeVar("T")
 _grids: dict[Any, Grid] = {}
 """A script may destroy its default group, and create another one."""
+trained_engines: WeakSet[Any] = WeakSet()
+"""The engines that have made a step, and that the script has not replaced."""
 
 
 def are_several() -> bool:
@@ -60,9 +63,20 @@ def grid() -> Grid:
     return _grids[dist.group.WORLD]
 
 
+def has_grid() -> bool:
+    """Return whether an earlier model or engine has been kept within the hosts."""
+    return dist.group.WORLD in _grids
+
+
+def is_replaced(engine: Any, module: Any) -> bool:
+    """Return whether `engine` is None, or shares trainable parameters with the given module."""
+    ids = {id(parameter) for parameter in module.parameters() if parameter.requires_grad}
+    return engine is None or not ids.isdisjoint(map(id, engine.module.parameters()))
+
+
 def is_of_host(group: Any) -> bool:
     """Return whether `group` is the one that we have created for this host."""
-    return dist.group.WORLD in _grids and group is grid().host
+    return has_grid() and group is grid().host
 
 
 def together(name: str, call: Callable[[], T]) -> T:

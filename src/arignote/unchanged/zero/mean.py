@@ -1,18 +1,19 @@
-"""The mean of one engine's gradients over the hosts, with qsgd's route, timing and bits."""
+"""Synchronize one engine between the hosts: with qsgd's mean of the gradients, or with trickle."""
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from arignote.base import internals, rule_names
+from arignote.base import internals, rule_names, wording
 from arignote.base.internals import deepspeed
+from arignote.comm.waiting import say
 from arignote.session.process import process
 from arignote.unchanged.auto import trial
 from arignote.unchanged.checks import stalls, unused
@@ -21,28 +22,79 @@ from arignote.unchanged.qsgd.choice import Choice
 from arignote.unchanged.qsgd.route import Route
 from arignote.unchanged.speedup.progress import Progress, progress
 from arignote.unchanged.speedup.step_timer import meter
-from arignote.unchanged.unsupported import refuse
+from arignote.unchanged.unsupported import equal_weights_rule, refuse
 from arignote.unchanged.zero import hosts, pieces
 from arignote.unchanged.zero.drift import Drift
+from arignote.unchanged.zero.switch import Candidate
+
+if TYPE_CHECKING:
+    from arignote.unchanged.zero.with_trickle import Trickling
+
+T = TypeVar("T")
 
 
 @internals.not_compiled
 class Mean:
-    """Averages an engine's gradients once in a step. It connects the workers at its first use."""
+    """Averages an engine's gradients once in a step. It connects the workers at its first use.
 
-    def __init__(self, engine: Any) -> None:
+    Args:
+        rule: `trickle` with its options, which then replaces the mean. `auto` may set it later.
+    """
+
+    def __init__(self, engine: Any, rule: str) -> None:
         # A script may drop an engine to free its memory.
         self._engine = weakref.proxy(engine)
+        self._reference = weakref.ref(engine)
         self._device: torch.device = engine.device
         self._is_partitioned = deepspeed.has_partitions(engine.optimizer)
-        # The measurement sends more than many steps of LoRA do, and fixed bits do not need it.
-        bits = given_bits()
-        self._choice = Choice(bits, None if bits else trial.measure_link)
+        self._rule = rule
+        self._bits = None if rule else given_bits()
+        self._trickling: Trickling | None = None
+        self._candidate: Candidate | None = None
+        """Set while `auto` is deciding."""
         self._has_begun = False
+        self._has_read = False
+        """Whether the script has ever read the gradients."""
         self._was_read = False
         """Whether the script has read the gradients since the last backward pass."""
         self._is_ready = False
         """Whether that reading has already averaged all that the next step will use."""
+
+    def step(self, update: Callable[[], T]) -> T:
+        """Return `update()`, which is the step of a ZeRO optimizer; collective."""
+        if not self._has_begun:
+            hosts.together("the first step of DeepSpeed", self._begin)
+        if self._rule:
+            trickling = self._running_rule()
+            check = partial(self._drift.before_step, self._engine.module, trickling)
+            meter().timed("exchange", partial(hosts.together, "a step of DeepSpeed", check))
+            return trickling.step(update)
+        watch = self._candidate and self._candidate.watch
+        if watch:
+            watch.before_zero_step()
+        result = update()
+        if watch and self._driver.trial is not None:
+            watch.after_zero_step()
+            self._driver.trial.after_step()
+        return result
+
+    def _running_rule(self) -> Trickling:
+        if self._trickling is None or self._trickling.is_closed:
+            from arignote.unchanged.zero.with_trickle import Trickling
+
+            self._trickling = Trickling(self._reference(), self._rule)
+        return self._trickling
+
+    def _switch(self, rule: str) -> None:
+        self._rule = rule
+        self._candidate = None
+        del self._driver, self._averager
+        self._running_rule()
+
+    def before_load(self) -> None:
+        """End the rule, which would mistake loaded weights for an update. A step restarts it."""
+        if self._trickling is not None and not self._trickling.is_closed:
+            self._trickling.close()
 
     def after_backward(self) -> None:
         """The partitions have got new gradients."""
@@ -50,16 +102,32 @@ class Mean:
 
     def before_reading(self) -> None:
         """The script asks for a whole gradient, which is the mean of all workers; collective."""
-        if not self._was_read:
+        self._has_read = True
+        if self._rule:
+            _warn_once(wording.reads_local_gradients(equal_weights_rule()))
+        elif not self._was_read:
             self._of_partitions().divide_norms()
             self._was_read, self._is_ready = True, self._engine.is_gradient_accumulation_boundary()
 
     def before_step(self) -> None:
         """The optimizer is about to look at its partitions; collective."""
-        if not self._is_ready:
+        if not (self._is_ready or self._rule):
             self._of_partitions()
         self.after_backward()
         self._count_step()
+
+    def shared_overflow(self, overflow: bool) -> bool:
+        """Under trickle in fp16, return whether any host has an overflow; then collective.
+
+        Otherwise the hosts' learning rate schedules would drift apart, and a script that calls a
+        collective only after a skipped step would hang.
+        """
+        if not (self._rule and self._engine.fp16_enabled()):
+            return overflow
+        flag = torch.full((1,), bool(overflow), dtype=torch.int32, device=self._device)
+        share = partial(dist.all_reduce, flag, dist.ReduceOp.MAX, hosts.grid().peers)
+        meter().timed("exchange", partial(hosts.together, "DeepSpeed's overflow check", share))
+        return bool(flag)
 
     def after_verdict(self) -> None:
         """The optimizer has decided whether it skips this step.
@@ -97,16 +165,20 @@ class Mean:
             self._drift.before_step(self._engine.module)
             # DeepSpeed has not queued the update yet, so reading the timings does not wait for it.
             driver.choose()
+            if driver.trial is None:
+                self._candidate = None
             dtype = pieces.common_dtype(groups, least)
             with driver.timer.waiting():
-                norms = self._averager.average_(groups, dtype, self._choice.bits, measures=measures)
+                norms = self._averager.average_(
+                    groups, dtype, driver.choice.bits, measures=measures
+                )
             elements = sum(tensor.numel() for group in groups for tensor in group)
             workers = len(hosts.grid().own) if self._is_partitioned else 1
             driver.report.note(
                 torch.empty((), dtype=dtype, device=self._device).expand(workers, elements)
             )
             driver.timer.end_pass(driver.report.sent_bytes)
-            meter().note_pass(self._choice.settled)
+            meter().note_pass(driver.choice.settled)
             return norms
 
         return meter().timed("exchange", partial(hosts.together, stalls.PASS, average))
@@ -116,6 +188,12 @@ class Mean:
         unused.note_training()
         meter().batch_counter.start()
         grid, device, workers = hosts.grid(), self._device, process().groups.workers
+        hosts.trained_engines.add(self._reference())
+        if len(hosts.trained_engines) > 1 and process().rules_without_session:
+            _warn_once(wording.trains_second_engine(equal_weights_rule()))
+        self._drift = Drift(grid.peers if self._is_partitioned else dist.group.WORLD, device)
+        if self._rule:
+            return
         if self._is_partitioned:
             route = Route(grid.peers, list(map(str, range(len(grid.ranks)))))
         else:
@@ -125,20 +203,27 @@ class Mean:
             route = Route(dist.group.WORLD, [peer.host for peer in workers.peers], within)
         name = f"DeepSpeed({type(self._engine.module).__name__})"
         least, prints = minimum_over(dist.group.WORLD), workers.rank == 0
-        self._driver = driver = Driver(name, route, device, self._choice, least, prints=prints)
+        # The measurement sends more than many steps of LoRA do, and fixed bits do not need it.
+        choice = Choice(self._bits, None if self._bits else trial.measure_link)
+        self._driver = driver = Driver(name, route, device, choice, least, prints=prints)
         driver.warm_up()
         self._averager = pieces.Averager(route, driver.timer, device)
-        self._drift = Drift(route.group, device)
         if rule_names.is_auto(rule_names.running_rule()):
-            trial.stay(driver.report, "")
+            self._candidate = Candidate(self._engine, driver, self._switch, lambda: self._has_read)
 
     def _count_step(self) -> None:
         """ZeRO calls the step of torch's optimizer for each group, so its hooks cannot count."""
-        if self._has_begun:
+        if self._has_begun and not self._rule:
             self._driver.estimate_speedup(takes_shares=False)
         meter().after_step(self)
         if (recorder := _recorder()) is not None:
             recorder.after_step(self._engine.basic_optimizer)
+
+
+@cache
+def _warn_once(message: str) -> None:
+    if process().groups.workers.rank == 0:
+        say(message)
 
 
 @cache

@@ -4,12 +4,15 @@ DeepSpeed broadcasts them over the group that partitions them: in an engine's co
 `zero.Init` and its `Module.apply`, and at the end of `GatheredParameters`. Under plain DeepSpeed
 that group has all workers. So before each such broadcast, the source gives the weights to its
 peers. Every save makes these broadcasts too, so the peers first compare checksums.
+
+Under `trickle` the checksums always differ, so only what the source has modified is sent.
 """
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
+from itertools import compress
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -17,7 +20,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from arignote.base.checksums import checksum_of
 from arignote.base.internals import deepspeed
+from arignote.session.process import process
 from arignote.unchanged.qsgd.start import differing
 from arignote.unchanged.zero import hosts
 
@@ -26,6 +31,10 @@ _writers: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 """The `modifier_rank` of each `GatheredParameters` whose parameters lie within the hosts."""
 _writer: list[int] = []
 """That of the one which is ending."""
+_checksums: WeakKeyDictionary[Any, list[int]] = WeakKeyDictionary()
+"""Under `trickle`, the checksums of the parameters that each context has gathered on the source."""
+_unmodified: set[int] = set()
+"""The addresses of the parameters that the source has only read, in the context that is ending."""
 
 
 @functools.cache
@@ -33,6 +42,7 @@ def install() -> None:
     """Make the patches, because something is about to be partitioned within the hosts."""
     deepspeed.replace("broadcast", _broadcast)
     deepspeed.replace("GatheredParameters.__init__", _gather)
+    deepspeed.replace("GatheredParameters.__enter__", _start_gathering)
     deepspeed.replace("GatheredParameters.__exit__", _end_gathering)
 
 
@@ -63,7 +73,8 @@ def _broadcast(
     # DeepSpeed names this host's first worker where it means worker 0.
     source = _writer[-1] if _writer else 0 if src == grid.own[0] else src
     place = _place_of(source)
-    carried = [tensor] if grid.own[place] == dist.get_rank() else []
+    is_carrier = grid.own[place] == dist.get_rank() and tensor.data_ptr() not in _unmodified
+    carried = [tensor] if is_carrier else []
     hosts.together(_WHAT, functools.partial(take_from_, source, carried, tensor.device))
     return original(tensor, grid.own[place], group, *more, **named)
 
@@ -88,9 +99,36 @@ def _gather(
     original(context, params, modifier_rank, fwd_module, enabled)
 
 
+def _start_gathering(original: Callable[..., Any], context: Any) -> Any:
+    result = original(context)
+    is_writing = context.enabled and context.src_rank is not None
+    if (
+        is_writing
+        and process().rules_without_session
+        and hosts.is_of_host(deepspeed.group_of(context.params[0]))
+    ):
+        _checksums[context] = _checksums_on_source(context)
+    return result
+
+
+def _checksums_on_source(context: Any) -> list[int]:
+    is_source = dist.get_rank() == _writers.get(context, 0)
+    return [checksum_of([parameter]) for parameter in context.params if is_source]
+
+
+def _note_unmodified(context: Any) -> None:
+    pairs = zip(_checksums.pop(context), _checksums_on_source(context), strict=True)
+    own = [before == after for before, after in pairs]
+    are_same = process().groups.workers.allgather_object(own, _WHAT)[_writers.get(context, 0)]
+    _unmodified.update(parameter.data_ptr() for parameter in compress(context.params, are_same))
+
+
 def _end_gathering(original: Callable[..., Any], context: Any, *error: Any) -> Any:
     _writer[:] = [_writers[context]] if context in _writers else []
     try:
+        if context in _checksums:
+            hosts.together(_WHAT, functools.partial(_note_unmodified, context))
         return original(context, *error)
     finally:
         _writer.clear()
+        _unmodified.clear()
