@@ -14,6 +14,7 @@ from typing import NamedTuple
 import pytest
 import supplied_timings
 import torch
+from safetensors.torch import load_file
 
 ENVIRONMENTS = os.environ.get("TESTS_PROGRAMS")
 SUPPORT = Path(__file__).parents[1] / "support/programs"
@@ -98,11 +99,14 @@ CASES = {
 }
 
 
-def run(lab, program, command, *, is_direct=True, gpus=1, code=0, then="", has_probe=True):
+def run(
+    lab, program, command, *, is_direct=True, gpus=1, code=0, then="", has_probe=True, is_slow=False
+):
     """Run a program's command in a folder that only the first host has; return the output.
 
     Args:
         then: further lines for the shell, in which `$OURS` is our command.
+        is_slow: whether the network is so slow that auto switches to trickle.
     """
     lab.installed.append(Path(ENVIRONMENTS).absolute())
     commands = Path(ENVIRONMENTS, program, "bin").absolute()
@@ -112,7 +116,7 @@ def run(lab, program, command, *, is_direct=True, gpus=1, code=0, then="", has_p
     lab(
         f"""export {OFFLINE}; unset PYTHONPATH PYTEST_CURRENT_TEST
         {prepare} || exit
-        export {stand_in} {supplied_timings.STEP_VARIABLE}=2
+        export {stand_in} {supplied_timings.STEP_VARIABLE}={0.01 if is_slow else 2}
         export PYTHONPATH={f"{SUPPORT}/probe:" * has_probe}{supplied_timings.FOLDER}
         echo export {stand_in} >> $TOP/disk1/.bashrc
         {"for n in 0 1; do $ON h$n nft flush ruleset; done" if is_direct else ""}
@@ -120,6 +124,7 @@ def run(lab, program, command, *, is_direct=True, gpus=1, code=0, then="", has_p
         note run $OURS {command}
         {then}""",
         has_compiler=True,
+        rate="4mbit" if is_slow else "1gbit",
         timeout=1700 if then else 800,
     )
     return lab.log("run", code)
@@ -185,6 +190,30 @@ def test_a_recipe_for_deepspeed_trains_saves_and_resumes(lab, name, stage):
     for step in (2, 4):
         (saved,) = lab.project.glob(f"out/**/global_step{step}/*optim_states.pt")
         assert saved.name == "bf16_zero_pp_rank_0_mp_rank_00_optim_states.pt"
+
+
+@pytest.mark.timeout(1800)
+def test_trl_with_zero_3_switches_to_trickle_evaluates_saves_and_resumes(lab):
+    command = (
+        "trl sft --model_name_or_path model --dataset_name texts --output_dir out --max_steps 14 "
+        "--per_device_train_batch_size 1 --save_steps 7 --eval_strategy steps --eval_steps 7 "
+        "--dataset_test_split train --per_device_eval_batch_size 24 --accelerate_config zero3"
+    )
+    python = Path(ENVIRONMENTS, "trl/bin/python").absolute()
+    then = f"""mkdir first && mv probe-* first && rm -r out/checkpoint-14 || exit
+        note resumed $OURS {command} --resume_from_checkpoint out/checkpoint-7
+        note whole {python} out/checkpoint-14/zero_to_fp32.py out/checkpoint-14 whole"""
+    outputs = run(lab, "trl", command, then=then, is_slow=True), lab.log("resumed")
+    for folder, output in zip((lab.project / "first", lab.project), outputs, strict=True):
+        assert "switching DeepSpeed(LlamaForCausalLM) to trickle" in output, output
+        assert "eval_loss" in output and "Traceback" not in output, output
+        here, there = (json.loads((folder / f"probe-{n}.json").read_text()) for n in range(2))
+        assert here["weights"][0] == there["weights"][0]
+        assert here["weights"][-1] != there["weights"][-1]
+    lab.log("whole")
+    whole = torch.load(lab.project / "whole/pytorch_model.bin")
+    saved = load_file(lab.project / "out/model.safetensors")
+    assert saved and all(torch.equal(whole[name].to(one.dtype), one) for name, one in saved.items())
 
 
 @pytest.mark.timeout(1800)

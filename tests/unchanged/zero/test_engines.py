@@ -7,51 +7,24 @@ import re
 import subprocess
 import sys
 from importlib.util import find_spec
-from pathlib import Path
 
-import pretended_hosts
 import pytest
 import torch
+from deepspeed_runs import (
+    NEEDS_DEEPSPEED,
+    VERSIONS,
+    has_old,
+    largest,
+    one_error,
+    path_for,
+    run,
+    stages,
+)
 from torch_launch import environment_of
 
-PROGRAMS = Path(__file__).parents[2] / "support/worker_checks/zero"
-NEWEST, OLD = Path(sys.prefix, "deepspeed"), Path(sys.prefix, "old-deepspeed")
 EXACT = "qsgd:bits=32"
-pytestmark = [
-    pytest.mark.skipif(not NEWEST.exists(), reason="`make setup` installs DeepSpeed"),
-    pytest.mark.timeout(2000),
-]
+pytestmark = NEEDS_DEEPSPEED
 slow = pytest.mark.slow
-has_old = pytest.mark.skipif(not OLD.exists(), reason="`make test-all` installs DeepSpeed 0.17")
-VERSIONS = ["newest", pytest.param("0.17", marks=has_old)]
-
-
-def path_for(cli, version="newest"):
-    """The folder of the newest version also has the packages that DeepSpeed needs."""
-    folders = [NEWEST] if version == "newest" else [OLD, NEWEST]
-    return ":".join(map(str, [environment_of(cli)["PYTHONPATH"], *folders]))
-
-
-def run(cli, hosts, rule, cases, *, program="loops.py", version="newest", code=0):
-    """Return what the cases have found, and what the workers have said."""
-    variables = {"DS_ACCELERATOR": "cpu", "TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}
-    variables |= {"TESTS_IMPORTS": "deepspeed", "TRITON_CACHE_DIR": str(cli.folder)}
-    if program == "pretrained.py":
-        variables["TESTS_IMPORTS"] += " peft transformers.models.llama.modeling_llama"
-    if rule:
-        variables["ARIGNOTE_RULE"] = rule
-    variables["PYTHONPATH"] = path_for(cli, version)
-    (result := cli.folder / "found.pt").unlink(missing_ok=True)
-    command = sys.executable, pretended_hosts.__file__, hosts, PROGRAMS / program, "found", *cases
-    options = {"cwd": cli.folder, "env": environment_of(cli, **variables), "timeout": 900}
-    done = subprocess.run(command, capture_output=True, text=True, check=False, **options)
-    assert done.returncode == code, done.stdout + done.stderr
-    said = done.stderr
-    return (None if code else torch.load(result)), said
-
-
-def largest(ours, plain):
-    return float((ours - plain).abs().max())
 
 
 def relative(ours, plain):
@@ -74,11 +47,6 @@ def compare(cli, hosts, cases, *, within=1e-6, distance=largest, rule=EXACT, **o
     sys.stdout.write(f"at most {max(apart.values()):.1e} apart\n")
     assert {name: value for name, value in apart.items() if not value <= within} == {}
     return said
-
-
-def stages(case, numbers="0123"):
-    name, _, options = case.partition(",")
-    return [",".join(filter(None, [name, f"stage={number}", options])) for number in numbers]
 
 
 def test_each_stage_ends_with_the_weights_of_plain_deepspeed(cli):
@@ -183,11 +151,6 @@ def test_a_checkpoint_is_that_of_one_host(cli, hosts, version):
         )
 
 
-def one_error(said):
-    assert "Traceback" not in said, said
-    return re.findall("arignote: error: (.*)", said)[0]
-
-
 @slow
 def test_a_checkpoint_of_all_workers_gets_a_line(cli):
     run(cli, "ab", None, [f"resumes,stage={n},steps=1,save=all{n}" for n in "23"])
@@ -246,7 +209,7 @@ def test_a_script_that_does_not_train_works_under_every_rule(cli, rule):
 
 @slow
 def test_the_other_rules_name_auto(cli):
-    _, said = run(cli, "ab", "trickle", ["train,stage=2"], code=1)
+    _, said = run(cli, "ab", "bsp", ["train,stage=2"], code=1)
     assert "uses DeepSpeed. Use ARIGNOTE_RULE=auto instead, or run the script" in one_error(said)
 
 

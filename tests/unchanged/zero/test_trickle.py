@@ -1,0 +1,93 @@
+"""DeepSpeed's engines under trickle, and the decision of auto to switch to it."""
+
+import re
+
+import pytest
+from deepspeed_runs import NEEDS_DEEPSPEED, VERSIONS, largest, one_error, run, stages
+
+FIXED = "trickle:one_in=15,delay=2"
+pytestmark = NEEDS_DEEPSPEED
+slow = pytest.mark.slow
+
+
+def run_cases(cli, hosts, rule, cases, **options):
+    return run(cli, hosts, rule, cases, program="trickling.py", **options)
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_each_stage_ends_with_the_weights_of_trickle_under_ddp(cli, version):
+    cases = [*stages("with_engine", "123"), *stages("with_engine,offload", "23")]
+    found, _ = run_cases(cli, "ab", FIXED, [*cases, "with_ddp"], version=version)
+    wanted = found["with_ddp"]["weights"]
+    assert largest(*wanted) > 1e-4, "the hosts did not take local steps"
+    for case in cases:
+        assert largest(found[case]["weights"], wanted) <= 1e-6, case
+
+
+@slow
+@pytest.mark.parametrize("version", VERSIONS)
+def test_each_host_learns_from_the_other(cli, version):
+    cases = [
+        "learns,stage=1,optimizer=sgd",
+        "learns,stage=2,dtype=bf16,round_robin_gradients",
+        "learns,stage=2,dtype=bf16,offload,optimizer=fused",
+        "learns,stage=3,dtype=bf16,init,offload,parameters",
+        *("overflows,stage=2,offload", "overflows,stage=3"),
+    ]
+    _, said = run_cases(cli, "aabb", "bsp/trickle", cases, version=version)
+    assert "second DeepSpeed engine" not in said and "learning rate" not in said
+
+
+@slow
+@pytest.mark.parametrize("version", VERSIONS)
+def test_checkpoints_and_traffic(cli, version):
+    cases = [*stages("goes_back", "23"), "saves_without_sending", "is_freed"]
+    run_cases(cli, "aabb", FIXED, [*cases, *stages("stays_within_hosts", "23")], version=version)
+
+
+@slow
+def test_warnings_and_errors(cli):
+    _, said = run_cases(cli, "ab", FIXED, ["is_warned", "is_refused", "diverges"], code=1)
+    for words in ("reads gradients", "trains a second DeepSpeed engine"):
+        assert len(re.findall(f"the script {words}.*use ARIGNOTE_RULE=qsgd", said)) == 1, said
+    assert "differ between hosts before step 4 (in trickle's shared copy" in one_error(said)
+
+
+@slow
+def test_a_worker_that_leaves_its_loop_is_named(cli):
+    _, said = run_cases(cli, "ab", FIXED, ["leaves_early"], code=1)
+    assert "left its training loop early" in said
+
+
+@slow
+def test_the_teacher_of_a_ddp_script_spans_all_hosts(cli):
+    run_cases(cli, "ab", FIXED, ["teacher_of_ddp", "teacher_of_ddp,init"])
+
+
+@slow
+def test_auto_switches_plain_scripts(cli):
+    cases = ["switches,stage=1,dtype=fp16", "switches,stage=2,offload,optimizer=fused"]
+    cases += ["switches,stage=3,dtype=bf16"]
+    _, said = run_cases(cli, "aabb", "auto", cases)
+    assert said.count("switching DeepSpeed(Sequential) to bsp/trickle") == len(cases), said
+    assert "qsgd" not in said
+
+
+@slow
+def test_auto_says_why_it_stays_on_qsgd(cli):
+    reasons = {
+        "stage=0": "uses ZeRO stage 0",
+        "optimizer=unknown": "uses the optimizer OwnAdamW",
+        "optimizer=fused_l2": "FusedAdam with coupled weight decay",
+        "habit=reads": "reads the averaged gradients",
+        "habit=edits": "modifies the weights outside",
+        "habit=gathers": "collective calls send 40,000 bytes",
+        "habit=separate": "a separate SGD",
+        "habit=slow_pass": "update pass would take about 900 ms",
+        "habit=full_host": "on worker 1, trickle needs about .* host memory",
+        "habit=engines": "several DeepSpeed engines",
+    }
+    _, said = run_cases(cli, "ab", "auto", [f"stays,{options}" for options in reasons])
+    given = re.findall("cannot switch to trickle because (.*)", said)
+    for reason, line in zip(reasons.values(), given, strict=True):
+        assert re.search(reason, line), said
