@@ -45,8 +45,8 @@ class LinkRate:
     def __str__(self) -> str:
         if not self.mbit:
             return (
-                "summing in rank order, as at the start of the run (set launch.link_mbit for "
-                "faster communication)"
+                "summing in rank order, as at the start of the run (set launch.link_mbit to the "
+                "network bandwidth for faster communication)"
             )
         rate = f"{self.mbit / 1000:g} Gbit/s" if self.mbit >= 1000 else f"{self.mbit} Mbit/s"
         how = {"measured": "measured and rounded", "stored": "as at the start of the run"}

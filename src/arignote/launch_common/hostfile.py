@@ -133,18 +133,18 @@ def _parse_line(line: str) -> Host:
     given = {"slots": match[2]} if match[2] else {}
     for word in words:
         key, equals, value = ("slots", "=", word) if _COUNT.fullmatch(word) else word.partition("=")
-        meaning = _MEANINGS.get(key.lower().replace("-", "_"))
-        if not (meaning and equals and value):
+        option_name = _MEANINGS.get(key.lower().replace("-", "_"))
+        if not (option_name and equals and value):
             raise ValueError(
                 f"{usage}. {key!r} is not one of the supported options (slots=, max_slots=, user= "
                 "and ifhn=)."
             )
-        if given.setdefault(meaning, value) != value:
+        if given.setdefault(option_name, value) != value:
             raise ValueError(
-                f"{meaning} is specified twice with different values. Keep only one of them."
+                f"{option_name} is specified twice with different values. Keep only one of them."
             )
-        if meaning in _NOT_APPLIED:
-            _say_not_applied(meaning)
+        if option_name in _NOT_APPLIED:
+            _say_not_applied(option_name)
     counts = [given[key] for key in ("slots", "max_slots") if key in given] or ["1"]
     if not all(map(_COUNT.fullmatch, counts)) or not int(counts[0]):
         raise ValueError(usage)

@@ -167,8 +167,8 @@ def _slurm(environment: Mapping[str, str]) -> Allocation | None:
         raise UserError(
             f"Slurm job {environment.get('SLURM_JOB_ID', '')} is a heterogeneous job with {parts} "
             "components, but a run can only use one component. Request all tasks in a single "
-            "component, without the `:` separator. Its nodes can still have different numbers of "
-            "tasks (for example, `salloc -N 2 -n 3`)."
+            "component, without the `:` separator. The nodes of that component can still have "
+            "different numbers of tasks (for example, `salloc -N 2 -n 3`)."
         )
     job, nodes = environment.get("SLURM_JOB_ID"), environment.get("SLURM_JOB_NODELIST")
     if job is None or not nodes:

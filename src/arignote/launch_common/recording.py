@@ -43,9 +43,9 @@ def record(folder: Path, log: str, run: Callable[[list[int]], int]) -> int:
                 _show_summary(folder, status)
             else:
                 sys.stderr.write(
-                    "arignote: no training steps were recorded. To record steps, the script must "
-                    "use a rule or arignote.attach, it must step a torch optimizer, and worker 0 "
-                    f"must be able to access {folder}\n"
+                    "arignote: no training steps were recorded. Steps are only recorded if the "
+                    "script uses a rule or arignote.attach and steps a torch optimizer. Worker 0 "
+                    f"must also be able to access {folder}\n"
                 )
     return code
 

@@ -73,8 +73,9 @@ def _refuse_unsuited(rule: RuleSpec) -> None:
     options = rule.options
     if options.asynchronous:
         raise UserError(
-            f"--rule {rule.name} is asynchronous and requires Arignote's data loader. Use a "
-            "synchronous rule (bsp, local-sgd or diloco), or call arignote.attach in your script."
+            f"--rule {rule.name} is asynchronous and requires Arignote's data loader, which an "
+            "unmodified script does not use. Use a synchronous rule (bsp, local-sgd or diloco), or "
+            "call arignote.attach in your script."
         )
     if rule.name != "bsp":
         return

@@ -39,9 +39,9 @@ _SMALLEST = 1e-3
 _SETTINGS_TOLERANCE = 1e-5
 _WHAT = "the comparison of the workers' weights"
 _USUAL_CAUSES = (
-    "this usually happens when the script modifies weights or gradients on only one worker, "
-    "based on a worker's local batch{hint}, or using random numbers that are seeded differently "
-    "on each worker"
+    "this usually happens when the script modifies weights or gradients differently on each "
+    "worker, for example on only one worker, based on a worker's local batch{hint}, or using "
+    "random numbers that are seeded differently on each worker"
 )
 
 

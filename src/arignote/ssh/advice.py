@@ -46,15 +46,15 @@ class Advice:
             lazy = mirrors.placeholders() if host in self._hosts.remote else []
             if paths := [path for path in lazy if Path(path).name in error]:
                 lines.append(
-                    f"{host} had not fetched {shorten(paths)} yet. Compiled code cannot trigger "
-                    "the fetch, so if it could not find one of these files, call os.path.exists() "
-                    "on the file first."
+                    f"{host} had not fetched {shorten(paths)} yet. Files are only fetched when "
+                    "Python code accesses them. If compiled code could not find one of these "
+                    "files, call os.path.exists() on the file first."
                 )
         if missed := self._folders.missed:
             lines.append(
                 f"a worker could not find {shorten(missed)}. Another host has it, but caches and "
-                "secrets are not synced. Have each host write its own copy, or use a different "
-                "name."
+                "secrets are not synced. Have each host write its own copy, or rename it so that "
+                "it is not treated as a cache or a secret."
             )
         # These files may be private, so they never become part of the prompt's `Lack`.
         if host in self._hosts.answering and (withheld := self._folders.withheld(host)):

@@ -106,8 +106,8 @@ def unlike_torch(connections: Sequence[AgentConnection], copied: Collection[str]
             )
     for name in copied if _release(ours) != _release(wanted) else ():
         errors[name] = (
-            f"{where} has torch {wanted}, but {name} would use torch {ours}, because it has no "
-            "Arignote installation and gets a copy of the local Python environment. Install "
+            f"{where} has torch {wanted}, but {name} would use torch {ours}. That host has no "
+            "Arignote installation, so it gets a copy of the local Python environment. Install "
             f"{pinned} locally, or install Arignote and {pinned} on {name}. {allow}"
         )
     return errors

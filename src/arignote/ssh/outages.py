@@ -180,7 +180,7 @@ class Outages:
             if looked_at - before >= SILENT_SECONDS:
                 self._say(
                     f"the launcher resumed after being suspended for {looked_at - before:.0f} s. "
-                    "While it is suspended, the hosts wait for it for up to "
+                    "The remote hosts wait for a suspended launcher for up to "
                     f"{self.patience_seconds:g} s."
                 )
             with self._lock:

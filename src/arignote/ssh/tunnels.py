@@ -76,11 +76,11 @@ def why_no_open_port(connections: Sequence[AgentConnection], *, meets_over_ipv4:
         for connection in connections
         for address in connection.facts.ssh_addresses
     ]
-    for owner, address in owners:
+    for host_has, address in owners:
         if is_public([address]):
             return (
-                f"{owner} the public address {address}, where an open port could be reachable from "
-                "the internet"
+                f"{host_has} the public address {address}, where an open port could be reachable "
+                "from the internet"
             )
     return ""
 

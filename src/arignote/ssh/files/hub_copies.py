@@ -95,9 +95,9 @@ class HubCopies:
             amount = Amount(len(wanted), sum(wanted.values()), is_whole=True)
             if lacking is None:
                 self._say(
-                    f"{name} has a different version of {title} and will use that version. To "
-                    f"upload your local version instead, move {entry} out of the Hugging Face "
-                    f"cache on {name}."
+                    f"{name} has a different version of {title} in its Hugging Face cache, and "
+                    "Arignote does not overwrite it. To use your local version instead, move "
+                    f"{entry} out of the cache on {name} and run the command again."
                 )
             elif amount.needs_gb() > self._most_gb:
                 self.unsent[name][title] = amount

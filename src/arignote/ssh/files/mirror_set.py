@@ -151,7 +151,8 @@ class MirrorSet:
             self._choose_files(connection.name, answer.files, answer.doubtful)
             return answer.aside and (
                 f"an earlier run left {quantity(answer.kept, 'file')} on {connection.name} that it "
-                f"did not copy back. See {connection.name}:{answer.aside} for the backup."
+                f"did not copy back. See {connection.name}:{answer.aside} for a backup of that "
+                "output."
             )
 
         for line in filter(None, self._hosts.each(prepare, self.names).values()):

@@ -88,7 +88,7 @@ def about_search_for_git(host: str, root: Path) -> str:
     return (
         f"a worker looked for the .git directory, which is not copied to {host}. If your script "
         "uses it to find the project root or the current commit, pass that information in another "
-        "way."
+        "way, such as an argument."
     )
 
 

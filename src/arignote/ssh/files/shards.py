@@ -105,7 +105,7 @@ def check(root: Path) -> None:
         raise UserError(
             f"the checkpoint shard {path} is from an earlier save than {other}, because the run "
             f"was interrupted on {host}. Move the checkpoint out of the way, or delete {_RECORD} "
-            "to use it anyway."
+            "to use the checkpoint anyway."
         )
     with suppress(OSError):
         (root / _RECORD).unlink()

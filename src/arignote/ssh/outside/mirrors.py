@@ -130,5 +130,5 @@ class OutsideMirrors(MirrorSet):
             self._console.say(
                 f"{shorten(sorted(paths))} changed during the run, but changes behind a symlink "
                 f"are not synced to {shorten(self.names)}. If the workers read these files, pass "
-                "the symlink's target instead."
+                "the symlink's target path instead of the symlink."
             )

@@ -58,8 +58,8 @@ class OutsideRemarks:
         """Say that a copy only hides a host's own files from Python."""
         self._remark(
             f"{name} has its own files in {outside}, and they differ from your local files. Python "
-            "code will read your files, but compiled code would read the host's files, so move "
-            "those out of the way."
+            "code will read your files, but compiled code would read the host's files. To avoid "
+            "this, move the host's files out of the way."
         )
 
     def differing(
@@ -92,8 +92,8 @@ class OutsideRemarks:
         """Say that a host does not use its own empty directory, which may be meant for a cache."""
         self._remark(
             f"the empty output directory {with_tilde(path)} will be shared with {name}, so all "
-            "workers see the same files in it. If each host needs its own files there, name them "
-            "by RANK instead of LOCAL_RANK."
+            "workers see the same files in it. If each host needs its own files there, include "
+            "RANK instead of LOCAL_RANK in the file names."
         )
 
     def siblings(self, outside: OutsideRoot, names: Sequence[str]) -> None:

@@ -25,9 +25,9 @@ def main(folder: str, compiler: str, *words: str) -> None:
     if compiler:
         os.execv(compiler, [compiler, *words])
     sys.exit(
-        "arignote: this host has no C compiler, and Arignote only provides a prebuilt copy of "
-        "Triton's own module. Run `sudo apt install gcc python3-dev` on this host to compile other "
-        "code."
+        "arignote: this host has no C compiler, so it cannot compile this code (Arignote only "
+        "provides a prebuilt copy of Triton's own module). Run `sudo apt install gcc python3-dev` "
+        "on this host to install a compiler."
     )
 
 

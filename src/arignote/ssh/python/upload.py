@@ -262,7 +262,8 @@ class Upload:
             return UserError(f"{self._name}: {advised}")
         return UserError(
             f"could not copy the Python environment to {self._name} ({why}). Check "
-            "~/.cache/arignote on that host. You can make it a symlink to another disk."
+            "~/.cache/arignote on that host. If its disk is full, you can make it a symlink to "
+            "another disk."
         )
 
     def _say(self, line: str) -> None:

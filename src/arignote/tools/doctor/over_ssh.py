@@ -118,9 +118,9 @@ def _examine_mpi(
         # MPI would wait in vain at a firewall, or open the ports that the tunnel keeps closed.
         settings, names = settings.model_copy(update={"hosts": [], "hostfile": ""}), names[:1]
         notes.append(
-            "MPI was not tested between the hosts because it requires all ports to be open, as "
-            f"does `arignote train`. {_NOT_NEEDED}. Add --set launch.launcher=mpirun to test MPI "
-            "anyway."
+            "MPI was not tested between the hosts because it requires all ports to be open "
+            f"(`arignote train` has the same requirement). {_NOT_NEEDED}. Add --set "
+            "launch.launcher=mpirun to test MPI anyway."
         )
     say_progress("testing MPI")
     facts, problems = checks.run_job(settings, names, timeout_seconds, 0)

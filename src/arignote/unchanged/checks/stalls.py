@@ -32,7 +32,7 @@ T = TypeVar("T")
 PASS, BUFFERS, CONSTRUCTOR = "a backward pass", "DDP's forward pass", "DDP's constructor"
 LEFT_GROUP, ENDED = "destroy_process_group", "the end of its script"
 EXCHANGE = "the rule's exchange"
-_LEFT_LOOP = "One of them has probably left its training loop early."
+_LEFT_LOOP = "One of these workers has probably left its training loop early."
 """The names of calls, beside those of the collectives. `BUFFERS` and `EXCHANGE` are not counted."""
 SPEAK_SECONDS = 30.0
 """A wait gets a line after this time. We begin to ask after a third of it."""

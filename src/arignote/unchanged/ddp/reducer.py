@@ -158,6 +158,6 @@ def _description(session: Session) -> str:
         effects.append(f"{own} the other workers' most recent steps.")
     if rule.weights_are_local and session.replica.has_synchronized_layers:
         effects.append(
-            "SyncBatchNorm makes the workers wait for each other at each such layer in every step."
+            "In every step, the workers wait for each other at each SyncBatchNorm layer."
         )
     return wording.takes_over(effects, session.name, what)

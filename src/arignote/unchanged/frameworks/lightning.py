@@ -33,8 +33,8 @@ ADVICE = {
 }
 """What helps if such a module calls a collective in every step."""
 WEIGHTS_ADVICE = (
-    "Lightning does this in validate(), test() and predict(), but not during validation inside "
-    "fit(). To avoid the transfer, evaluate with a single-device Trainer."
+    "Lightning broadcasts the weights in validate(), test() and predict(), but not during "
+    "validation inside fit(). To avoid the transfer, evaluate with a single-device Trainer."
 )
 HARMLESS_SECONDS = 5.0
 """Most scripts end with such a call, so a shorter broadcast of the weights gets no warning."""

@@ -130,8 +130,8 @@ def _mention_dimensions(call: str, dimension: int) -> None:
         f"{collectives.place_of(call)} does not specify a mesh dimension, so it refers to the "
         "workers on this host. Unlike in Arignote 0.5.0, parameters stay on your 2D (hosts x "
         "workers) mesh, where size() counts all workers and placements has one entry per "
-        f"dimension. To refer to this host, use size({dimension}), placements[{dimension}] and "
-        f"{call}({dimension}).",
+        f"dimension. To refer to this host's workers explicitly, use size({dimension}), "
+        f"placements[{dimension}] and {call}({dimension}).",
     )
 
 

@@ -57,7 +57,10 @@ def obstacle_to(modules: Sequence[nn.Module], layout: Layout) -> Obstacle | None
     parameters = [parameter for module in modules for parameter in module.parameters()]
     if layout.annotations_in(modules) and any(map(layout.is_replicated, parameters)):
         feature = "both DTensors and spmd_types annotations in the same fully_shard call"
-        return Obstacle(feature, "Use only one of the two for all parameters in that call.")
+        return Obstacle(
+            feature,
+            "Use either DTensors or spmd_types annotations for all parameters in that call.",
+        )
     others = (parameter for parameter in parameters if not layout.is_replicated(parameter))
     if (layout.mesh.ndim > 2 and layout.named is None) or any(map(sharding.is_foreign, others)):
         return sharding.obstacle or OTHER_SHARDING

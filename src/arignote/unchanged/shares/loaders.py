@@ -154,8 +154,8 @@ class Iteration:
             possible = [counts for counts in possible if counts[rank] == shapes[0][0]]
         if len(possible) != 1:
             what = (
-                "prefetches batches, because Arignote cannot tell which one is the incomplete last "
-                "batch"
+                "prefetches batches, because Arignote cannot tell which batch is the incomplete "
+                "last batch"
             )
             raise refusal(what, "create the DataLoader with drop_last=True")
         info = batch_info(possible[0], rank)

@@ -117,7 +117,8 @@ def _check(call: Call) -> None:
             if _may_be_spare_room(call, first, other):
                 changed.warn(
                     f"the tensor sent in {place} is smaller than the tensor that receives it. If "
-                    "its size depends on the batch size, pad it, or leave out the shares."
+                    "its size depends on the batch size, either pad it to a fixed size or leave "
+                    "out the shares."
                 )
                 continue
             line = (
