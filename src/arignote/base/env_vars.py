@@ -32,6 +32,8 @@ GROUPED_VARIABLE = "ARIGNOTE_GROUPED"
 """It is set once a worker has joined the others. Then it and its children may have any groups."""
 NO_COMPILER_VARIABLE = "ARIGNOTE_NO_COMPILER"
 """It is set if the launcher has warned that Triton lacks a C compiler on this host."""
+DEFAULT_THREADS_VARIABLE = "ARIGNOTE_DEFAULT_THREADS"
+"""Set if `OMP_NUM_THREADS=1` is only torchrun's default, which the `deepspeed` command removes."""
 PATIENCE_VARIABLE = "ARIGNOTE_START_TIMEOUT"
 """It has `launch.start_timeout_seconds`, unless that is the default; see `outage.py`."""
 RELAY_VARIABLE = "ARIGNOTE_RELAY"
@@ -77,7 +79,7 @@ def without_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """`environment` without what a launcher has added."""
     ours = {CONTROL_VARIABLE, RELAY_VARIABLE, RESTARTED_VARIABLE, RUN_VARIABLE, PLACE_VARIABLE}
     ours |= {RESTARTABLE_VARIABLE, GROUPED_VARIABLE, NO_COMPILER_VARIABLE, ADMITTED_VARIABLE}
-    ours |= {HOSTS_VARIABLE, MASTER_VARIABLE, PATIENCE_VARIABLE}
+    ours |= {HOSTS_VARIABLE, MASTER_VARIABLE, PATIENCE_VARIABLE, DEFAULT_THREADS_VARIABLE}
     if CONTROL_VARIABLE in environment:
         ours |= {n for n in _OPEN_MPI if environment.get(n) == environment[CONTROL_VARIABLE]}
     return {name: value for name, value in environment.items() if name not in ours}

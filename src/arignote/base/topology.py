@@ -174,6 +174,16 @@ def nvidia_gpus() -> list[dict[str, Any]]:
     return found
 
 
+def compute_capabilities() -> list[tuple[int, int]]:
+    """Return the compute capability of each NVIDIA GPU, or nothing if the driver does not tell."""
+    with _nvml() as nvml:
+        if nvml is not None:
+            with suppress(nvml.NVMLError):
+                handles = map(nvml.nvmlDeviceGetHandleByIndex, range(_count(nvml)))
+                return [tuple(nvml.nvmlDeviceGetCudaComputeCapability(one)) for one in handles]
+    return []
+
+
 def driver_version() -> str:
     """Return the version of NVIDIA's driver, such as 580.65.06, or an empty text."""
     with _nvml() as nvml:

@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping
 
 from arignote.base.errors import UserError
 from arignote.config.settings import Launch
+from arignote.launch_common import cuda_archs
 
 _NAMES = (
     *("PATH", "LD_LIBRARY_PATH", "PYTHONPATH", "VIRTUAL_ENV", "CONDA_PREFIX"),
@@ -21,14 +22,14 @@ _PREFIXES = ("ARIGNOTE_", "NCCL_", "UCX_", "FI_", "I_MPI_", "MPI4PY_")
 """These always go."""
 _LIBRARIES = (
     *("TORCH_", "PYTORCH_", "TORCHDYNAMO_", "TORCHINDUCTOR_", "TRITON_", "GLOO_"),
-    *("CUBLAS_", "CUDNN_", "PL_", "LIGHTNING_", "AXOLOTL_", "YOLO_"),
+    *("CUBLAS_", "CUDNN_", "PL_", "LIGHTNING_", "AXOLOTL_", "YOLO_", "DS_", "DEEPSPEED_"),
     *("HF_", "HUGGINGFACE_", "HUGGING_FACE_", "TRANSFORMERS_", "TOKENIZERS_", "DATASETS_"),
     *("DIFFUSERS_", "SENTENCE_TRANSFORMERS_", "ACCELERATE_", "TRL_", "PEFT_", "TIKTOKEN_"),
     *("WANDB_", "MLFLOW_", "COMET_", "NEPTUNE_", "CLEARML_", "TENSORBOARD_", "TQDM_"),
 )
 """The prefixes of common libraries. Their variables go unless they are secret."""
-_OF_THIS_HOST = ("WANDB_SERVICE",)
-"""It names a process on the launcher's host."""
+_OF_THIS_HOST = ("WANDB_SERVICE", cuda_archs.VARIABLE)
+"""These describe a process or the GPUs on the launcher's host."""
 
 _SECRET = "token|key|secret|password|passwd|pwd|credentials?|auth|authorization|headers?|cookies?"
 _SECRET_NAME = re.compile(rf"({_SECRET}|_pass)(_|$)", re.IGNORECASE)

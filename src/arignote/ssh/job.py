@@ -14,6 +14,7 @@ from arignote.base.devices import CPU, DEVICES_VARIABLE, same_for_all
 from arignote.base.errors import UserError, quantity
 from arignote.comm.link_rate import LINK_VARIABLE
 from arignote.config.settings import Launch
+from arignote.launch_common import cuda_archs
 from arignote.launch_common.hosts import Host, find_allocation, named_hosts, refuse_inside_srun
 from arignote.launch_common.mpirun import find_mpirun
 from arignote.launch_common.slots import distribute, fill
@@ -163,7 +164,7 @@ class Job:
     def offered(self) -> dict[str, str]:
         """Return the variables that other hosts get if they have the paths and interfaces named."""
         environment = {**env_vars.without_variables(os.environ), **self.variables}
-        return for_other_hosts(environment, _ALSO_FORWARDED)
+        return for_other_hosts(environment, (*_ALSO_FORWARDED, cuda_archs.VARIABLE))
 
     def required(self, workers_here: int, *, is_remote: bool) -> dict[str, str]:
         """Return the variables that a host gets in any case."""
@@ -180,6 +181,8 @@ class Job:
         elif workers_here > 1:
             # torchrun sets the same, and says so in five lines.
             variables["OMP_NUM_THREADS"] = os.environ.get("OMP_NUM_THREADS", "1")
+            if "OMP_NUM_THREADS" not in os.environ and not command.sets_threads(self.words):
+                variables[env_vars.DEFAULT_THREADS_VARIABLE] = "1"
         return variables
 
     def shell(self) -> str:

@@ -13,7 +13,7 @@ from arignote.ssh.connection import AgentConnection
 from arignote.ssh.console import Terminal
 from arignote.ssh.folders import Folders
 from arignote.ssh.host import defaults
-from arignote.ssh.host.environment import INTERFACE_VARIABLES
+from arignote.ssh.host.environment import why_left_out
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job, torchrun_options
 from arignote.ssh.python import program
@@ -40,9 +40,7 @@ class Start:
         """Start the workers; return a line for each variable that a host has left out."""
         lacking = hosts.each(lambda connection: self._on(connection, hosts, terminal))
         return [
-            f"{variable} is not forwarded to {name}, because the "
-            f"{'network interface' if variable in INTERFACE_VARIABLES else 'path'} that it "
-            "specifies does not exist there"
+            f"{variable} is not forwarded to {name}, because {why_left_out(variable)}"
             for name, variables in lacking.items()
             for variable in variables
             if not self.restarts

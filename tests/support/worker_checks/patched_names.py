@@ -46,6 +46,7 @@ PLACES = {
     "Strategy": [f"{PL}.strategies:Strategy"],
     "Fabric": ["lightning.fabric:Fabric"],
     "deepspeed": ["deepspeed.launcher.runner", "deepspeed.comm", "deepspeed.utils.groups"],
+    "deepspeed.default_pg_timeout": ["deepspeed.constants"],
     "DeepSpeedEngine": ["deepspeed.runtime.engine:DeepSpeedEngine"],
     "PipelineEngine": ["deepspeed.runtime.pipe.engine:PipelineEngine"],
     "DeepSpeedZeroOptimizer*": [f"{ZERO}.stage3:DeepSpeedZeroOptimizer_Stage3"],

@@ -255,3 +255,41 @@ def test_one_host_is_plain_deepspeed(cli):
     said = compare(cli, "aa", stages("train,steps=7", "023"), within=0, rule="qsgd:bits=4")
     (line,) = re.findall("arignote: (?!the global batch size).*", said)
     assert "all DeepSpeed workers are on the same host" in line
+
+
+@slow
+def test_unlisted_keys_are_accepted_with_a_warning_only_in_a_newer_release(cli):
+    cases = [
+        "every_key_that_deepspeed_reads_is_listed",
+        "ignored_keys_are_accepted",
+        "a_key_is_unsupported_from_the_release_that_added_it",
+        "a_newer_release_has_unlisted_keys",
+    ]
+    _, stderr = run(cli, "ab", EXACT, cases, program="config_keys.py")
+    assert re.findall(r"does not recognize: (.*?)\. DeepSpeed (\S+)", stderr) == [
+        ("new_feature, new_switch", "9.0.0")
+    ]
+
+
+@slow
+@has_old
+def test_the_lists_cover_the_oldest_supported_release(cli):
+    cases = ["every_key_that_deepspeed_reads_is_listed", "ignored_keys_are_accepted"]
+    run(cli, "ab", EXACT, cases, program="config_keys.py", version="0.17")
+
+
+@slow
+@pytest.mark.cold
+@pytest.mark.parametrize(
+    ("before", "timeout"),
+    [("", "0:30:00"), ("import torch; os.environ.setdefault('DEEPSPEED_TIMEOUT', '7')", "0:07:00")],
+)
+def test_the_default_timeout_is_30_minutes_unless_the_user_sets_one(cli, before, timeout):
+    script = (
+        f"import inspect, os\n{before}\nimport deepspeed\n"
+        "print(inspect.signature(deepspeed.init_distributed).parameters['timeout'].default)"
+    )
+    variables = {"DS_ACCELERATOR": "cpu", "TRITON_CACHE_DIR": str(cli.folder)}
+    environment = environment_of(cli, ARIGNOTE_RULE="auto", PYTHONPATH=path_for(cli), **variables)
+    output = subprocess.check_output([sys.executable, "-c", script], env=environment, text=True)
+    assert output.splitlines()[-1] == timeout

@@ -6,13 +6,13 @@ import functools
 import importlib
 import inspect
 import os
-import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
+from datetime import timedelta
 from typing import Any
 
+from arignote.base.internals import registry
 from arignote.base.internals.imports import after_import
 from arignote.base.internals.patches import Patch
 from arignote.base.lazy import torch
@@ -98,6 +98,19 @@ def replace(name: str, around: Around) -> None:
     after_import(f"deepspeed.{_MODULE_OF[name]}", patch)
 
 
+def set_default_timeout(timeout: timedelta) -> None:
+    """Change the timeout that DeepSpeed passes to torch when the script does not specify one.
+
+    Setting `DEEPSPEED_TIMEOUT` instead would override a script's own `os.environ.setdefault`.
+    """
+
+    def patch() -> None:
+        if "DEEPSPEED_TIMEOUT" not in os.environ:
+            registry.replace(sys.modules["deepspeed.constants"], "default_pg_timeout", timeout)
+
+    after_import("deepspeed.constants", patch)
+
+
 def version() -> str:
     """Return the version of the DeepSpeed that the script has imported."""
     return str(getattr(sys.modules["deepspeed"], "__version__", "0.0"))
@@ -141,13 +154,6 @@ def derives_accumulation(engine: Any) -> bool:
     """Return whether an engine calculates its accumulation from a fixed global batch."""
     settings = settings_of(engine._config)
     return "train_batch_size" in settings and "gradient_accumulation_steps" not in settings
-
-
-@functools.cache
-def knows(setting: str) -> bool:
-    """Return whether DeepSpeed's source has this name. Published configurations have others too."""
-    files = Path(sys.modules["deepspeed"].__path__[0]).rglob("*.py")
-    return any(f'"{setting}"' in file.read_text("utf-8").replace("'", '"') for file in files)
 
 
 def changes_of(section: Any) -> dict[str, Any]:
@@ -291,8 +297,14 @@ class Partitions:
             stream.wait_stream(_get("accelerator:get_accelerator")().current_stream())
 
 
-def start_in_place(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> None:
-    """Let the command `deepspeed` run its program with `start`; see `patch_of_launcher`."""
+def start_in_place(
+    start: Callable[[Any, Any, list[Any]], dict[int, Any]], prepare: Callable[[str, str], None]
+) -> None:
+    """Make the `deepspeed` command run its program with `start`; see `patch_of_launcher`.
+
+    Args:
+        prepare: called first, with the values of `--include` and `--exclude`.
+    """
 
     def main(original: Callable[..., None], args: Any = None) -> None:
         given = _get("launcher.runner:parse_args")(args)
@@ -304,8 +316,7 @@ def start_in_place(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> No
             raise SystemExit(2)
         words = [] if given.no_python else [sys.executable, "-u", *["-m"] * given.module]
         words += [given.user_script, *["--local_rank=${local_rank}"] * (not given.no_local_rank)]
-        if chosen := re.fullmatch(r"localhost:([\d,]+)", given.include):
-            os.environ["CUDA_VISIBLE_DEVICES"] = chosen[1]
+        prepare(given.include, given.exclude)
         size, local_size = (int(os.getenv(f"{n}WORLD_SIZE", "1")) for n in ("", "LOCAL_"))
         os.environ["LOCAL_SIZE"], os.environ["CROSS_SIZE"] = (
             str(local_size),

@@ -29,8 +29,9 @@ REASONS: dict[str, dict[str, str]] = {
         "*Rendezvous*": "next_rendezvous",
         "multiprocessing": "spawnv_passfds",
     },
-    "Give NCCL process groups the same timeout as gloo groups": {
-        "torch": "_get_default_timeout _new_process_group_helper"
+    "Give NCCL and DeepSpeed process groups the same default timeout as gloo groups": {
+        "torch": "_get_default_timeout _new_process_group_helper",
+        "deepspeed": "default_pg_timeout",
     },
     "Replace DDP's gradient synchronization with a rule": {
         _DDP: "__init__ __setstate__ _ddp_init_helper _lazy_init _pre_forward _sync_buffers "

@@ -44,11 +44,20 @@ def is_shell_script(words: Sequence[str]) -> bool:
 
 def variables_in(words: Sequence[str]) -> set[str]:
     """Return the variables that a shell command, or a script that it names, mentions."""
+    return {name for text in _shell_texts(words) for name in re.findall(r"\$\{?(\w+)", text)}
+
+
+def sets_threads(words: Sequence[str]) -> bool:
+    """Return whether a command, or a shell script that it names, sets `OMP_NUM_THREADS`."""
+    assignment = re.compile(r"^[^#\n]*\bOMP_NUM_THREADS=", re.MULTILINE)
+    return any(map(assignment.search, _shell_texts(words)))
+
+
+def _shell_texts(words: Sequence[str]) -> list[str]:
     is_script = [_start_of(word) and word.endswith((".sh", ".bash")) for word in words]
     is_script[0] = bool(_interpreter(words[0]))
     files = (Path(word) for word, is_one in zip(words, is_script, strict=True) if is_one)
-    texts = [*words, *(file.read_text(errors="replace") for file in files)]
-    return {name for text in texts for name in re.findall(r"\$\{?(\w+)", text)}
+    return [*words, *(file.read_text(errors="replace") for file in files)]
 
 
 def find(words: Sequence[str], path: str) -> list[str] | None:

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from arignote.base.network import interface_addresses
-from arignote.base.topology import torch_build
-from arignote.launch_common import c_compiler
+from arignote.base.topology import compute_capabilities, torch_build
+from arignote.launch_common import c_compiler, cuda_archs
 from arignote.ssh.files.mirror_store import mirrors_folder
 from arignote.ssh.python.relocated import pointed_at_copy
 
@@ -55,9 +55,19 @@ def with_offered(
     return environment | new, [name for name in lacking if name not in new]
 
 
+def why_left_out(name: str) -> str:
+    """Return why `with_offered` did not give a host this variable."""
+    if name == cuda_archs.VARIABLE:
+        return "it does not match the GPUs there"
+    kind = "network interface" if name in INTERFACE_VARIABLES else "path"
+    return f"the {kind} that it specifies does not exist there"
+
+
 def _suits_this_host(name: str, value: str) -> bool:
     if name in INTERFACE_VARIABLES:
         return not value or _has_interfaces(name, value)
+    if name == cuda_archs.VARIABLE:
+        return cuda_archs.covers(value, compute_capabilities())
     is_copied = any(map(Path(value).is_relative_to, (Path.cwd(), mirrors_folder())))
     return not value.startswith("/") or _exists(value) or is_copied
 

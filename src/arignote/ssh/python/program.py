@@ -32,7 +32,7 @@ _OF_EACH_HOST = re.compile(
     r"|SSL_CERT_.*|.*_CA_BUNDLE|(?i:.*_proxy)"
     # Its devices and its threads, and what a scheduler or we set for each host.
     r"|.*_VISIBLE_DEVICES|CUDA_(DEVICE_ORDER|MODULE_LOADING)|.*_THREADS|(NVIDIA|NV|KMP|OMP)_.*"
-    r"|(SLURM|PBS|LSB|KUBERNETES)_.*|THP_MEM_ALLOC_ENABLE|WANDB_SERVICE"
+    r"|(SLURM|PBS|LSB|KUBERNETES)_.*|THP_MEM_ALLOC_ENABLE|WANDB_SERVICE|TORCH_CUDA_ARCH_LIST"
 )
 """Python and libraries read these variables, which are meant to differ between hosts."""
 

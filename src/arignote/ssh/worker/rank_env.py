@@ -14,13 +14,13 @@ import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 from arignote.base.env_vars import PLACE_VARIABLE
 from arignote.base.internals import deepspeed, launchers
 from arignote.base.internals.imports import after_import
-from arignote.ssh.worker import agent_client, wrapper
+from arignote.ssh.worker import agent_client, program, wrapper
 from arignote.ssh.worker.reports import Command, Program, report
 
 _STARTED = "ARIGNOTE_STARTED"
@@ -91,12 +91,19 @@ def take(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> None:
             report(Program(os.getcwd(), sys.argv[1:]))
     _undo_launcher(env)
     after_import(launchers.LAUNCHER_MODULE, launchers.patch_of_launcher(start).hold)
-    deepspeed.start_in_place(start)
+    deepspeed.start_in_place(start, partial(_prepare_deepspeed, env))
     launchers.prepare_launchers()
     if env.is_passed_on:
         os.environ[_STARTED] = str(os.getpid())
         _note_processes(env)
     after_import(launchers.GROUPS_MODULE, lambda: _watch_groups(env))
+
+
+def _prepare_deepspeed(env: RankEnv, include: str, exclude: str) -> None:
+    from arignote.launch_common import deepspeed_command
+
+    is_remote = os.path.exists(f"{os.path.dirname(env.folder)}/{program.PROGRAM}")
+    deepspeed_command.prepare(include, exclude, env.variables, is_remote=is_remote)
 
 
 def _undo_launcher(env: RankEnv) -> None:

@@ -20,6 +20,7 @@ import torch
 from arignote.base.devices import ACCELERATOR
 from arignote.base.errors import UserError
 from arignote.base.internals import ddp as internals
+from arignote.base.internals import deepspeed
 from arignote.base.internals import rendezvous as patches
 from arignote.base.outage import outlasting
 from arignote.base.rule_names import EXCHANGE_VARIABLE, RULE_VARIABLE
@@ -47,6 +48,7 @@ def install() -> None:
         *patches.patches_of_default_timeout(lambda: _default_timeout),
     ):
         patch.hold()
+    deepspeed.set_default_timeout(_default_timeout)
 
 
 def _default_device() -> torch.device | None:

@@ -60,6 +60,7 @@ def build(original: Callable[..., None], engine: Any, /, *arguments: Any, **opti
     is_served = obstacle is None and hosts.are_several()
     if is_served:
         _prepare(has_zero=given["config_class"].zero_enabled)
+        _warn_about(*known.untested_keys(deepspeed.settings_of(given["config_class"])))
     is_within = is_served and hosts.grid().peers is not None
     with _built(is_within=is_within):
         original(engine, *arguments, **options)
@@ -117,6 +118,18 @@ def _prepare(*, has_zero: bool) -> None:
             f"with {rule_option()}, ZeRO partitions the model only across the workers of each "
             "host, so the model must fit on one host. Without a rule, it is partitioned across all "
             "hosts."
+        )
+
+
+@functools.cache
+def _warn_about(*keys: str) -> None:
+    """Name untested config keys, only once even if the script builds several engines."""
+    if keys and not of_process.rank:
+        say(
+            f"your DeepSpeed config has keys that Arignote does not recognize: "
+            f"{', '.join(map(str, keys))}. DeepSpeed {deepspeed.version()} is newer than the last "
+            f"tested version ({known.NEWEST_TESTED}), so they may enable features that do not work "
+            f"correctly with {rule_option()}. If they do, run the script without {rule_option()}."
         )
 
 

@@ -14,7 +14,8 @@ from arignote.base.internals import deepspeed
 from arignote.unchanged.zero import hosts
 
 _LOWEST = 0, 17
-_SETTINGS = """
+NEWEST_TESTED = "0.20.4"
+_SUPPORTED = """
     train_batch_size train_micro_batch_size_per_gpu gradient_accumulation_steps gradient_clipping
     managed_gradient_accumulation optimizer scheduler fp16 bf16 bfloat16 torch_autocast data_types
     zero_optimization zero_allow_untested_optimizer zero_force_ds_cpu_optimizer prescale_gradients
@@ -22,6 +23,27 @@ _SETTINGS = """
     disable_allgather activation_checkpointing dataloader_drop_last checkpoint aio pipeline timers
     steps_per_print wall_clock_breakdown memory_breakdown dump_state log_level flops_profiler
     tensorboard wandb comet csv_monitor comms_logger disable_python_gc deterministic_mode
+    allgather_size vocabulary_size
+"""
+"""The top-level config keys that work with a rule."""
+_UNSUPPORTED = {
+    "0.17.0": """
+        amp autotuning compile compression_training curriculum_learning data_efficiency
+        data_parallel_size eigenvalue elasticity graph_harvesting hybrid_engine nebula
+        progressive_layer_drop sequence_parallel_size sparse_attention sparse_gradients
+        tensor_parallel use_data_before_expert_parallelism weight_quantization
+    """,
+    "0.18.1": "datastates_ckpt",
+    "0.19.2": "expert_parallel",
+    "0.19.3": "quantize_training",
+    "0.19.6": "gradient_allreduce_op",
+    "0.20.2": "quantization",
+    "0.20.4": "hifloat8 low_precision",
+}
+"""The other top-level keys that DeepSpeed reads, by the release that added them.
+
+Earlier releases ignore such a key. Up to `NEWEST_TESTED`, DeepSpeed also ignores every key that is
+in neither list, and many published configs contain some.
 """
 _OF_ZERO = """
     stage contiguous_gradients reduce_scatter reduce_bucket_size use_multi_rank_bucket_allreduce
@@ -60,7 +82,7 @@ _FEATURES = {
 def of_run() -> str:
     """Look at DeepSpeed's version, and at the options of the run."""
     version = deepspeed.version()
-    if tuple(map(int, re.findall(r"\d+", version)[:2])) < _LOWEST:
+    if _release(version) < _LOWEST:
         return (
             f"DeepSpeed {version} (the oldest supported version is {'.'.join(map(str, _LOWEST))})"
         )
@@ -92,9 +114,8 @@ def of_engine(given: dict[str, Any]) -> str:
         name.startswith(("deepspeed.moe", "deepspeed.module_inject.auto_ep")) for name in modules
     ):
         return "DeepSpeed's mixture-of-experts layers"
-    others = {name: value for name, value in settings.items() if name not in _SETTINGS.split()}
-    read = {name: value for name, value in others.items() if deepspeed.knows(name)}
-    if unknown := _unknown(read) or _of_zero(config.zero_config):
+    unsupported = {name: value for name, value in settings.items() if _is_unsupported(name)}
+    if unknown := _unknown(unsupported) or _of_zero(config.zero_config):
         return unknown
     if given.get("mpu") or given.get("mesh_device") or deepspeed.has_other_parallelism():
         return "DeepSpeed's tensor or sequence parallelism"
@@ -110,6 +131,28 @@ def of_optimizer(name: str) -> str:
     if re.search("onebit|zeroone", name.lower()):
         return f"DeepSpeed's 1-bit optimizers ({name})"
     return "DeepSpeed with Muon" if "muon" in name.lower() else ""
+
+
+def is_listed(key: str) -> bool:
+    """Return whether a top-level config key is listed as either supported or unsupported."""
+    return any(key in keys.split() for keys in (_SUPPORTED, *_UNSUPPORTED.values()))
+
+
+def untested_keys(settings: dict[str, Any]) -> list[str]:
+    """Return the unlisted keys of a config, if this DeepSpeed is so new that it may read them."""
+    is_newer = _release(deepspeed.version()) > _release(NEWEST_TESTED)
+    return [key for key in settings if is_newer and not is_listed(key)]
+
+
+def _is_unsupported(key: str) -> bool:
+    release = _release(deepspeed.version())
+    return any(
+        key in keys.split() and _release(added) <= release for added, keys in _UNSUPPORTED.items()
+    )
+
+
+def _release(version: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", version)[:3]))
 
 
 def _of_hosts() -> str:
