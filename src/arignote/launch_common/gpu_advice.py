@@ -10,7 +10,13 @@ from arignote.base.rule_names import RULE_VARIABLE
 from arignote.launch_common.hosts import Host
 
 _NO_MEMORY = re.compile(r"(CUDA|HIP)( error:)? out of memory|OutOfMemoryError|_ALLOC_FAILED")
-_NO_SUCH_GPU = re.compile(r"invalid device (ordinal|id|index)|device < num_gpus", re.IGNORECASE)
+_NO_SUCH_GPU = re.compile(
+    r"invalid device (ordinal|id|index)|device < num_gpus|device_id \S+ is out of range"
+    r"|deserialize object on CUDA device \d+ but",
+    re.IGNORECASE,
+)
+_NO_SUCH_STREAM = re.compile(r"parallel/_functions\.py.*in _get_stream\s*\n(.*\n){0,3}.*IndexError")
+"""DDP's forward pass fails with this bare IndexError if `device_ids` names a missing GPU."""
 
 
 def lacks_memory(error: str) -> bool:
@@ -24,6 +30,7 @@ def for_error(
     hosts: Sequence[Host],
     variables: Mapping[str, str],
     *,
+    traceback: str = "",
     gpus: int = 0,
     full: Collection[str] = (),
 ) -> str:
@@ -31,6 +38,7 @@ def for_error(
 
     Args:
         variables: those that the workers have got, with the rule and the shares.
+        traceback: the worker's traceback, if `error` is only its last line.
         gpus: the number on that worker's host; 0 if it is unknown.
         full: the hosts on which a GPU is known to be out of memory.
     """
@@ -38,12 +46,13 @@ def for_error(
     if rank >= len(names):
         return ""
     name = names[rank]
-    if _NO_SUCH_GPU.search(error) and 0 < gpus < names.count(name):
+    lacks_gpu = _NO_SUCH_GPU.search(error) or _NO_SUCH_STREAM.search(traceback or error)
+    if lacks_gpu and 0 < gpus < names.count(name):
         return (
             f"{name} has more workers than GPUs. Pass {name}:{gpus} in --hosts to start one worker "
             "per GPU."
         )
-    if _NO_SUCH_GPU.search(error) and name != names[0]:
+    if lacks_gpu and name != names[0]:
         return (
             f"worker {rank} requested a GPU that does not exist on {name}. Each host numbers its "
             "GPUs from 0, so pass LOCAL_RANK instead of the global rank to set_device() and "

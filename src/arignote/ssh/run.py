@@ -321,9 +321,8 @@ class Run:
                 self._attempt.on_event(event)
 
     def _advice_for(self, cause: Failure, attempt: Attempt) -> list[str]:
-        lines = self._advice.about_unfetched(
-            cause.host, attempt.output.stderr_of(cause.host) + cause.error
-        )
+        stderr = attempt.output.stderr_of(cause.host)
+        lines = self._advice.about_unfetched(cause.host, stderr + cause.error)
         if cause.report and (cause.report.likely_cause or cause.report.expected):
             return lines
         first = sum(host.slots for host in takewhile(lambda h: h.name != cause.host, self._placed))
@@ -333,6 +332,7 @@ class Run:
             first if cause.rank is None else cause.rank,
             self._placed,
             self._job.variables,
+            traceback=cause.report.message if cause.report else stderr,
             gpus=self._hosts.by_name[cause.host].facts.visible_gpus if is_open else 0,
             full=[other.host for other in attempt.failures if gpu_advice.lacks_memory(other.error)],
         )
