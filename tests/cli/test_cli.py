@@ -208,9 +208,9 @@ def test_programs_that_a_run_names_are_not_started(call, mpirun, tmp_path):
     assert not {"--x", "HOME"} & set(out.split())
     assert err == (
         "arignote: ignoring launch.mpirun='run/mpirun', launch.mpirun_arguments=['--x'], "
-        "launch.environment=['HOME'] from run, because a run directory is not trusted to "
-        "choose which programs to execute. Pass the setting again with --set, or add "
-        "--trust.\n"
+        "launch.environment=['HOME'] from run, because settings that are loaded from a run "
+        "directory could execute someone else's programs. Pass the setting again with --set, or "
+        "add --trust.\n"
     )
     assert not (tmp_path / "ran").exists()
     _, out, err = call(*resume, "--trust")

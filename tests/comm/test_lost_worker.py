@@ -84,9 +84,9 @@ def test_call_that_only_one_worker_makes_is_named(cli: Any, how: str, place: str
     (line,) = ended.err.strip().splitlines()
     assert line == (
         f"arignote: error: workers 0, 2 are at step 17, worker 1 is at {place}. All workers must "
-        "make the same calls in the same order. Look for a call that only some workers make, such "
-        "as one under `if rank == 0`, one in a loop that runs longer on some workers, or "
-        "backward() on a constant loss."
+        "make the same calls in the same order. Look for a call that only some workers make. "
+        "Common causes are a call under `if rank == 0`, a loop that runs longer on some workers, "
+        "and calling backward() on a constant loss."
     )
 
 

@@ -123,8 +123,8 @@ def is_done_in_format_1(source: EncodedSplits, out: Path, size: int) -> bool:
     now = sum(map(len, source.files.values()))
     if (index.size, index.classes, then) != (size, source.classes, now):
         raise DataError(
-            f"{out} was prepared from a different SRC directory or with a different --size. Choose "
-            "another output directory, or add --force to overwrite it."
+            f"{out} was prepared from a different SRC or with a different --size. Choose another "
+            "output directory, or add --force to overwrite it."
         )
     return True
 
@@ -251,8 +251,8 @@ def _read_progress(out: Path, source: str, pixels: Pixels) -> dict[str, Any]:
     progress = _read_record(out)
     if progress.get("source") != source:
         raise DataError(
-            f"{out} was prepared from a different SRC directory or with a different --size. Choose "
-            "another output directory, or delete this one first."
+            f"{out} was prepared from a different SRC or with a different --size. Choose another "
+            "output directory, or delete this one first."
         )
     return progress
 
