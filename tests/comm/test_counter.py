@@ -134,5 +134,5 @@ def test_prefetched_numbers_are_taken_once(kind: Any, limits: Any) -> None:
 def test_an_mpi_for_one_thread_is_refused() -> None:
     (comm,) = thread_comms(1)
     comm.thread_multiple = False
-    with pytest.raises(UserError, match="threads supports only one thread, but a multi-host run"):
+    with pytest.raises(UserError, match="threads supports only one thread, but asynchronous rules"):
         RemoteCounter(comm)

@@ -322,7 +322,7 @@ def test_it_is_not_there(srun):
 @pytest.mark.parametrize(
     ("version", "message"),
     [
-        ("slurm 21.08.8", "before 22.05, a second step would take GPUs"),
+        ("slurm 21.08.8", "before 22.05, a second job step would take GPUs"),
         ("slurm-wlm 22.05.8", "task 1: Ex"),
     ],
 )

@@ -167,7 +167,7 @@ def test_layers_that_are_frozen_later() -> None:
     for layer, trains in zip(module, (False, True), strict=True):
         layer.requires_grad_(trains)
         with pytest.raises(
-            UserError, match=r"frozen or unfrozen in the middle of an epoch. Do this in build"
+            UserError, match=r"frozen or unfrozen in the middle of an epoch.*layers in build"
         ):
             replica.zero_grad()
         layer.requires_grad_(not trains)

@@ -188,7 +188,7 @@ def test_bad_input(arguments: tuple[Any, ...], workers: Any, message: str) -> No
 @pytest.mark.parametrize("name", ["ARIGNOTE_WORKERS", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE"])
 def test_a_worker_cannot_spawn(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(name, "2")
-    with pytest.raises(arignote.UserError, match=r"is already a worker\. Call the function"):
+    with pytest.raises(arignote.UserError, match=r"is already a worker, .*\. Call the function"):
         arignote.spawn(print)
 
 

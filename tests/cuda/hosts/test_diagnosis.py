@@ -106,7 +106,7 @@ dist.destroy_process_group()
 def test_an_early_stop_of_one_worker_is_named_after_the_error_of_nccl(hosts):
     (hosts.project / "stops.py").write_text(STOPS_ALONE)
     output = hosts.run("--rule qsgd:bits=8 stops.py", code=1)
-    assert "One of them has probably left its training loop" in output.splitlines()[-1], output
+    assert "has probably left its training loop" in output.splitlines()[-1], output
 
 
 PRINTS_TIMEOUTS = """

@@ -64,4 +64,4 @@ def test_lightning_is_only_warned_of_a_long_broadcast_before_it_validates(cli):
     before, _, text = told(cli, LIGHTNING).rpartition("VALIDATION")
     assert "collective calls in the script" not in before and "weights from worker 0" not in before
     (line,) = re.findall(".*weights from worker 0.*", text)
-    assert "Lightning does this in validate" in line
+    assert "Lightning broadcasts the weights in validate" in line
