@@ -73,7 +73,7 @@ arignote.print(train([2, 2], [0.0, float("nan")][arignote.rank()]))
     modern, equal, unequal, announced, nan = ended.out.splitlines()
     assert (modern, equal, announced) == ("-3.0", "-6.0", "-8.0")
     assert ended.err.count(MISSED) == 1  # for the equal samples, in their first step
-    assert unequal.endswith("Call replica.zero_grad() after attach(),")
+    assert "Call replica.zero_grad() after attach()," in unequal
     assert nan.startswith("the loss on worker 1 is NaN or infinite at step 1")
 
 

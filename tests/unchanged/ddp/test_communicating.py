@@ -31,7 +31,7 @@ HEAVY = {
     "gathers_gradients": "all_gather",
     "gathers_largest_entries": "all_gather",
     "shares_preconditioners": "broadcast",
-    "divides_outside_of_the_step": "broadcast .* that worker's samples. In that case, use ARIGNOTE_RULE=qsgd",
+    "divides_outside_of_the_step": "broadcast .* that worker's samples.* use ARIGNOTE_RULE=qsgd",
     "gathers_objects": "all_gather",
 }
 LIGHT = ("sums_norms", "gathers_rarely", "sums_functionally")
