@@ -87,9 +87,12 @@ def wait_for(module: str) -> None:
     loops, say = _expected.pop(module, (None, None))
     if loops is None or say is None or loops.are_cached():
         return
-    line = f"waiting for Numba to compile the CPU kernels for {loops.rule}"
+    compile_notice = f"waiting for Numba to compile the CPU kernels for {loops.rule}"
     if not cache_folder(loops.source):
-        say(f"{line}. To avoid this delay in every run, set NUMBA_CACHE_DIR to a writable path.")
+        say(
+            f"{compile_notice}. To avoid this delay in every run, set NUMBA_CACHE_DIR to a "
+            "writable path."
+        )
     source = _FIRST_HELPER
     if loops not in _needed and _is_helper_running(source):
         # A busy machine may starve that helper, whose priority cannot be raised again. Without a
@@ -99,9 +102,9 @@ def wait_for(module: str) -> None:
     begun = time.monotonic()
     while _is_helper_running(source) and not loops.are_cached():
         seconds = time.monotonic() - begun
-        if line and seconds > _WAIT_SECONDS / 3:
-            say(f"{line} (only needed once)")
-            line = ""
+        if compile_notice and seconds > _WAIT_SECONDS / 3:
+            say(f"{compile_notice} (only needed once)")
+            compile_notice = ""
         if seconds > _WAIT_SECONDS:
             return
         time.sleep(_NAP_SECONDS)

@@ -119,10 +119,10 @@ def infer(
     text classifier.
     """
     if bool(files) == (prompt is not None):
-        got = "both files and" if files else "neither files nor"
+        both_or_neither = "both files and" if files else "neither files nor"
         raise UserError(
-            f"got {got} --prompt. Pass either image or text files to classify, or --prompt TEXT "
-            "to generate text."
+            f"got {both_or_neither} --prompt. Pass either image or text files to classify, or "
+            "--prompt TEXT to generate text."
         )
     # Scores divided by less would overflow; click's ranges let nan through.
     if temperature and not _MIN_TEMPERATURE <= temperature <= _MAX_TEMPERATURE:

@@ -35,13 +35,13 @@ def own_setup() -> dict[str, Any]:
 def incompatible_versions(notes: Notes) -> Iterator[str]:
     """Yield a line if the workers would not understand each other's messages."""
     if rank := _first_unlike(notes, "protocol"):
-        contrast = _contrast(notes, rank, "Arignote")
+        builds_by_host = _contrast(notes, rank, "Arignote")
         if _value(notes[rank], "Arignote") == _value(notes[0], "Arignote"):
             is_older = notes[0].get("protocol", 0) < notes[rank].get("protocol", 0)
-            contrast += " (an older build)" if is_older else " (a newer build)"
+            builds_by_host += " (an older build)" if is_older else " (a newer build)"
         yield (
-            f"{contrast}. These builds are incompatible, so install the same build of Arignote on "
-            "all hosts."
+            f"{builds_by_host}. These builds are incompatible, so install the same build of "
+            "Arignote on all hosts."
         )
 
 

@@ -242,7 +242,8 @@ class CheckpointStore:
         one, other = (self.comm.peers[rank].host for rank in first_ranks[:2])
         return (
             f"{self.folder} contains checkpoints from different training runs on hosts {one} and "
-            f"{other}. Delete or move the directory on the host that has the wrong run."
+            f"{other}. Delete or move the directory on the host whose run you do not want to "
+            "resume."
         )
 
     def _prune(self, newest: int) -> None:

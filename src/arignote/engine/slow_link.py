@@ -152,7 +152,7 @@ def _advice(finding: Finding, rule: Rule, per_host: int, option_form: str) -> st
         option += " with the exchange auto"
     if rule.exchange.tree is not None:
         option += " without logical workers"
-    price = (
+    tradeoff = (
         "the result will no longer be exact"
         if _is_exact(rule)
         else "it changes the training result"
@@ -165,5 +165,5 @@ def _advice(finding: Finding, rule: Rule, per_host: int, option_form: str) -> st
     return (
         f"the workers spend {finding.share:.0%} of their time waiting for the network, so "
         f"{rule.comm.host_count} hosts are about {speed} times as fast as one machine. Consider "
-        f"using {option}, which {remedy}. Note that {price}."
+        f"using {option}, which {remedy}. Note that {tradeoff}."
     )

@@ -68,7 +68,7 @@ def _pack(value: Any, tensors: dict[str, torch.Tensor]) -> Any:
         if is_wrapper(value):
             raise TypeError(
                 f"cannot save the tensor subclass {type(value).__name__} in a checkpoint. Save "
-                "only the trainable layers."
+                "only the trainable layers, and leave out the layers that use this subclass."
             )
         key = str(len(tensors))
         tensors[key] = value.detach().cpu().contiguous()

@@ -143,10 +143,10 @@ def _choose(probes: Probes, names: Sequence[str], chosen: Sequence[str], mpi: Mp
         [line for line in chosen if re.search(pattern, line.partition("=")[0])]
         for pattern in (mpi.of_workers, mpi.of_daemons)
     )
-    between, problem = probes.best(hosts) if len(hosts) > 1 else ([], "")
+    between, connection_problem = probes.best(hosts) if len(hosts) > 1 else ([], "")
     of_daemons = between
-    if len(everyone) > len(hosts) and not problem:
-        of_daemons, problem = probes.best(everyone)
+    if len(everyone) > len(hosts) and not connection_problem:
+        of_daemons, connection_problem = probes.best(everyone)
     daemons: tuple[IPv4Interface, ...] = ()
     if of_daemons and not for_daemons:
         pairs = zip(everyone, of_daemons, strict=True)
@@ -157,10 +157,10 @@ def _choose(probes: Probes, names: Sequence[str], chosen: Sequence[str], mpi: Mp
         variables=_variables(hosts, between, mpi, own) if between and not for_workers else {},
         daemons=daemons,
         chosen=own,
-        problem=problem
+        problem=connection_problem
         and (
-            f"{problem}. MPI requires all ports to be open between the hosts in both directions, "
-            "without NAT."
+            f"{connection_problem}. MPI requires all ports to be open between the hosts in both "
+            "directions, without NAT."
         ),
         doubt=_doubt([*for_workers, *for_daemons], between),
     )

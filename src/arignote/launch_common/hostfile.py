@@ -124,20 +124,20 @@ def read_hostfile(path: Path) -> list[Host]:
 
 def _parse_line(line: str) -> Host:
     """Return the host of a line, or raise a ValueError that says what was expected."""
-    usage = "expected NAME slots=N or NAME:N, with at least 1 slot"
+    invalid_line = "expected NAME slots=N or NAME:N, with at least 1 slot"
     if grid := _GRID_ENGINE.fullmatch(line):
         line = grid[1]
     first, *words = re.sub(r"\s*([=:])\s*", r"\1", line).split() or [""]
     if not (match := _HOST.fullmatch(first)):
-        raise ValueError(usage)
+        raise ValueError(invalid_line)
     given = {"slots": match[2]} if match[2] else {}
     for word in words:
         key, equals, value = ("slots", "=", word) if _COUNT.fullmatch(word) else word.partition("=")
         option_name = _MEANINGS.get(key.lower().replace("-", "_"))
         if not (option_name and equals and value):
             raise ValueError(
-                f"{usage}. {key!r} is not one of the supported options (slots=, max_slots=, user= "
-                "and ifhn=)."
+                f"{invalid_line}. {key!r} is not one of the supported options (slots=, max_slots=, "
+                "user= and ifhn=)."
             )
         if given.setdefault(option_name, value) != value:
             raise ValueError(
@@ -147,7 +147,7 @@ def _parse_line(line: str) -> Host:
             _say_not_applied(option_name)
     counts = [given[key] for key in ("slots", "max_slots") if key in given] or ["1"]
     if not all(map(_COUNT.fullmatch, counts)) or not int(counts[0]):
-        raise ValueError(usage)
+        raise ValueError(invalid_line)
     if int(counts[0]) > int(counts[-1]):
         raise ValueError("slots is greater than max_slots. Correct one of the two values.")
     name = f"{given['user']}@{match[1]}" if "user" in given else match[1]

@@ -307,7 +307,7 @@ class Saver:
         data = self.settings.run.data
         if with_defaults(stored.settings, stored.defaults)["run"]["data"] != data:
             return
-        for key, what in (("classes", "class"), ("vocabulary", "token")):
+        for key, kind_of_item in (("classes", "class"), ("vocabulary", "token")):
             then, now = card.get(key, ()), self.task.data_card().get(key, ())
             # A class may get a new name, but no name may get a new number.
             numbers = {text: number for number, text in enumerate(now)}
@@ -316,9 +316,9 @@ class Saver:
             for number, text in enumerate(then):
                 if numbers.get(text, number) != number:
                     raise CheckpointError(
-                        f"{text!r} is {what} {number} in checkpoint {name}, but is now {what} "
-                        f"{numbers[text]} in {data or 'the dataset'}. Restore the original data, "
-                        "or start a new run and load the weights with train.weights."
+                        f"{text!r} is {kind_of_item} {number} in checkpoint {name}, but is now "
+                        f"{kind_of_item} {numbers[text]} in {data or 'the dataset'}. Restore the "
+                        "original data, or start a new run and load the weights with train.weights."
                     )
 
     def _changes(self, common: Any, stored: stored_settings.Stored) -> list[str]:

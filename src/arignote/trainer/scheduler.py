@@ -181,8 +181,8 @@ class Sampler:
         return [
             *self._lines,
             f"a batch size of {asked}{each} exceeds the {self._train_size} training samples. "
-            "Every step will use the whole training set, with the learning rate for --batch-size "
-            f"{share}",
+            "Every step will use the whole training set, and the learning rate will be the same "
+            f"as with --batch-size {share}",
         ]
 
     def steps_left(self, consumed: int) -> int:

@@ -167,10 +167,10 @@ def share(comm: Communicator, vector: torch.Tensor) -> list[torch.Tensor]:
         except (LookupError, RuntimeError) as error:
             problem = f"worker {comm.rank} cannot access the GPU memory of worker {rank} ({error})"
             break
-    for text in comm.allgather_object(problem, what):
-        if text:
+    for gpu_problem in comm.allgather_object(problem, what):
+        if gpu_problem:
             raise UserError(
-                f"{text}. Make all of the host's GPUs visible to every worker with {VISIBLE}, or "
-                "use the exchange allreduce:fp32."
+                f"{gpu_problem}. Make all of the host's GPUs visible to every worker with "
+                f"{VISIBLE}, or use the exchange allreduce:fp32."
             )
     return vectors

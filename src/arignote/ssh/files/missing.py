@@ -120,15 +120,15 @@ def about_datasets(host: str, error: str, names: PathNames) -> str:
             name = table.relative_to(caches["datasets"]).parts[0]
             # The folder for local data is named after its path, which differs between the hosts.
             is_of_hub = "___" in name or (caches["hub"] / f"datasets--{name}").exists()
-            lacks = f"{host} is missing {table.name} in its `datasets` cache."
+            missing_cache = f"{host} is missing {table.name} in its `datasets` cache."
             if is_of_hub and not table.is_relative_to(Path.cwd()):
                 return (
-                    f"{lacks} To share the cache between hosts, set {_SHARED_CACHE} when you run "
-                    "the command."
+                    f"{missing_cache} To share the cache between hosts, set {_SHARED_CACHE} when "
+                    "you run the command."
                 )
             return (
-                f"{lacks} Have each host prepare the dataset itself, or run from a directory that "
-                "all hosts share."
+                f"{missing_cache} Have each host prepare the dataset itself, or run from a "
+                "directory that all hosts share."
             )
     return ""
 

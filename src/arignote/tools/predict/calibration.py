@@ -144,10 +144,11 @@ def read_calibration(run_folder: Path, settings: Settings) -> Calibration:
         how = history.facts.get("exchange", {}).get("update", "")
         shares = how.startswith(("one copy", "each worker updates its part"))
         update = "shared_update" if shares else "update" if is_bsp else "local_update"
-        warnings, there = [], workers[0]["name"] or workers[0]["processor"]
-        if not there.startswith(processor_name()):
+        warnings, run_processor = [], workers[0]["name"] or workers[0]["processor"]
+        if not run_processor.startswith(processor_name()):
             warnings.append(
-                f"ran on {there}, but the codecs are timed on this machine's {processor_name()}"
+                f"ran on {run_processor}, but the codecs are timed on this machine's "
+                f"{processor_name()}"
             )
         ours = (settings.run.model, settings.train.batch_size, settings.run.data)
         theirs = (begin["model"], config["train"]["batch_size"], begin["data"])

@@ -306,30 +306,33 @@ class Progress:
     def _stuck(self, peer: Worker, what: str) -> UserError:
         theirs = peer.position.passes
         own = self._own.position.passes
-        places = (
+        worker_positions = (
             f"worker {peer.rank} is at {peer.doing or STEP} after {theirs:,} backward passes, but "
             f"worker {self.comm.rank} is waiting at {what} after {own:,} backward passes"
         )
         if failure.likely_cause:
-            return UserError(places)  # The report adds that cause, which is not the script's fault.
+            return UserError(
+                worker_positions
+            )  # The report adds that cause, which is not the script's fault.
         if self._is_apart_at_save(peer) or peer.doing.startswith(SAVE) != what.startswith(SAVE):
             return UserError(
-                f"{places}. {_SAVE_ADVICE} Also give every worker the same number of batches."
+                f"{worker_positions}. {_SAVE_ADVICE} Also give every worker the same number of "
+                "batches."
             )
         if theirs != own:
             line = (
-                f"{places}. One of them has left its training loop early. "
+                f"{worker_positions}. One of them has left its training loop early. "
                 f"{wording.SAME_NUMBER_OF_BATCHES}"
             )
             # A collective may also be the barrier that follows a save by worker 0.
             return UserError(line if peer.has_left else f"{line} {_SAME_FOR_SAVES}")
         if self._has_skipped(peer):
             return UserError(
-                f"{places}. Worker {peer.rank} skipped an optimizer.step() call. Decide whether to "
-                "skip a step from a value that is the same on all workers, such as the all-reduced "
-                "gradient norm."
+                f"{worker_positions}. Worker {peer.rank} skipped an optimizer.step() call. Decide "
+                "whether to skip a step from a value that is the same on all workers, such as the "
+                "all-reduced gradient norm."
             )
-        return UserError(f"{places}. {wording.SAME_COLLECTIVES}")
+        return UserError(f"{worker_positions}. {wording.SAME_COLLECTIVES}")
 
     def _warn(self, kind: str, line: str, say: Callable[[str], None]) -> None:
         if kind not in self._warnings:

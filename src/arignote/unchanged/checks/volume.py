@@ -74,15 +74,15 @@ class Volume:
         from arignote.exchange.base import size_text
 
         places = [place for place, _ in self._total.most_common(2)]
-        line = (
+        traffic_warning = (
             f"the script's own collective calls send {size_text(carried)} per step, mostly in "
             f"{' and '.join(places)}. The rule cannot reduce this traffic, because it only applies "
             f"to the {size_text(gradients)} of gradients."
         )
         if self._handing_over.isdisjoint(places):
-            return f"{line} If these calls average gradients or weights, remove them."
+            return f"{traffic_warning} If these calls average gradients or weights, remove them."
         return (
-            f"{line} Try to send less data. If these calls distribute weights that only one worker "
-            "updates, those weights learn only from that worker's samples. In that case, use "
-            f"{equal_weights_rule()} instead."
+            f"{traffic_warning} Try to send less data. If these calls distribute weights that only "
+            "one worker updates, those weights learn only from that worker's samples. In that "
+            f"case, use {equal_weights_rule()} instead."
         )
