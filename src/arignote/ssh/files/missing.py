@@ -11,12 +11,15 @@ from pathlib import Path
 
 from arignote.base.errors import shorten
 from arignote.ssh.connection import AgentConnection
+from arignote.ssh.console import with_tilde
 from arignote.ssh.disk import hub_cache
 from arignote.ssh.files import refusals
 from arignote.ssh.files.argument_paths import paths_in
 from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.hosts import Hosts
+from arignote.ssh.remedy import Remedy
 
+_MOST_SIBLINGS = 20
 _NO_GIT = re.compile(
     r"[Nn]ot a git repository|InvalidGitRepository|Command '(\['|)git\b|['/]\.git\b"
 )
@@ -57,6 +60,17 @@ def _exists(path: str, connection: AgentConnection) -> bool:
     return connection.agent.host.exists(path)
 
 
+def about_siblings(host: str, paths: Sequence[Path], what: str) -> str:
+    """Return the advice for files whose names extend a named path; `what` says what happened."""
+    shown, more = paths[:_MOST_SIBLINGS], len(paths) - _MOST_SIBLINGS
+    return (
+        f"{shorten([with_tilde(path) for path in paths])} {what}. Files next to a path that you "
+        f"passed are only sent to {host} when Python code uses them, so shell commands and native "
+        f"libraries cannot see them there. If your script needs them, add {Remedy(shown)}"
+        f"{f' (and likewise for {more:,} more)' if more > 0 else ''} to send them."
+    )
+
+
 def about_git(host: str, error: str, root: Path) -> str:
     """Return the advice if a worker in a mirror has failed because it lacks `.git`."""
     if not (_has_git(root) and _NO_GIT.search(error)):
@@ -74,7 +88,7 @@ def about_search_for_git(host: str, root: Path) -> str:
     return (
         f"a worker looked for the .git directory, which is not copied to {host}. If your script "
         "uses it to find the project root or the current commit, pass that information in another "
-        "way."
+        "way, such as an argument."
     )
 
 
@@ -106,15 +120,15 @@ def about_datasets(host: str, error: str, names: PathNames) -> str:
             name = table.relative_to(caches["datasets"]).parts[0]
             # The folder for local data is named after its path, which differs between the hosts.
             is_of_hub = "___" in name or (caches["hub"] / f"datasets--{name}").exists()
-            lacks = f"{host} is missing {table.name} in its `datasets` cache."
+            missing_cache = f"{host} is missing {table.name} in its `datasets` cache."
             if is_of_hub and not table.is_relative_to(Path.cwd()):
                 return (
-                    f"{lacks} To share the cache between hosts, set {_SHARED_CACHE} when you run "
-                    "the command."
+                    f"{missing_cache} To share the cache between hosts, set {_SHARED_CACHE} when "
+                    "you run the command."
                 )
             return (
-                f"{lacks} Have each host prepare the dataset itself, or run from a directory that "
-                "all hosts share."
+                f"{missing_cache} Have each host prepare the dataset itself, or run from a "
+                "directory that all hosts share."
             )
     return ""
 

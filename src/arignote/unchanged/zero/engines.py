@@ -78,6 +78,7 @@ def build(original: Callable[..., None], engine: Any, /, *arguments: Any, **opti
     if is_served:
         _prepare(has_zero=given["config_class"].zero_enabled)
         _forget_replaced(given["model"])
+        _warn_about(*known.untested_keys(deepspeed.settings_of(given["config_class"])))
     is_within = is_served and hosts.grid().peers is not None
     with _built(is_within=is_within):
         original(engine, *arguments, **options)
@@ -150,6 +151,18 @@ def _forget_replaced(module: Any) -> None:
         from arignote.unchanged.zero.with_trickle import end_replaced
 
         end_replaced(module)
+
+
+@functools.cache
+def _warn_about(*keys: str) -> None:
+    """Name untested config keys, only once even if the script builds several engines."""
+    if keys and not of_process.rank:
+        say(
+            f"your DeepSpeed config has keys that Arignote does not recognize: "
+            f"{', '.join(map(str, keys))}. DeepSpeed {deepspeed.version()} is newer than the last "
+            f"tested version ({known.NEWEST_TESTED}), so they may enable features that do not work "
+            f"correctly with {rule_option()}. If they do, run the script without {rule_option()}."
+        )
 
 
 def _serve(engine: Any) -> None:
