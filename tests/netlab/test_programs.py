@@ -245,6 +245,26 @@ def test_the_deepspeed_of_trl_waits_for_its_streams(lab, is_direct):
 
 
 @pytest.mark.timeout(1800)
+def test_the_deepspeed_of_trl_waits_for_the_streams_of_trickle(lab):
+    """With delayed streams and state in host memory, a missing wait would change the weights."""
+    cases = ["with_engine,stage=2,dtype=bf16", "with_engine,stage=3,dtype=fp16"]
+    cases += ["with_engine,stage=2,dtype=bf16,offload"]
+    for name in ("loops.py", "trickling.py"):
+        shutil.copy(SUPPORT.parent / "worker_checks/zero" / name, lab.project)
+    command = (
+        "--rule trickle:one_in=15,delay=2,state={0} env PYTORCH_STAND_IN_DELAY_MS={1} "
+        f"PYTORCH_STAND_IN_TRITON=0 deepspeed --no_local_rank trickling.py {{0}} {' '.join(cases)}"
+    )
+    then = f"note host $OURS {command.format('host', 0.2)}"
+    run(lab, "trl", command.format("gpu", 0), then=then, has_probe=False)
+    lab.log("host")
+    on_gpu, on_host = (torch.load(lab.project / f"{name}.pt") for name in ("gpu", "host"))
+    for case in cases:
+        assert not torch.equal(*on_gpu[case]["weights"]), case
+        assert torch.equal(on_host[case]["weights"], on_gpu[case]["weights"]), case
+
+
+@pytest.mark.timeout(1800)
 def test_the_lightning_of_hydra_trains_and_resumes_like_plain_deepspeed(lab):
     lab.project.mkdir(exist_ok=True)
     for name in ("loops.py", "with_lightning.py"):

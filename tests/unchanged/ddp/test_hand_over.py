@@ -316,10 +316,17 @@ def test_one_full_gpu_keeps_all_workers_with_qsgd(cli):
         "accelerator.memory_bytes = lambda index: (1000 if index else 1 << 30, 1 << 30)\n"
     )
     said, found = run_on_simulated_gpus(cli, "ab", "direct", prelude)
-    assert (
-        re.search(KEEPS.format("MB of extra memory on GPU 1 of worker 1"), said)
-        and found["identical"]
-    )
+    assert re.search(KEEPS.format("on worker 1, .* MB of extra memory on GPU 1"), said), said
+    assert found["identical"]
+
+
+@pytest.mark.slow
+@pytest.mark.simulated_gpu
+def test_one_slow_update_pass_keeps_all_workers_with_qsgd(cli):
+    prelude = "import os\nos.environ['ARIGNOTE_TEST_PASS_SECONDS'] = os.environ['RANK']\n"
+    said, found = run_on_simulated_gpus(cli, "ab", "direct", prelude)
+    assert re.search(KEEPS.format("update pass would take about 1,000 ms"), said), said
+    assert found["identical"]
 
 
 TOKENS = """

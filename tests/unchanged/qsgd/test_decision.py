@@ -2,6 +2,7 @@
 
 import sys
 from itertools import count, cycle
+from math import inf
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -137,6 +138,16 @@ def test_only_a_far_longer_wait_decides_at_the_first_look(link, pays):
 def test_bytes_that_no_pass_can_hide_decide_at_the_first_look(link, transfer, overlap, pays):
     timing = Timing(link, 1 + link, overlap=overlap, transfer=transfer)
     assert trickle_pays(timing, 2, FIRST_LOOK) is pays
+
+
+@pytest.mark.parametrize(
+    ("update", "coding", "pays"),
+    [(0.0, 0.0, True), (0.35, 0.0, True), (0.4, 0.0, False), (0.4, 0.2, True), (inf, 0.0, False)],
+)
+def test_the_update_pass_counts_as_far_as_it_exceeds_the_coding(update, coding, pays):
+    """A step takes 1.5 s, of which 0.5 s is spent waiting. Two hosts need a gain of 9%."""
+    timing = Timing(0.5 + coding, 1.5, coding)
+    assert trickle_pays(timing, 2, TRIAL_PASSES, update) is pays
 
 
 def test_messages_can_only_overlap_with_the_work_after_the_first_bucket(monkeypatch):

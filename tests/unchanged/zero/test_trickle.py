@@ -67,7 +67,7 @@ def test_the_teacher_of_a_ddp_script_spans_all_hosts(cli):
 @slow
 def test_auto_switches_plain_scripts(cli):
     cases = ["switches,stage=1,dtype=fp16", "switches,stage=2,offload,optimizer=fused"]
-    cases += ["switches,stage=3,dtype=bf16"]
+    cases += ["switches,stage=3,dtype=bf16", "waits_for_real_steps"]
     _, said = run_cases(cli, "aabb", "auto", cases)
     assert said.count("switching DeepSpeed(Sequential) to bsp/trickle") == len(cases), said
     assert "qsgd" not in said

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 from weakref import WeakSet
@@ -84,4 +85,10 @@ def together(name: str, call: Callable[[], T]) -> T:
     if collectives.stalls is not None:
         collectives.stalls.begin(name)
     with collectives.of_rule():
-        return collectives.watched(name, call)
+        try:
+            return collectives.watched(name, call)
+        except RuntimeError:
+            # If a worker has left its loop under trickle, gloo only reports a closed connection.
+            if collectives.progress is not None:
+                collectives.progress.while_waiting(name, time.monotonic())
+            raise

@@ -67,13 +67,13 @@ class Mean:
         if self._rule:
             trickling = self._running_rule()
             check = partial(self._drift.before_step, self._engine.module, trickling)
-            meter().timed("exchange", partial(hosts.together, "a step of DeepSpeed", check))
-            return trickling.step(update)
+            return trickling.step(partial(hosts.together, "a step of DeepSpeed", check), update)
         watch = self._candidate and self._candidate.watch
         if watch:
             watch.before_zero_step()
         result = update()
-        if watch and self._driver.trial is not None:
+        # A skipped step does not count, because the optimizer may not have allocated its state yet.
+        if watch and self._driver.trial is not None and not self._engine.optimizer.overflow:
             watch.after_zero_step()
             self._driver.trial.after_step()
         return result

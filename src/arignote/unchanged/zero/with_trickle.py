@@ -79,11 +79,16 @@ class Trickling:
         remedies = Remedies(takes_shares=False)
         meter().begin(Source(engine.device, remedies, waits, unsettled_steps=UNSETTLED_STEPS))
 
-    def step(self, update: Callable[[], T]) -> T:
-        """Return `update()`, which is ZeRO's step, and run the rule. All ranks must call this."""
+    def step(self, check: Callable[[], None], update: Callable[[], T]) -> T:
+        """Return `update()`, which is ZeRO's step, and run the rule. All ranks must call this.
+
+        Args:
+            check: compares the hosts' weights before the update.
+        """
         self._masters.attach()
         try:
             meter().timed("exchange", self._before_update)
+            meter().timed("exchange", check)
             result = update()
             meter().timed("exchange", self._after_update)
         finally:

@@ -8,11 +8,11 @@ import os
 import sys
 import weakref
 from contextlib import nullcontext
+from functools import partial
 from unittest.mock import patch
 
 import deepspeed
 import loops
-import pytest
 import torch
 import torch.distributed as dist
 from deepspeed.runtime.zero import GatheredParameters, Init
@@ -60,12 +60,13 @@ class OwnAdamW(torch.optim.AdamW):
 
 OPTIMIZERS = {
     "adamw": lambda weights: torch.optim.AdamW(weights, 0.003, weight_decay=0.1),
-    "sgd": lambda weights: torch.optim.SGD(weights, 0.01, momentum=0.5),
+    "sgd": lambda weights: torch.optim.SGD(weights, 0.05, momentum=0.5),
     "fused": lambda weights: FusedAdam(weights, 0.003, 0.1),
     "fused_l2": lambda weights: FusedAdam(weights, 0.003, 0.1, adam_w_mode=0),
     "coupled": lambda weights: torch.optim.Adam(weights, 0.003, weight_decay=0.1),
     "unknown": lambda weights: OwnAdamW(weights, 0.003),
 }
+built = weakref.WeakSet()
 
 
 def gathered(value):
@@ -101,7 +102,8 @@ def build(stage, optimizer="adamw", init=False, clipping=1.0, groups=2, **option
     weights = list(net.parameters())
     inner = OPTIMIZERS[optimizer]([{"params": weights[n::groups]} for n in range(groups)])
     given = {"optimizer": inner, "lr_scheduler": schedule_for(inner)}
-    return deepspeed.initialize(model=net, config=config, **given)[0]
+    built.add(engine := deepspeed.initialize(model=net, config=config, **given)[0])
+    return engine
 
 
 def train(engine, steps, before_step=lambda: None):
@@ -230,6 +232,8 @@ def is_warned():
 
 
 def is_refused():
+    import pytest  # The environments of third-party programs do not have it.
+
     for words, options in {
         "ZeRO stage 0": {"stage": 0},
         "the optimizer OwnAdamW": {"stage": 2, "optimizer": "unknown"},
@@ -279,6 +283,16 @@ def switches(stage, **options):
     return {}
 
 
+def waits_for_real_steps():
+    """The memory check must not run before the optimizer has allocated its state."""
+    engine = build(2, dtype="fp16")
+    engine.optimizer.loss_scaler.cur_scale = 2.0**30
+    train(engine, 8)
+    assert engine.skipped_steps == 8 and not process().rules_without_session
+    assert count_models(train(engine, 25)) == 2
+    return {}
+
+
 def stays(habit="", stage=2, **options):
     engine = build(stage, **options)
     bias = engine.module[0].bias
@@ -299,6 +313,15 @@ def stays(habit="", stage=2, **options):
     return {}
 
 
+def run_case(case, **options):
+    """DeepSpeed's hooks keep an engine alive until it is destroyed."""
+    found = case(**options)
+    for engine in list(built):
+        engine.destroy()
+    built.clear()
+    return found
+
+
 if os.environ["ARIGNOTE_RULE"] == "auto":
     pretend_slow_network()
-loops.main(globals())
+loops.main({name: partial(run_case, case) for name, case in globals().items()})
