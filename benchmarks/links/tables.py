@@ -332,9 +332,8 @@ def jobs(_: Results) -> str:
     def advice_for(name: str, ratio: float) -> str:
         if name in TOO_LARGE_FOR_TRICKLE:
             return (
-                "Probably slower than one machine at this job's 32,768 tokens per step, because a "
-                "24 GB GPU has [too little memory](gpus.md#memory-usage-of-trickle) for `trickle`. "
-                "Two hosts break even at a global batch of about 130,000 tokens."
+                "Use `--rule auto`. On a 24 GB GPU, it keeps `trickle`'s state "
+                "[in host memory](gpus.md#keeping-trickles-state-in-host-memory)."
             )
         return "Use `--rule auto`." if ratio > 1 else "Plain DDP may be fast enough."
 
