@@ -78,6 +78,18 @@ def test_files_from_any_editor_are_read_alike(load, encoding, end):
     assert scanned(load.root) == {"kept"}
 
 
+def test_patterns_match_file_names_in_an_ascii_locale(load):
+    create(load.root, "résumé")
+    load("résumé")
+    code = (
+        "import os, pathlib; from arignote.ssh.disk import ignore; "
+        "ignore.load(pathlib.Path.cwd(), str); "
+        "assert ignore.excluded_in(os.getcwd(), os.listdir())"
+    )
+    environment = {**os.environ, "LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    subprocess.run([sys.executable, "-c", code], cwd=load.root, env=environment, check=True)
+
+
 @pytest.mark.parametrize(
     ("data", "message"),
     [
@@ -94,7 +106,7 @@ def test_an_unusable_file_is_an_error(load, data, message):
         load(data)
 
 
-@pytest.mark.parametrize("make", [os.mkdir, os.mkfifo, lambda path: os.symlink("gone", path)])
+@pytest.mark.parametrize("make", [os.mkdir, os.mkfifo, lambda path: path.symlink_to("gone")])
 def test_something_that_is_not_a_file_is_an_error(load, make):
     make(load.root / ignore.FILE)
     with pytest.raises(UserError, match="not a UTF-8 text file"):

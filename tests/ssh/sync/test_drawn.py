@@ -158,6 +158,84 @@ def test_the_workers_and_the_user_see_what_they_see_on_one_disk(site, disk, host
     assert "interrupted run" not in site.run(FINAL_STATES, hosts=hosts)[1]
 
 
+def is_excluded(path):
+    return not {"b.pt", "e.json"}.isdisjoint(Path(path).parts)
+
+
+def needs_no_excluded_file(call, top):
+    """A remote worker may create and overwrite excluded paths, but cannot see what is there."""
+    operation, path, *rest = call
+    if operation in ("write", "replace", "mkdir"):
+        return True
+    below = (str(one.relative_to(top)) for one in (top / path).rglob("*"))
+    return not any(map(is_excluded, [path, *below])) and (
+        operation != "copy" or not is_excluded(rest[0])
+    )
+
+
+def secrets_and_backups(model, program, far):
+    """Return the hashes that the rank `far` must never get, and those that need a backup."""
+    seen = set(state(model).values())
+    public = {digest for path, digest in state(model).items() if not is_excluded(path)}
+    of_user, replaced = seen - public, set()
+    for rank, _, (operation, path, *rest) in (step for steps in program for step in steps):
+        before = state(model).get(path)
+        drawn_files.perform(model, operation, path, *rest)
+        now = state(model)
+        is_saved = operation in ("write", "replace")
+        if rank == far and is_saved and is_excluded(path) and before in of_user - public:
+            replaced.add(before)
+        # A copy counts as a file of this run, and a temporary name is not excluded.
+        of_user -= {d for p, d in now.items() if operation == "copy" and p.startswith(rest[0])}
+        if is_saved and (rank == far or operation == "replace"):
+            public.add(now[path])
+        public |= {digest for path, digest in now.items() if not is_excluded(path)}
+        seen |= set(now.values())
+    empty = hashlib.md5(drawn_files.contents(0, 0)).hexdigest()
+    return seen - public - {empty}, replaced - {empty}
+
+
+@pytest.mark.parametrize(("hosts", "far"), [("localhost,me@b", 1), ("me@b,localhost", 0)])
+def test_excluded_files_are_never_sent_and_remote_writes_to_them_lose_nothing(site, hosts, far):
+    def allows(rank, call, top):
+        return rank != far or needs_no_excluded_file(call, top)
+
+    names = [f"p{SEED}-excluded-{far}-{number}" for number in range(EXAMPLES)]
+    drawn = {name: draw_program(name, [0, 1, far, USER], allows=allows) for name in names}
+    (site.project / "programs.json").write_text(json.dumps(drawn))
+    (site.project / ".arignoteignore").write_text("b.pt\ne.json\n")
+    secrets, backups = {}, set()
+    for name, (program, _) in drawn.items():
+        fill(site.project / name, name), fill(site.homes / name, name)
+        secrets[name], replaced = secrets_and_backups(site.homes / name, program, far)
+        backups |= replaced
+    assert backups and any(secrets.values())
+    with running(site, PROGRAMS, hosts=hosts) as (run, rounds):
+        for name, (program, _) in drawn.items():
+            for number in range(len(program)):
+                rounds(name).wait_for(number)
+                assert not hashes_in(site.mirror() / name) & secrets[name], history(program)
+                drawn_files.run_round(site.project / name, program, number, USER)
+                rounds(name).let_end(number)
+    log = (site.homes / "run.log").read_text()
+    assert run.returncode == 0, log
+    assert not hashes_in(site.homes / "b") & set().union(*secrets.values())
+    for name, (program, final) in drawn.items():
+        assert state(site.project / name) == final, f"{name}\n{history(program)}\n{log}"
+    assert backups <= hashes_in(site.project / ".arignote/aside"), log
+    assert "interrupted run" not in site.run("", hosts=hosts)[1]
+    assert not [path for path in site.mirror().rglob("*") if is_excluded(path.name)]
+
+
+def hashes_in(top):
+    found = set()
+    for folder, _, names in os.walk(top):
+        for name in names:
+            with suppress(OSError):
+                found.add(hashlib.md5(Path(folder, name).read_bytes()).hexdigest())
+    return found
+
+
 def may_leave(model, program, far):
     """Run a program in one folder; yield for each round the hashes that `far` ranks may get."""
     named, allowed = {"run"}, set()

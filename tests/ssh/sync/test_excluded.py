@@ -1,6 +1,5 @@
 """Files that `.arignoteignore` excludes are never sent, and excluding them loses no data."""
 
-import os
 import signal
 
 import pytest
@@ -74,6 +73,14 @@ for step in range(3):
     assert b"old " not in site.traces_on().replace(b"old files", b"")
 
 
+def test_a_host_can_use_its_own_version_of_an_excluded_dataset(site, homes):
+    homes("shared", "data/a"), homes("b", "data/a")
+    (site.project / "data").symlink_to(site.homes / "shared/data")
+    prepare(site, "data/\n")
+    _, err = site.run("write(f'seen{rank}', Path('data/a').read_text())", arguments=["~/data"])
+    assert results(site) == {"seen0": "shared", "seen1": "b"} and "--copy" not in err
+
+
 def test_a_remote_write_replaces_a_file_of_this_run_without_a_backup(site):
     prepare(site, "out/\n")
     script = """
@@ -119,7 +126,7 @@ assert os.path.isdir("out/c")
 """
     assert "cannot see" not in site.run(script)[1]
     assert results(site) == {"out/a/0": "a", "out/a/1": "a"}
-    assert sorted(os.listdir(site.project / "out/b")) == ["0", "1"]
+    assert sorted(path.name for path in site.project.glob("out/b/*")) == ["0", "1"]
 
 
 @pytest.mark.parametrize(

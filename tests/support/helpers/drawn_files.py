@@ -124,13 +124,16 @@ def perform(top, operation, *arguments):
     return None
 
 
-def draw_program(seed, ranks, rounds=8, *, start=None, top_names=NAMES, has_depot=False):
+def draw_program(
+    seed, ranks, rounds=8, *, start=None, top_names=NAMES, has_depot=False, allows=None
+):
     """Return the rounds and the final state. A step is a rank, what it must see, and its call.
 
     Args:
         start: a folder with the first state, instead of that of `fill`.
         top_names: those that new paths may have in the top folder.
         has_depot: whether folders also move to `depot_of` the top, and back.
+        allows: given a rank, a call and the top folder, returns whether that step may be drawn.
     """
     draw, program, removed = random.Random(seed), [], []
     with TemporaryDirectory() as folder:
@@ -151,7 +154,7 @@ def draw_program(seed, ranks, rounds=8, *, start=None, top_names=NAMES, has_depo
                     for other, claimed, writes in claims
                     for path in touched
                 )
-                if not is_race:
+                if not is_race and (allows is None or allows(rank, call, top)):
                     program[-1].append([rank, perform(top, *call), call])
                     removed += call[1:2] if call[0] in ("remove", "rename", "move out") else []
                     claims += [(rank, path, changes) for path in touched]

@@ -133,7 +133,8 @@ def _read(file: Path) -> str:
             # Appending one file to another can leave a byte order mark in the middle.
             text = data.decode("utf-16" if is_utf16 else "utf-8").replace("\ufeff", "")
             if "\0" not in text:
-                return text
+                # File names are decoded by the locale, which need not be UTF-8.
+                return os.fsdecode(text.encode())
     except OSError as error:
         raise UserError(f"cannot read {FILE} ({error.strerror}). Check its permissions.") from None
     except UnicodeError:

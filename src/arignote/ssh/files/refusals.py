@@ -66,7 +66,7 @@ def list_within(scan: Scan, most_gb: float, host: str) -> tuple[Tree, Listing]:
             raise UserError(
                 f"the working directory {scan.root} is not shared with {host} and is too large to "
                 f"copy (more than {amount}). Raise the limit with --set "
-                f"launch.copy_gb={10 * max(1.0, most_gb):g}, or list the files that your script does "
-                f"not need in .arignoteignore. {NO_COPY}"
+                f"launch.copy_gb={10 * max(1.0, most_gb):g}, or list the files that your script "
+                f"does not need in .arignoteignore. {NO_COPY}"
             )
     return found, lazy

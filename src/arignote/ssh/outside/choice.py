@@ -16,7 +16,7 @@ from pathlib import Path
 from arignote.base.errors import UserError
 from arignote.ssh.connection import AgentConnection, LostHostError
 from arignote.ssh.console import Console, with_tilde
-from arignote.ssh.disk import privacy
+from arignote.ssh.disk import ignore, privacy
 from arignote.ssh.disk.listing import parent_of
 from arignote.ssh.files import refusals
 from arignote.ssh.files.argument_paths import (
@@ -247,6 +247,8 @@ class OutsidePaths:
             if not (host.has_all(outside.paths) and host.has_files(outside.paths)):
                 lacking += [name] if self._needs_copy_of_empty(name, outside) else []
                 continue
+            if ignore.excludes_contents(outside.whole):
+                continue  # The host uses its own files, and we never read ours.
             compared = host.compare(list(outside.paths), self._most_gb)
             if not compared.is_whole:
                 self.remarks.not_compared(name, outside)
@@ -267,6 +269,8 @@ class OutsidePaths:
         """A folder without files is a mount point, or what an earlier run has created."""
         if not self.own[name].has_all(outside.paths):
             return True
+        if ignore.excludes_contents(outside.whole):
+            return not self._shares(name, outside)  # Remote writes must still come back.
         if self._hosts.beside(partial(has_files, [*map(str, outside.paths)]))[0]:
             return True
         is_for_results = self._is_asked(outside) or not self._outputs.isdisjoint(outside.paths)

@@ -71,6 +71,8 @@ def decide_excluded(head: Change, change: Change, ranks: Sequence[int]) -> Outco
     if change.has_read_base and change.base != head.content_id:
         # The worker has appended to a file that it could not see, so it only has the new part.
         return Outcome.LOSES
+    if not head.by_worker and head.time < change.time:
+        return Outcome.FOLLOWS  # `Transition` backs up the local file.
     return decide(head._replace(is_private=False), change._replace(base=head.content_id), ranks)
 
 
