@@ -29,6 +29,7 @@ from arignote.ssh.worker.reports import Command, Used
 
 _MOST_LINES = 10
 """We name so many paths of each kind, since a data set may have thousands of folders."""
+_MOST_OUTDATED = 3
 _PATH = re.compile(r"(?<![\w.])/[^,:;\n]*")
 _NUMBER = re.compile(r"(\d+)")
 _OF_EACH_WORKER = re.compile(
@@ -66,6 +67,7 @@ class Differences:
         self._named: dict[bool, list[Path]] = {True: [], False: []}
         """The paths that a line has named, by whether the run has written them."""
         self._known: list[Path] = []
+        self._outdated: list[Path] = []
         self.advised: dict[str, list[Path]] = defaultdict(list)
         """The paths of `--copy` that each host needs."""
         self._commands: dict[tuple[int, int], tuple[list[str], list[int]]] = {}
@@ -122,7 +124,23 @@ class Differences:
                 break
         self._hosts.poll()
 
+    def _tell_outdated(self, host: str, path: Path) -> None:
+        """Warn that a worker has read its host's own version of a file, once per directory."""
+        is_known = any(map(path.is_relative_to, (*self._known, *self._outdated)))
+        if is_known or len(self._outdated) >= _MOST_OUTDATED or privacy.why_never(path):
+            return
+        fits = self.may_advise(path.parent) and measure_path(path.parent, self._job, 0).tree
+        self._outdated.append(whole := path.parent if fits else path)
+        self._say(
+            f"a worker on {host} read that host's own copy of {with_tilde(path)}, which differs "
+            "from your local file."
+            + (f" Add {Remedy([whole])} to use your version." if self._job.settings.copy_gb else "")
+        )
+
     def _tell(self, missed: MissingPath) -> None:
+        if missed.use.how == READS and not missed.is_new:
+            self._tell_outdated(missed.use.host, missed.path)
+            return
         host, path, named = missed.use.host, missed.path, self._named[missed.is_new]
         # Workers that meet in a folder leave their locks there, and a copy would not help them.
         is_written = missed.is_new or path.suffix == ".lock"

@@ -34,6 +34,7 @@ from arignote.ssh.job import Job
 from arignote.ssh.outside.choice import OutsidePaths
 from arignote.ssh.outside.host_paths import HostPaths
 from arignote.ssh.sync.interrupted import InterruptedRuns
+from arignote.ssh.sync.notices import about_sensitive
 from arignote.ssh.sync.recovery import recover, recover_all
 from arignote.ssh.sync.session_set import SessionSet
 
@@ -364,6 +365,9 @@ class Folders:
     def _name_left_out(self) -> None:
         reasons = sorted((self._copies.left_out | self._outside.left_out()).items())
         self._name_excluded([path for path, why in reasons if why == ignore.EXCLUDED])
+        for copies in self._all_copies:
+            if paths := sorted(set(copies.listed.sensitive) - copies.left_out.keys()):
+                self._console.remark(about_sensitive([copies.original.prefix + p for p in paths]))
         if left_out := [(path, why) for path, why in reasons if why != ignore.EXCLUDED]:
             more = len(left_out) - _MOST_NAMED
             self._console.remark(

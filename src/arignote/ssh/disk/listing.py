@@ -25,6 +25,7 @@ CACHES = frozenset(
 MARKS_OF_CACHES = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
 """A folder that has one of these names is never copied either."""
 _LOG = re.compile(r".*(\.log(\.\d+)?|/log(\.txt)?|/events\.out\.tfevents[^/]*)")
+_REDIRECTED = re.compile(r"(\.(out|err)|[/._-](logs?|std(out|err))(([/._-][^/]*)?\.txt)?)$")
 _OF_EACH_HOST = re.compile(
     r"/\.hydra/|/wandb/(latest-run|debug[\w-]*\.log)$|/(fxgraph|aotautograd|precompiled_headers)/"
     r"|/[a-z2-7]{2}/(c[a-z2-7]{51}\.|\.\d+\.\d+\.tmp$)|/[A-Z2-7]{52}/"
@@ -178,6 +179,11 @@ def is_cache(path: Path) -> bool:
 def is_log(path: str) -> bool:
     """Return whether a path names a log, to which several hosts may add lines."""
     return _LOG.fullmatch(f"/{path}") is not None
+
+
+def is_console_output(path: str) -> bool:
+    """Return whether a path names a log, or a file to which shells often redirect their output."""
+    return is_log(path) or _REDIRECTED.search(f"/{path}") is not None
 
 
 def is_of_each_host(path: str) -> bool:

@@ -24,8 +24,13 @@ _SECRET = re.compile(
     r"|\.(ssh|aws|gnupg|kube|netrc|pypirc|git-credentials|npmrc|pgpass|huggingface|docker)"
     r"|pip\.conf|credentials\.json|hf_token(\.txt)?"
 )
-_SECRET_PARTS = (*_SECRET_ENDS, "/.", "/id_", "/kaggle", "/pip.", "/credentials.", "/hf_token")
+_SECRET_PARTS = (*_SECRET_ENDS, "/.", "/#", "/id_", "/kaggle", "/pip.", "/credentials", "/hf_token")
 """Each secret name has one of these texts, if a slash precedes it. They are quick to search for."""
+_BACKUP = re.compile(r"#(.+)#|(.+?)(?:\.~\d+~|~|\.(?:bak|orig|save|sw[a-p]|un~))")
+_MAY_BE_SECRET = re.compile(
+    r"(?:^|/)(\.env[_-](?!(example|sample|template)$)[^/]*|\.(hf_token|secrets|s3cfg)"
+    r"|\.streamlit/secrets\.toml)$"
+)
 _KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY.{0,200}?[A-Za-z0-9+/]{40}", re.DOTALL)
 """A private key. Without the Base64 text, the file may be a program that reads keys."""
 _DATA = (".jpg", ".jpeg", ".png", ".webp", ".wav", ".flac", ".mp3", ".npy", ".npz", ".pt")
@@ -48,7 +53,20 @@ _MOST_TOKEN_BYTES = 16384
 
 def is_secret(name: str) -> bool:
     """Return whether a file or a folder with this name usually has passwords or keys."""
-    return name.endswith(_SECRET_ENDS) or _SECRET.fullmatch(name) is not None
+    if name.endswith(_SECRET_ENDS) or _SECRET.fullmatch(name):
+        return True
+    return any(is_secret(original) or may_be_secret(original) for original in _originals(name))
+
+
+def may_be_secret(path: str) -> bool:
+    """Return whether a path often holds secrets, but is copied because scripts load it."""
+    return _MAY_BE_SECRET.search(path) is not None
+
+
+def _originals(name: str) -> set[str]:
+    """Return the names of which `name` may be an editor's backup. Vim adds a leading dot."""
+    match = _BACKUP.fullmatch(name)
+    return {stem := match[1] or match[2], stem.removeprefix(".")} if match else set()
 
 
 def secrets_in(folder: str, names: list[str]) -> set[str]:
@@ -59,6 +77,8 @@ def secrets_in(folder: str, names: list[str]) -> set[str]:
     if folder.endswith("/wandb"):
         by_location.add("settings")
     found = {name for name in by_location if name in names}
+    if backed_up := {"secrets.toml"} if folder.endswith("/.streamlit") else by_location:
+        found |= {name for name in names if _originals(name) & backed_up}
     if any(map(f"/{'/'.join(names)}".__contains__, _SECRET_PARTS)):
         found.update(filter(is_secret, names))
     return found

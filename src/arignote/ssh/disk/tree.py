@@ -52,6 +52,7 @@ class Scan:
 
     Attributes:
         left_out: the paths that the filter has left out, each with the reason.
+        sensitive: the listed paths that may hold secrets.
         caches: the paths of the caches, which no listing has.
         symlinks: the targets of the links that lead outside, and were kept.
         followed: the inodes of the links that are listed as their targets; see `OutsideScan`.
@@ -70,6 +71,7 @@ class Scan:
         self.root, self._is_filtered, self._keeps_symlinks = root, is_filtered, keeps_symlinks
         self.symlinks: dict[str, str] = {}
         self.left_out: dict[str, str] = {}
+        self.sensitive: list[str] = []
         self.caches: list[str] = []
         self.followed: dict[str, int] = {}
         self.hard_linked: set[str] = set()
@@ -97,6 +99,8 @@ class Scan:
             secrets = privacy.secrets_in(whole, names) - dropped
             self.left_out |= {folder + name: privacy.LOOKS_SECRET for name in sorted(secrets)}
             dropped |= secrets
+            hidden = (n for n in names if n[0] in ".s" and n not in dropped)
+            self.sensitive += [folder + n for n in hidden if privacy.may_be_secret(whole + n)]
         for found in _NO_FILE.finditer(b"".join(rows)[1 :: _ROW.size]):
             name, mode = names[found.start()], _ROW.unpack(rows[found.start()])[0]
             if name in dropped:

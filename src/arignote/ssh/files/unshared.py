@@ -129,12 +129,11 @@ class Unshared:
         if theirs is None or (own and own.version == theirs.version) or self._is_broad(path):
             return []
         if use.how == READS:
-            is_stale = own and theirs.is_new and not (own.is_new or own.is_folder)
-            return (
-                [MissingPath(use, path, owner, is_new=True, version=theirs.version)]
-                if is_stale
-                else []
-            )
+            # Of two old files, the user's is the right one. Each host has its own dotfiles.
+            is_users = owner == HERE and theirs.version and not path.name.startswith(".")
+            is_stale = own and (theirs.is_new or is_users) and not (own.is_new or own.is_folder)
+            missed = MissingPath(use, path, owner, theirs.is_new, theirs.version)
+            return [missed] if is_stale else []
         # One worker may have resumed from an old file, while the other has begun anew.
         is_old_file = not (theirs.is_new or theirs.is_folder or path.suffix == ".lock")
         is_new = theirs.is_new

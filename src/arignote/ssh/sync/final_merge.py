@@ -20,6 +20,7 @@ from pathlib import Path
 
 from arignote.base.errors import quantity, shorten
 from arignote.ssh.console import Console, with_tilde
+from arignote.ssh.disk import listing
 from arignote.ssh.disk.changes import HOME, START, Change, Problem, Why
 from arignote.ssh.disk.listing import Type, is_log, is_of_each_host, is_plain, stays_inside
 from arignote.ssh.disk.staging import digest_at
@@ -327,7 +328,12 @@ class FinalMerge:
         head = self._broker.heads.get(path)
         is_of_workers = head is not None and head.by_worker and path not in self._of_user
         is_usual = is_of_workers and _OF_EACH_WORKER.fullmatch(path) is not None
-        return is_usual or describes_model(self._session.root / path)
+        # A shell does not tell us that it belongs to a worker, so any writer of a log counts.
+        return (
+            is_usual
+            or listing.is_console_output(path)
+            or describes_model(self._session.root / path)
+        )
 
 
 def describes_model(path: Path) -> bool:

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from arignote.base.errors import shorten
 from arignote.ssh.disk.changes import HOME, Why
 from arignote.ssh.disk.lazy import LARGE_BYTES
-from arignote.ssh.disk.listing import is_log, is_of_each_host
+from arignote.ssh.disk.listing import is_console_output, is_of_each_host
 from arignote.ssh.sync.broker import Broker, Task
 from arignote.ssh.sync.logs import Logs
 from arignote.ssh.sync.notices import Notices
@@ -112,7 +112,7 @@ class Waits:
                     if len(found) == _MOST_NAMED:
                         return found
                 elif task.problem == Why.OPEN and not (
-                    is_log(path) or path.endswith(".lock") or is_of_each_host(path)
+                    is_console_output(path) or path.endswith(".lock") or is_of_each_host(path)
                 ):
                     self._notices.blocked(first, path)
                 elif task.problem not in (Why.OPEN, Why.STALE):

@@ -1,0 +1,76 @@
+"""Warnings about copied secrets, outdated remote files and logs that several shells write."""
+
+import pytest
+
+from arignote.ssh.disk import privacy
+from arignote.ssh.disk.listing import is_console_output
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *(".env~", "#.env#", ".envrc~", ".netrc.swp", ".kaggle.json.swp", "#kaggle.json#"),
+        *("server.key.~1~", "credentials.json.bak", ".hf_token~", ".env_prod.save", "a.pem.orig"),
+    ],
+)
+def test_editor_backups_of_secrets_are_withheld(name):
+    assert privacy.secrets_in("/project", [name, "train.py~", ".env-example~", ".a.swp"]) == {name}
+
+
+def test_backups_of_secrets_that_are_known_by_their_directory_are_withheld():
+    names = ["secrets.toml", "secrets.toml~", "settings~"]
+    assert privacy.secrets_in("/project/.streamlit", names) == {"secrets.toml~"}
+    assert privacy.secrets_in("/project/wandb", names) == {"settings~"}
+
+
+def test_likely_secrets_are_copied_with_a_warning(site):
+    names = [".env-prod", ".env_a", ".hf_token", ".s3cfg", ".secrets", ".streamlit/secrets.toml"]
+    (site.project / ".streamlit").mkdir()
+    for name in (*names, ".env-example", "secrets.toml"):
+        (site.project / name).write_text("token")
+    _, err = site.run("rank or write('.env_late')\nbarrier()")
+    assert {*names, ".env_late"} <= site.files(site.mirror()).keys()
+    assert f"arignote: {', '.join(names)} may contain secrets" in err
+    assert "arignote: .env_late may contain secrets" in err
+    (site.project / ".arignoteignore").write_text(".*")
+    assert "may contain secrets" not in site.run("")[1]
+
+
+def test_an_outdated_remote_file_is_named_once_and_copy_fixes_it(site, homes):
+    homes("shared", "pets/a.csv", "pets/b.csv"), homes("b", "pets/a.csv", "pets/b.csv")
+    for host in ("shared", "b"):
+        (site.homes / host / "equal.csv").write_text("equal")
+    (site.project / "result").write_text("old")
+    script = """
+names = "pets/a.csv", "pets/b.csv", "equal.csv"
+write(f"seen{rank}", " ".join((Path.home() / name).read_text() for name in names))
+rank or write("result", "new")
+"""
+    _, err = site.run(script)
+    assert err.count("own copy of") == 1 and "own copy of ~/pets/a.csv" in err
+    assert "Add --copy ~/pets to use your version" in err
+    assert not [path for path in site.files() if path.startswith("aside")]
+    assert "own copy of" not in site.run(script, "--copy=~/pets")[1]
+    assert site.files()["seen1"] == "shared shared equal"
+
+
+def test_logs_that_several_shells_write_are_backed_up_without_a_warning(site):
+    names = "train.log", "job.out", "result.txt"
+    for name in names:
+        (site.project / name).write_text("earlier run\n")
+    script = f"""
+import posix
+files = [posix.open(name, os.O_WRONLY | os.O_TRUNC) for name in {names}]
+[os.write(file, b"worker %d\\n" % rank) for file in files]
+meet("written")
+"""
+    _, err = site.run(script)
+    assert "conflicting versions of result.txt were" in err
+    assert "train.log" not in err and "job.out" not in err
+    assert list(site.files().values()).count("worker 1\n") == len(names)
+
+
+def test_names_of_console_output():
+    logs = ["a.log", "nohup.out", "a.err", "logs/a.txt", "train_log.txt", "log-1.txt", "stdout"]
+    others = ["dialog.txt", "logits.txt", "logs/model.pt", "out", "results.txt"]
+    assert list(filter(is_console_output, logs + others)) == logs
