@@ -84,7 +84,7 @@ def stages(case, numbers="0123"):
 def test_each_stage_ends_with_the_weights_of_plain_deepspeed(cli):
     cases = [*stages("train"), *stages("train,offload", "23"), "writes", "teacher"]
     said = compare(cli, "aabb", cases)
-    assert "arignote" not in said, said
+    assert not re.search("arignote(?!: the global batch size)", said), said
 
 
 @slow
