@@ -238,6 +238,8 @@ def _examine_together(
         click.echo(
             "the network is fast enough for plain DDP or FSDP, so you do not need to set a rule"
         )
+    for line in found.notes:
+        click.echo(f"note: {line}")
     return _echo_advice(found.advice)
 
 

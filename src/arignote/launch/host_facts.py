@@ -21,7 +21,7 @@ import arignote
 from arignote.base.limits import free_memory_bytes
 from arignote.base.topology import count_cores, describe_topology, has_gpu, nvidia_gpus
 from arignote.launch.network_check import interface_to
-from arignote.launch_common import c_compiler
+from arignote.launch_common import c_compiler, deepspeed_compilers
 from arignote.launch_common.software import code_hash, version_of
 
 _PACKAGES = ("torch", "numpy", "mpi4py", "numba", "pydantic", "psutil", "safetensors")
@@ -69,6 +69,8 @@ class HostFacts(BaseModel):
     """The account to which the login has led."""
     c_compiler: str = ""
     """The compiler that Triton would use, or `unusable (REASON)`; empty if it was not tried."""
+    missing_for_deepspeed: list[str] = []
+    """The compilers that DeepSpeed would not find; empty if DeepSpeed is not installed."""
 
 
 def collect_facts(*, with_torch: bool = False, others: Sequence[str] = ()) -> HostFacts:
@@ -107,6 +109,7 @@ def collect_facts(*, with_torch: bool = False, others: Sequence[str] = ()) -> Ho
         gpu_problem=run_child([sys.executable, "-c", _TORCH]) if with_torch else "",
         user=_user(),
         c_compiler=find_c_compiler() if with_torch else "",
+        missing_for_deepspeed=deepspeed_compilers.missing(),
     )
 
 

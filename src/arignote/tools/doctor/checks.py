@@ -20,7 +20,7 @@ from arignote.launch.host_problems import differences, shortages
 from arignote.launch.host_setup import NO_ANSWER, find_setup
 from arignote.launch.hostcheck import ask_hosts
 from arignote.launch.network_check import missing_interfaces, slow_links
-from arignote.launch_common import c_compiler
+from arignote.launch_common import c_compiler, deepspeed_compilers
 from arignote.launch_common.hosts import find_allocation
 from arignote.launch_common.placement import place
 from arignote.tools.doctor.launching import asks_for_mpi
@@ -156,11 +156,12 @@ def examine(settings: Launch, *, timeout_seconds: float, link_seconds: float = 0
 
 
 def missing_compilers(hosts: Mapping[str, HostFacts]) -> Iterator[str]:
-    """Yield a line for each host whose GPUs work, but cannot get Triton's kernels."""
+    """Yield a note for each host that cannot compile Triton's or DeepSpeed's kernels."""
     for host, facts in hosts.items():
         if not facts.gpu_problem and facts.c_compiler.startswith("unusable"):
             why = facts.c_compiler.removeprefix("unusable (").removesuffix(")")
             yield c_compiler.warning(host, why, runs_copy="/arignote/pythons/" in facts.executable)
+        yield from deepspeed_compilers.notes(host, facts.missing_for_deepspeed)
 
 
 def _mismatches(

@@ -30,6 +30,7 @@ from arignote.comm.interfaces import (
 )
 from arignote.comm.rendezvous import Members, Rendezvous, dist, first_line, wait_for_workers
 from arignote.launch.network_check import missing_interfaces
+from arignote.launch_common import deepspeed_compilers
 from arignote.tools.doctor import speeds
 from arignote.tools.doctor.checks import LinkReport
 
@@ -50,6 +51,8 @@ class Findings(BaseModel):
     tunnels: dict[str, str] = {}
     """The command that must keep running on each host that comes through a tunnel."""
     advice: list[str] = []
+    notes: list[str] = []
+    """Findings that do not stop a run."""
 
 
 def examine_together(
@@ -168,6 +171,10 @@ def _describe(found: Findings, members: Members, endpoints: Sequence[Endpoint] |
     missing = list(missing_interfaces(own, [], [nccl_setup.INTERFACE_VARIABLE]))
     for lines in members.gather("nccl", missing):
         found.advice += lines
+    for host, lacks in zip(
+        found.hosts, members.gather("deepspeed", deepspeed_compilers.missing()), strict=True
+    ):
+        found.notes += deepspeed_compilers.notes(host, lacks)
 
 
 def _missing_gpus(found: Findings) -> Iterator[str]:
