@@ -137,6 +137,27 @@ def test_the_global_rank_as_a_device_gets_advice():
     assert for_error(error, 0, TWO, RULE) == ""
 
 
+def test_the_global_rank_in_device_ids_gets_advice():
+    error = "IndexError: list index out of range"
+    frame = '  File "/site/torch/nn/parallel/_functions.py", line 136, in _get_stream\n'
+    traceback = f"{frame}    if _streams[device.index] is None:\n       ~~~~^^^^\n{error}\n"
+    assert "LOCAL_RANK" in for_error(error, 1, TWO, RULE, traceback=traceback)
+    assert "LOCAL_RANK" in for_error(traceback, 1, TWO, RULE)
+    of_script = traceback.replace(frame, '  File "train.py", line 3, in main\n')
+    assert for_error(error, 1, TWO, RULE, traceback=of_script) == ""
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        "ValueError: device_id cuda:1 is out of range. Please use a device index less than",
+        "Attempting to deserialize object on CUDA device 1 but torch.cuda.device_count() is 1",
+    ],
+)
+def test_the_global_rank_as_device_id_or_map_location_gets_advice(error):
+    assert "LOCAL_RANK" in for_error(error, 1, TWO, RULE)
+
+
 def test_a_lost_peer_may_pass_under_nccl_too():
     error = RuntimeError("NCCL error: remote process exited or there was a network error")
     assert failure.describe(error, 0).may_pass

@@ -9,6 +9,7 @@ folder the report goes to stderr.
 
 from __future__ import annotations
 
+import dis
 import json
 import os
 import platform
@@ -17,10 +18,11 @@ import sys
 import traceback
 from os import _exit
 from pathlib import Path
+from types import TracebackType
 
 from pydantic import BaseModel, ConfigDict
 
-from arignote.base import control, rule_names
+from arignote.base import control, own_stderr, rule_names
 from arignote.base.errors import (
     ArignoteError,
     ForeignError,
@@ -44,10 +46,16 @@ _HANGS_UNDER_QSGD = re.compile("same number of batches|call the same collectives
 _DROPS_SHARES = re.compile("(leave out|without|not use) (the |--)shares", re.IGNORECASE)
 _NO_MEMORY = re.compile("MemoryError|out of memory|allocate memory|ALLOC_FAILED")
 _OF_RULES = re.compile(
-    r"arignote\.(unchanged\.(?!frameworks)|session\.|base\.internals\.(ddp|reducer|fsdp|dtensor)$)"
+    r"arignote\.(unchanged\.(?!frameworks)|(session|engine|rules|exchange|replica)\."
+    r"|base\.internals\.(ddp|reducer|fsdp|dtensor|deepspeed)$)"
 )
-"""The modules with what a rule puts in the place of torch's functions."""
+"""The modules that implement the rules, and their wrappers around torch's functions."""
+_OF_THE_SYSTEM = re.compile(rf"{_TRANSPORT.pattern}|(CUDA|HIP) error|[Tt]imed out")
+"""Network and GPU errors are raised by whichever code happens to wait for the operation."""
+_WRONG_CALL = re.compile(r"\(\) (got an unexpected|got multiple|missing \d+|takes)")
 
+substituted_arguments: set[str] = set()
+"""Lowercase names for the arguments that the rule has replaced in the script's calls to torch."""
 likely_cause = ""
 """Set once shares have changed the batches, or a worker has left; later failures end with it."""
 memory_cause = ""
@@ -73,7 +81,7 @@ class Report(BaseModel):
     likely_cause: str = ""
     """The line that follows a traceback."""
     doubt: str = ""
-    """It follows instead if we know no cause, but the rule may be one."""
+    """The line that follows instead if there is evidence that the rule caused the error."""
 
     @property
     def follows_death(self) -> bool:
@@ -101,24 +109,52 @@ def has_lost_peer(error: str) -> bool:
 
 
 def _doubt_about_rule(error: BaseException) -> str:
-    """Return the last line for an error that has passed through a replacement of the rule."""
+    """Return the advice to run without the rule, if there is evidence that it caused `error`."""
     if not (os.environ.get(rule_names.RULE_VARIABLE) and isinstance(error, Exception)):
         return ""
     # A framework may have raised an error of its own from the first one.
     chain: list[BaseException] = [error]
     while (earlier := chain[-1].__cause__) is not None and earlier not in chain:
         chain.append(earlier)
-    frames = (frame for one in chain for frame, _ in traceback.walk_tb(one.__traceback__))
-    if not any(_OF_RULES.match(str(frame.f_globals.get("__name__"))) for frame in frames):
+    if not (evidence := _evidence_against_rule(chain[-1])):
         return ""
     kind = type(error)
     name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
     name = name.removeprefix("__main__.")
     option = "--rule" if "ARIGNOTE_STARTED" in os.environ else rule_names.RULE_VARIABLE
-    return (
-        f"this {name} was raised inside PyTorch code that Arignote patches for the rule. Try "
-        f"running the script without {option} to see whether the rule causes it."
-    )
+    return f"this {name} {evidence}. The script may run without {option}."
+
+
+def _evidence_against_rule(error: BaseException) -> str:
+    """Describe how the rule caused `error`, or return an empty string.
+
+    Almost every error passes through the rule's wrappers, so only the innermost frames count.
+    """
+    if isinstance(error, OSError) or _OF_THE_SYSTEM.search(f"{type(error)} {error}"):
+        return ""
+    traces: list[TracebackType] = []
+    while (trace := traces[-1].tb_next if traces else error.__traceback__) is not None:
+        traces.append(trace)
+    modules = [str(trace.tb_frame.f_globals.get("__name__")) for trace in traces]
+    outside_torch = [one for one in modules if one.partition(".")[0] not in ("torch", "contextlib")]
+    if not (outside_torch and _OF_RULES.match(outside_torch[-1])):
+        return ""
+    if _OF_RULES.match(modules[-1]) and not _only_forwards(traces[-1], error):
+        return "was raised by Arignote's code for the rule"
+    if named := sorted(name for name in substituted_arguments if name in str(error).lower()):
+        return f"concerns the {named[0]} argument, which Arignote replaces for the rule"
+    return ""
+
+
+def _only_forwards(trace: TracebackType, error: BaseException) -> bool:
+    """Return whether a wrapper's frame is the innermost only because its callee has none.
+
+    That happens if the callee is written in C++, or if the script's arguments do not fit it.
+    """
+    if isinstance(error, TypeError) and _WRONG_CALL.search(str(error)):
+        return True
+    # This instruction makes calls such as `original(*arguments, **options)`.
+    return dis.opname[trace.tb_frame.f_code.co_code[trace.tb_lasti]] == "CALL_FUNCTION_EX"
 
 
 def describe(error: BaseException, rank: int) -> Report:
@@ -176,10 +212,12 @@ def write_report(report: Report) -> None:
 def report_and_exit(error: BaseException, rank: int) -> None:
     """Report `error` and end this process at once, so that no other worker waits for it."""
     report = describe(error, rank)
+    of_script = own_stderr.of_script()
     # torch.distributed's excepthook collects what is written, and would print it later.
     sys.stderr = sys.__stderr__ or sys.stderr
     try:
         write_report(report)
+        own_stderr.copy(report.text(), rank, of_script)
         sys.stdout.flush()
         sys.stderr.flush()
     finally:

@@ -393,9 +393,11 @@ def exchanges_itself(option: str) -> str:
 def own_exchange_has_failed(rule: str) -> str:
     """Return the error at the end of such a script."""
     return (
-        "the workers did not train together, and their final weights differ. The script must start "
-        "all workers from the same weights and average all gradients, or use "
-        f"DistributedDataParallel (see {_GUIDE}). The option --rule {rule} had no effect."
+        f"--rule {rule} had no effect, and the workers' final weights differ. If the script splits "
+        "its model across the workers, as in pipeline parallelism, this is expected, and the "
+        "script can run without --rule. Otherwise, the workers did not train together. They must "
+        "start from the same weights and average all gradients, or use DistributedDataParallel "
+        f"(see {_GUIDE})."
     )
 
 
@@ -403,8 +405,8 @@ def rule_had_no_effect(rule: str) -> str:
     """Return the error at the end of a run in which the rule has trained nothing."""
     return (
         f"the workers did not train together, and --rule {rule} had no effect, because the script "
-        f"never trained a DistributedDataParallel model. See {_GUIDE} for how to add DDP, or run "
-        "the script without a rule."
+        f"never trained a DistributedDataParallel model. See {_GUIDE} for how to add DDP. If "
+        "the script uses another kind of parallelism, it can run without --rule."
     )
 
 

@@ -16,7 +16,16 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 
-from arignote.base import control, env_vars, failure, internals, log, rule_names, terminal
+from arignote.base import (
+    control,
+    env_vars,
+    failure,
+    internals,
+    log,
+    own_stderr,
+    rule_names,
+    terminal,
+)
 from arignote.base.env_vars import RUN_VARIABLE
 from arignote.base.errors import ArignoteError, UserError
 from arignote.base.orphans import die_with_parent
@@ -178,6 +187,8 @@ class Process:
         elif self._status is not None:
             report = failure.describe(UserError(str(self._status)), self._rank)
             failure.write_report(report.model_copy(update={"exit_code": 1}))
+            if control.folder() is not None:
+                own_stderr.copy(report.text(), self._rank, sys.stderr)
         try:
             while self.last_words and self._status is None:
                 self.last_words.pop()()
@@ -231,16 +242,19 @@ class Process:
         trace: TracebackType | None,
     ) -> None:
         """Replace `sys.excepthook`: our own errors take one line, and an error ends all workers."""
-        # The hook of torch.distributed gives this one a buffer, and prints it if we return.
-        sys.stderr = sys.__stderr__ or sys.stderr
         if self._size != 1 and os.getpid() == self.pid:
             failure.report_and_exit(error.with_traceback(trace), self._rank)
+        report, of_script = failure.describe(error, 0), own_stderr.of_script()
+        # The hook of torch.distributed gives this one a buffer, and prints it if we return.
+        sys.stderr = sys.__stderr__ or sys.stderr
+        if of_script is not sys.stderr:
+            own_stderr.copy(report.text(), self._rank, of_script, skips_stderr=True)
         if not isinstance(error, ArignoteError):
             original(kind, error, trace)
-            if doubt := failure.describe(error, 0).doubt:
-                sys.stderr.write(log.on_own_line(f"arignote: {doubt}\n"))
+            if report.doubt:
+                sys.stderr.write(log.on_own_line(f"arignote: {report.doubt}\n"))
             return
-        sys.stderr.write(log.on_own_line(f"{failure.describe(error, 0).text()}\n"))
+        sys.stderr.write(log.on_own_line(f"{report.text()}\n"))
         raise SystemExit(error.exit_code)
 
     def _exit(self, status: Any = None, /) -> NoReturn:

@@ -7,6 +7,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable
 
+from arignote.base import own_stderr
 from arignote.base.failure import has_lost_peer
 from arignote.comm.relay.forwarder import LOST_RELAY_ADVICE
 from arignote.comm.relay.server import ABOUT_PORT, HEARS_AGAIN, HEARS_NOTHING
@@ -21,6 +22,8 @@ _LOG_CHARACTERS = 100_000
 _LOST_RELAY = re.compile(rf"arignote: .*{re.escape(LOST_RELAY_ADVICE)}\r?\n".encode())
 _NO_NAME = re.compile(rb"\[W[^\n]*\[c10d\] The hostname of the client socket cannot be [^\n]*\n")
 """torch looks up the name of ::ffff:127.0.0.1 only for its log, and warns if DNS has none."""
+_COPY = own_stderr.PREFIX.encode()
+_COPIED_LINE = re.compile(rb"^.*%b.*\n?" % re.escape(_COPY), re.MULTILINE)
 
 
 class Output:
@@ -41,11 +44,16 @@ class Output:
         self._logs: dict[str, str] = defaultdict(str)
         self._last_words: dict[int, bytes] = defaultdict(bytes)
         self._errors: dict[str, bytes] = defaultdict(bytes)
+        self._unfinished: dict[tuple[int, int], bytes] = defaultdict(bytes)
         self.is_stopping = False
 
     def show(self, host: str, printed: Printed) -> None:
         """Show what a worker has printed."""
         rank, descriptor, data = printed.rank, printed.descriptor, printed.text.encode("latin-1")
+        # `tee` passes on a worker's copy of its error report, which the launcher prints itself.
+        data = self._unfinished[rank, descriptor] + data
+        self._unfinished[rank, descriptor] = _COPY * (_COPY in data.rpartition(b"\n")[2])
+        data = _COPIED_LINE.sub(b"", data)
         # The console names the worker itself, unless it is worker 0.
         data = _NO_NAME.sub(b"", data).replace(b"arignote: worker %d: " % rank, b"arignote: ")
         if self.is_stopping:

@@ -22,17 +22,12 @@ class Obstacle(NamedTuple):
 
 _OVER_A_PART = "DDP on a subset of the workers"
 ONLY_FSDP = (
-    "Shard the model only with fully_shard, on a device mesh that spans all workers, or run the "
-    "script without a rule."
+    "The script can run without a rule. To use a rule, shard the model only with fully_shard, on a "
+    "device mesh that spans all workers. The model must then fit on one host."
 )
 OTHER_SHARDING = Obstacle(
     "tensor parallelism, expert parallelism or other custom DTensors", ONLY_FSDP
 )
-_VERSION_2 = (
-    "Use FSDP2 instead: fully_shard in PyTorch, fsdp_version: 2 in Accelerate, "
-    'fsdp_config={"version": 2} in the Trainer, or ModelParallelStrategy in Lightning.'
-)
-FSDP1 = Obstacle("FSDP1 (FullyShardedDataParallel)", _VERSION_2)
 
 
 def has_our_launcher() -> bool:
@@ -50,6 +45,17 @@ def rule_option(rule: str = "") -> str:
 def equal_weights_rule() -> str:
     """Return how this user chooses the best rule under which all workers keep the same weights."""
     return rule_option("qsgd")
+
+
+def refuse_fsdp1() -> NoReturn:
+    """Stop the run, because no rule supports FullyShardedDataParallel."""
+    refuse(
+        "FSDP1 (FullyShardedDataParallel)",
+        f"The script can run without {rule_option()}. To use a rule, the model must fit on one "
+        "host, and you must switch to FSDP2: fully_shard in PyTorch, fsdp_version: 2 in "
+        'Accelerate, fsdp_config={"version": 2} in the Trainer, or ModelParallelStrategy in '
+        "Lightning.",
+    )
 
 
 def refuse_without_reducer(feature: str) -> NoReturn:

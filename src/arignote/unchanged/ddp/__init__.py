@@ -37,7 +37,7 @@ from arignote.unchanged.checks import same_batches, unused
 from arignote.unchanged.ddp import lightning_sigterm, patches, with_qsgd
 from arignote.unchanged.frameworks import accelerate, lightning, resuming, ultralytics
 from arignote.unchanged.groups import isolated_hosts, own_address, process_group
-from arignote.unchanged.unsupported import FSDP1, has_our_launcher, refuse, rule_option, stop
+from arignote.unchanged.unsupported import has_our_launcher, refuse_fsdp1, rule_option, stop
 
 
 def install() -> None:
@@ -80,7 +80,7 @@ def _on_new_child(parent: torch.nn.Module, name: str, child: Any) -> None:
     """See a wrapper get its module."""
     has_rule = of_process.needs_wrapper
     if has_rule and type(parent).__name__ == "FullyShardedDataParallel":
-        refuse(*FSDP1)
+        refuse_fsdp1()
     if not isinstance(parent, torch.nn.parallel.DistributedDataParallel):
         return
     lightning.note_wrapper()

@@ -1,0 +1,77 @@
+"""Copy a worker's error report to its own stderr, in case the user has redirected that to a log.
+
+The launcher prints the report once for the whole run, so the copy must not reach the terminal.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import TextIO
+
+from arignote.base import control
+from arignote.base.log import on_own_line
+
+PREFIX = "[arignote rank "
+"""Starts each line of the copy, so that the launcher can drop lines that `tee` passes on to it."""
+
+
+def of_script() -> TextIO:
+    """Return the script's `sys.stderr`, even while torch's excepthook has swapped in a buffer."""
+    stream, frame = sys.stderr, sys._getframe().f_back
+    while frame is not None:
+        if frame.f_code.co_name == "_distributed_excepthook":
+            stream = frame.f_locals.get("old_stderr", stream)
+        frame = frame.f_back
+    return stream
+
+
+def copy(text: str, rank: int, stream: TextIO, *, skips_stderr: bool = False) -> None:
+    """Write `text` to `stream`, except for what the stream would forward to the launcher.
+
+    Args:
+        skips_stderr: whether the caller writes the error to the process's real stderr itself.
+    """
+    lines = "".join(f"{PREFIX}{rank}]: {line}\n" for line in text.splitlines())
+    # The stream can be any object, and its errors must not hide the error that we are reporting.
+    with suppress(Exception), ExitStack() as stack:
+        _flush(stream)
+        for descriptor in (1, 2):
+            if (skips_stderr and descriptor == 2) or not _is_redirected(descriptor):
+                stack.enter_context(_muted(descriptor))
+        stream.write(on_own_line(lines))
+        _flush(stream)
+
+
+def _flush(stream: TextIO) -> None:
+    # A script's logger may also write to the original streams, which have buffers of their own.
+    for one in filter(None, (stream, sys.__stdout__, sys.__stderr__)):
+        with suppress(Exception):
+            one.flush()
+
+
+def _is_redirected(descriptor: int) -> bool:
+    folder = control.folder()
+    if folder is None:
+        return False  # Without a launcher, the report itself is written to the real stderr.
+    status = os.fstat(descriptor)
+    # Over ssh, the pipes and terminals that lead to the launcher are in the control folder.
+    if streams := list(folder.glob("stream-*-[12]")):
+        return not any(os.path.samestat(status, stream.stat()) for stream in streams)
+    # MPI's launchers never give a worker a regular file.
+    return stat.S_ISREG(status.st_mode)
+
+
+@contextmanager
+def _muted(descriptor: int) -> Iterator[None]:
+    saved, null = os.dup(descriptor), os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null, descriptor)
+    try:
+        yield
+    finally:
+        os.dup2(saved, descriptor)
+        os.close(saved)
+        os.close(null)
