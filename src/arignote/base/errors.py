@@ -21,8 +21,6 @@ import difflib
 import sys
 from collections.abc import Iterable, Sequence
 
-_LOWERCASE_NAMES = ("auto", "bsp", "gloo", "mpirun", "qsgd", "ssh", "torch", "torchrun", "trickle")
-
 
 class ArignoteError(RuntimeError):
     """Base of all errors that are reported to the user in one line, without a traceback.
@@ -95,19 +93,20 @@ def quantity(number: int, noun: str) -> str:
 
 
 def sentences(*messages: str) -> str:
-    """Join the non-empty messages as sentences. A single message is returned unchanged.
+    """Join the non-empty messages with spaces, adding a period between them if one is missing.
 
-    >>> sentences("b is full", "", "free some space.", "qsgd needs less")
-    'b is full. Free some space. qsgd needs less.'
+    Capitalization and the final period are left to the caller, because a message may start with a
+    host name or end with a command.
+
+    >>> sentences("b is full", "", "Free some space.", "c is full too")
+    'b is full. Free some space. c is full too'
     """
-    parts = [message for message in messages if message]
-    if len(parts) < 2:
-        return "".join(parts)
-    for index, part in enumerate(parts[1:], 1):
-        word = part.partition(" ")[0]
-        if word.isalpha() and word.islower() and word not in _LOWERCASE_NAMES:
-            parts[index] = part[0].upper() + part[1:]
-    return " ".join(part if part.endswith((".", "?")) else f"{part}." for part in parts)
+    text = ""
+    for message in filter(None, messages):
+        if text:
+            text += " " if text.endswith((".", "?", "!")) else ". "
+        text += message
+    return text
 
 
 def unknown(kind: str, got: str, known: Iterable[str], meant: str = "") -> str:

@@ -100,7 +100,17 @@ class Report(BaseModel):
 def with_advice(line: str) -> str:
     """Return a warning or an error, with `advice` unless it names qsgd, or qsgd may not help."""
     is_due = advice and rule_names.QSGD not in line and not _HANGS_UNDER_QSGD.search(line)
-    return sentences(line, advice) if is_due else line
+    return _followed_by(line, advice) if is_due else line
+
+
+def _followed_by(message: str, addition: str) -> str:
+    """Append `advice` or a likely cause, which are lowercase so that they can also stand alone."""
+    if not (message and addition):
+        return message or addition
+    # Any other first word is a name, such as a host or an option, and keeps its spelling.
+    if addition.startswith(("the ", "each ", "worker ")):
+        addition = addition[0].upper() + addition[1:]
+    return sentences(message, addition.removesuffix(".") + ".")
 
 
 def has_lost_peer(error: str) -> bool:
@@ -167,11 +177,11 @@ def describe(error: BaseException, rank: int) -> Report:
     if isinstance(error, UserError):
         message = with_advice(message)
     if expected and likely_cause and not _DROPS_SHARES.search(message):
-        message = sentences(message, likely_cause)
+        message = _followed_by(message, likely_cause)
     cause = likely_cause
     if lacks_memory := _NO_MEMORY.search(message):
-        of_hand_over = advice and sentences(advice, "qsgd also needs less memory")
-        cause = sentences(memory_cause, of_hand_over)
+        of_hand_over = advice and sentences(advice, "qsgd also needs less memory.")
+        cause = _followed_by(memory_cause, of_hand_over)
     is_lost = LOST_LOADER.search(str(error)) or has_lost_peer(str(error))
     return Report(
         rank=rank,

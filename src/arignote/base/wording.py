@@ -33,7 +33,7 @@ def starting(workers: Sequence[tuple[str, int, str]], how: str) -> list[str]:
             f"{count}{' each' * (len(hosts) > 1)} on {', '.join(hosts)} ({device})"
             for (count, device), hosts in alike.items()
         )
-    return [sentences(f"starting {total}: {places}", how and f"{WORKERS_CONNECT} {how}")]
+    return [sentences(f"starting {total}: {places}", how and f"{WORKERS_CONNECT} {how}.")]
 
 
 def open_to_all(port: int) -> str:
@@ -97,7 +97,7 @@ def _stays_synchronous(obstacle: str | None) -> str:
     if not obstacle:
         return ""
     return (
-        f"Every step waits for the gradients, and auto cannot switch to trickle because {obstacle}"
+        f"Every step waits for the gradients, and auto cannot switch to trickle because {obstacle}."
     )
 
 
@@ -140,7 +140,8 @@ def trickle_sends(
 ) -> AmountLine:
     """Return the line with the amount that trickle sends."""
     amount = f"{sender} sends {size} per step ({reason}) [{spec}]"
-    line = AmountLine(sentences(amount, _TOO_LITTLE if warns else "", remark.removeprefix(" · ")))
+    remark = remark and remark.removeprefix(" · ").capitalize() + "."
+    line = AmountLine(sentences(amount, _TOO_LITTLE if warns else "", remark))
     line.warns = warns
     return line
 
@@ -428,7 +429,7 @@ def restarting(
             f"If {shorten(lost)} {'come' if lost[1:] else 'comes'} back, the script will restart"
         )
     duty = "" if has_trainer else "To resume training, the script must load its own checkpoint."
-    return sentences(cause, f"{action} (restart {number} of {most})", duty)
+    return sentences(cause, f"{action} (restart {number} of {most}).", duty)
 
 
 def trainer_takes_folder(folder: str) -> str:

@@ -178,10 +178,14 @@ def _paces(
     workers = len(speeds) * per_host
     source = click.get_current_context().get_parameter_source("counts")
     has_other_size = source is not click.core.ParameterSource.DEFAULT and sizes != [workers]
-    if has_other_size or straggler != 1 or workers > _MOST_WORKERS:
+    if workers > _MOST_WORKERS:
+        raise UserError(
+            f"--speeds {text} describes {workers} workers, but the maximum is {_MOST_WORKERS}"
+        )
+    if has_other_size or straggler != 1:
         raise UserError(
             f"--speeds {text} already describes all {workers} workers, so it cannot be combined "
-            f"with -n or --straggler. It can list at most {_MOST_WORKERS} workers."
+            "with -n or --straggler"
         )
     return tuple(max(speeds) / speed for speed in speeds for _ in range(per_host))
 

@@ -39,7 +39,7 @@ from arignote.session.process import process
 
 _NEW_LOOP = (
     "use replica.shard(loader), optimizer.zero_grad() and optimizer.step() instead of the "
-    "replica's batches, begin, zero_grad and step methods (the old and new calls cannot be mixed)"
+    "replica's batches, begin, zero_grad and step methods (replace all four calls together)"
 )
 
 
@@ -236,10 +236,12 @@ def attach(
             "pass the optimizer as a positional argument, as in attach(module, optimizer)",
         )
         optimizers = (*optimizers, optimizer)
-    if not 0 <= clip_norm < math.inf or (clip_norm and not optimizers):
+    if not 0 <= clip_norm < math.inf:
+        raise UserError(f"got clip_norm={clip_norm}, but clip_norm must be 0 or a positive number")
+    if clip_norm and not optimizers:
         raise UserError(
-            f"got clip_norm={clip_norm}, but clip_norm must be 0 or a positive number, and a "
-            "positive value requires an optimizer"
+            f"got clip_norm={clip_norm}, but gradient clipping requires an optimizer. Pass the "
+            "optimizer to arignote.attach, or remove clip_norm."
         )
     respelled, notes = respell({"run.rule": rule, "run.exchange": exchange})
     rule, exchange = respelled["run.rule"], respelled["run.exchange"]

@@ -117,7 +117,8 @@ class Launch(Section):
     """Whether to check before the run that every host responds and has the same Python version,
     packages, code and MPI library."""
     start_timeout_seconds: Positive = 300.0
-    """How long to wait, in seconds, for all workers to start and connect to each other."""
+    """How long to wait, in seconds, for all workers to start and connect to each other. In a run
+    over ssh, this also limits how long Arignote waits for a host during a network outage."""
     restarts: Count | None = None
     """The maximum number of times to restart the workers after one of them dies. By default,
     `arignote train` keeps restarting as long as training makes progress, and `arignote run` does

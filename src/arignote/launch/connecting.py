@@ -5,11 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from arignote.base import control, env_vars
-from arignote.base.errors import UserError
+from arignote.base.errors import UserError, sentences
 from arignote.launch.command import Launched
 from arignote.launch.output import Screen
 from arignote.launch_common.hosts import find_allocation
-from arignote.launch_common.sentences import join_sentences
 
 CONNECT_SECONDS = 20.0
 """If MPI has not connected the hosts by then, a line says so."""
@@ -74,4 +73,4 @@ class Connecting:
             self._screen.line(f"arignote: {self._with_way_out(problem)}", error=True)
 
     def _with_way_out(self, problem: str) -> str:
-        return join_sentences(problem, _OR_SSH) if self._could_use_ssh else problem
+        return sentences(problem, _OR_SSH) if self._could_use_ssh else problem

@@ -7,14 +7,13 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from arignote.base.errors import ArignoteError, WorkerError, failed
+from arignote.base.errors import ArignoteError, WorkerError, failed, sentences
 from arignote.base.files import for_shell
 from arignote.config.settings import Launch
 from arignote.launch.flavors.base import Death
 from arignote.launch.hostcheck import silent_hosts
 from arignote.launch.outcome import Outcome
 from arignote.launch.run_folder import has_begun, newest_step
-from arignote.launch_common.sentences import join_sentences
 from arignote.launch_common.signals import killed_by
 from arignote.recorder.events import stream_events
 from arignote.recorder.summary import Summary, read_summary
@@ -45,7 +44,7 @@ def conclude(outcome: Outcome, run_folder: Path, settings: Launch) -> int:
     if outcome.overdue:
         raise failed(why)
     if outcome.death is not None:
-        raise failed(join_sentences(why, "All other processes were terminated.", resume))
+        raise failed(sentences(why, "All other processes were terminated.", resume))
     if finished:
         if outcome.exit_code:
             sys.stderr.write(
@@ -56,7 +55,7 @@ def conclude(outcome: Outcome, run_folder: Path, settings: Launch) -> int:
         what = _stopped_where(summary, run_folder)
         sys.stderr.write(f"arignote: the workers were stopped{what}. {resume}\n")
         return 128 + signal.SIGTERM
-    raise failed(join_sentences(why, resume))
+    raise failed(sentences(why, resume))
 
 
 def _stopped_where(summary: Summary | None, run_folder: Path) -> str:
@@ -90,7 +89,7 @@ def reason(outcome: Outcome, run_folder: Path | None, settings: Launch) -> str:
         if outcome.missing:
             return f"{late}: {outcome.missing} never began to initialize MPI"
         if silent := silent_hosts(settings):
-            return f"{late}: {join_sentences(*silent.values())}"
+            return f"{late}: {sentences(*silent.values())}"
         if settings.hosts:
             return (
                 f"{late}. Run `arignote doctor --hosts {','.join(settings.hosts)}` to test the "

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from arignote.base.errors import quantity, shorten
+from arignote.base.errors import quantity, sentences, shorten
 from arignote.launch.host_facts import HostFacts
 from arignote.launch_common.placement import WORKER_GIB
-from arignote.launch_common.sentences import join_sentences
 
 
 class Lack(str):
@@ -18,7 +17,7 @@ class Lack(str):
 
     def __new__(cls, what: str, advice: str = "") -> Lack:
         """Combine a problem and its advice into one message."""
-        message = super().__new__(cls, join_sentences(what, advice))
+        message = super().__new__(cls, sentences(what, advice))
         message.what = what
         return message
 

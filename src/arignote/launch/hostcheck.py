@@ -21,14 +21,13 @@ from typing import cast
 from pydantic import ValidationError
 
 from arignote.base.devices import same_for_all
-from arignote.base.errors import UserError, quantity
+from arignote.base.errors import UserError, quantity, sentences
 from arignote.config.settings import Launch
 from arignote.launch.command import prepare
 from arignote.launch.host_facts import ANSWER_SECONDS, HostFacts, collect_facts
 from arignote.launch.host_problems import Lack, differences
 from arignote.launch.remote_shell import remote_python, start_program
 from arignote.launch_common.hosts import find_allocation, is_here, named_hosts
-from arignote.launch_common.sentences import join_sentences
 
 _HOSTS_AT_ONCE = 32
 _NO_LOGIN = 255
@@ -81,7 +80,7 @@ def ask_hosts(
                     return Lack(f"{host} has a different version of Arignote", _SAME_EVERYWHERE)
         said = done.stderr.strip().splitlines() or [f"exit code {done.returncode}"]
         what = f"{host} cannot be used: {said[-1].strip()}"
-        return join_sentences(what, try_it) if done.returncode == _NO_LOGIN else Lack(what, try_it)
+        return sentences(what, try_it) if done.returncode == _NO_LOGIN else Lack(what, try_it)
 
     with ThreadPoolExecutor(min(_HOSTS_AT_ONCE, len(hosts))) as pool:
         return dict(zip(hosts, pool.map(ask, hosts), strict=True))
@@ -120,7 +119,7 @@ def check_hosts(
             f"Run `arignote doctor --hosts {','.join(hosts)}` to see "
             f"{quantity(len(problems) - 1, 'more problem')}."
         )
-        line = join_sentences(problems[0], more if len(problems) > 1 else "")
+        line = sentences(problems[0], more if len(problems) > 1 else "")
         if not all_answer:
             raise UserError(line)
         error = LackError(line)

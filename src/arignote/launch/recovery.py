@@ -16,7 +16,7 @@ from contextlib import closing
 from pathlib import Path
 
 from arignote.base.env_vars import RUN_VARIABLE
-from arignote.base.errors import ArignoteError, UserError, failed
+from arignote.base.errors import ArignoteError, UserError, failed, sentences
 from arignote.base.fork_server import SHARED_SERVER, STUB, end_server, start_server
 from arignote.config.settings import Launch
 from arignote.launch.command import Launched
@@ -30,7 +30,6 @@ from arignote.launch.outcome import Outcome
 from arignote.launch.output import Screen
 from arignote.launch.supervise import Supervisor
 from arignote.launch_common.hosts import named_hosts
-from arignote.launch_common.sentences import join_sentences
 from arignote.recorder.events import append_event
 
 _ENDING_SECONDS = 10
@@ -109,7 +108,7 @@ def without_lost_hosts(settings: Launch) -> Launch:
     needed = min(settings.min_workers, settings.workers) or settings.workers
     if workers < needed:
         raise failed(
-            join_sentences(
+            sentences(
                 *silent.values(),
                 f"The remaining hosts have room for only {max(0, slots)} of the "
                 f"{settings.workers} workers. Use --min-workers to let a run continue with fewer "

@@ -23,7 +23,7 @@ from typing import Any, Literal, TypeVar
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from arignote.base.control import RESIZE_REQUEST
-from arignote.base.errors import UserError, failed, quantity
+from arignote.base.errors import UserError, failed, quantity, sentences
 from arignote.base.files import for_shell, open_regular, read_bytes
 from arignote.config.load import resolve
 from arignote.config.settings import Launch, Settings
@@ -31,7 +31,6 @@ from arignote.launch.ending import reason
 from arignote.launch.outcome import Outcome
 from arignote.launch.run_folder import PROGRAM_SETTINGS
 from arignote.launch_common.folder_lock import has_launcher
-from arignote.launch_common.sentences import join_sentences
 from arignote.recorder.display import Display
 from arignote.recorder.events import append_event
 from arignote.recorder.summary import read_summary
@@ -258,9 +257,7 @@ class Resizer:
                 self._display.line(outcome.report.text(), error=True)
             why = reason(outcome, self._run_folder, self.settings.launch)
             self._problem = f"{_workers(self.settings.launch)} failed to start: {why}"
-            self._say(
-                join_sentences(self._problem, f"Reverting to {_workers(self._other.launch)}.")
-            )
+            self._say(sentences(self._problem, f"Reverting to {_workers(self._other.launch)}."))
         else:
             # If the run recovers, the request is taken again.
             self._stage = _Stage.IDLE
@@ -337,7 +334,7 @@ class Resizer:
             workers = _workers(self.settings.launch)
             self._answer(
                 "failed",
-                join_sentences(self._problem, f"The run {paused} and continues with {workers}."),
+                sentences(self._problem, f"The run {paused} and continues with {workers}."),
             )
         else:
             change, step = self._change(self._other, self.settings), self._display.begun["steps"]

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from arignote.base.env_vars import RELAY_VARIABLE, RESTARTED_VARIABLE, RUN_VARIABLE, SHARES_VARIABLE
-from arignote.base.errors import UserError, failed
+from arignote.base.errors import UserError, failed, sentences
 from arignote.base.fork_server import STUB
 from arignote.base.network import is_loopback_name, route_to
 from arignote.config.settings import Launch, Settings
@@ -30,7 +30,6 @@ from arignote.launch_common.hosts import Host, is_here
 from arignote.launch_common.placement import Placement, place
 from arignote.launch_common.recording import record
 from arignote.launch_common.rule_effect import check_rule_had_effect
-from arignote.launch_common.sentences import join_sentences
 
 
 class _Plain:
@@ -115,7 +114,7 @@ class Script(Recovery):
             else " from the beginning, so it must load its own checkpoint to resume"
         )
         self._screen.line(
-            join_sentences(f"arignote: {self.why}", f"Restarting the script{how}."), error=True
+            sentences(f"arignote: {self.why}", f"Restarting the script{how}."), error=True
         )
         self.was_taken_over |= outcome.taken_over
         if self._words is None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from arignote.base.devices import ACCELERATOR
 from arignote.base.env_vars import HOME_VARIABLE, LAUNCHER_VARIABLE
-from arignote.base.errors import UserError, failed
+from arignote.base.errors import UserError, failed, sentences
 from arignote.base.failure import Report
 from arignote.base.files import user_path
 from arignote.base.fork_server import STUB
@@ -40,7 +40,6 @@ from arignote.launch_common.folder_lock import claim_folder, only_launcher
 from arignote.launch_common.hosts import is_here
 from arignote.launch_common.placement import devices_here, place
 from arignote.launch_common.script_rule import check_shares
-from arignote.launch_common.sentences import join_sentences
 from arignote.launch_common.signals import stop_signals
 from arignote.recorder.display import Display
 from arignote.recorder.events import EventTail
@@ -173,7 +172,7 @@ class Training(Recovery):
             make_run_folder(folder, settings, resume=True)
         except UserError as error:
             why = reason(outcome, folder, self.settings)
-            raise failed(join_sentences(why, f"The run cannot continue: {error}")) from None
+            raise failed(sentences(why, f"The run cannot continue: {error}")) from None
         self._display.start_again(recovers=self.settings == self._before)
         return launched
 

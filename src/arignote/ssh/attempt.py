@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 
-from arignote.launch_common.sentences import join_sentences
+from arignote.base.errors import sentences
 from arignote.ssh.cause import Failure, FailureKind, first_cause, is_only_effect
 from arignote.ssh.connection import Event, LostHostError
 from arignote.ssh.console import Console
@@ -138,7 +138,7 @@ class Attempt:
             if not has_said and any(one.channel.silent_seconds > CTRL_C_SECONDS for one in silent):
                 has_said = True
                 self._console.say(
-                    join_sentences(
+                    sentences(
                         self.cause.line(),
                         f"Waiting for {silent[0].name} to respond so that its files can be copied "
                         "back.",

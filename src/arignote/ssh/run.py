@@ -33,6 +33,7 @@ from arignote.base.errors import (
     WorkerError,
     as_last_line,
     failed,
+    sentences,
     shorten,
 )
 from arignote.base.failure import ERROR_PREFIX
@@ -40,7 +41,6 @@ from arignote.comm import connect_mode
 from arignote.launch_common import gpu_advice
 from arignote.launch_common.hosts import Host
 from arignote.launch_common.rule_effect import check_rule_had_effect
-from arignote.launch_common.sentences import join_sentences
 from arignote.launch_common.signals import stop_signals
 from arignote.launch_common.variables import about_secrets, secrets_left
 from arignote.recorder.events import OUT_VARIABLE, append_event
@@ -355,19 +355,19 @@ class Run:
                 text += f"\n{ERROR_PREFIX}{cause.line()}"
             error = WorkerError("\narignote: ".join([text, *advice]))
         else:
-            sentences = [cause.line()]
+            parts = [cause.line()]
             lost = [one for one in self._hosts.connections if one.is_remote and not one.is_open]
             if seconds := max((one.seconds_left for one in lost), default=0):
-                sentences.append(
+                parts.append(
                     "The workers on the disconnected host will exit on their own within "
                     f"{seconds:g} s."
                 )
             if cause.may_pass and cause.outlived is None and not self._job.settings.restarts:
-                sentences.append(
+                parts.append(
                     "Add --restarts N to restart the script automatically after such a failure."
                 )
             # Advice may begin with a host name, which cannot be capitalized to start a sentence.
-            sentences += [f"Hint: {line}" for line in advice]
-            error = ArignoteError(join_sentences(*sentences))
+            parts += [f"Hint: {line}" for line in advice]
+            error = ArignoteError(sentences(*parts))
         error.exit_code = cause.exit_code
         return error

@@ -27,7 +27,7 @@ from arignote.tools.doctor.self_test import Trial
 _RULE = "qsgd:bits=32"
 """It gets one worker for each GPU, as auto does, but has no kernels to compile."""
 _HOSTS_AT_ONCE = 16
-_NOT_NEEDED = "`arignote run --rule auto` does not need MPI"
+_NOT_NEEDED = "`arignote run --rule auto` does not need MPI."
 
 
 def examine(job: Job, *, timeout_seconds: float, link_seconds: float) -> Diagnosis:
@@ -119,7 +119,7 @@ def _examine_mpi(
         settings, names = settings.model_copy(update={"hosts": [], "hostfile": ""}), names[:1]
         notes.append(
             "MPI was not tested between the hosts because it requires all ports to be open "
-            f"(`arignote train` has the same requirement). {_NOT_NEEDED}. Add --set "
+            f"(`arignote train` has the same requirement). {_NOT_NEEDED} Add --set "
             "launch.launcher=mpirun to test MPI anyway."
         )
     say_progress("testing MPI")
@@ -128,7 +128,7 @@ def _examine_mpi(
     if len(names) > 1 and "processes" not in facts:
         # For a missing program, mpirun only has an exit code.
         problems = [
-            sentences(line, "MPI requires the same Python installation on all hosts")
+            sentences(line, "MPI requires the same Python installation on all hosts.")
             for line in problems
         ]
     return facts, notes + [sentences(problem, _NOT_NEEDED) for problem in problems]
