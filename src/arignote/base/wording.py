@@ -124,7 +124,7 @@ def takes_over(effects: Sequence[str], rule: str, what: str) -> str:
 
 _TOO_LITTLE = (
     "With so little data per step, the final loss may be much higher than with bsp. Use gradient "
-    "accumulation, because a longer step leaves time to send more."
+    "accumulation, because a longer step leaves time to send more data."
 )
 
 
@@ -209,7 +209,9 @@ def use_shares(option: str, factor: float, *, knows_loader: bool) -> str:
     )
 
 
-TOO_FEW_FOR_SHARES = "Increase the batch size so that it can be split according to their speeds."
+TOO_FEW_FOR_SHARES = (
+    "Increase the batch size so that it can be split according to the workers' speeds."
+)
 NO_SHARES = "FSDP and DeepSpeed wait for the slowest worker, so use hosts of the same speed."
 _LONGER_STEPS = {
     "transformers.trainer": "increase gradient_accumulation_steps",
@@ -304,9 +306,9 @@ def frozen_weights_differ(
     """Return the warning of trickle; see `weights_differ`. The `option` chooses qsgd."""
     return (
         f"the frozen weights of {model} differ {_where(names, workers, steps)}, and trickle never "
-        "synchronizes frozen weights. This is harmless for a moving average. But if the script "
-        "merges adapters into the frozen weights, each worker trains a different model, so use "
-        f"{option} instead."
+        "synchronizes frozen weights. This is harmless if they hold a moving average of the model. "
+        "But if the script merges adapters into the frozen weights, each worker trains a different "
+        f"model, so use {option} instead."
     )
 
 
@@ -377,7 +379,10 @@ def lightning_trains_alone(name: str, shape: tuple[int, int] | None) -> str:
     Args:
         shape: the hosts and the workers of each; None if their numbers of workers differ.
     """
-    advice = f"Create this {name} on the same line of code as the first one, with the same devices."
+    advice = (
+        f"Create this {name} on the same line of code as the first {name}, and pass it the same "
+        "devices."
+    )
     if shape is not None:
         advice = f"Pass num_nodes={shape[0]} and devices={shape[1]} to this {name}."
     return alone(f"Arignote only configures the script's first {name} to use all workers. {advice}")

@@ -198,8 +198,8 @@ def _check_node(node: dict[str, Any], workers: int | None, *, has_other_options:
     if has_other_options:
         raise UserError(
             "--nnodes cannot be combined with --train, --hosts, --hostfile, -n, --servers or "
-            "settings, because it does not start any workers. Use --nproc-per-node to specify the "
-            "number of workers on this host."
+            "settings, because this command does not start any workers when --nnodes is set. Use "
+            "--nproc-per-node to specify the number of workers on this host."
         )
 
 

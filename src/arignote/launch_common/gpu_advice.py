@@ -77,6 +77,6 @@ def for_error(
     shares = ",".join("1" if is_full else "2" for is_full in are_full)
     rule = "" if RULE_VARIABLE in variables else "--rule auto "
     return (
-        f"{line}. If only this GPU is too small, add {rule}--shares {shares} to give the other "
-        "workers a larger share of each batch."
+        f"{line}. If the other GPUs have memory to spare, add {rule}--shares {shares} to give the "
+        "other workers a larger share of each batch."
     )

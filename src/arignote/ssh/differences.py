@@ -155,9 +155,9 @@ class Differences:
             # A pattern for a named path lists its folder, whose other files may be private.
             named.append(path.parent)
             self._say(
-                f"a worker on {host} listed {with_tilde(path.parent)}, but it only sees the paths "
-                "that you passed on the command line. If your script needs other files from that "
-                "directory, add them with the --copy option."
+                f"a worker on {host} listed the directory {with_tilde(path.parent)}, but it only "
+                "sees the paths that you passed on the command line. If your script needs other "
+                "files from that directory, add them with the --copy option."
             )
             return
         whole = folder if is_written else self._whole_of(missed)
@@ -176,7 +176,8 @@ class Differences:
         elif missed.owner != HERE:
             self._say(
                 f"{host} is missing {shown}, which exists on {missed.owner}. Copy it from "
-                f"{missed.owner}, or move it out of the way on that host."
+                f"{missed.owner}, or move it out of the way on {missed.owner} so that all hosts "
+                "see the same files."
             )
         else:
             self._say(

@@ -114,8 +114,8 @@ class Job:
             )
         if path.resolve() in Path.cwd().parents:
             raise UserError(
-                f"--copy {path} contains the working directory. Pass only the files or "
-                "subdirectories that you need from it."
+                f"--copy {path} contains the working directory, which is not allowed. Pass only "
+                "the files or subdirectories that you need from it."
             )
 
     def missing_on(self, host: str) -> UserError:

@@ -40,8 +40,8 @@ class _Reason(Enum):
     """Why a version has gone aside, and the line that says so."""
 
     CONFLICT = (
-        "conflicting versions of {} were written by two hosts, or by a host and you. The other "
-        "version was saved in {} as a backup."
+        "conflicting versions of {} were written by two hosts, or by a host and you. Arignote kept "
+        "one of the two versions and saved the other in {} as a backup."
     )
     DELETED = "another host deleted {} during the run. Your version was saved in {} as a backup."
     REPLACED = (

@@ -70,8 +70,8 @@ class Notices:
         self.once(
             version.disk,
             f"{host} and another host modified {self.prefix}{version.path} in place at the same "
-            f"time, so the workers will not see the changes from {host}. Have each worker write "
-            "its own file, or use a shared file system.",
+            "time, and Arignote cannot merge such edits, so the workers will not see the changes "
+            f"from {host}. Have each worker write its own file, or use a shared file system.",
         )
 
     def resent(self, disk: int) -> None:
@@ -79,8 +79,9 @@ class Notices:
         self.once(
             disk,
             f"some of your files disappeared from the copy on {self._names[disk]} and are being "
-            "uploaded again. If your script deletes them on purpose, it must do so from Python "
-            "code.",
+            "uploaded again. Arignote cannot tell whether the deletion was intended. If your "
+            "script deletes them on purpose, it must do so from Python code, which Arignote can "
+            "track.",
         )
 
     def deferred(self, disk: int, path: str, why: str) -> None:
@@ -107,7 +108,7 @@ class Notices:
             (disk, ignore.FILE, paths[0].rpartition("/")[0] or paths[0]),
             f"a worker on {self._names[disk]} cannot see "
             f"{shorten([self.prefix + path for path in paths])} ({ignore.EXCLUDED}). If your "
-            "script loads data or resumes from there, remove the pattern.",
+            "script loads data or resumes from there, remove the pattern that excludes it.",
         )
 
     def name_of(self, disk: int) -> str:

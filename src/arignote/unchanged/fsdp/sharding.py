@@ -100,8 +100,8 @@ def _average_is_sum(world: Any) -> bool:
     if is_sum:
         hosts.say(
             f"in torch {torch.__version__}, plain FSDP on the gloo backend incorrectly sums "
-            "gradients instead of averaging them. Arignote averages them, so upgrade torch before "
-            "comparing this run with plain FSDP."
+            "gradients instead of averaging them. Arignote averages them correctly, so the results "
+            "will differ from plain FSDP. Upgrade torch before comparing this run with plain FSDP."
         )
     return is_sum
 
@@ -132,6 +132,6 @@ def _note_cost(shards: int, asked: int) -> None:
     failure.memory_cause = (
         f"with {rule_option()}, FSDP shards the model within each host, so the model must fit on "
         f"one host. Each worker holds {part} of the weights, gradients and optimizer state, which "
-        f"takes {memory} without a rule. The rule also keeps at least one extra copy of the "
-        "trainable parameters."
+        f"takes {memory} it would without a rule. The rule also keeps at least one extra copy of "
+        "the trainable parameters."
     )
