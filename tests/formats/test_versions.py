@@ -295,7 +295,7 @@ def test_more_shards_than_open_files(release, monkeypatch):
     assert raised == [(519, 1000)]
     monkeypatch.setattr("resource.getrlimit", lambda _: (100, 200))
     with pytest.raises(
-        DataError, match="has 7 shards, .* but each process is limited to 200 open files"
+        DataError, match=r"has 7 shards, .* but each process is limited to 200 open files"
     ):
         open_data("prepared:prepared", "none")
 
