@@ -213,7 +213,7 @@ FAILURES = {
     "killed": ("kill_last", "ArignoteError worker 1 was killed by SIGKILL[.] .*"),
     "killed alone": ("kill_last, 1", "ArignoteError .*worker.* was killed by SIGKILL[.] .*"),
     "exit": ("lambda: sys.exit(3), 1", r"UserError .* called sys.exit\(3\)\. Return a result .*"),
-    "nested": ("lambda: arignote.spawn(print), 1", "UserError .* is already a worker[.] .*"),
+    "nested": ("lambda: arignote.spawn(print), 1", "UserError .* is already a worker, .*"),
     "result": ("threading.Lock, 1", "UserError .* result of worker 0 cannot be pickled .*"),
     "unreadable result": (
         "lambda: Odd(1, 2), 1",

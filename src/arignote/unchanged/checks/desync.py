@@ -311,9 +311,8 @@ class Progress:
             f"worker {self.comm.rank} is waiting at {what} after {own:,} backward passes"
         )
         if failure.likely_cause:
-            return UserError(
-                worker_positions
-            )  # The report adds that cause, which is not the script's fault.
+            # The report adds that cause, which is not the script's fault.
+            return UserError(worker_positions)
         if self._is_apart_at_save(peer) or peer.doing.startswith(SAVE) != what.startswith(SAVE):
             return UserError(
                 f"{worker_positions}. {_SAVE_ADVICE} Also give every worker the same number of "
