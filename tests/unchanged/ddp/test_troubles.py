@@ -49,7 +49,7 @@ def test_attach_is_refused(cli):
 def test_a_run_without_ddp_fails(cli):
     ended = cli(*RUN, SCRIPT, "no-ddp", code=2)
     # A warning may come before the error.
-    assert re.search("error: .*DistributedDataParallel.*had no effect", ended.err.splitlines()[-1])
+    assert re.search("error: .*had no effect.*DistributedDataParallel", ended.err.splitlines()[-1])
 
 
 def test_a_script_that_only_evaluates_ends_well(cli):
