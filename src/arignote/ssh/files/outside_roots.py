@@ -14,13 +14,13 @@ from typing import NamedTuple
 from arignote.ssh.disk import privacy, tree
 from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.lazy import lazy_in
-from arignote.ssh.disk.listing import Listing, parent_of, stays_in_scope, target_of
+from arignote.ssh.disk.listing import Listing, Type, entry_at, parent_of, stays_in_scope, target_of
 from arignote.ssh.disk.tree import Scan, Tree
-from arignote.ssh.files.argument_paths import is_folder
+from arignote.ssh.files.argument_paths import is_folder, real_path
 from arignote.ssh.files.mirror_store import mirrors_folder
 from arignote.ssh.worker.scope import Scope, upward
 
-_MOST_ROOTS = 16
+_MOST_ROOTS, _MOST_NAMED = 16, 1000
 COUNT_SECONDS = 10.0
 """A listing that serves no copy ends after this time."""
 
@@ -243,3 +243,29 @@ def measure(
         if refuses and amount._replace(size=amount.size - lazy_bytes).needs_gb() > most_gb:
             found = None
     return Measured(amount, found, lazy)
+
+
+def own_path(path: str) -> str:
+    """Return a path without links; it is empty if this host lacks the path."""
+    whole = os.path.expanduser(path)  # noqa: PTH111
+    is_there = os.path.lexists(whole) and os.access(whole, os.F_OK)
+    # A link into a mirror serves another run's `--copy`, and goes when that run ends.
+    is_borrowed = Path(os.path.realpath(whole)).is_relative_to(mirrors_folder())
+    is_borrowed &= not Path(os.path.abspath(whole)).is_relative_to(mirrors_folder())  # noqa: PTH100
+    return str(real_path(whole, Path.cwd())) if is_there and not is_borrowed else ""
+
+
+def written_at(paths: list[str], since_ns: int) -> dict[str, Listing]:
+    """Return the files at these paths that have changed since then; a file's own name is empty."""
+    deadline, found = time.monotonic() + COUNT_SECONDS, {}
+    for path in filter(own_path, paths):
+        real = Path(own_path(path))
+        entries = {"": entry} if (entry := entry_at(real.parent, real.name)) else {}
+        for folder, packed in tree.Scan(real, is_filtered=False).folders():
+            if time.monotonic() > deadline or len(entries) > 100 * _MOST_NAMED:
+                break
+            if tree.totals(packed)[2] >= since_ns:
+                entries |= tree.unpacked({folder: packed}, [folder])
+        new = [(p, e) for p, e in entries.items() if e.type == Type.FILE and e.ctime_ns >= since_ns]
+        found[path] = dict(new[:_MOST_NAMED])
+    return found

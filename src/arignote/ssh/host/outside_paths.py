@@ -5,22 +5,19 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from arignote.ssh.disk import hub_cache, tree
+from arignote.ssh.disk import hub_cache
 from arignote.ssh.disk.amount import Listed
-from arignote.ssh.disk.listing import Listing, Type, entry_at, file_time_ns
+from arignote.ssh.disk.listing import Listing, entry_at, file_time_ns
 from arignote.ssh.disk.presence import Presence, examine
-from arignote.ssh.files.argument_paths import real_path
 from arignote.ssh.files.fingerprint import Fingerprint, has_files
-from arignote.ssh.files.mirror_store import mirrors_folder
+from arignote.ssh.files.outside_roots import own_path, written_at
 from arignote.ssh.host.environment import with_offered
 from arignote.ssh.protocol.agent import Outside
 
-_SEARCH_SECONDS, _MOST_NAMED = 10.0, 1000
 _TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
 
 
@@ -43,7 +40,7 @@ class OutsidePaths(Outside):
         return file_time_ns()
 
     def real_paths(self, paths: list[str]) -> list[str]:
-        return list(map(_real, paths))
+        return list(map(own_path, paths))
 
     def has_files(self, paths: list[str]) -> bool:
         return has_files(paths)
@@ -65,7 +62,7 @@ class OutsidePaths(Outside):
         return written_at(paths, since_ns)
 
     def has_old_files(self, paths: list[str]) -> bool:
-        for path in filter(_real, paths):
+        for path in filter(own_path, paths):
             for folder, _, names in os.walk(path):
                 entries = (entry_at(Path(folder), name) for name in names)
                 if any(entry and entry.ctime_ns < self.started_ns for entry in entries):
@@ -120,29 +117,3 @@ class OutsidePaths(Outside):
                 target.parent.mkdir(parents=True, exist_ok=True)
                 (self._stage / path).rename(target)
         self.close()
-
-
-def _real(path: str) -> str:
-    """Return a path without links; it is empty if this host lacks the path."""
-    whole = os.path.expanduser(path)  # noqa: PTH111
-    is_there = os.path.lexists(whole) and os.access(whole, os.F_OK)
-    # A link into a mirror serves another run's `--copy`, and goes when that run ends.
-    is_borrowed = Path(os.path.realpath(whole)).is_relative_to(mirrors_folder())
-    is_borrowed &= not Path(os.path.abspath(whole)).is_relative_to(mirrors_folder())  # noqa: PTH100
-    return str(real_path(whole, Path.cwd())) if is_there and not is_borrowed else ""
-
-
-def written_at(paths: list[str], since_ns: int) -> dict[str, Listing]:
-    """Return the files at these paths that have changed since then; a file's own name is empty."""
-    deadline, found = time.monotonic() + _SEARCH_SECONDS, {}
-    for path in filter(_real, paths):
-        real = Path(_real(path))
-        entries = {"": entry} if (entry := entry_at(real.parent, real.name)) else {}
-        for folder, packed in tree.Scan(real, is_filtered=False).folders():
-            if time.monotonic() > deadline or len(entries) > 100 * _MOST_NAMED:
-                break
-            if tree.totals(packed)[2] >= since_ns:
-                entries |= tree.unpacked({folder: packed}, [folder])
-        new = [(p, e) for p, e in entries.items() if e.type == Type.FILE and e.ctime_ns >= since_ns]
-        found[path] = dict(new[:_MOST_NAMED])
-    return found

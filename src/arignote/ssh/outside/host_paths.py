@@ -74,8 +74,9 @@ class HostPaths:
 
     def missing_arguments(self, name: str, program: Program) -> dict[Path, str]:
         """Return the local paths in a program's arguments that a host lacks, with their text."""
-        names, connection, found = self._names_on(name), self._hosts.by_name[name], {}
+        names, connection = self._names_on(name), self._hosts.by_name[name]
         agent = connection.agent.outside
+        found: dict[Path, str] = {}
         for word in program.words:
             for argument in paths_in(word, names.here(program.folder)):
                 text = word[argument.start : argument.end]

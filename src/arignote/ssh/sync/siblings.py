@@ -33,8 +33,7 @@ from arignote.ssh.disk.listing import (
     stays_in_scope,
 )
 from arignote.ssh.disk.original import Original
-from arignote.ssh.files.outside_roots import OutsideScan, measure, siblings_in
-from arignote.ssh.host.outside_paths import written_at
+from arignote.ssh.files.outside_roots import OutsideScan, measure, siblings_in, written_at
 from arignote.ssh.sync.broker import Broker
 from arignote.ssh.sync.notices import Notices
 from arignote.ssh.worker.protocol import Access
