@@ -275,7 +275,7 @@ def test_a_batch_larger_than_the_data_set_trains_as_the_full_batch(
     assert (
         "exceeds the 1437 training samples. Every step will use the whole training set" in warning
     )
-    assert f"for --batch-size {full}" in warning
+    assert f"the same as with --batch-size {full}" in warning
 
 
 @pytest.mark.parametrize(
