@@ -33,7 +33,7 @@ def starting(workers: Sequence[tuple[str, int, str]], how: str) -> list[str]:
             f"{count}{' each' * (len(hosts) > 1)} on {', '.join(hosts)} ({device})"
             for (count, device), hosts in alike.items()
         )
-    return [sentences(f"starting {total}: {places}", how and f"{WORKERS_CONNECT} {how}")]
+    return [sentences(f"starting {total}: {places}", how and f"{WORKERS_CONNECT} {how}.")]
 
 
 def open_to_all(port: int) -> str:
@@ -97,7 +97,7 @@ def _stays_synchronous(obstacle: str | None) -> str:
     if not obstacle:
         return ""
     return (
-        f"Every step waits for the gradients, and auto cannot switch to trickle because {obstacle}"
+        f"Every step waits for the gradients, and auto cannot switch to trickle because {obstacle}."
     )
 
 
@@ -156,7 +156,7 @@ def takes_over(effects: Sequence[str], rule: str, what: str) -> str:
 
 _TOO_LITTLE = (
     "With so little data per step, the final loss may be much higher than with bsp. Use gradient "
-    "accumulation, because a longer step leaves time to send more."
+    "accumulation, because a longer step leaves time to send more data."
 )
 
 
@@ -172,7 +172,8 @@ def trickle_sends(
 ) -> AmountLine:
     """Return the line with the amount that trickle sends."""
     amount = f"{sender} sends {size} per step ({reason}) [{spec}]"
-    line = AmountLine(sentences(amount, _TOO_LITTLE if warns else "", remark.removeprefix(" · ")))
+    remark = remark and remark.removeprefix(" · ").capitalize() + "."
+    line = AmountLine(sentences(amount, _TOO_LITTLE if warns else "", remark))
     line.warns = warns
     return line
 
@@ -240,7 +241,9 @@ def use_shares(option: str, factor: float, *, knows_loader: bool) -> str:
     )
 
 
-TOO_FEW_FOR_SHARES = "Increase the batch size so that it can be split according to their speeds."
+TOO_FEW_FOR_SHARES = (
+    "Increase the batch size so that it can be split according to the workers' speeds."
+)
 NO_SHARES = "FSDP and DeepSpeed wait for the slowest worker, so use hosts of the same speed."
 _LONGER_STEPS = {
     "transformers.trainer": "increase gradient_accumulation_steps",
@@ -335,9 +338,9 @@ def frozen_weights_differ(
     """Return the warning of trickle; see `weights_differ`. The `option` chooses qsgd."""
     return (
         f"the frozen weights of {model} differ {_where(names, workers, steps)}, and trickle never "
-        "synchronizes frozen weights. This is harmless for a moving average. But if the script "
-        "merges adapters into the frozen weights, each worker trains a different model, so use "
-        f"{option} instead."
+        "synchronizes frozen weights. This is harmless if they hold a moving average of the model. "
+        "But if the script merges adapters into the frozen weights, each worker trains a different "
+        f"model, so use {option} instead."
     )
 
 
@@ -408,7 +411,10 @@ def lightning_trains_alone(name: str, shape: tuple[int, int] | None) -> str:
     Args:
         shape: the hosts and the workers of each; None if their numbers of workers differ.
     """
-    advice = f"Create this {name} on the same line of code as the first one, with the same devices."
+    advice = (
+        f"Create this {name} on the same line of code as the first {name}, and pass it the same "
+        "devices."
+    )
     if shape is not None:
         advice = f"Pass num_nodes={shape[0]} and devices={shape[1]} to this {name}."
     return alone(f"Arignote only configures the script's first {name} to use all workers. {advice}")
@@ -425,9 +431,11 @@ def exchanges_itself(option: str) -> str:
 def own_exchange_has_failed(rule: str) -> str:
     """Return the error at the end of such a script."""
     return (
-        "the workers did not train together, and their final weights differ. The script must start "
-        "all workers from the same weights and average all gradients, or use "
-        f"DistributedDataParallel (see {_GUIDE}). The option --rule {rule} had no effect."
+        f"--rule {rule} had no effect, and the workers' final weights differ. If the script splits "
+        "its model across the workers, as in pipeline parallelism, this is expected, and the "
+        "script can run without --rule. Otherwise, the workers did not train together. They must "
+        "start from the same weights and average all gradients, or use DistributedDataParallel "
+        f"(see {_GUIDE})."
     )
 
 
@@ -435,8 +443,8 @@ def rule_had_no_effect(rule: str) -> str:
     """Return the error at the end of a run in which the rule has trained nothing."""
     return (
         f"the workers did not train together, and --rule {rule} had no effect, because the script "
-        f"never trained a DistributedDataParallel model. See {_GUIDE} for how to add DDP, or run "
-        "the script without a rule."
+        f"never trained a DistributedDataParallel model. See {_GUIDE} for how to add DDP. If "
+        "the script uses another kind of parallelism, it can run without --rule."
     )
 
 
@@ -458,7 +466,7 @@ def restarting(
             f"If {shorten(lost)} {'come' if lost[1:] else 'comes'} back, the script will restart"
         )
     duty = "" if has_trainer else "To resume training, the script must load its own checkpoint."
-    return sentences(cause, f"{action} (restart {number} of {most})", duty)
+    return sentences(cause, f"{action} (restart {number} of {most}).", duty)
 
 
 def trainer_takes_folder(folder: str) -> str:
