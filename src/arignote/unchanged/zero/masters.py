@@ -28,6 +28,8 @@ def unsupported_feature(engine: Any) -> str:
         return "ZeRO stage 0" if not engine.zero_optimization() else type(zero).__name__
     if name := deepspeed_masters.missing_attribute(zero):
         return f"DeepSpeed {deepspeed.version()}, whose optimizer does not have {name}"
+    if len({(flat.dtype, flat.device) for flat in deepspeed_masters.flat_tensors(zero)}) > 1:
+        return "master weights with different dtypes or devices"
     kind, name = _torch_equivalent(optimizer), type(optimizer).__name__
     if kind is None:
         return f"the optimizer {name}"
