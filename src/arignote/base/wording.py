@@ -172,7 +172,6 @@ def trickle_sends(
 ) -> AmountLine:
     """Return the line with the amount that trickle sends."""
     amount = f"{sender} sends {size} per step ({reason}) [{spec}]"
-    remark = remark and remark.removeprefix(" · ").capitalize() + "."
     line = AmountLine(sentences(amount, _TOO_LITTLE if warns else "", remark))
     line.warns = warns
     return line

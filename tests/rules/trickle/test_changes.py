@@ -241,7 +241,7 @@ def test_a_long_run_prints_few_of_its_changes(monkeypatch, caplog):
     assert len(steps) == 4
     assert steps[3] >= 2 * steps[2] >= 4 * steps[1]
     assert caplog.text.count("reported less often") == 1
-    assert caplog.text.count("accumulate gradients") == 1
+    assert caplog.text.count("Use gradient accumulation") == 1
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from torch.optim import AdamW, RMSprop
 
 from arignote.base import accelerator, limits
 from arignote.rules.trickle import placement
+from arignote.rules.trickle.passes.windows import Windows
 
 GPU, CPU = torch.device("cuda", 0), torch.device("cpu")
 GB = 10**9
@@ -65,6 +66,18 @@ def test_the_messages_and_the_windows_still_need_the_gpu(free):
     assert choose(billion(), frees_buckets=True) == ("host", "")
     free.peak = free.now = GB
     assert "on GPU 0" in choose(billion()).obstacle
+
+
+def test_the_window_buffers_are_never_larger_than_the_state():
+    state, sizes = torch.zeros(9), []
+
+    def work(_, window):
+        window.add_(1)
+        sizes.append(window.untyped_storage().nbytes())
+
+    Windows(CPU).update([state], [range(8), range(8, 9)], work)
+    assert sum(sizes) == state.nbytes
+    assert state.tolist() == [1] * 9
 
 
 @pytest.mark.parametrize("workers", [1, 4])

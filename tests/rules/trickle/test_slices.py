@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import partial
 
 import pytest
@@ -242,7 +243,8 @@ def test_the_printed_choice_repeats_the_bits(rule, hosts, one_in, is_sliced, mon
 
     def work(comm, text):
         worker = Worker(comm, text).train(9)
-        printed.append(worker.rule._state.choice.announcement["message"].split()[-1])
+        message = worker.rule._state.choice.announcement["message"]
+        printed.extend(re.findall(r"\[(trickle:.*)\]", message))
         return worker.resumed(text).train(3).end()
 
     monkeypatch.setattr(amount, "measure", lambda *_: GatherCost(0.0, 1e6))

@@ -213,7 +213,7 @@ def test_the_choice_is_printed_once_and_repeats_the_bits(rule, caplog):
 
     chosen = on_workers(lambda comm: work(comm, rule))
     (printed,) = re.findall(
-        r"tuned for a step time of.* (trickle:one_in=\d+,delay=\d+)", caplog.text
+        r"tuned for a step time of.* \[(trickle:one_in=\d+,delay=\d+)\]", caplog.text
     )
     assert rule.partition(":")[2] in printed
     assert torch.equal(chosen, on_workers(lambda comm: work(comm, printed)))
@@ -262,8 +262,8 @@ def test_a_link_that_carries_very_little_gets_a_warning(
 ):
     monkeypatch.setattr(trickle.amount, "choose", lambda *_: trickle.Amount(one_in, 2))
     on_workers(lambda comm: Run(comm, rule).train(6).end())
-    assert re.search(f"tuned for .* trickle:one_in={one_in},delay=2", caplog.text)
-    assert caplog.text.count("accumulate gradients") == warnings
+    assert re.search(rf"tuned for .* \[trickle:one_in={one_in},delay=2\]", caplog.text)
+    assert caplog.text.count("Use gradient accumulation") == warnings
 
 
 def test_validating_and_saving_change_no_bit():

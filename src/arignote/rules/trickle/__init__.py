@@ -121,8 +121,8 @@ class TrickleOptions(RuleOptions):
 def _refuse_codec(name: str) -> None:
     if name != "fp32":
         raise UserError(
-            f"trickle does its own compression and cannot be combined with the codec {name}. Set "
-            "the exchange to auto."
+            f"trickle does its own compression and cannot be combined with the codec {name}. "
+            "Remove the exchange setting."
         )
 
 
@@ -333,8 +333,9 @@ class Trickle(Lockstep):
         if state["firsts"] != self._transport.firsts:
             raise UserError(
                 "this bsp/trickle checkpoint was saved with a different assignment of workers to "
-                "hosts. Resume with the same number of workers on each host as before, or with a "
-                "different total number of workers."
+                "hosts. Resume with the same number of workers on each host as before. A different "
+                "total number of workers also works, because Arignote then restarts all workers "
+                "from their common weights instead of restoring each worker's own state."
             )
         if state.get("is_sliced") and self.options.slices == "off":
             raise UserError(

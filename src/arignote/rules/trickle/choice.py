@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _MOST_REPEATS = 10
 _PRINTED_CHANGES = 10
 """After so many lines, a change is printed only if the run has doubled its steps since the last."""
-_FEWER_LINES = " · further changes will be reported less often"
+_FEWER_LINES = "Further changes will be reported less often."
 
 
 class Choice:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 import numpy as np
 import torch
@@ -25,7 +26,7 @@ _MOST_ELEMENTS = 4 * windows.ELEMENTS
 _ELEMENTS_PER_THREAD = 1 << 22
 _BYTES_PER_ELEMENT = 64
 """An upper bound for the sample, its state, and the temporaries of a pass without Triton."""
-_REPEATS = 3
+_REPEATS = 2
 
 
 def pass_seconds(weights: Sequence[Tensor], state: str) -> float:
@@ -49,7 +50,7 @@ def pass_seconds(weights: Sequence[Tensor], state: str) -> float:
             free = limits.free_memory_bytes()
         sampled = max(1, min(count, most, free // _BYTES_PER_ELEMENT))
         try:
-            seconds += _time_sample(sampled, dtype, device, state == "host") * count / sampled
+            seconds += time_sample(sampled, dtype, device, state) * count / sampled
         except RuntimeError as error:
             if not accelerator.is_out_of_memory(error):
                 raise
@@ -57,28 +58,39 @@ def pass_seconds(weights: Sequence[Tensor], state: str) -> float:
     return seconds
 
 
-def _time_sample(count: int, dtype: torch.dtype, device: torch.device, is_on_host: bool) -> float:
-    """Return the time of a pass after a step of Adam, with two senders and a delay of 2."""
+def time_sample(
+    count: int, dtype: torch.dtype, device: torch.device, state: str = "gpu", one_in: int = DENSE
+) -> float:
+    """Return the time of a pass after a step of Adam, with two senders and a delay of 2.
+
+    Dense messages are the default because they cost the most, and the pass matters most on networks
+    that are fast enough for them.
+    """
     # The script's random generators must not advance.
     noise = torch.from_numpy(np.random.default_rng(0).random(8191, np.float32)).to(device, dtype)
     weights, first, second = (noise.repeat(count // len(noise) + 1)[:count] for _ in range(3))
-    vector = Vector([weights], {0: range(count)}, [range(1)], is_on_host=is_on_host)
+    vector = Vector([weights], {0: range(count)}, [range(1)], is_on_host=state == "host")
     vector.common.zero_()
-    # Dense messages cost the most, and the pass matters most on networks that are fast enough.
-    code = Code(DENSE, [count])
+    code = Code(one_in, [count])
     buffer = torch.zeros(4, code.message_bytes, dtype=torch.uint8, device=device)
     messages = Messages(code, buffer, Rows([0, 2], [0, 1], 3), [0.5, 0.5])
     origins = Origins(np.array([Terms(1e-2, 1e-3, is_adam=True)]), [first], [second], [None])
     step = Step([weights], origins, np.array([0.999]), Coefficients(1.2, 0.05, 4.0))
     chosen = FastestPass(vector)
     chosen.plan([weights])
+    chosen.advance(step, messages)
+    # Empty messages would be faster to add than real ones.
+    buffer[:3] = buffer[3]
+    return shortest_seconds(partial(chosen.advance, step, messages), device)
+
+
+def shortest_seconds(work: Callable[[], object], device: torch.device) -> float:
+    """Time `work`. Call it once beforehand, since its first call compiles code and allocates."""
+    accelerator.Mark(device).wait()
     times = []
     for _ in range(_REPEATS):
         begun = time.perf_counter()
-        chosen.advance(step, messages)
+        work()
         accelerator.Mark(device).wait()
         times.append(time.perf_counter() - begun)
-        # Empty messages would be faster to add than real ones.
-        buffer[:3] = buffer[3]
-    # The first pass also compiles code and allocates memory.
-    return min(times[1:])
+    return min(times)

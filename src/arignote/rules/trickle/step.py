@@ -138,9 +138,11 @@ def _name_unknown_optimizer(rule: Rule, state: State, replica: Replica) -> None:
     state.has_named_optimizer = bool(name)
     if name and rule.comm.rank == 0:
         session_logger.warning(
-            f"trickle does not recognize the optimizer {name}, so it does not scale up the "
-            "updates of any optimizer, and the model may converge more slowly than with DDP. If "
-            f"{name} only tracks the weights, create it without an lr and call its step() last."
+            "trickle normally scales up the updates of optimizers like Adam, because averaging "
+            f"over the workers shrinks them. It does not recognize the optimizer {name}, so it "
+            "scales no updates, and the model may converge more slowly than with DDP. If "
+            f"{name} only tracks the weights (for example, an EMA), create it without an lr and "
+            "call its step() last."
         )
 
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 
-from arignote.base.accelerator import Mark, Reading, is_gpu
+from arignote.base.accelerator import Mark, Reading, free_cached_memory, is_gpu
 from arignote.base.log import session_logger
 from arignote.rules import replaced
 from arignote.rules.replaced import Part
@@ -120,18 +119,26 @@ class Weights:
         if not steps or (not has_state and steps < _MOST_STEPS_WITHOUT_STATE):
             return
         self._steps_on_trial = None
-        if lack := placement.why_stay_on_host(replica._tensors(), *self._counts):
+        lack = placement.why_stay_on_host(replica._tensors(), *self._counts)
+        if lack := lack or self._move_to_gpus():
             session_logger.warning(
                 f"{lack}. Its state therefore stays in host memory, which makes each step slower. "
                 "To keep the state on the GPU anyway, set trickle's option state=gpu."
             )
-            return
-        # The estimate does not account for fragmentation.
-        with suppress(torch.OutOfMemoryError):
+
+    def _move_to_gpus(self) -> str:
+        """Move the state out of host memory, and return why that failed, or an empty string."""
+        # Otherwise, the state could split a cached block that the activations need as a whole.
+        free_cached_memory()
+        lack = ""
+        try:
             for vector in self._on_gpus:
                 vector.move_to_device()
+        except torch.OutOfMemoryError:
+            lack = "trickle could not allocate enough GPU memory"
         self._passes = [FastestPass(vector) for vector in self._vectors]
         self._layouts = None
+        return lack
 
     def adopt(self, replica: Replica) -> None:
         """Let z start from the replica's weights."""

@@ -33,10 +33,11 @@ class Windows:
         self, vectors: Sequence[Tensor], windows: Sequence[range], work: Callable[..., None]
     ) -> None:
         """See `Vector.update`."""
-        size = max(map(len, windows), default=0)
+        # Each buffer fits only its own windows, so that together they never exceed the vectors.
+        sizes = [max(map(len, windows[turn::BUFFERS]), default=0) for turn in range(BUFFERS)]
         buffers = [
             [one.new_empty(min(size, len(one)), device=self._device) for one in vectors]
-            for _ in windows[:BUFFERS]
+            for size in sizes
         ]
         is_free = [Mark(self._device)] * BUFFERS
         try:

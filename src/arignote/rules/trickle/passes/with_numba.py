@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, TypeAlias
@@ -96,6 +96,9 @@ class NumbaPass(Pass):
                 np.empty(COLUMNS, np.float32),
             )
 
+        if len(windows) > 1:
+            # An empty window loads or compiles the loop, which each thread would otherwise repeat.
+            advance_window(windows[0][:0])
         _in_threads(advance_window, windows)
 
 
@@ -118,11 +121,11 @@ def _in_threads(work: Callable[[Table], None], windows: Sequence[Table]) -> None
             while True:
                 work(left.get_nowait())
 
-    jobs = []
+    jobs: list[Future[None]] = []
     with ThreadPoolExecutor(helpers, "trickle-pass") as pool:
         # The last pass may run in an exit handler, where an executor accepts no jobs.
         with suppress(RuntimeError):
-            jobs = [pool.submit(drain) for _ in range(helpers)]
+            jobs.extend(pool.submit(drain) for _ in range(helpers))
         drain()
     for job in jobs:
         job.result()
