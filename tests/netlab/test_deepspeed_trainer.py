@@ -22,7 +22,10 @@ sys.path.append({str(NEWEST)!r})
 os.environ["PATH"] += ":{NEWEST}/bin"
 # On CPUs, the Trainer only uses DeepSpeed if Accelerate is not told to use the CPU.
 os.environ.update(DS_ACCELERATOR="cpu", ACCELERATE_USE_CPU="false", TORCHDYNAMO_DISABLE="1")
-import deepspeed, torch, transformers
+os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"
+import accelerate, deepspeed, torch, transformers
+# Accelerate would then find no backend for CPUs, and count only one worker.
+accelerate.PartialState._prepare_backend = lambda *_: ("gloo", accelerate.DistributedType.MULTI_CPU)
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
 
 class Model(torch.nn.Sequential):
@@ -38,7 +41,7 @@ config = {{
     }},
 }}
 arguments = transformers.TrainingArguments(
-    "out", deepspeed=config, ddp_backend="gloo", max_steps=40, learning_rate=0.005,
+    "out", deepspeed=config, max_steps=40, learning_rate=0.005,
     weight_decay=0.1, eval_strategy="steps", eval_steps=20, save_steps=20, report_to=[],
     disable_tqdm=True, dataloader_pin_memory=False,
 )

@@ -35,13 +35,16 @@ def test_each_host_learns_from_the_other(cli, version):
         *("overflows,stage=2,offload", "overflows,stage=3"),
     ]
     _, said = run_cases(cli, "aabb", "bsp/trickle", cases, version=version)
-    assert "second DeepSpeed engine" not in said and "learning rate" not in said
+    assert "learning rate" not in said
+    # With DeepSpeed 0.17, some engines stay alive after `destroy`.
+    assert "second DeepSpeed engine" not in said or version == "0.17"
 
 
 @slow
 @pytest.mark.parametrize("version", VERSIONS)
 def test_checkpoints_and_traffic(cli, version):
     cases = [*stages("goes_back", "23"), "saves_without_sending", "is_freed"]
+    cases += ["has_views_of_parameters"]
     run_cases(cli, "aabb", FIXED, [*cases, *stages("stays_within_hosts", "23")], version=version)
 
 

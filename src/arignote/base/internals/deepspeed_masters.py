@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from arignote.base.internals.deepspeed import stored_part
 from arignote.base.lazy import torch
 
-_OF_STAGE_2 = "bit16_groups update_lp_params"
+_OF_STAGE_2 = "bit16_groups bit16_groups_flat partition_size update_lp_params"
 _OF_STAGE_3 = """
     sub_group_to_group_id checkpoint_event_prologue checkpoint_event_epilogue
     _reassign_or_swap_out_partitioned_parameters
@@ -45,19 +45,27 @@ def flat_tensors(zero: Any) -> list[torch.Tensor]:
 
 def partitions(zero: Any) -> list[Partition]:
     """Return the layout of each of the `flat_tensors`."""
+    if not _is_stage_3(zero):
+        return [Partition(index, _spans(zero, index)) for index in range(len(zero.bit16_groups))]
     found = []
-    is_stage_3 = _is_stage_3(zero)
-    for index, parameters in enumerate(zero.fp16_groups if is_stage_3 else zero.bit16_groups):
-        if is_stage_3:
-            starts = (zero.grad_position[zero.get_param_id(one)][1] for one in parameters)
-            places = list(zip(starts, map(len, map(stored_part, parameters)), strict=True))
-        else:
-            mappings = (one._hp_mapping for one in parameters if one._hp_mapping is not None)
-            addresses = (mapping.hp_fragment_address for mapping in mappings)
-            places = sorted((address.start, address.numel) for address in addresses)
+    for index, parameters in enumerate(zero.fp16_groups):
+        starts = (zero.grad_position[zero.get_param_id(one)][1] for one in parameters)
+        places = zip(starts, map(len, map(stored_part, parameters)), strict=True)
         spans = [slice(start, start + length) for start, length in places if length]
-        found.append(Partition(zero.sub_group_to_group_id[index] if is_stage_3 else index, spans))
+        found.append(Partition(zero.sub_group_to_group_id[index], spans))
     return found
+
+
+def _spans(zero: Any, index: int) -> list[slice]:
+    """Under stages 1 and 2, the parameters are views of a flat tensor with the masters' layout.
+
+    DeepSpeed's own `_hp_mapping` ignores the order that `round_robin_gradients` gives them.
+    """
+    size = int(zero.partition_size[index])
+    first = zero.bit16_groups_flat[index].storage_offset() + zero.dp_process_group.rank() * size
+    places = sorted((one.storage_offset() - first, one.numel()) for one in zero.bit16_groups[index])
+    spans = (slice(max(start, 0), min(start + length, size)) for start, length in places)
+    return [span for span in spans if span.start < span.stop]
 
 
 def copy_to_model(zero: Any) -> None:

@@ -28,6 +28,7 @@ from arignote.unchanged.auto import trial
 from arignote.unchanged.qsgd.step import MeasuredLink, Timing
 from arignote.unchanged.qsgd.timer import Timer
 from arignote.unchanged.zero import hosts
+from arignote.unchanged.zero.masters import Masters
 
 
 class FusedAdam(torch.optim.Optimizer):
@@ -123,9 +124,16 @@ def check_learned(engine):
     with torch.no_grad():
         loss = loss_of(engine, 1000, 1 - own_half()).item()
     assert loss < 0.3, loss
-    parameters = list(engine.module.parameters())
-    masters = [safe_get_full_fp32_param(one).to(one.dtype).flatten() for one in parameters]
-    assert torch.equal(torch.cat(masters).float().cpu(), weights_of(engine.module)), "stale weights"
+    weights = weights_of(engine.module)
+    if engine.zero_round_robin_gradients():
+        # DeepSpeed's `safe_get_full_fp32_param` returns the wrong elements with this setting.
+        engine.optimizer.update_lp_params()
+        masters = list(engine.module.parameters())
+    else:
+        parameters = engine.module.parameters()
+        masters = [safe_get_full_fp32_param(one).to(one.dtype) for one in parameters]
+    fresh = torch.cat([one.detach().flatten() for one in masters]).float().cpu()
+    assert torch.equal(fresh, weights), "the model has stale weights"
 
 
 def with_engine(stage, **options):
@@ -149,8 +157,18 @@ def learns(stage, optimizer="adamw", **options):
     engine = train(build(stage, optimizer, **options), 60)
     check_learned(engine)
     assert count_models(engine) == 2
-    (trickling,) = process().rules_without_session
+    trickling = process().rules_without_session[-1]
     assert not trickling.rule._weights._origins.keeps_copies, "the moments did not explain a step"
+    return {}
+
+
+def has_views_of_parameters():
+    """The rule must see each parameter's own elements, in whatever order ZeRO stores them."""
+    engine = build(2, groups=1, round_robin_gradients=True)
+    parameters = [set(one.flatten().tolist()) for one in engine.module.parameters()]
+    views = Masters(engine).attach()
+    assert all(any(set(view.tolist()) <= own for own in parameters) for view in views)
+    assert sum(gathered(sum(map(len, views)))) == 2 * len(weights_of(engine.module))
     return {}
 
 
@@ -213,7 +231,7 @@ def stays_within_hosts(stage):
 
 def is_freed():
     engine = train(build(2), 3)
-    (trickling,) = process().rules_without_session
+    trickling = process().rules_without_session[-1]
     tensors = [*trickling.rule.common_state(), *engine.optimizer.single_partition_of_fp32_groups]
     references = list(map(weakref.ref, tensors))
     engine.destroy()
@@ -249,7 +267,7 @@ def is_refused():
 
 def diverges():
     engine = train(build(2), 3)
-    (trickling,) = process().rules_without_session
+    trickling = process().rules_without_session[-1]
     trickling.rule.common_state()[0].add_(own_half())
     train(engine, 3)
 
