@@ -76,6 +76,8 @@ class Mean:
         if watch and self._driver.trial is not None and not self._engine.optimizer.overflow:
             watch.after_zero_step()
             self._driver.trial.after_step()
+        if watch:
+            watch.release()
         return result
 
     def _running_rule(self) -> Trickling:

@@ -42,6 +42,8 @@ class EngineWatch(Watch):
 
     def before_zero_step(self) -> None:
         """Check that the script has not modified the master weights since the last step."""
+        for weight, view in zip(self._parameters, self._masters.attach(), strict=True):
+            weight.data = view
         super().before_update(self._masters.optimizer)
         self._updating = None
 
@@ -51,6 +53,12 @@ class EngineWatch(Watch):
         self._masters.attach()
         self._stepped.add(self._masters.optimizer)
         self._calls += 1
+
+    def release(self) -> None:
+        """Drop the views until the next step, so that `offload_states` can free their memory."""
+        self._masters.detach()
+        for weight in self._parameters:
+            weight.data = weight.new_empty(0)
 
     def own_optimizers(self) -> list[Optimizer]:
         return [self._masters.optimizer]
