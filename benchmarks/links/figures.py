@@ -27,11 +27,7 @@ _GPU_JOBS = {
 GPU_RATIOS = {name: 32 * weights / 1e9 / step for name, (weights, step) in _GPU_JOBS.items()}
 """Their R at 1 Gbit/s."""
 TOO_LARGE_FOR_TRICKLE = ("Qwen2.5 1.5B, RTX 4090",)
-"""Even in bf16 this job takes 15.4 GB, and `trickle` would need 7.7 GB more.
-
-Sending 4-bit gradients takes 6.5 s, so two hosts only break even when one machine needs about twice
-that long for a step, which takes about four times the job's batch.
-"""
+"""Even in bf16 this job takes 15.4 GB, so `trickle` has to keep its state in host memory."""
 
 
 @dataclass(frozen=True)

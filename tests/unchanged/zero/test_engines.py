@@ -172,7 +172,7 @@ def test_hosts_that_drift_apart_stop(cli, stage):
 @slow
 def test_a_lack_of_memory_says_where_the_model_lies(cli):
     _, said = run(cli, "ab", "auto", ["lacks_memory"], code=1)
-    assert said.splitlines()[-1].endswith("Without a rule, it is partitioned across all hosts.")
+    assert said.splitlines()[-1].endswith("the model is partitioned across all hosts.")
 
 
 @slow

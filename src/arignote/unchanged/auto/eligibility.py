@@ -100,9 +100,7 @@ class Watch:
         if self._calls:
             self.steps += 1
             if self._calls < self._most_calls:
-                self._obstacle = (
-                    self._obstacle or "one of the optimizers is not called in every step"
-                )
+                self._obstacle = self._obstacle or "one of the optimizers is skipped in some steps"
             self._most_calls = max(self._most_calls, self._calls)
             self._bytes.append(0)
         self._calls = 0
@@ -233,7 +231,7 @@ class Watch:
     def _obstacles_at_end(self) -> Iterator[str]:
         for optimizer in self.own_optimizers():
             if optimizer not in self._stepped:
-                yield f"the optimizer {type(optimizer).__name__} is not called in every step"
+                yield f"the optimizer {type(optimizer).__name__} is skipped in some steps"
         parts = [dense_values(parameter) for parameter in self._parameters]
         for parameter in self._parameters:
             if parameter.grad is not None and parameter.grad.layout != torch.strided:

@@ -280,7 +280,10 @@ class Trial:
             obstacles += [vote.obstacle_in_steps for vote in votes]
         obstacle = next(filter(None, obstacles), "")
         if not obstacle and self._passes >= _MOST_PASSES:
-            obstacle = f"the script took too few optimizer steps in {self._passes} backward passes"
+            obstacle = (
+                f"the script took too few optimizer steps in {self._passes} backward passes to "
+                "check whether switching is safe"
+            )
         if obstacle:
             self._stay(obstacle)
         elif all(vote.has_seen_enough for vote in votes):
@@ -358,8 +361,8 @@ class Trial:
         # on none may turn back: one that stayed with qsgd would wait for gradients that never come.
         collectives.observer = None
         failure.advice = (
-            f"the auto rule switched to {rule} during this run, which you can prevent by using "
-            f"{rule_option('qsgd')} instead"
+            f"the auto rule switched to {rule} during this run. You can prevent the switch by "
+            f"using {rule_option('qsgd')} instead"
         )
         # The script may step within `no_grad`, but a session looks at the graph.
         with torch.inference_mode(False), torch.enable_grad():

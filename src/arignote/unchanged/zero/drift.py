@@ -89,6 +89,6 @@ class Drift:
             stop(
                 f"the weights differ between hosts before step {self._steps} (in "
                 f"{names[0]}{more}). Make sure that all workers load the same checkpoint, use the "
-                "same learning rate and modify the weights in the same way, or run the script "
-                f"without {rule_option()} instead."
+                "same learning rate and modify the weights in the same way. If your script needs "
+                f"them to differ, run it without {rule_option()} instead."
             )

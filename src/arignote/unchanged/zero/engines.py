@@ -135,8 +135,8 @@ def _prepare(*, has_zero: bool) -> None:
     if has_zero:
         failure.memory_cause = (
             f"with {rule_option()}, ZeRO partitions the model only across the workers of each "
-            "host, so the model must fit on one host. Without a rule, it is partitioned across all "
-            "hosts."
+            "host, so the model must fit on one host. Without a rule, the model is partitioned "
+            "across all hosts."
         )
 
 
@@ -160,8 +160,9 @@ def _warn_about(*keys: str) -> None:
         say(
             f"your DeepSpeed config has keys that Arignote does not recognize: "
             f"{', '.join(map(str, keys))}. DeepSpeed {deepspeed.version()} is newer than the last "
-            f"tested version ({known.NEWEST_TESTED}), so they may enable features that do not work "
-            f"correctly with {rule_option()}. If they do, run the script without {rule_option()}."
+            f"tested version ({known.NEWEST_TESTED}), so these keys may enable features that do "
+            f"not work correctly with {rule_option()}. In that case, run the script without "
+            f"{rule_option()}."
         )
 
 
