@@ -53,7 +53,7 @@ REASONS = {
     "OwnerUpdates": "sends weights or gradients itself, with broadcast",
     "LargeCollectives": "send 4,000 bytes",
     "LocalSteps": "without a backward pass that synchronizes",
-    "IdleOptimizer": "LBFGS is not called",
+    "IdleOptimizer": "LBFGS is skipped in some steps",
     "TwoWrappers": "a second model",
     "SecondWrapperWaits": "trains several DDP models",
     "FrozenForNow": "freezes, unfreezes",
