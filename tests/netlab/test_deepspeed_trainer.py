@@ -28,6 +28,10 @@ import accelerate, deepspeed, torch, transformers
 accelerate.PartialState._prepare_backend = lambda *_: ("gloo", accelerate.DistributedType.MULTI_CPU)
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
 
+# auto does not time steps right after a checkpoint's download, and this run would be over by then.
+from arignote.base import file_traffic
+file_traffic._QUIET_SECONDS = 0
+
 class Model(torch.nn.Sequential):
     def forward(self, tokens, labels):
         return {{"loss": torch.nn.functional.cross_entropy(super().forward(tokens), labels)}}
