@@ -29,7 +29,7 @@ FEATURES = {
     "no_optimizer": r"manual weight updates.* torch\.optim\.Optimizer.*=qsgd",
     "sharded_weights_in_wrapper": "DDP on a model with sharded parameters",
     "sharded_weights_in_optimizer": "tensor parallelism, expert parallelism",
-    "fsdp": "uses FSDP1 .*fsdp_version: 2 in Accelerate.* in the Trainer",
+    "fsdp": "use FSDP1 .*can run without ARIGNOTE_RULE.*fsdp_version: 2 in Accelerate",
     "deepspeed": "DeepSpeed. Use ARIGNOTE_RULE=auto instead, or run the script without",
     "deepspeed_with_configured_optimizer": "DeepSpeed",
     "attach": r"calls arignote\.attach",
