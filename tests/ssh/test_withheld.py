@@ -166,10 +166,26 @@ def test_relative_arguments_start_from_the_programs_directory(site):
     site.run(script, *options.split(), **given)
 
 
-def test_another_error_offers_no_arguments(site, homes):
-    homes("shared", "passed")
-    given = shell(site, "python train.py ~/passed")
-    assert "--copy" not in site.run("assert not rank", code=1, **given)[1]
+@pytest.mark.parametrize(
+    "script",
+    [
+        "assert not rank",
+        "assert not rank, 'cannot connect to /database'",
+        "exec(compile('assert not rank', '/torch/utils/data/dataloader.py', 'exec'))",
+    ],
+)
+def test_another_error_offers_no_arguments(site, homes, script):
+    homes("shared", "data")
+    given = shell(site, "python train.py ~/data")
+    assert "--copy" not in site.run(script, code=1, **given)[1]
+
+
+def test_a_hidden_path_is_offered_but_a_link_to_a_personal_directory_is_not(site, homes):
+    homes("shared", ".corpus", "Documents/letter")
+    (site.homes / "shared/link").symlink_to("Documents")
+    given = shell(site, "python train.py --text ~/.corpus ~/link")
+    _, err = site.run(f"{NATIVE}native_read(out)", code=1, **given)
+    assert offered(err) == "--copy ~/.corpus"
 
 
 def test_the_limit_is_raised_for_all_arguments_at_once(site, homes):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -130,14 +131,14 @@ class Advice:
     def _arguments(self, host: str, error: str, *, has_missed: bool) -> list[Path]:
         """Return the missing paths in the failed program's arguments, if it failed on a path."""
         found: dict[Path, str] = {}
+        is_broad = self._differences.is_too_broad
         programs = list(self.programs[host]) if self._job.settings.copy_gb else []
         with suppress(ArignoteError):
             # A shell script may have gone on to other programs, so the error decides if it can.
             for age, program in enumerate(reversed(programs)):
                 paths = self._folders.host_paths.missing_arguments(host, program)
-                paths = {p: t for p, t in paths.items() if not self._differences.is_too_broad(p)}
-                # The error may have the path in its absolute form.
-                if any(f"/{text.lstrip('~./')}" in _end_of(error) for text in paths.values()):
+                paths = {p: t for p, t in paths.items() if not any(map(is_broad, (p, p.resolve())))}
+                if any(_mentions(error, text) for text in paths.values()):
                     return list(paths)
                 found = paths if has_missed and not age else found
         return list(found)
@@ -175,6 +176,12 @@ class Advice:
 
 def _end_of(error: str) -> str:
     return "\n".join(error.splitlines()[-_LAST_LINES:])
+
+
+def _mentions(error: str, path: str) -> bool:
+    """Return whether an error names a path, perhaps in absolute form. Stack frames do not count."""
+    tail = re.escape(re.sub(r"^(~/|\.{0,2}/)+", "", path))
+    return bool(re.search(rf"/{tail}(?![\w-])", re.sub(r'File ".*", line', "", _end_of(error))))
 
 
 def _with_amount(name: str, amount: Amount) -> str:

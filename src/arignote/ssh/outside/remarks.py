@@ -99,7 +99,8 @@ class OutsideRemarks:
     def siblings(self, outside: OutsideRoot, names: Sequence[str]) -> None:
         """Name the existing files next to a path, which a shell script would silently miss."""
         if paths := [outside.root / path for path in siblings_in(outside.root, outside.scope)]:
-            self._remark(missing.about_siblings(shorten(names), paths, "will not be copied"))
+            what = "will not be copied in advance"
+            self._remark(missing.about_siblings(shorten(names), paths, what))
 
     def _rsync(self, path: Path, lacking: Sequence[str]) -> str:
         return (
