@@ -58,7 +58,7 @@ def test_an_empty_folder_for_output_counts_as_missing(site, homes, here, option,
         (site.homes / host / "results").mkdir()
     script = SHARES if is_shared else "assert '/mirrors/' not in sys.argv[2]"
     _, err = site.run(script, arguments=[option, "~/results"])
-    assert ("only me@b has" in err) == (not (here or is_shared))
+    assert ("exists only on me@b" in err) == (not (here or is_shared))
 
 
 def test_the_link_of_another_run_is_no_folder_of_the_host(site, homes):

@@ -23,9 +23,9 @@ def the_error(ended):
 @pytest.mark.parametrize(
     ("trouble", "words"),
     [
-        ("fsdp1", "uses FSDP"),
+        ("fsdp1", "use FSDP1"),
         ("hook", "the communication hook fp16_compress_hook"),
-        ("join", "uses join()"),
+        ("join", "use join()"),
         ("subgroup", "DDP on a subset of the workers"),
         # The children must be those of the worker, and not of a pool of the tests.
         pytest.param("spawn", "spawn their own workers", marks=pytest.mark.cold),

@@ -247,7 +247,7 @@ def test_a_script_that_does_not_train_works_under_every_rule(cli, rule):
 @slow
 def test_the_other_rules_name_auto(cli):
     _, said = run(cli, "ab", "trickle", ["train,stage=2"], code=1)
-    assert "uses DeepSpeed. Use ARIGNOTE_RULE=auto instead, or run the script" in one_error(said)
+    assert "use DeepSpeed. Use ARIGNOTE_RULE=auto instead, or run the script" in one_error(said)
 
 
 @slow
