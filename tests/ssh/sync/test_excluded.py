@@ -116,6 +116,21 @@ if rank:
     assert backups(site) == ["new", "old log"]
 
 
+def test_a_remote_shell_s_append_does_not_destroy_a_file_of_this_run(site):
+    prepare(site, "out/\n")
+    script = """
+rank or write("out/a.csv", "header")
+barrier()
+if rank:
+    os.makedirs("out", exist_ok=True)
+    os.system("echo row >> out/a.csv")
+barrier()
+"""
+    _, err = site.run(script)
+    assert results(site)["out/a.csv"] == "row" and backups(site) == ["header"]
+    assert "conflicting versions of out/a.csv" in err
+
+
 def test_remote_workers_can_write_into_a_directory_that_rank_0_created(site):
     prepare(site, "out/\n")
     script = """
@@ -155,6 +170,18 @@ for step in range(2 * (rank == 0)):
     _, err = site.run(script)
     assert f"a worker on me@b cannot see {named} (excluded by .arignoteignore)" in err
     assert backups(site) == sorted(old.values())
+
+
+def test_after_a_missed_checkpoint_a_directory_that_is_renamed_and_deleted_is_backed_up(site):
+    prepare(site, "ckpt/\n", {"ckpt/a.pt": "old", "ckpt/train.log": "old log"})
+    script = """
+os.path.exists("ckpt/a.pt")
+barrier()
+if rank == 0:
+    os.rename("ckpt", "previous"), write("ckpt/a.pt", "new"), shutil.rmtree("previous")
+"""
+    site.run(script)
+    assert results(site)["ckpt/a.pt"] == "new" and backups(site) == ["old", "old log"]
 
 
 def test_an_excluded_argument_is_named_and_protected(site):

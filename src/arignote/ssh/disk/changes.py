@@ -63,6 +63,8 @@ class Change(NamedTuple):
     """Whether it is a removal in a mirror that may be no part of the run; see `deletions.py`."""
     is_deferred: bool = False
     """Whether it is only lazy because it seems to be no part of the run; see `unknown.py`."""
+    may_be_append: bool = False
+    """Whether a shell or a native library opened the file, so that we do not know the mode."""
 
     @property
     def is_file(self) -> bool:

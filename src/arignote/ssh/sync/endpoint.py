@@ -308,7 +308,11 @@ class Endpoint:
             change = change._replace(base=self.tails.withdraw(path, change.base))
         if earlier := self._changes.pop(path, None):
             # The broker never hears of the version between the two.
-            change = change._replace(base=earlier.base, has_read_base=earlier.has_read_base)
+            change = change._replace(
+                base=earlier.base,
+                has_read_base=earlier.has_read_base,
+                may_be_append=earlier.may_be_append,
+            )
         self._changes[path] = change
         if self.journal and entry and entry.type != Type.FOLDER:
             self.unsent[path] = change
@@ -367,6 +371,7 @@ class Endpoint:
             by_worker=by_worker,
             is_edit="r" in mode,
             has_read_base="a" in mode or self.read.get(path) == base,
+            may_be_append=not mode,
         )
 
     def _add_other_names(self, found: dict[str, Entry | None]) -> None:

@@ -53,7 +53,7 @@ class _Reason(Enum):
         "version was saved in {} as a backup."
     )
     EXCLUDED = (
-        "the run overwrote or deleted {}, which remote hosts cannot see because of "
+        "the run overwrote, moved or deleted {}, which remote hosts cannot see because of "
         ".arignoteignore. The previous version was saved in {} as a backup."
     )
     SYMLINK = (

@@ -208,8 +208,7 @@ class ForWorkers(FolderRequests):
             self._claim(target, Claim.NONE if self._is_users_sibling(path) else Claim.WRITES)
             self._spare(target)
             self._fetch_if_excluded(path, target)
-        elif target is None:
-            self._spare_excluded(path)
+        self._spare_excluded(path, target)
         with endpoint.lock:
             for name in filter(None, (path, target)):
                 endpoint.discover(name)
@@ -274,14 +273,21 @@ class ForWorkers(FolderRequests):
         return is_old and self._is_unclaimed(path)
 
     def _spare(self, path: str) -> None:
-        if self._has_missed and self._has_missed.is_set() and is_plain(path) and not is_log(path):
+        has_missed = self._has_missed and self._has_missed.is_set()
+        if has_missed and is_plain(path) and (not is_log(path) or self._endpoint.excludes(path)):
             self._service.transition.spare(path)
 
-    def _spare_excluded(self, path: str) -> None:
-        """Back up the old excluded files that a local worker is about to delete."""
+    def _spare_excluded(self, path: str, target: str | None) -> None:
+        """Back up the old excluded files that a local worker is about to delete or move.
+
+        A script may rename `ckpt` to `ckpt.old` and then delete it. If the new name is excluded
+        too, the backup can wait until that deletion.
+        """
+        excludes = self._endpoint.excludes
         if ignore.is_active() and self._has_missed and self._has_missed.is_set():
-            for file in filter(self._endpoint.excludes, files_at(self._endpoint.root, path)):
-                self._spare(file)
+            for file in filter(excludes, files_at(self._endpoint.root, path)):
+                if not (target and excludes(target + file.removeprefix(path))):
+                    self._spare(file)
 
     def _fetch_if_excluded(self, source: str, target: str) -> None:
         """Download the checkpoints that a rename moves to excluded paths, while that is allowed."""

@@ -73,7 +73,10 @@ def decide_excluded(head: Change, change: Change, ranks: Sequence[int]) -> Outco
         return Outcome.LOSES
     if not head.by_worker and head.time < change.time:
         return Outcome.FOLLOWS  # `Transition` backs up the local file.
-    return decide(head._replace(is_private=False), change._replace(base=head.content_id), ranks)
+    outcome = decide(head._replace(is_private=False), change._replace(base=head.content_id), ranks)
+    # A shell's `>>` looks like a complete new file, so the version that it replaces must be kept.
+    may_be_part = change.may_be_append and change.base != head.content_id and not change.is_lazy
+    return Outcome.WINS if outcome is Outcome.FOLLOWS and may_be_part else outcome
 
 
 def is_later(change: Change, head: Change) -> bool:
