@@ -4,6 +4,7 @@ import pytest
 
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.listing import is_console_output
+from arignote.ssh.disk.tree import Scan
 
 
 @pytest.mark.parametrize(
@@ -34,6 +35,14 @@ def test_likely_secrets_are_copied_with_a_warning(site):
     assert "arignote: .env_late may contain secrets" in err
     (site.project / ".arignoteignore").write_text(".*")
     assert "may contain secrets" not in site.run("")[1]
+
+
+def test_an_environment_with_a_name_like_a_secret_is_not_reported(tmp_path):
+    (tmp_path / ".env-gpu").mkdir()
+    (tmp_path / ".env-gpu/pyvenv.cfg").touch(), (tmp_path / ".env-prod").touch()
+    scan = Scan(tmp_path, is_filtered=True)
+    dict(scan.folders())
+    assert scan.sensitive == [".env-prod"]
 
 
 def test_an_outdated_remote_file_is_named_once_and_copy_fixes_it(site, homes):

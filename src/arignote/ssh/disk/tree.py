@@ -99,8 +99,6 @@ class Scan:
             secrets = privacy.secrets_in(whole, names) - dropped
             self.left_out |= {folder + name: privacy.LOOKS_SECRET for name in sorted(secrets)}
             dropped |= secrets
-            hidden = (n for n in names if n[0] in ".s" and n not in dropped)
-            self.sensitive += [folder + n for n in hidden if privacy.may_be_secret(whole + n)]
         for found in _NO_FILE.finditer(b"".join(rows)[1 :: _ROW.size]):
             name, mode = names[found.start()], _ROW.unpack(rows[found.start()])[0]
             if name in dropped:
@@ -117,6 +115,9 @@ class Scan:
         if dropped := dropped | CACHES.intersection(names):
             rows = [row for name, row in zip(names, rows, strict=True) if name not in dropped]
             names = [name for name in names if name not in dropped]
+        if self._is_filtered:
+            hidden = (name for name in names if name[0] in ".s")
+            self.sensitive += [folder + n for n in hidden if privacy.may_be_secret(whole + n)]
         head = os.fsencode("/".join(names)), json.dumps(targets).encode()
         return b"\0".join([*head, b"".join(rows)])
 
