@@ -188,7 +188,7 @@ def test_bad_input(arguments: tuple[Any, ...], workers: Any, message: str) -> No
 @pytest.mark.parametrize("name", ["ARIGNOTE_WORKERS", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE"])
 def test_a_worker_cannot_spawn(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(name, "2")
-    with pytest.raises(arignote.UserError, match=r"is already a worker\. Call the function"):
+    with pytest.raises(arignote.UserError, match=r"is already a worker, .*\. Call the function"):
         arignote.spawn(print)
 
 
@@ -213,7 +213,7 @@ FAILURES = {
     "killed": ("kill_last", "ArignoteError worker 1 was killed by SIGKILL[.] .*"),
     "killed alone": ("kill_last, 1", "ArignoteError .*worker.* was killed by SIGKILL[.] .*"),
     "exit": ("lambda: sys.exit(3), 1", r"UserError .* called sys.exit\(3\)\. Return a result .*"),
-    "nested": ("lambda: arignote.spawn(print), 1", "UserError .* is already a worker[.] .*"),
+    "nested": ("lambda: arignote.spawn(print), 1", "UserError .* is already a worker, .*"),
     "result": ("threading.Lock, 1", "UserError .* result of worker 0 cannot be pickled .*"),
     "unreadable result": (
         "lambda: Odd(1, 2), 1",

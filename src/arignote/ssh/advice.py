@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -46,15 +47,15 @@ class Advice:
             lazy = mirrors.placeholders() if host in self._hosts.remote else []
             if paths := [path for path in lazy if Path(path).name in error]:
                 lines.append(
-                    f"{host} had not fetched {shorten(paths)} yet. Compiled code cannot trigger "
-                    "the fetch, so if it could not find one of these files, call os.path.exists() "
-                    "on the file first."
+                    f"{host} had not fetched {shorten(paths)} yet. Files are only fetched when "
+                    "Python code accesses them. If compiled code could not find one of these "
+                    "files, call os.path.exists() on the file first."
                 )
         if missed := self._folders.missed:
             lines.append(
                 f"a worker could not find {shorten(missed)}. Another host has it, but caches and "
-                "secrets are not synced. Have each host write its own copy, or use a different "
-                "name."
+                "secrets are not synced. Have each host write its own copy, or rename it so that "
+                "it is not treated as a cache or a secret."
             )
         # These files may be private, so they never become part of the prompt's `Lack`.
         if host in self._hosts.answering and (withheld := self._folders.withheld(host)):
@@ -130,14 +131,14 @@ class Advice:
     def _arguments(self, host: str, error: str, *, has_missed: bool) -> list[Path]:
         """Return the missing paths in the failed program's arguments, if it failed on a path."""
         found: dict[Path, str] = {}
+        is_broad = self._differences.is_too_broad
         programs = list(self.programs[host]) if self._job.settings.copy_gb else []
         with suppress(ArignoteError):
             # A shell script may have gone on to other programs, so the error decides if it can.
             for age, program in enumerate(reversed(programs)):
                 paths = self._folders.host_paths.missing_arguments(host, program)
-                paths = {p: t for p, t in paths.items() if not self._differences.is_too_broad(p)}
-                # The error may have the path in its absolute form.
-                if any(f"/{text.lstrip('~./')}" in _end_of(error) for text in paths.values()):
+                paths = {p: t for p, t in paths.items() if not any(map(is_broad, (p, p.resolve())))}
+                if any(_mentions(error, text) for text in paths.values()):
                     return list(paths)
                 found = paths if has_missed and not age else found
         return list(found)
@@ -175,6 +176,12 @@ class Advice:
 
 def _end_of(error: str) -> str:
     return "\n".join(error.splitlines()[-_LAST_LINES:])
+
+
+def _mentions(error: str, path: str) -> bool:
+    """Return whether an error names a path, perhaps in absolute form. Stack frames do not count."""
+    tail = re.escape(re.sub(r"^(~/|\.{0,2}/)+", "", path))
+    return bool(re.search(rf"/{tail}(?![\w-])", re.sub(r'File ".*", line', "", _end_of(error))))
 
 
 def _with_amount(name: str, amount: Amount) -> str:

@@ -23,9 +23,9 @@ def the_error(ended):
 @pytest.mark.parametrize(
     ("trouble", "words"),
     [
-        ("fsdp1", "uses FSDP"),
+        ("fsdp1", "use FSDP1"),
         ("hook", "the communication hook fp16_compress_hook"),
-        ("join", "uses join()"),
+        ("join", "use join()"),
         ("subgroup", "DDP on a subset of the workers"),
         # The children must be those of the worker, and not of a pool of the tests.
         pytest.param("spawn", "spawn their own workers", marks=pytest.mark.cold),
@@ -49,7 +49,7 @@ def test_attach_is_refused(cli):
 def test_a_run_without_ddp_fails(cli):
     ended = cli(*RUN, SCRIPT, "no-ddp", code=2)
     # A warning may come before the error.
-    assert re.search("error: .*DistributedDataParallel.*had no effect", ended.err.splitlines()[-1])
+    assert re.search("error: .*had no effect.*DistributedDataParallel", ended.err.splitlines()[-1])
 
 
 def test_a_script_that_only_evaluates_ends_well(cli):

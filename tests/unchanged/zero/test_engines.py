@@ -7,51 +7,24 @@ import re
 import subprocess
 import sys
 from importlib.util import find_spec
-from pathlib import Path
 
-import pretended_hosts
 import pytest
 import torch
+from deepspeed_runs import (
+    NEEDS_DEEPSPEED,
+    VERSIONS,
+    has_old,
+    largest,
+    one_error,
+    path_for,
+    run,
+    stages,
+)
 from torch_launch import environment_of
 
-PROGRAMS = Path(__file__).parents[2] / "support/worker_checks/zero"
-NEWEST, OLD = Path(sys.prefix, "deepspeed"), Path(sys.prefix, "old-deepspeed")
 EXACT = "qsgd:bits=32"
-pytestmark = [
-    pytest.mark.skipif(not NEWEST.exists(), reason="`make setup` installs DeepSpeed"),
-    pytest.mark.timeout(2000),
-]
+pytestmark = NEEDS_DEEPSPEED
 slow = pytest.mark.slow
-has_old = pytest.mark.skipif(not OLD.exists(), reason="`make test-all` installs DeepSpeed 0.17")
-VERSIONS = ["newest", pytest.param("0.17", marks=has_old)]
-
-
-def path_for(cli, version="newest"):
-    """The folder of the newest version also has the packages that DeepSpeed needs."""
-    folders = [NEWEST] if version == "newest" else [OLD, NEWEST]
-    return ":".join(map(str, [environment_of(cli)["PYTHONPATH"], *folders]))
-
-
-def run(cli, hosts, rule, cases, *, program="loops.py", version="newest", code=0):
-    """Return what the cases have found, and what the workers have said."""
-    variables = {"DS_ACCELERATOR": "cpu", "TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}
-    variables |= {"TESTS_IMPORTS": "deepspeed", "TRITON_CACHE_DIR": str(cli.folder)}
-    if program == "pretrained.py":
-        variables["TESTS_IMPORTS"] += " peft transformers.models.llama.modeling_llama"
-    if rule:
-        variables["ARIGNOTE_RULE"] = rule
-    variables["PYTHONPATH"] = path_for(cli, version)
-    (result := cli.folder / "found.pt").unlink(missing_ok=True)
-    command = sys.executable, pretended_hosts.__file__, hosts, PROGRAMS / program, "found", *cases
-    options = {"cwd": cli.folder, "env": environment_of(cli, **variables), "timeout": 900}
-    done = subprocess.run(command, capture_output=True, text=True, check=False, **options)
-    assert done.returncode == code, done.stdout + done.stderr
-    said = done.stderr
-    return (None if code else torch.load(result)), said
-
-
-def largest(ours, plain):
-    return float((ours - plain).abs().max())
 
 
 def relative(ours, plain):
@@ -76,15 +49,10 @@ def compare(cli, hosts, cases, *, within=1e-6, distance=largest, rule=EXACT, **o
     return said
 
 
-def stages(case, numbers="0123"):
-    name, _, options = case.partition(",")
-    return [",".join(filter(None, [name, f"stage={number}", options])) for number in numbers]
-
-
 def test_each_stage_ends_with_the_weights_of_plain_deepspeed(cli):
     cases = [*stages("train"), *stages("train,offload", "23"), "writes", "teacher"]
     said = compare(cli, "aabb", cases)
-    assert "arignote" not in said, said
+    assert not re.search("arignote(?!: the global batch size)", said), said
 
 
 @slow
@@ -183,11 +151,6 @@ def test_a_checkpoint_is_that_of_one_host(cli, hosts, version):
         )
 
 
-def one_error(said):
-    assert "Traceback" not in said, said
-    return re.findall("arignote: error: (.*)", said)[0]
-
-
 @slow
 def test_a_checkpoint_of_all_workers_gets_a_line(cli):
     run(cli, "ab", None, [f"resumes,stage={n},steps=1,save=all{n}" for n in "23"])
@@ -209,7 +172,7 @@ def test_hosts_that_drift_apart_stop(cli, stage):
 @slow
 def test_a_lack_of_memory_says_where_the_model_lies(cli):
     _, said = run(cli, "ab", "auto", ["lacks_memory"], code=1)
-    assert said.splitlines()[-1].endswith("Without a rule, it is partitioned across all hosts.")
+    assert said.splitlines()[-1].endswith("the model is partitioned across all hosts.")
 
 
 @slow
@@ -246,8 +209,8 @@ def test_a_script_that_does_not_train_works_under_every_rule(cli, rule):
 
 @slow
 def test_the_other_rules_name_auto(cli):
-    _, said = run(cli, "ab", "trickle", ["train,stage=2"], code=1)
-    assert "uses DeepSpeed. Use ARIGNOTE_RULE=auto instead, or run the script" in one_error(said)
+    _, said = run(cli, "ab", "bsp", ["train,stage=2"], code=1)
+    assert "use DeepSpeed. Use ARIGNOTE_RULE=auto instead, or run the script" in one_error(said)
 
 
 @slow
@@ -255,3 +218,41 @@ def test_one_host_is_plain_deepspeed(cli):
     said = compare(cli, "aa", stages("train,steps=7", "023"), within=0, rule="qsgd:bits=4")
     (line,) = re.findall("arignote: (?!the global batch size).*", said)
     assert "all DeepSpeed workers are on the same host" in line
+
+
+@slow
+def test_unlisted_keys_are_accepted_with_a_warning_only_in_a_newer_release(cli):
+    cases = [
+        "every_key_that_deepspeed_reads_is_listed",
+        "ignored_keys_are_accepted",
+        "a_key_is_unsupported_from_the_release_that_added_it",
+        "a_newer_release_has_unlisted_keys",
+    ]
+    _, stderr = run(cli, "ab", EXACT, cases, program="config_keys.py")
+    assert re.findall(r"does not recognize: (.*?)\. DeepSpeed (\S+)", stderr) == [
+        ("new_feature, new_switch", "9.0.0")
+    ]
+
+
+@slow
+@has_old
+def test_the_lists_cover_the_oldest_supported_release(cli):
+    cases = ["every_key_that_deepspeed_reads_is_listed", "ignored_keys_are_accepted"]
+    run(cli, "ab", EXACT, cases, program="config_keys.py", version="0.17")
+
+
+@slow
+@pytest.mark.cold
+@pytest.mark.parametrize(
+    ("before", "timeout"),
+    [("", "0:30:00"), ("import torch; os.environ.setdefault('DEEPSPEED_TIMEOUT', '7')", "0:07:00")],
+)
+def test_the_default_timeout_is_30_minutes_unless_the_user_sets_one(cli, before, timeout):
+    script = (
+        f"import inspect, os\n{before}\nimport deepspeed\n"
+        "print(inspect.signature(deepspeed.init_distributed).parameters['timeout'].default)"
+    )
+    variables = {"DS_ACCELERATOR": "cpu", "TRITON_CACHE_DIR": str(cli.folder)}
+    environment = environment_of(cli, ARIGNOTE_RULE="auto", PYTHONPATH=path_for(cli), **variables)
+    output = subprocess.check_output([sys.executable, "-c", script], env=environment, text=True)
+    assert output.splitlines()[-1] == timeout

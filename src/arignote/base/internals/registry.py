@@ -29,8 +29,9 @@ REASONS: dict[str, dict[str, str]] = {
         "*Rendezvous*": "next_rendezvous",
         "multiprocessing": "spawnv_passfds",
     },
-    "Give NCCL process groups the same timeout as gloo groups": {
-        "torch": "_get_default_timeout _new_process_group_helper"
+    "Give NCCL and DeepSpeed process groups the same default timeout as gloo groups": {
+        "torch": "_get_default_timeout _new_process_group_helper",
+        "deepspeed": "default_pg_timeout",
     },
     "Replace DDP's gradient synchronization with a rule": {
         _DDP: "__init__ __setstate__ _ddp_init_helper _lazy_init _pre_forward _sync_buffers "
@@ -119,7 +120,7 @@ REASONS: dict[str, dict[str, str]] = {
         "DeepSpeedZeroOptimizer*": "step _pre_step _update_scale *_reduce_epilogue "
         "get_fp32_grad_for_param",
         "Init": "__init__",
-        "GatheredParameters": "__init__ __exit__",
+        "GatheredParameters": "__init__ __enter__ __exit__",
         "deepspeed": "broadcast _get_sequence_data_parallel_*",
     },
     "Load cached Numba kernels faster": {"numba": "_rebuild_env"},

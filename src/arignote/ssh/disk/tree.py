@@ -52,6 +52,7 @@ class Scan:
 
     Attributes:
         left_out: the paths that the filter has left out, each with the reason.
+        sensitive: the listed paths that may hold secrets.
         caches: the paths of the caches, which no listing has.
         symlinks: the targets of the links that lead outside, and were kept.
         followed: the inodes of the links that are listed as their targets; see `OutsideScan`.
@@ -70,6 +71,7 @@ class Scan:
         self.root, self._is_filtered, self._keeps_symlinks = root, is_filtered, keeps_symlinks
         self.symlinks: dict[str, str] = {}
         self.left_out: dict[str, str] = {}
+        self.sensitive: list[str] = []
         self.caches: list[str] = []
         self.followed: dict[str, int] = {}
         self.hard_linked: set[str] = set()
@@ -113,6 +115,9 @@ class Scan:
         if dropped := dropped | CACHES.intersection(names):
             rows = [row for name, row in zip(names, rows, strict=True) if name not in dropped]
             names = [name for name in names if name not in dropped]
+        if self._is_filtered:
+            hidden = (name for name in names if name[0] in ".s")
+            self.sensitive += [folder + n for n in hidden if privacy.may_be_secret(whole + n)]
         head = os.fsencode("/".join(names)), json.dumps(targets).encode()
         return b"\0".join([*head, b"".join(rows)])
 

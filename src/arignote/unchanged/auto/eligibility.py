@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from statistics import median_low
 from traceback import walk_stack
+from typing import Any
 from weakref import WeakSet
 
 import torch
@@ -99,9 +100,7 @@ class Watch:
         if self._calls:
             self.steps += 1
             if self._calls < self._most_calls:
-                self._obstacle = (
-                    self._obstacle or "one of the optimizers is not called in every step"
-                )
+                self._obstacle = self._obstacle or "one of the optimizers is skipped in some steps"
             self._most_calls = max(self._most_calls, self._calls)
             self._bytes.append(0)
         self._calls = 0
@@ -221,8 +220,7 @@ class Watch:
                     f"{name} also updates tensors outside the model, such as master weights or a "
                     "second model"
                 )
-            is_decoupled = name in _WITH_ANY_DECAY or group.get("decoupled_weight_decay")
-            if group.get("weight_decay") and not is_decoupled:
+            if has_coupled_decay(name, group):
                 yield (
                     f"{name} uses coupled weight_decay (unlike AdamW), which can cancel out "
                     "updates from other workers"
@@ -233,7 +231,7 @@ class Watch:
     def _obstacles_at_end(self) -> Iterator[str]:
         for optimizer in self.own_optimizers():
             if optimizer not in self._stepped:
-                yield f"the optimizer {type(optimizer).__name__} is not called in every step"
+                yield f"the optimizer {type(optimizer).__name__} is skipped in some steps"
         parts = [dense_values(parameter) for parameter in self._parameters]
         for parameter in self._parameters:
             if parameter.grad is not None and parameter.grad.layout != torch.strided:
@@ -268,6 +266,12 @@ def is_known(optimizer: object) -> bool:
     """Return whether we know how an optimizer steps. A subclass may step differently."""
     kind = type(optimizer)
     return kind.__name__ in _KNOWN and kind.__module__.startswith(_PACKAGES)
+
+
+def has_coupled_decay(name: str, group: Mapping[str, Any]) -> bool:
+    """Return whether the optimizer class `name` normalizes weight decay with the gradient."""
+    is_decoupled = name in _WITH_ANY_DECAY or group.get("decoupled_weight_decay")
+    return bool(group.get("weight_decay")) and not is_decoupled
 
 
 def _calling_optimizers() -> Iterator[object]:

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 import torch.distributed as dist
 
 from arignote.session.process import process
 from arignote.session.record import of_process
-from arignote.unchanged.ddp.with_qsgd import watched
-from arignote.unchanged.fsdp.hosts import ranks_by_host
 from arignote.unchanged.groups import process_group
 from arignote.unchanged.tracking import collectives
+from arignote.unchanged.tracking.workers import ranks_by_host
 
 T = TypeVar("T")
 _grids: dict[Any, Grid] = {}
 """A script may destroy its default group, and create another one."""
+trained_engines: WeakSet[Any] = WeakSet()
+"""The engines that have made a step, and that the script has not replaced."""
 
 
 def are_several() -> bool:
@@ -61,9 +64,20 @@ def grid() -> Grid:
     return _grids[dist.group.WORLD]
 
 
+def has_grid() -> bool:
+    """Return whether an earlier model or engine has been kept within the hosts."""
+    return dist.group.WORLD in _grids
+
+
+def is_replaced(engine: Any, module: Any) -> bool:
+    """Return whether `engine` is None, or shares trainable parameters with the given module."""
+    ids = {id(parameter) for parameter in module.parameters() if parameter.requires_grad}
+    return engine is None or not ids.isdisjoint(map(id, engine.module.parameters()))
+
+
 def is_of_host(group: Any) -> bool:
     """Return whether `group` is the one that we have created for this host."""
-    return dist.group.WORLD in _grids and group is grid().host
+    return has_grid() and group is grid().host
 
 
 def together(name: str, call: Callable[[], T]) -> T:
@@ -71,4 +85,10 @@ def together(name: str, call: Callable[[], T]) -> T:
     if collectives.stalls is not None:
         collectives.stalls.begin(name)
     with collectives.of_rule():
-        return watched(name, call)
+        try:
+            return collectives.watched(name, call)
+        except RuntimeError:
+            # If a worker has left its loop under trickle, gloo only reports a closed connection.
+            if collectives.progress is not None:
+                collectives.progress.while_waiting(name, time.monotonic())
+            raise

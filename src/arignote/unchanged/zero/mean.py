@@ -1,52 +1,102 @@
-"""The mean of one engine's gradients over the hosts, with qsgd's route, timing and bits."""
+"""Synchronize one engine between the hosts: with qsgd's mean of the gradients, or with trickle."""
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from arignote.base import accelerator, internals, rule_names
+from arignote.base import internals, rule_names, wording
 from arignote.base.internals import deepspeed
+from arignote.comm.waiting import say
 from arignote.session.process import process
 from arignote.unchanged.auto import trial
 from arignote.unchanged.checks import stalls, unused
-from arignote.unchanged.ddp.with_qsgd import given_bits
+from arignote.unchanged.driver import Driver, given_bits, minimum_over
 from arignote.unchanged.qsgd.choice import Choice
-from arignote.unchanged.qsgd.code import BLOCK, Exact
-from arignote.unchanged.qsgd.report import Report
 from arignote.unchanged.qsgd.route import Route
-from arignote.unchanged.qsgd.timer import Timer
-from arignote.unchanged.speedup.estimate import Remedies
 from arignote.unchanged.speedup.progress import Progress, progress
-from arignote.unchanged.speedup.step_timer import Source, meter
-from arignote.unchanged.unsupported import refuse
+from arignote.unchanged.speedup.step_timer import meter
+from arignote.unchanged.unsupported import equal_weights_rule, refuse
 from arignote.unchanged.zero import hosts, pieces
 from arignote.unchanged.zero.drift import Drift
+from arignote.unchanged.zero.switch import Candidate
+
+if TYPE_CHECKING:
+    from arignote.unchanged.zero.with_trickle import Trickling
+
+T = TypeVar("T")
 
 
 @internals.not_compiled
 class Mean:
-    """Averages an engine's gradients once in a step. It connects the workers at its first use."""
+    """Averages an engine's gradients once in a step. It connects the workers at its first use.
 
-    def __init__(self, engine: Any) -> None:
+    Args:
+        rule: `trickle` with its options, which then replaces the mean. `auto` may set it later.
+    """
+
+    def __init__(self, engine: Any, rule: str) -> None:
         # A script may drop an engine to free its memory.
         self._engine = weakref.proxy(engine)
+        self._reference = weakref.ref(engine)
         self._device: torch.device = engine.device
         self._is_partitioned = deepspeed.has_partitions(engine.optimizer)
-        # The measurement sends more than many steps of LoRA do, and fixed bits do not need it.
-        bits = given_bits()
-        self._choice = Choice(bits, None if bits else trial.measure_link)
-        self._has_begun = self._is_measured = False
+        self._rule = rule
+        self._bits = None if rule else given_bits()
+        self._trickling: Trickling | None = None
+        self._candidate: Candidate | None = None
+        """Set while `auto` is deciding."""
+        self._has_begun = False
+        self._has_read = False
+        """Whether the script has ever read the gradients."""
         self._was_read = False
         """Whether the script has read the gradients since the last backward pass."""
         self._is_ready = False
         """Whether that reading has already averaged all that the next step will use."""
+
+    def step(self, update: Callable[[], T]) -> T:
+        """Return `update()`, which is the step of a ZeRO optimizer; collective."""
+        if not self._has_begun:
+            hosts.together("the first step of DeepSpeed", self._begin)
+        if self._rule:
+            trickling = self._running_rule()
+            check = partial(self._drift.before_step, self._engine.module, trickling)
+            return trickling.step(partial(hosts.together, "a step of DeepSpeed", check), update)
+        watch = self._candidate and self._candidate.watch
+        if watch:
+            watch.before_zero_step()
+        result = update()
+        # A skipped step does not count, because the optimizer may not have allocated its state yet.
+        if watch and self._driver.trial is not None and not self._engine.optimizer.overflow:
+            watch.after_zero_step()
+            self._driver.trial.after_step()
+        if watch:
+            watch.release()
+        return result
+
+    def _running_rule(self) -> Trickling:
+        if self._trickling is None or self._trickling.is_closed:
+            from arignote.unchanged.zero.with_trickle import Trickling
+
+            self._trickling = Trickling(self._reference(), self._rule)
+        return self._trickling
+
+    def _switch(self, rule: str) -> None:
+        self._rule = rule
+        self._candidate = None
+        del self._driver, self._averager
+        self._running_rule()
+
+    def before_load(self) -> None:
+        """End the rule, which would mistake loaded weights for an update. A step restarts it."""
+        if self._trickling is not None and not self._trickling.is_closed:
+            self._trickling.close()
 
     def after_backward(self) -> None:
         """The partitions have got new gradients."""
@@ -54,16 +104,32 @@ class Mean:
 
     def before_reading(self) -> None:
         """The script asks for a whole gradient, which is the mean of all workers; collective."""
-        if not self._was_read:
+        self._has_read = True
+        if self._rule:
+            _warn_once(wording.reads_local_gradients(equal_weights_rule()))
+        elif not self._was_read:
             self._of_partitions().divide_norms()
             self._was_read, self._is_ready = True, self._engine.is_gradient_accumulation_boundary()
 
     def before_step(self) -> None:
         """The optimizer is about to look at its partitions; collective."""
-        if not self._is_ready:
+        if not (self._is_ready or self._rule):
             self._of_partitions()
         self.after_backward()
         self._count_step()
+
+    def shared_overflow(self, overflow: bool) -> bool:
+        """Under trickle in fp16, return whether any host has an overflow; then collective.
+
+        Otherwise the hosts' learning rate schedules would drift apart, and a script that calls a
+        collective only after a skipped step would hang.
+        """
+        if not (self._rule and self._engine.fp16_enabled()):
+            return overflow
+        flag = torch.full((1,), bool(overflow), dtype=torch.int32, device=self._device)
+        share = partial(dist.all_reduce, flag, dist.ReduceOp.MAX, hosts.grid().peers)
+        meter().timed("exchange", partial(hosts.together, "DeepSpeed's overflow check", share))
+        return bool(flag)
 
     def after_verdict(self) -> None:
         """The optimizer has decided whether it skips this step.
@@ -97,23 +163,24 @@ class Mean:
         def average() -> list[Tensor]:
             if not self._has_begun:
                 self._begin()
+            driver = self._driver
             self._drift.before_step(self._engine.module)
-            # Here DeepSpeed has not queued the update yet, for which `agree` would wait.
-            if self._timer.passes >= self._choice.passes and (timing := self._timer.agree()):
-                self._choice.observe(timing)
-                self._route.is_eager = self._choice.settled is not None
-                self._report.end_pass()
+            # DeepSpeed has not queued the update yet, so reading the timings does not wait for it.
+            driver.choose()
+            if driver.trial is None:
+                self._candidate = None
             dtype = pieces.common_dtype(groups, least)
-            with self._timer.waiting():
-                norms = self._averager.average_(groups, dtype, self._choice.bits, measures=measures)
+            with driver.timer.waiting():
+                norms = self._averager.average_(
+                    groups, dtype, driver.choice.bits, measures=measures
+                )
             elements = sum(tensor.numel() for group in groups for tensor in group)
             workers = len(hosts.grid().own) if self._is_partitioned else 1
-            self._report.note(
+            driver.report.note(
                 torch.empty((), dtype=dtype, device=self._device).expand(workers, elements)
             )
-            self._timer.end_pass(self._report.sent_bytes)
-            self._report.end_pass()
-            meter().note_pass(self._choice.settled)
+            driver.timer.end_pass(driver.report.sent_bytes)
+            meter().note_pass(driver.choice.settled)
             return norms
 
         return meter().timed("exchange", partial(hosts.together, stalls.PASS, average))
@@ -123,6 +190,12 @@ class Mean:
         unused.note_training()
         meter().batch_counter.start()
         grid, device, workers = hosts.grid(), self._device, process().groups.workers
+        hosts.trained_engines.add(self._reference())
+        if len(hosts.trained_engines) > 1 and process().rules_without_session:
+            _warn_once(wording.trains_second_engine(equal_weights_rule()))
+        self._drift = Drift(grid.peers if self._is_partitioned else dist.group.WORLD, device)
+        if self._rule:
+            return
         if self._is_partitioned:
             route = Route(grid.peers, list(map(str, range(len(grid.ranks)))))
         else:
@@ -130,33 +203,29 @@ class Mean:
             has_nccl = f"{device.type}:nccl" in dist.get_backend_config()
             within = None if has_nccl or len(grid.ranks) == workers.size else grid.host
             route = Route(dist.group.WORLD, [peer.host for peer in workers.peers], within)
-        if accelerator.is_gpu(device):
-            # NCCL allocates in the first call of each kind, which must not be hours from now.
-            values = torch.zeros(BLOCK, dtype=torch.float32, device=device)
-            list(route.all_reduce_(values))
-            list(route.sum_(values, Exact(values.dtype), lambda: 0))
-        self._route = route
-        self._timer = Timer(partial(dist.all_reduce, op=dist.ReduceOp.MIN), device)
-        self._averager = pieces.Averager(route, self._timer, device)
-        self._drift = Drift(route.group, device)
         name = f"DeepSpeed({type(self._engine.module).__name__})"
-        self._report = Report(name, self._choice, route.hosts, prints=workers.rank == 0)
+        least, prints = minimum_over(dist.group.WORLD), workers.rank == 0
+        # The measurement sends more than many steps of LoRA do, and fixed bits do not need it.
+        choice = Choice(self._bits, None if self._bits else trial.measure_link)
+        self._driver = driver = Driver(name, route, device, choice, least, prints=prints)
+        driver.warm_up()
+        self._averager = pieces.Averager(route, driver.timer, device)
         if rule_names.is_auto(rule_names.running_rule()):
-            trial.stay(self._report, "")
+            self._candidate = Candidate(self._engine, driver, self._switch, lambda: self._has_read)
 
     def _count_step(self) -> None:
         """ZeRO calls the step of torch's optimizer for each group, so its hooks cannot count."""
-        if self._choice.settled and not self._is_measured:
-            self._is_measured = True
-            remedies = Remedies(takes_shares=False)
-            meter().begin(Source(self._device, remedies, self._link_seconds))
+        if self._has_begun and not self._rule:
+            self._driver.estimate_speedup(takes_shares=False)
         meter().after_step(self)
         if (recorder := _recorder()) is not None:
             recorder.after_step(self._engine.basic_optimizer)
 
-    def _link_seconds(self, exchange: float) -> float:
-        timing = self._choice.settled
-        return exchange * (1 - timing.coding / timing.wait) if timing and timing.wait else exchange
+
+@cache
+def _warn_once(message: str) -> None:
+    if process().groups.workers.rank == 0:
+        say(message)
 
 
 @cache
