@@ -209,11 +209,11 @@ def test_after_a_hand_over_the_amount_is_a_detail_unless_it_is_too_little(
     line = choice.announcement["message"]
     assert ("so little" in line) == (one_in > amount.SPARSEST)
 
-    monkeypatch.setattr(failure, "advice", "advice")
+    monkeypatch.setattr(failure, "advice", "the advice")
     monkeypatch.setattr(logger, "filters", [trial._after_hand_over])
     monkeypatch.setattr(logger, "handlers", [caplog.handler])
     monkeypatch.setattr(logger, "propagate", False)
     with caplog.at_level(level, logger.name):
         session_logger.warning(line)
         session_logger.warning("another warning · trickle:")
-    assert caplog.messages == [line] * is_shown + ["another warning · trickle:. Advice."]
+    assert caplog.messages == [line] * is_shown + ["another warning · trickle:. The advice."]
