@@ -1,6 +1,6 @@
-"""The paths outside the working folder that a run shares.
+"""Make paths outside the working directory available on the remote hosts.
 
-`named_paths.py` finds those that arguments and links name, and `choice.py` chooses: a host uses its
-own (`own_paths.py`), or gets mirrors (`mirrors.py`, `new_paths.py`). `remarks.py` says what a host
-lacks, and `host_paths.py` rewrites the paths for it.
+`named_paths.py` finds the paths in arguments and symlinks. `choice.py` decides whether a host uses
+its existing files (`own_paths.py`) or gets a cached copy, called a mirror (`mirrors.py`,
+`new_paths.py`). `remarks.py` warns about missing paths, and `host_paths.py` rewrites paths.
 """

@@ -1,7 +1,7 @@
-"""Choose the outside paths of which a host gets a copy.
+"""Decide which paths outside the working directory to copy to each remote host.
 
-A host that has such a path uses its own. The others get a mirror of it, which takes part in the
-same cycle as the working folder (`ssh/sync/`).
+A host that already has such a path normally uses its existing files. The other hosts get a mirror
+(a cached copy), which is synced in the same way as the working directory (`ssh/sync/`).
 """
 
 from __future__ import annotations
@@ -41,18 +41,18 @@ from arignote.ssh.outside.remarks import OutsideRemarks
 
 
 class OutsidePaths:
-    """The `named` paths outside the working folder, for the hosts in `names`.
+    """Decides how the hosts in `names` access the command's paths outside the working directory.
 
-    The first start chooses them. Only the main thread calls these methods, except for `open`.
+    The first `compare` call decides. Only the main thread calls these methods, except for `open`.
 
     Args:
-        folders: the working folder of each host, once it has one.
-        run: tells this run from others.
+        folders: the working directory of each host, once it has one.
+        run: a unique id for this run.
 
     Attributes:
-        own: the paths that each of these hosts has itself.
-        why_never: the named paths, each with the reason why it is never copied, or an empty text.
-        allows_lazy: whether the program asks for its checkpoints, which a shell does not.
+        own: for each host, the paths that already exist there.
+        why_never: for each path in the command, why it is never copied, or an empty string.
+        allows_lazy: whether checkpoints can be downloaded on demand (not for shell scripts).
     """
 
     def __init__(
@@ -74,22 +74,22 @@ class OutsidePaths:
         self.remarks = OutsideRemarks(hosts, console)
         self._has_chosen = False
         self._absent: set[Path] = set()
-        """The named paths that this host has lacked so far."""
+        """The paths in the command that do not exist on the local host yet."""
         self._outputs: set[Path] = set()
-        """The named paths whose options speak of output."""
+        """The paths whose option names indicate an output, such as `--output_dir`."""
         self._stems: set[Path] = set()
         self._apart: list[Path] = []
-        """These two are the arguments `stems` and `others` of each `OutsideRoot`."""
+        """Passed to each `OutsideRoot` as `others`, while `_stems` is passed as `stems`."""
         self._keys = itertools.count(1)
 
     def open(self, connection: AgentConnection) -> None:
-        """Let a new agent lock its mirrors."""
+        """Lock the cached copies of the user's directories on a newly connected remote host."""
         for copies in self.copies:
             if connection.name in copies.names:
                 copies.open(connection)
 
     def compare(self, symlinks: Mapping[str, str]) -> dict[str, dict[str, str]]:
-        """Find out what the hosts lack; return each one's targets for the folder's `symlinks`."""
+        """Find the files to upload, and return each host's targets for the given `symlinks`."""
         if not self._has_chosen:
             self._has_chosen = True
             self.named.add_symlinks(symlinks)
@@ -99,7 +99,7 @@ class OutsidePaths:
         else:
             for copies in self.copies:
                 copies.prepare(self._folders)
-            # The run may have created its folder for checkpoints, which all hosts now need.
+            # The run may have created its directory for checkpoints, which all hosts now need.
             appeared = [path for path in self._absent if os.access(path, os.F_OK)]
             self._absent -= set(appeared)
             for outside in roots_for(appeared, self._stems, self._apart):
@@ -120,7 +120,7 @@ class OutsidePaths:
             copies.send(with_tilde(Path(str(copies.outside))))
 
     def left_out(self) -> dict[str, str]:
-        """Return the paths that the copies lack, each with the reason."""
+        """Return the paths that were not copied, each mapped to the reason."""
         return {
             str(copies.root / path): why
             for copies in self.copies
@@ -128,24 +128,24 @@ class OutsidePaths:
         }
 
     def in_copy(self, name: str, path: Path) -> str | None:
-        """Return where a path is in a host's mirrors, or would be if the script created it."""
+        """Return the location of `path` in a host's cached copies, or None if none covers it."""
         for copies in self.copies:
             if name in copies.names and copies.outside.covers(path):
                 within = copies.outside.relative(path)
                 folder = f"{within}/" if is_folder(path) else parent_of(within)
-                # The filter may have left out a folder on the way.
+                # The filter may have left out a directory on the way.
                 is_listed = folder in copies.tree or copies.outside.scope.sibling_of(within)
                 if is_listed or not os.path.lexists(path):
                     return str(Path(copies.paths[name], within))
         return None
 
     def there(self, name: str, path: Path) -> str | None:
-        """Return where a host has a path, in a mirror or on its own disk."""
+        """Return the location of `path` on a host, whether it is a copy or an existing file."""
         copy = None if self.why_never.get(path) else self.in_copy(name, path)
         return copy or self.own[name].real.get(path)
 
     def name_unshared_writes(self) -> None:
-        """Name what has changed behind a link, or at a named path that a host has itself."""
+        """Warn about unsynced writes to symlink targets or to a remote host's existing paths."""
         for copies in self.copies:
             copies.name_changes_behind_symlinks()
         for name in sorted(self.own.keys() & set(self._hosts.answering)):
@@ -189,7 +189,7 @@ class OutsidePaths:
                 self.remarks.never_copied(path, why, lacking)
 
     def _new_paths(self) -> list[Path]:
-        """Return the missing paths that the run may be about to create."""
+        """Return the paths in the command that do not exist yet but are likely to be outputs."""
         has_worker_here = len(self._hosts.remote) < len(self._hosts.by_name)
         patterns = {p for named in self.named.arguments for one in named for p in one.matches}
         found = []
@@ -210,7 +210,7 @@ class OutsidePaths:
         return found
 
     def _choose_new(self, paths: Sequence[Path]) -> None:
-        """Give the hosts mirrors for these missing paths."""
+        """Create cached copies on the remote hosts for output paths that do not exist yet."""
         paths = [path for path in paths if not all(self.in_copy(name, path) for name in self.own)]
         for outside in roots_for_new(paths, self._stems, self._apart):
             names = self._without_copy(outside)
@@ -240,7 +240,7 @@ class OutsidePaths:
         )
 
     def _choose_for(self, outside: OutsideRoot) -> None:
-        """Decide for each host whether it uses its own files, gets a copy, or must do without."""
+        """Decide for each host whether to use its existing files or to upload a copy."""
         lacking, equal = [], []
         for name in self._without_copy(outside):
             host = self.own[name]
@@ -261,12 +261,12 @@ class OutsidePaths:
                 equal.append(name)
         if lacking or equal:
             measured, _ = self._hosts.beside((copies := self._mirrors_for(outside)).measure)
-            # Above the limit, equal files serve instead of a copy.
+            # Above the size limit, a host with identical files uses them instead of a copy.
             wanted = {*lacking, *(equal if measured.tree is not None else ())}
             self._copy(copies, [name for name in self.own if name in wanted], measured)
 
     def _needs_copy_of_empty(self, name: str, outside: OutsideRoot) -> bool:
-        """A folder without files is a mount point, or what an earlier run has created."""
+        """Return whether to copy a path that is missing or empty on the given host."""
         if not self.own[name].has_all(outside.paths):
             return True
         if ignore.excludes_contents(outside.whole):
@@ -277,14 +277,14 @@ class OutsidePaths:
         return is_for_results and not self._shares(name, outside)
 
     def _shares(self, name: str, outside: OutsideRoot, has_same_inodes: bool = False) -> bool:
-        """Return whether a host uses the user's own files. Only a new file proves that."""
+        """Return whether a host accesses these local files through a shared file system."""
         folder = outside.whole if is_folder(outside.whole) else outside.root
         if not os.access(folder, os.W_OK):
             return has_same_inodes
         return bool(new_paths.hosts_sharing(self._hosts, [name], folder))
 
     def _copy(self, copies: OutsideMirrors, lacking: list[str], measured: Measured) -> None:
-        """Give these hosts mirrors, or say why they get none."""
+        """Create copies on the hosts in `lacking`, or report why that is not possible."""
         outside, (ours, found, _) = copies.outside, measured
         if not lacking:
             copies.close()
@@ -317,14 +317,14 @@ class OutsidePaths:
         self.remarks.not_copied(outside, why, advice, lacking)
 
     def _name_written(self, name: str) -> None:
-        """Name the files that a host has written at the named paths on its own disk."""
+        """Warn about files that a remote host wrote to paths that are not copied back."""
         host = self.own[name]
         paths = {
             host.real.get(path, str(path)): path
             for path, why in self.why_never.items()
             if not (why or self.in_copy(name, path))
         }
-        # Compiled code still finds the host's own folder under the usual name of a copy.
+        # Native code still finds the host's own directory under the usual name of a copy.
         paths |= {there: path for path, there in host.hidden.items()}
         for word, named in zip(self.named.words, self.named.arguments, strict=True):
             for argument in named:

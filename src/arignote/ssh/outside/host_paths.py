@@ -1,4 +1,4 @@
-"""Translate the user's paths for each host: in its arguments, and in its workers' setup."""
+"""Translate local paths into each host's paths, for command-line arguments and worker setup."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ _MOST_MATCHES = 10
 
 
 class HostPaths:
-    """The answers hold once `outside` has chosen its paths.
+    """Maps local paths to each host's paths, once `outside` has decided what to copy.
 
     Args:
-        folders: the working folder of each host.
+        folders: the working directory of each host.
     """
 
     def __init__(self, hosts: Hosts, folders: Mapping[str, str], outside: OutsidePaths) -> None:
@@ -33,11 +33,11 @@ class HostPaths:
         self._named, self._root = outside.named, outside.named.root
 
     def names(self) -> dict[str, PathNames]:
-        """Return how each other host names the user's paths."""
+        """Return the mapping between local and remote paths for each remote host."""
         return {name: self._names_on(name) for name in self._hosts.remote}
 
     def words_for(self, name: str) -> Sequence[str]:
-        """Return the script and its arguments, with the paths that hold on a host."""
+        """Return the script and its arguments, with paths rewritten for the given host."""
         outside = self._outside
         if name not in outside.own:
             return self._named.words
@@ -59,7 +59,7 @@ class HostPaths:
         return list(map(for_word, self._named.words, self._named.arguments))
 
     def variables_for(self, name: str, variables: Mapping[str, str]) -> dict[str, str]:
-        """Return variables with the paths that hold on a host. They name no path by themselves."""
+        """Return the environment variables with local paths replaced by the host's copies."""
         found = moved(variables, str(self._root), self._folders[name])
         if any(name in copies.names for copies in self._outside.copies):
             for key, value in found.items():
@@ -68,12 +68,12 @@ class HostPaths:
         return found
 
     def in_mirror(self, name: str, path: Path) -> str | None:
-        """Return where a host has its copy of a path that lies in a named one."""
+        """Return a host's copy of `path`, if it is under a path from the command line."""
         is_named = any(path.is_relative_to(named) for named in self._outside.why_never)
         return self._outside.in_copy(name, path) if is_named and not why_never(path) else None
 
     def missing_arguments(self, name: str, program: Program) -> dict[Path, str]:
-        """Return the local paths in a program's arguments that a host lacks, with their text."""
+        """Find path arguments that are missing on a remote host. Returns {path: argument text}."""
         names, connection = self._names_on(name), self._hosts.by_name[name]
         agent = connection.agent.outside
         found: dict[Path, str] = {}
@@ -97,14 +97,14 @@ class HostPaths:
         return found
 
     def redirects(self, name: str) -> dict[str, str]:
-        """Return where a host has each path of `--copy`, by all its usual names there."""
+        """Map each name that a script may use for a `--copy` path to its location on a host."""
         if name not in self._outside.own:
             return {}
         names, found = self._names_on(name), {}
         for path, real in self._named.asked.items():
             usual, there = [*names.usual(path), *names.usual(real)], self._outside.there(name, real)
             if real.is_relative_to(self._root):
-                # A link leads into the working folder, which the host has anyway.
+                # A link leads into the working directory, which the host has anyway.
                 usual, there = names.usual(path), str(names.folder / real.relative_to(self._root))
             # A script that adds a suffix to another named path looks in that path's mirror.
             usual += [
@@ -121,7 +121,7 @@ class HostPaths:
         return found
 
     def ordered(self) -> list[str]:
-        """Return the user's folders that some host has itself. All must list them in one order."""
+        """Return the directories that exist on both hosts and must be listed in the same order."""
         return [path for name in self._outside.own for path in self._originals(name).values()]
 
     def setup_for(
@@ -130,8 +130,8 @@ class HostPaths:
         """Return the arguments of `agent_client.Agent` for a host's workers.
 
         Args:
-            served: those of `SessionSet.serve_workers`, if any folder has mirrors.
-            has_cycle: whether the working folder has mirrors.
+            served: this host's result from `SessionSet.serve_workers`, or None without mirrors.
+            has_cycle: whether the working directory has mirrors.
         """
         root, originals = self._folders[name], self._originals(name)
         setup = {"root": root, "redirects": self.redirects(name)}
@@ -157,13 +157,13 @@ class HostPaths:
         return PathNames(self._root, self._folders[name], home, self._originals(name) | mirrors)
 
     def _originals(self, name: str) -> dict[str, str]:
-        """Return a host's own folders, each with the user's path of it."""
+        """Map each existing directory that a host uses instead of a copy to its local path."""
         real = self._outside.own[name].real if name in self._outside.own else {}
         own = (path for path in real if not self._outside.why_never[path] and is_folder(path))
         return {real[path]: str(path) for path in own}
 
     def _as_siblings(self, outside: OutsideRoot) -> dict[str, str]:
-        """Return the names that a script gets for a root's paths by adding a suffix to others."""
+        """Return the aliases that arise when a script adds a suffix to another copied path."""
         return {
             f"{mirror}/{sibling}": outside.relative(other.root / sibling)
             for other in self._outside.copies
@@ -173,7 +173,7 @@ class HostPaths:
         }
 
     def _typed_names(self, name: str, outside: OutsideRoot) -> dict[str, str]:
-        """Return what the user's names of a root's paths mean on a host."""
+        """Map the path arguments, as a remote host resolves them, to relative paths in the copy."""
         home, usual, found = self._hosts.by_name[name].facts.home, self._names_on(name), {}
         for text, path, *_ in self._named.spellings():
             if path in outside.paths:

@@ -1,4 +1,4 @@
-"""The mirrors of one outside root: list it under a watch, and tell the workers its names."""
+"""Manage the mirrors (cached remote copies) of a directory outside the working directory."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from arignote.ssh.sync.recovery import recover_all
 
 
 class OutsideMirrors(MirrorSet):
-    """They are on no host until `create`.
+    """The remote copies of one outside directory. No copy exists until `create` is called.
 
     Args:
-        allows_lazy: whether the program asks for its checkpoints, which a shell does not.
+        allows_lazy: whether checkpoints can be downloaded on demand (not for shell scripts).
     """
 
     def __init__(
@@ -46,11 +46,11 @@ class OutsideMirrors(MirrorSet):
         self.outside, self._most_gb, self._allows_lazy = outside, most_gb, allows_lazy
 
     def measure(self, *, refuses: bool = True) -> Measured:
-        """List the root, and begin to watch it; see `outside_roots.measure`."""
+        """Scan the directory, measure its size and start watching it for changes."""
         watch = self.watch_anew()
 
         def follow(folder: str) -> None:
-            # inotify would give a folder that has two names only one of them.
+            # inotify would give a directory that has two names only one of them.
             if not scan.is_behind_symlink(folder[:-1]):
                 watch.follow(folder)
 
@@ -60,11 +60,11 @@ class OutsideMirrors(MirrorSet):
         return measured
 
     def create(self, names: list[str], found: Tree, folders: Mapping[str, str]) -> str:
-        """Prepare mirrors on these hosts; return the problem, such as a full disk, if any.
+        """Prepare copies on these hosts. Return an error message, or "" on success.
 
         Args:
             found: the tree of `measure`.
-            folders: the working folder of each host.
+            folders: the working directory of each host.
         """
         self.names = names
         if others := [name for name in self._hosts.remote if name not in names]:
@@ -84,7 +84,7 @@ class OutsideMirrors(MirrorSet):
         return ""
 
     def prepare(self, folders: Mapping[str, str], *, lists: bool = True) -> None:
-        """Find out what the mirrors lack, now or else as of the last listing."""
+        """Find the files that the remote copies need, rescanning first if `lists` is true."""
 
         def retarget(symlinks: Mapping[str, str]) -> dict[str, dict[str, str]]:
             return {name: dict.fromkeys(symlinks, folders[name]) for name in self.names}
@@ -94,7 +94,7 @@ class OutsideMirrors(MirrorSet):
         self.compare(retarget=retarget, lazy=self.lazy)
 
     def setup_for(self, name: str, typed: Mapping[str, str]) -> dict[str, Any]:
-        """Return the arguments of `worker/outside.Folder`; `typed` adds to its `names`."""
+        """Return a host's arguments for `worker.outside.Folder`, with `typed` as extra aliases."""
         outside, own = self.outside, self.paths.get(name, str(self.root))
         # A script may broadcast the path that its own host has for a file.
         roots = {str(self.root), *self.paths.values()} - {own}
@@ -105,7 +105,7 @@ class OutsideMirrors(MirrorSet):
         return {"key": self._key, "root": own, "scope": scope, "names": {**names, **typed}}
 
     def _earlier_names(self) -> dict[str, str]:
-        """A script may have stored the path that a host had while ours was new, or in 0.8.0."""
+        """Return the remote paths that earlier runs used, since a script may have saved them."""
         path, found = self.outside.whole, []
         for host, mirror in self.paths.items():
             for folder, title in [(path, ""), *((above, NEW) for above in path.parents)]:
@@ -115,7 +115,7 @@ class OutsideMirrors(MirrorSet):
         return dict.fromkeys(found, self.outside.relative(path))
 
     def name_changes_behind_symlinks(self) -> None:
-        """A worker that has read one of these files in a mirror has got an old version."""
+        """Warn about symlink targets that changed during the run, since they are not synced."""
         if not self.listed.followed:
             return
         scan = self.outside.scan()

@@ -1,4 +1,4 @@
-"""The paths that a command names: in its arguments, with `--copy`, and by links in its folder."""
+"""Collect the paths that a run refers to in arguments, `--copy` options and symlinks."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ from arignote.ssh.files.argument_paths import paths_in, real_path
 
 
 class Spelling(NamedTuple):
-    """One mention of a path."""
+    """One occurrence of a path in the command line or in a symlink."""
 
     text: str
     """The path as it is written, but absolute."""
     path: Path
-    """Its form without links."""
+    """The path with symlinks resolved."""
     option: str = ""
     """The text that precedes it in the command, or the name of its link."""
     is_stem: bool = False
-    """Whether a script that adds a suffix to this text names a sibling of `path`."""
+    """Whether appending a suffix to `text` gives a path in the same directory as `path`."""
 
 
 class NamedPaths:
-    """The paths of a command with these `words` in the working folder `root`.
+    """The paths that the command line `words` refers to when it is run in the directory `root`.
 
     Attributes:
         arguments: the paths in each word.
-        asked: the paths of `--copy`, each with its form without links.
-        symlinks: where each link, with its target as written, led at the first start.
+        asked: maps each `--copy` path to its resolved path.
+        symlinks: maps each (symlink, target) pair to its resolved path at the first start.
     """
 
     def __init__(self, root: Path, words: Sequence[str], asked: Sequence[Path]) -> None:
@@ -44,7 +44,7 @@ class NamedPaths:
         self.symlinks: dict[tuple[str, str], Path] = {}
 
     def add_symlinks(self, symlinks: Mapping[str, str]) -> None:
-        """Take the working folder's links that lead outside, with their targets."""
+        """Record the symlinks that point from the working directory to paths outside of it."""
         for path, target in symlinks.items():
             real = Path(os.path.realpath(self.root / path))
             # wandb links to its logs, and no script reads them.
@@ -52,7 +52,7 @@ class NamedPaths:
                 self.symlinks[path, target] = real
 
     def spellings(self) -> Iterator[Spelling]:
-        """Yield all mentions of paths. A pattern stands for the paths that it matches."""
+        """Yield every occurrence of a path, expanding glob patterns to their matches."""
         for typed, real in self.asked.items():
             yield Spelling(with_tilde(typed), real, is_stem=_is_stem(str(typed), real))
         for (path, target), real in self.symlinks.items():
@@ -71,5 +71,5 @@ class NamedPaths:
 
 
 def _is_stem(text: str, path: Path) -> bool:
-    """The siblings of a link are not those of its target."""
+    """Return whether `text` resolves to `path` without its last component being a symlink."""
     return real_path(Path(text).parent, Path()) / Path(text).name == path

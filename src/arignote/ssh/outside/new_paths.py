@@ -1,4 +1,4 @@
-"""Decide whether a named path that no host has yet is one that the run may write its results to."""
+"""Decide whether a command-line path that does not exist yet is an output path to sync."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from arignote.ssh.hosts import Hosts
 
 
 def counts(path: Path, *, is_output: bool, has_worker_here: bool) -> bool:
-    """Return whether other hosts should get a mirror for a missing path.
+    """Return whether a path that does not exist yet should be synced as a likely output.
 
     Args:
-        is_output: whether its option speaks of output or saving.
+        is_output: whether the name of its option indicates an output.
     """
     folder, home = nearest_folder(path), Path.home().resolve()
     missing = path.relative_to(folder)
@@ -36,7 +36,7 @@ def counts(path: Path, *, is_output: bool, has_worker_here: bool) -> bool:
 
 
 def hosts_sharing(hosts: Hosts, names: Collection[str], folder: Path) -> set[str]:
-    """Return those hosts that share a folder with this one, if we may write to it."""
+    """Return the hosts that see a temporary file created in the local directory `folder`."""
     if not names:
         return set()
     with suppress(OSError), tempfile.NamedTemporaryFile(dir=folder, prefix=f"{OURS}-") as file:

@@ -1,4 +1,4 @@
-"""The named outside paths that a host has itself, and so uses instead of a copy."""
+"""Inspect a remote host's existing files at the command's paths, to see if a copy is needed."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ T = TypeVar("T")
 
 
 class Compared(NamedTuple):
-    """How a host's own files relate to the user's."""
+    """The result of comparing a remote host's existing files with the local files."""
 
     ours: Amount
     is_whole: bool
-    """Whether both hosts have had the time to list all."""
+    """Whether both hosts finished listing the files in time."""
     is_shared: bool = False
     path: Path | None = None
     """The named path that differs, if any."""
@@ -33,15 +33,15 @@ class Compared(NamedTuple):
 
 @dataclass
 class OwnPaths:
-    """The own paths of the host with this `name`."""
+    """The paths from the command line that already exist on the remote host `name`."""
 
     hosts: Hosts
     name: str
     begun_ns: int = 0
     real: dict[Path, str] = field(default_factory=dict)
-    """For each of the user's paths, its form without links there."""
+    """Maps each local path to its resolved path on the remote host."""
     hidden: dict[Path, str] = field(default_factory=dict)
-    """The same for the paths in whose place the host has got a copy."""
+    """Like `real`, for the paths for which the host uses an uploaded copy instead."""
     spellings: set[str] = field(default_factory=set)
     """The paths that the host has as the user has written them."""
 
@@ -50,7 +50,7 @@ class OwnPaths:
         return self.hosts.by_name[self.name].agent.outside
 
     def has_all(self, paths: Iterable[Path]) -> bool:
-        """Return whether the host has something at each of these paths."""
+        """Return whether all of these paths exist on the remote host."""
         return all(map(self.real.__contains__, paths))
 
     def has_files(self, paths: Iterable[Path]) -> bool:
@@ -59,11 +59,11 @@ class OwnPaths:
         return bool(there) and self.hosts.beside(partial(self._agent.has_files, there))[0]
 
     def give_way(self, paths: Iterable[Path]) -> None:
-        """The host gets a copy of these paths."""
+        """Record that the host uses uploaded copies of these paths, not its existing files."""
         self.hidden |= {path: self.real.pop(path) for path in paths if path in self.real}
 
     def compare(self, paths: Sequence[Path], most_gb: float) -> Compared:
-        """Compare the names and the sizes at these paths, and then the contents."""
+        """Compare the local and remote files at these paths by name and size, then by content."""
         own, agent = Fingerprint([*map(str, paths)], most_gb), self._agent
         there = [self.real[path] for path in paths]
         ours, theirs = self._both(own.listed, partial(agent.listed, there, most_gb))
@@ -87,7 +87,7 @@ class OwnPaths:
         return ours, theirs[self.name]
 
     def about_writes(self, paths: Mapping[str, Path]) -> list[str]:
-        """Return a line for each of these paths, given with ours, where the host has written."""
+        """Return warnings about files that the host wrote under `paths` (remote path to local)."""
         found, _ = self.hosts.beside(partial(self._agent.written_at, list(paths), self.begun_ns))
         lines = []
         for here, (there, entries) in {paths[p]: (p, some) for p, some in found.items()}.items():

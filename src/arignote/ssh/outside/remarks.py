@@ -1,4 +1,4 @@
-"""The lines at the start about outside paths that a host lacks, or has in another version."""
+"""Startup warnings about paths in the command that are missing or different on a remote host."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from arignote.ssh.remedy import Remedy
 
 
 class OutsideRemarks:
-    """The lines of one run. They appear when its workers start.
+    """Collects warnings about paths outside the working directory, shown when the workers start.
 
     Attributes:
-        paths: those of which a line has said that they are missing or differ.
-        too_large: for those of them that a higher limit would bring, that limit.
-        has_refused: whether a line has said that a host does not get a path.
+        paths: the paths that were reported as missing or different.
+        too_large: for each path that exceeds the size limit, the limit in GB that it needs.
+        has_refused: whether a warning reported that a path will not be copied.
     """
 
     def __init__(self, hosts: Hosts, console: Console) -> None:
@@ -31,7 +31,7 @@ class OutsideRemarks:
         self.has_refused = False
 
     def never_copied(self, path: Path, why: str, lacking: Sequence[str]) -> None:
-        """Name a path that no limit would let us copy."""
+        """Warn about a path that is never copied, regardless of the size limit."""
         self.paths.append(path)
         advice = (
             "pass one of its subdirectories instead"
@@ -43,19 +43,19 @@ class OutsideRemarks:
     def not_copied(
         self, outside: OutsideRoot, why: str, advice: str, lacking: Sequence[str]
     ) -> None:
-        """Name a root that is too large, or for which a host has no room."""
+        """Warn that a path was not copied, for example because it is too large."""
         self.paths += outside.paths
         self._lacks(str(outside), why, lacking, self._rsync(outside.whole, lacking), advice)
 
     def not_compared(self, name: str, outside: OutsideRoot) -> None:
-        """Say that a host's own files may differ."""
+        """Warn that a host's existing files are too large to compare with the local files."""
         self._remark(
             f"{name} will use its own version of {outside}, which is too large to compare with "
             "your local version"
         )
 
     def hidden(self, name: str, outside: OutsideRoot) -> None:
-        """Say that a copy only hides a host's own files from Python."""
+        """Warn that native code will read a host's existing files instead of the uploaded copy."""
         self._remark(
             f"{name} has its own files in {outside}, and they differ from your local files. Python "
             "code will read your files, but compiled code would read the host's files. To avoid "
@@ -65,7 +65,7 @@ class OutsideRemarks:
     def differing(
         self, name: str, outside: OutsideRoot, compared: Compared, most_gb: float
     ) -> None:
-        """Name one of a host's own files that differs."""
+        """Warn that a host will use existing files that differ from the local files."""
         self.paths += outside.paths
         gb = compared.ours.needs_gb()
         options = Remedy([compared.path or outside.whole], copy_gb=gb if gb > most_gb else 0)
@@ -75,21 +75,21 @@ class OutsideRemarks:
         )
 
     def only_there(self, path: Path, names: Sequence[str]) -> None:
-        """Say that the results at a path will not come here."""
+        """Warn that a path exists only on remote hosts, so output there is not copied back."""
         self._remark(
             f"{path} exists only on {shorten(names)}, so anything that your script writes there "
             "will not be copied back to the local host"
         )
 
     def not_yet(self, path: Path) -> None:
-        """The path of `--copy` may be mistyped."""
+        """Report that a `--copy` path does not exist yet, in case it is a typo."""
         self._remark(
             f"--copy {with_tilde(path)} does not exist yet. Files that the run writes there will "
             "be synced between the hosts."
         )
 
     def shared_output(self, path: Path, name: str) -> None:
-        """Say that a host does not use its own empty directory, which may be meant for a cache."""
+        """Report that an empty output directory will be shared instead of separate per host."""
         self._remark(
             f"the empty output directory {with_tilde(path)} will be shared with {name}, so all "
             "workers see the same files in it. If each host needs its own files there, include "
@@ -97,7 +97,7 @@ class OutsideRemarks:
         )
 
     def siblings(self, outside: OutsideRoot, names: Sequence[str]) -> None:
-        """Name the existing files next to a path, which a shell script would silently miss."""
+        """Warn that files whose names start with a path argument are not uploaded in advance."""
         if paths := [outside.root / path for path in siblings_in(outside.root, outside.scope)]:
             what = "will not be copied in advance"
             self._remark(missing.about_siblings(shorten(names), paths, what))

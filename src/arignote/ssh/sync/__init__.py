@@ -1,28 +1,28 @@
-"""The user's folder is the disk, and each other host has a cache of it, its mirror.
+"""Synchronize files between a local directory and its cached copies (mirrors) on remote hosts.
 
     worker --- socket ---> agent --- ssh ---> launcher <--- socket --- worker
-    (ssh/worker/)        a mirror         the user's folder
+    (ssh/worker/)        a mirror         the local directory
 
-Both ends run a `service.py` on an `endpoint.py`. One cycle moves every change, in either direction:
+Both ends run a `service.py` on an `endpoint.py`. Every change goes through the same sync cycle:
 
     scan      scanner.py finds what differs, by inotify; endpoint.py records the closed files
     decide    reconcile.py has the invariant and the rules; broker.py applies them in one order
-    stage     flow.py carries the bytes that contents.py reads, out of sight
+    stage     flow.py transfers the bytes that contents.py reads to a staging directory
     rename    transition.py puts whole files into place, unless the path has changed meanwhile
 
-The working folder has one cycle, and so has each outside folder that we copy (`session_set.py`,
-`router.py`). There the launcher only sees and accepts the named paths (`worker/scope.py`).
+The working directory and each copied outside directory have a separate cycle (`session_set.py`,
+`router.py`). In an outside directory, only the user's paths are synced (`worker/scope.py`).
 
 The cycle runs all the time, and barriers only wait for it (`waits.py`). `session.py` sets it
 up: for the workers, and before them for what a killed run has left. `final_merge.py` ends it.
 
-A *disk* is the user's folder or a mirror, and has a number; hosts that share a folder share a disk.
-A *version* is a closed file, symlink or folder, and the *head* is the version that all disks should
-have at a path. A version that is not the head goes *aside*, into `.arignote/aside`.
+A *disk* is the local directory or a mirror, identified by a number. Several hosts may share a disk.
+A *version* is a closed file, symlink or directory. The *head* is the version that all disks should
+have at a path. A version that is not the head is backed up to `.arignote/aside`.
 
 A mirror is only a cache, so its deletions are examined first (`deletions.py`). The user's other
 work must not hold up the run (`unknown.py`).
 
 Open files are the exception. `logs.py` appends new lines in place, and a barrier takes snapshots of
-mappings and of texts that end with a whole line.
+memory-mapped files and of text files that end with a complete line.
 """

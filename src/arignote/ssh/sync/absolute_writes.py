@@ -1,9 +1,9 @@
-"""Let compiled code use the path that the working folder has on another host.
+"""Support native code that uses another host's absolute path to the working directory.
 
-Scripts broadcast absolute paths, and settings name them. The workers' patches lead Python from such
-an *alias* to this host's folder, and tell us of the folders that it uses there. Where one is
-missing, we link it to ours if this user may. Where it exists, as in an old clone of the project, we
-take over the files that the run creates in it.
+Scripts broadcast absolute paths and store them in settings. The workers' patches redirect Python
+from such an *alias* to this host's directory, and report the subdirectories that it uses. If one is
+missing, we create a symlink to ours if permitted. If it exists, as in an old clone of the project,
+we copy the files that the run creates there into the working directory.
 """
 
 from __future__ import annotations
@@ -29,28 +29,28 @@ from arignote.ssh.disk.writers import is_being_written
 
 
 class AbsoluteWrites:
-    """The aliases of the folder `root` on this host."""
+    """Handles writes on this host that use another host's path (an alias) for `root`."""
 
     def __init__(self, root: Path, staging: Staging) -> None:
         self._root, self._staging, self._begun_ns = root, staging, file_time_ns()
         self._aliases: list[Path] = []
         self._made: list[Path] = []
         self._existing: dict[Path, tuple[str, int]] = {}
-        """For each real folder in an alias, its relative path, and its time at our last look."""
+        """For each real directory under an alias, its relative path and time of last check."""
         self._old_names: set[Path] = set()
         self._taken: dict[Path, int] = {}
         self._lock = threading.Lock()
 
     def add(self, aliases: Mapping[str, int]) -> None:
-        """Serve these aliases, which are given with the inode that each has on its own host."""
+        """Register other hosts' paths to the working directory, each with its inode there."""
         for alias, inode in aliases.items():
             with suppress(OSError):
                 if Path(alias).stat().st_ino == inode:
-                    continue  # This host mounts that very folder, which has its own service.
+                    continue  # This host mounts that very directory, which has its own service.
             self._aliases.append(Path(alias))
 
     def note(self, alias: str, folder: str) -> None:
-        """A worker uses this folder within an alias."""
+        """Symlink or monitor a directory that a worker accesses via another host's path."""
         if Path(alias) not in self._aliases or (folder and not is_plain(folder)):
             return
         with self._lock, suppress(OSError):
@@ -71,7 +71,7 @@ class AbsoluteWrites:
                 self._existing[there] = folder, 0
 
     def adopt(self) -> None:
-        """Give our folder the files that compiled code has created in an alias's real folders."""
+        """Copy files that native code wrote under another host's path to the working directory."""
         if not self._existing:
             return
         with self._lock:
@@ -88,7 +88,7 @@ class AbsoluteWrites:
                         self._take(file, entry)
 
     def others(self) -> list[tuple[str, str]]:
-        """Return the alias and the path of each file there that has changed and was not taken."""
+        """Return (alias, relative path) for each changed file that `adopt` has not copied."""
         found = []
         for alias in self._aliases:
             scan = tree.Scan(alias, is_filtered=False)
@@ -101,7 +101,7 @@ class AbsoluteWrites:
         return found
 
     def close(self) -> None:
-        """Remove the links and the folders that we have made."""
+        """Remove the symlinks and directories that this object created."""
         for path in reversed(self._made):
             with suppress(OSError):
                 (path.unlink if path.is_symlink() else path.rmdir)()

@@ -1,10 +1,10 @@
-"""The launcher's record of the heads, and of the disks that still lack each one.
+"""Track the current version (head) of each synced file and the hosts that still need it.
 
-`reconcile.py` compares two versions. Here its outcome becomes tasks, and no bytes move. A task
-names a path, and no version: a slow disk skips the heads that have been replaced meanwhile.
+The broker runs in the launcher and turns the decisions of `reconcile.py` into tasks for `flow.py`.
+A task refers to a path, not a version, so a slow disk (a copy of the directory) skips old heads.
 
-The bytes of a loser, or of a head that has not reached the user's folder, may exist on one disk
-only. `Broker.kept` names both kinds, so that a disk which replaces such a file holds on to it.
+The data of a loser (a version that lost a conflict), or of a head that has not reached the local
+host, may exist on only one disk. `Broker.kept` lists both, so that they are not deleted.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ _REMEMBERED_SECONDS = 30.0
 
 @dataclass(eq=False)
 class Task:
-    """A disk lacks the head of a path. A newer head gets a new task."""
+    """A pending update of one path on one host. A newer version of the file gets a new task."""
 
     number: int
-    """Its place in the order of all changes."""
+    """The task's sequence number among all changes."""
     since: int
     """The number of the oldest task that it has replaced, for which a barrier may be waiting."""
     problem: Problem = ""
@@ -44,21 +44,21 @@ class Task:
 
 
 class Broker:
-    """Puts the changes of all disks into one order. Callers hold `changed`.
+    """Orders the file changes from all hosts and schedules updates. Callers must hold `changed`.
 
     Args:
-        home: the user's folder, whose lock `changed` shares.
+        home: the local directory, whose lock `changed` shares.
         ranks: the lowest rank on each disk.
         is_lost: returns whether the connection to a disk has ended.
         most_bytes: the limit for the files of unknown origin.
 
     Attributes:
-        tasks: for each disk, the paths whose heads it lacks.
+        tasks: for each disk, the paths whose heads it still needs.
         seen: for each disk, how many of its changes we know.
-        losers: the versions that go aside in the end, by their disks and paths.
-        refused: the content ids of the losers that the user's folder has not accepted.
+        losers: the versions to back up at the end of the run, keyed by disk and path.
+        refused: the content ids of the losers that the local directory has not accepted.
         paths: the latest path of each content id.
-        lazy_bytes: for each folder, the size of the checkpoints that the run has saved in it.
+        lazy_bytes: for each directory, the size of the checkpoints that the run has saved in it.
         excluded_on_mirrors: the disk and path of each excluded file or directory that a mirror
             has, because a worker there has written it or needs it for writing.
         waiters: how many requests of workers are waiting for files.
@@ -88,18 +88,18 @@ class Broker:
         self.why_closed = ""
         self._moves: dict[str, tuple[int, Move]] = {}
         self._reported_at = [0.0] * len(ranks)
-        """When each disk's last report has come. It only looks for the next one after that."""
+        """When each disk's last report arrived. A disk only scans again after that time."""
         self._known_until = [0.0] * len(ranks)
         """The time before which each disk has reported all that it has noticed."""
         self._orphans: set[str] = set()
-        """The losers that a deletion has overtaken."""
+        """The content ids of versions whose path was deleted before they arrived."""
 
     def head(self, path: str) -> Change:
-        """Return the head of a path."""
+        """Return the current version of a path, which all hosts should end up with."""
         return self.heads.get(path) or self.home.version_at(path)
 
     def submit(self, disk: int, report: Report | None) -> None:
-        """Take what a disk has recorded, if anything."""
+        """Process a host's report of file changes, if there is one."""
         if report is None:
             return
         changes = [self.checked(disk, change) for change in report.changes]
@@ -109,7 +109,7 @@ class Broker:
                 self._decide(change)
             else:
                 self._refuse(change)
-        # Whatever is renamed to a path that we do not copy has left the folder.
+        # Whatever is renamed to a path that we do not copy has left the directory.
         scope = self.home.scanner.scope
         moves = (m if scope.covers(m.target) else m._replace(target="") for m in report.moves)
         self._note_moves(disk, (move for move in moves if scope.reaches(move.source)))
@@ -120,7 +120,7 @@ class Broker:
         self.changed.notify_all()
 
     def checked(self, disk: int, change: Change) -> Change:
-        """Return a disk's change; raise an OSError if its path is none that we would copy."""
+        """Tag a reported file change with its source. Raise OSError if its path is invalid."""
         if not is_plain(change.path):
             raise OSError(
                 errno.EINVAL, "a remote host reported a file outside the synced directory"
@@ -135,7 +135,7 @@ class Broker:
         return change._replace(disk=disk, by_worker=change.by_worker or disk != HOME)
 
     def set_head(self, head: Change, holders: Iterable[int], since: int | None = None) -> None:
-        """Let all disks but the `holders` get a new head."""
+        """Make `head` a file's current version, and schedule it for all hosts not in `holders`."""
         if not self.unknown.admit(head, self.paths.get(head.content_id)):
             for mirror in range(HOME + 1, len(self.tasks)):
                 self.unknown.defer(mirror, head.path, TOO_MUCH)
@@ -152,7 +152,7 @@ class Broker:
                 self.assign(disk, head.path, since)
 
     def assign(self, disk: int, path: str, since: int | None = None) -> None:
-        """Let a disk get the head of a path. Not even the name of a secret reaches a mirror."""
+        """Schedule an update of `path` on a host. Private files are never sent to remote hosts."""
         self.heads[path] = self.head(path)
         self.paths.setdefault(self.heads[path].content_id, path)
         old, number = self.tasks[disk].pop(path, None), next(self.numbers)
@@ -169,42 +169,42 @@ class Broker:
             )
 
     def defer(self, disk: int, path: str, why: str) -> None:
-        """Let a mirror get a placeholder for a file of unknown origin."""
+        """Send a remote host a placeholder for `path`, so that it is only downloaded on demand."""
         if not self.unknown.is_deferred(disk, path):
             self.unknown.defer(disk, path, why)
             self.assign(disk, path)
             self.changed.notify_all()
 
     def give_up(self, path: str) -> None:
-        """The user's folder cannot take a head, so each disk keeps what it has."""
+        """Stop syncing a version that cannot be written locally, and schedule it for backup."""
         self.lose(self.heads.pop(path))
         for tasks in self.tasks:
             tasks.pop(path, None)
 
     def lose(self, version: Change) -> None:
-        """Keep a version that is no head until the end."""
+        """Mark a version that lost a conflict for backup at the end of the run."""
         if version.entry and version.content_id != FOLDER:
             self.losers[version.disk, version.path] = version
             if version.is_edit:
                 self._notices.lost_edit(version)
 
     def kept(self) -> list[str]:
-        """Return the content ids whose bytes no disk may delete, since they may be only there."""
+        """Return the content ids that must not be deleted because only one copy may exist."""
         under_way = (self.heads[path] for path in self.tasks[HOME])
         return [version.content_id for version in (*self.losers.values(), *under_way)]
 
     def is_orphan(self, loser: Change) -> bool:
-        """Return whether a version has lost to a deletion, and not to another version."""
+        """Return whether a version was displaced by a deletion rather than by another write."""
         return loser.content_id in self._orphans
 
     def close(self, why: str) -> None:
-        """End all flows, and let all waits fail."""
+        """Stop all transfers and make pending waits fail with the message `why`."""
         with self.changed:
             self.why_closed = self.why_closed or why
             self.changed.notify_all()
 
     def _decide(self, change: Change, *, is_there: bool = True, since: int | None = None) -> None:
-        """Apply `reconcile.decide`. Unless it `is_there`, even its own disk lacks the change."""
+        """Resolve a file change against the current version and schedule the needed updates."""
         path, disk = change.path, change.disk
         if is_there and disk != HOME and (move := self._move_after(change)):
             # One disk would have moved this write too. So the version follows the move, and its
@@ -212,7 +212,7 @@ class Broker:
             self.assign(disk, path)
             self._redirect(change, move)
             return
-        # The user's folder already shows its own change, which then has no rival.
+        # The local directory already shows its own change, which then has no rival.
         head = self.heads.get(path, Change(path)) if disk == HOME else self.head(path)
         if change.is_unannounced and head.entry and not _is_of_run(head):
             self.assign(disk, path)
@@ -241,7 +241,7 @@ class Broker:
         self.set_head(change, [disk] if is_there else [], since)
 
     def _refuse(self, change: Change) -> None:
-        """Each disk keeps what it has, and a version goes aside in the end."""
+        """Reject a change, leaving all hosts as they are, and schedule its file for backup."""
         self._drop_loser(change.disk, change.path)
         if change.entry and change.content_id != FOLDER:
             self.losers[change.disk, change.path] = change
@@ -252,7 +252,7 @@ class Broker:
             del self.losers[disk, path]
 
     def _note_moves(self, disk: int, moves: Iterable[Move]) -> None:
-        """Let a disk's renames and deletions act on the versions that are on their way to it."""
+        """Apply a host's renames and deletions to the files still being transferred to it."""
         if not (fresh := {move.source: (disk, move) for move in moves}):
             return
         oldest = min(self._known_until[HOME + 1 :], default=time.time()) - _REMEMBERED_SECONDS
@@ -277,7 +277,7 @@ class Broker:
                 self.set_head(Change(path, disk=disk), [disk])
 
     def _move_after(self, version: Change) -> Move | None:
-        """Return another host's move that a version must follow."""
+        """Return the later rename or deletion by another host that applies to `version`, if any."""
         for source in (version.path, *ancestors(version.path)) if version.entry else ():
             if source in self._moves:
                 disk, move = self._moves[source]
@@ -298,6 +298,6 @@ class Broker:
 
 
 def _is_of_run(version: Change) -> bool:
-    """Return whether the run has made a version. Compiled code saves without telling us."""
+    """Return whether a file version is considered output of this run rather than a user's file."""
     is_new = version.time > 0 and not version.content_id.startswith(START)
     return is_new and (version.by_worker or version.is_lazy or version.content_id == FOLDER)

@@ -1,4 +1,4 @@
-"""The bytes of the versions that a disk has: in the folder, put out of the way, or staged."""
+"""Read the data of file versions on one host, so that they can be sent to other hosts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from arignote.ssh.rpc.interfaces import text_of
 from arignote.ssh.sync.endpoint import Endpoint
 
 _SHARE_OF_ROOM = 0.9
-"""The workers need the rest of a disk's free room for their own files."""
+"""The fraction of free disk space that transfers may use. The rest is left for the workers."""
 
 
 class _StaleError(OSError):
@@ -29,7 +29,7 @@ class _StaleError(OSError):
 
 
 class Contents:
-    """Any thread may call these methods. A read gives bytes of exactly one version, or fails.
+    """Thread-safe access to file data. A read returns bytes of exactly one version, or fails.
 
     Attributes:
         displaced: the files that another version has displaced, by their content ids.
@@ -42,7 +42,7 @@ class Contents:
         self._pinned: list[tuple[int, Change]] = []
 
     def find(self, content_id: str) -> tuple[Path, Change] | None:
-        """Return the file that has these contents, with its version; the caller holds the lock."""
+        """Return the path and version for a content id, or None. The caller must hold the lock."""
         endpoint = self._endpoint
         path = endpoint.holding.get(content_id) or content_id.removeprefix(START)
         version, entry = endpoint.version_at(path), endpoint.scanner.get(path)
@@ -59,7 +59,7 @@ class Contents:
         return None if self._is_withheld(version) else (endpoint.root / path, version)
 
     def read(self, pieces: Sequence[Piece]) -> Read:
-        """Return the problems by content id, and the bytes of all other pieces."""
+        """Read the requested byte ranges, and return their data and any errors by content id."""
         with self._endpoint.lock:
             self._endpoint.refresh()
         problems, parts = dict[str, Problem](), []
@@ -78,13 +78,13 @@ class Contents:
         return Read(problems, b"".join(parts))
 
     def digest(self, content_id: str, size: int) -> str:
-        """Return a hash of a version's first bytes; it is empty if this disk lacks them."""
+        """Return a hash of a file version's first `size` bytes, or "" if it is unavailable."""
         with suppress(OSError), self._opened(content_id) as (handle, _):
             return digest_of(handle, size)
         return ""
 
     def offer(self, versions: Sequence[Change]) -> list[Offer]:
-        """Return what this disk has of each version."""
+        """Report for each file version whether this host has it or has an older file to reuse."""
         endpoint, answers = self._endpoint, []
         with endpoint.lock:
             endpoint.refresh()
@@ -111,7 +111,7 @@ class Contents:
         return answers
 
     def reuse(self, old: str, new: str, total: int) -> bool:
-        """Stage the version `old` as the beginning of `new`; return False if it has changed."""
+        """Use the file version `old` as the start of `new`. Return False if `old` has changed."""
         with suppress(OSError), self._opened(old) as (handle, version):
             with self._endpoint.lock:
                 found = self.find(old)
@@ -128,7 +128,7 @@ class Contents:
 
     @contextmanager
     def pinned(self, content_id: str) -> Iterator[None]:
-        """Keep a version readable even if it is deleted, as an open file is on one disk."""
+        """Keep a file version readable within this context, even if the file is deleted."""
         pins = []
         with self._endpoint.lock, suppress(OSError), self._opened(content_id) as (handle, version):
             pins.append((os.dup(handle), version))
@@ -142,12 +142,12 @@ class Contents:
                     os.close(pin[0])
 
     def preserve(self, content_id: str, *, copies: bool) -> None:
-        """Keep a version readable until `release`, since a worker is about to replace it.
+        """Keep a file version readable until `release`, because a worker is about to replace it.
 
         Args:
-            copies: whether the worker writes into the same file.
+            copies: whether to make a copy, because the worker overwrites the file in place.
         """
-        # Without room for the copy, the newer version travels instead.
+        # If there is no space for the copy, the newer version is sent instead.
         with suppress(OSError), ExitStack() as stack:
             handle, version = stack.enter_context(self._opened(content_id))
             source = Path(f"/proc/self/fd/{handle}")
@@ -160,7 +160,7 @@ class Contents:
                 self._preserved[version.path] = os.open(source, os.O_RDONLY), version
 
     def release(self, path: str) -> None:
-        """Give up the preserved version of a path, if any; the caller holds the lock."""
+        """Close the version that `preserve` kept for a path. The caller must hold the lock."""
         if pin := self._preserved.pop(path, None):
             os.close(pin[0])
 
@@ -172,7 +172,7 @@ class Contents:
             return os.pread(handle, size, offset)
 
     def _is_withheld(self, version: Change) -> bool:
-        """No byte leaves the user's folder, or gets another name in it, without this check."""
+        """Return whether a local file is private, so that it must not be sent or duplicated."""
         if self._endpoint.disk != HOME or version.entry is None:
             return False
         return bool(

@@ -1,9 +1,9 @@
-"""Tell a worker's deletions in a mirror from those of somebody who clears the cache.
+"""Distinguish a worker's deletions on a remote host from someone clearing the cache.
 
-A worker announces each deletion, which the other disks then follow at once. Any other one waits
-until the deletions have paused. If the mirror's own records are gone by then, the host counts as
-lost, and nothing is reported. Otherwise the launcher hears that the deletion was unannounced, and
-destroys nothing for it (`broker.py`).
+A worker announces each deletion, which is then applied on the other hosts at once. Any other
+deletion is held until deletions have paused. If the remote copy's metadata is gone by then, the
+host counts as lost and nothing is reported. Otherwise the deletion is reported as unannounced, and
+the launcher destroys no data because of it (`broker.py`).
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ _MOST_SETTLE_SECONDS = 5.0
 _OF_SQLITE = ("-wal", "-shm", "-journal")
 """SQLite deletes these itself. One that came back would be replayed into a newer database."""
 _ANNOUNCED_SECONDS = 10.0
-"""An announcement ends so long after its last use, since its deletion may have failed."""
+"""An announcement expires this long after its last use, since the deletion may have failed."""
 
 
 class Deletions:
-    """Callers hold the endpoint's lock.
+    """Tracks which deletions the workers announced. Callers must hold the endpoint's lock.
 
     Args:
         is_intact: returns whether the mirror and its records still exist.
@@ -36,7 +36,7 @@ class Deletions:
     def __init__(self, is_intact: Callable[[], bool], on_lost: Callable[[], None]) -> None:
         self._is_intact, self._on_lost = is_intact, on_lost
         self._announced: dict[str, float] = {}
-        """When each announcement ends. One for all that lies below a folder ends with a slash."""
+        """The expiry time of each announcement. A trailing slash covers a directory's contents."""
         self._arrived: set[str] = set()
         """The files that have come from another host since an announcement of their paths."""
         self._settled_at = self._latest = 0.0
@@ -44,14 +44,14 @@ class Deletions:
         self.is_over = False
 
     def announce(self, path: str) -> None:
-        """A worker is about to delete or rename this path, or what lies below `folder/`."""
+        """Record that a worker will delete or rename a path (its contents, if it ends in `/`)."""
         self._arrived.discard(path)
         if path.endswith("/"):
             self._arrived = {file for file in self._arrived if not file.startswith(path)}
         self._renew(path)
 
     def note_arrival(self, path: str) -> None:
-        """Another host's file has come, which no earlier announcement can have meant."""
+        """Exempt a file that just arrived from another host from earlier deletion announcements."""
         if self.announcements_for(path):
             self._arrived.add(path)
 
@@ -63,17 +63,17 @@ class Deletions:
         self._announced[path] = now + _ANNOUNCED_SECONDS
 
     def announcements_for(self, path: str) -> list[str]:
-        """Return the announcements that cover a path."""
+        """Return the unexpired deletion announcements that apply to `path`."""
         now, names = time.monotonic(), (path, *(f"{folder}/" for folder in ancestors(path)))
         return [name for name in names if self._announced.get(name, 0.0) >= now]
 
     def withdraw(self, path: str) -> None:
-        """A worker writes this path again, so its next deletion needs a new announcement."""
+        """Cancel the deletion announcements for a path that a worker is writing again."""
         for name in self.announcements_for(path):
             del self._announced[name]
 
     def withdraw_below(self, folder: str) -> None:
-        """A worker renames a folder to this path, so all that will lie below it is new."""
+        """Cancel the deletion announcements under a directory that is the target of a rename."""
         for name in [name for name in self._announced if name.startswith(f"{folder}/")]:
             del self._announced[name]
 
@@ -85,9 +85,9 @@ class Deletions:
         return bool(found) or path.endswith(_OF_SQLITE)
 
     def settle(self, missing: Collection[str]) -> set[str]:
-        """Take the paths that are missing now and were not renamed; return the unannounced ones.
+        """Return the paths in `missing` whose deletion no worker announced.
 
-        Those of them that must still wait are in `unsettled`.
+        The paths that must not be reported yet are stored in `unsettled`.
         """
         if missing and not (self.is_over or self._is_intact()):
             self.is_over = True

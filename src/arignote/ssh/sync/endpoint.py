@@ -1,4 +1,4 @@
-"""One copy of a folder: which version it has at each path, and what it has changed."""
+"""Track the file versions in one host's copy of a synced directory, and record its changes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from arignote.ssh.worker.placeholders import is_placeholder, properties_in
 
 
 class Endpoint:
-    """Turns what the scanner finds into changes. Callers hold `lock`.
+    """Converts the scanner's results into file changes to report. Callers must hold `lock`.
 
     A file only becomes a version when it is closed. Until then, the disk counts as having the
     version before, whose bytes it can no longer give to anybody.
@@ -42,8 +42,8 @@ class Endpoint:
     Args:
         on_report: is called as soon as `take_report` has something; None if somebody polls that.
         disk: the number of this disk.
-        journal: that of a mirror; the user's folder has none.
-        targets: the folder into which a mirror's placeholders lead.
+        journal: a mirror's recovery journal; None on the local host.
+        targets: the directory into which a mirror's placeholders lead.
 
     Attributes:
         count: the number of changes so far.
@@ -51,13 +51,13 @@ class Endpoint:
         holding: for each content id, the path that last had it here.
         unfinished: the files that have changed, and are still open or incomplete.
         blocked: the open files that keep out another host's version.
-        unsent: a mirror's own versions that have not reached the user's folder.
+        unsent: a mirror's own versions that have not reached the local directory.
         lazy: the paths that have a placeholder.
         hard_linked: files that may be written under another name, for which inotify has no event.
         modes: how a worker has last opened each file for writing.
         read: the content id that a worker has last read at each path.
         overwritten: for each path, the time of the file before the present one.
-        deleted_in: for each folder, the time of the last deletion anywhere below it.
+        deleted_in: for each directory, the time of the last deletion anywhere below it.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class Endpoint:
         return self.deletions.unsettled if self.deletions else ()
 
     def version_at(self, path: str) -> Change:
-        """Return the version that this disk has at a path, or a removal."""
+        """Return the last recorded version of `path`. Its `entry` is None if the path is absent."""
         if path in self._versions:
             return self._versions[path]
         if (entry := self.scanner.get(path)) is None:
@@ -110,7 +110,7 @@ class Endpoint:
         return self._described(path, entry, START + path)
 
     def current(self, path: str) -> Change:
-        """Like `version_at`, but up to date. A `refresh` for each new file would be too slow."""
+        """Return the up-to-date version of `path`, rescanning only if it may have changed."""
         if self.watch.may_concern(path) or path in self.unfinished or path in self.lazy:
             self.refresh([path] if self.watch.why_unwatched else [])
         return self.version_at(path)
@@ -120,7 +120,7 @@ class Endpoint:
         return ignore.is_active() and ignore.excludes(self.root / path)
 
     def discover(self, path: str) -> None:
-        """If a path is excluded, learn what is there now, and start watching its directory."""
+        """Start tracking `path` and watching its directory if `.arignoteignore` excludes it."""
         if not self.excludes(path):
             return
         with self.lock:
@@ -134,7 +134,7 @@ class Endpoint:
             self.refresh(paths)
 
     def accepts(self, change: Change) -> bool:
-        """Return whether another host may make a change in a folder outside the working folder."""
+        """Return whether a remote host may apply this change to the local directory."""
         path, entry, scope = change.path, change.entry, self.scanner.scope
         if scope.is_whole:
             return True
@@ -152,7 +152,7 @@ class Endpoint:
         return path in self.watch.unclosed if answer is None else answer
 
     def refresh(self, also: Iterable[str] = (), snapshots: Collection[str] = ()) -> None:
-        """Record what has changed on this disk.
+        """Scan for file changes on this host and record them for the next report.
 
         Args:
             also: see `Scanner.differences`.
@@ -198,7 +198,7 @@ class Endpoint:
             self._on_report()
 
     def is_idle(self) -> bool:
-        """Return whether there is nothing to record or to report, as at most barriers."""
+        """Return whether there are no file changes to record or report (the usual case)."""
         has_news = (
             self._changes or self._moves or self._closed or (self.tails and self.tails.unsent)
         )
@@ -206,13 +206,13 @@ class Endpoint:
         return not (has_news or is_due or self.watch.why_unwatched) and self.watch.is_quiet()
 
     def take_report(self) -> Report | None:
-        """Return what has been recorded since the last call, if anything."""
+        """Return the file changes recorded since the last call, or None if there are none."""
         report = Report([*self._changes.values()], self._moves, self._closed, self.count)
         self._changes, self._moves, self._closed = {}, [], []
         return report if report.changes or report.moves or report.closed else None
 
     def note(self, version: Change, entry: Entry | None) -> None:
-        """Take note that the disk has `entry` for this version, or for this removal."""
+        """Record that this host now has `version`, with the metadata `entry` (None if deleted)."""
         path = version.path
         if (old := self._versions.get(path)) and self.holding.get(old.content_id) == path:
             del self.holding[old.content_id]
@@ -231,19 +231,19 @@ class Endpoint:
             self.holding[version.content_id] = path
 
     def note_synced(self, version: Change, theirs: Entry | None = UNKNOWN) -> None:
-        """The launcher has dealt with a version of this mirror, and its folder has `theirs`."""
+        """Mark a version as synced. `theirs` is the file's metadata on the local host."""
         if (own := self.unsent.get(version.path)) and own.content_id == version.content_id:
             del self.unsent[version.path]
         if self.journal:
             self.journal.add("synced", version.path, version.entry or ABSENT, theirs or ABSENT)
 
     def save_journal(self) -> None:
-        """Write what a mirror has noted."""
+        """Write the recovery journal to disk. Only remote copies have a journal."""
         if self.journal:
             self.journal.save()
 
     def adopt(self, path: str, entry: Entry) -> Change:
-        """Return a mirror's file as a version that can be read, but that is not reported."""
+        """Register a remote file as a readable version without reporting it as a change."""
         entry = self.clock.correct(path, entry) or entry
         version = self._signed(path, self._described(path, entry, self._new_id()))
         self.note(version := version._replace(time=entry.mtime_ns / 1e9), entry)
@@ -251,7 +251,7 @@ class Endpoint:
         return version
 
     def _unannounced(self, found: dict[str, Entry | None], moves: list[Move]) -> set[str]:
-        """Return the paths that have gone from a mirror, and neither by a worker nor a rename."""
+        """Return the paths that disappeared without a rename or a deletion by a worker."""
         if self.deletions is None:
             return set()
         renamed = set(map(identity, filter(None, found.values())))
@@ -266,7 +266,7 @@ class Endpoint:
         return self.deletions.settle([p for p in found if not (found[p] or is_renamed(p))])
 
     def _new_folders(self, found: dict[str, Entry | None]) -> dict[str, float]:
-        """Return when each new folder has last changed. A rename leaves its files' ctimes old."""
+        """Return each new directory's ctime, since a rename does not update its files' ctimes."""
         placed = {}
         for folder in {folder for path in found if found[path] for folder in ancestors(path)}:
             old, new = self.scanner.get(folder), entry_at(self.root, folder)
@@ -277,7 +277,7 @@ class Endpoint:
     def _record(
         self, path: str, entry: Entry | None, source: Change | None, *, may_be_open: bool
     ) -> None:
-        """Record one difference; `source` is the version that was renamed to this path."""
+        """Record a change to `path`. If it was a rename, `source` is the renamed file version."""
         change = Change(path, is_private=entry is None and self.version_at(path).is_private)
         if entry and source and source.is_file:
             is_real = entry.type == Type.FILE
@@ -319,7 +319,7 @@ class Endpoint:
             self.journal.add("closed", path, entry)
 
     def _record_lines(self, path: str, entry: Entry, *, is_open: bool) -> bool:
-        """Record the new lines of a mirror's log; return False if the file must travel whole."""
+        """Record the lines appended to a log. Return False if the whole file must be sent."""
         if self.tails is None or path in self.unsent:
             return False
         if not self.tails.follows(path, entry, is_new=self.scanner.get(path) is None):
@@ -350,7 +350,7 @@ class Endpoint:
         return not stays_in_scope(path, entry.target, self.scanner.scope)
 
     def _signed(self, path: str, change: Change) -> Change:
-        """Return a change with what the broker needs to order it."""
+        """Add the metadata that the launcher needs to order a change, such as its time and base."""
         self.count += 1
         self.changed_at[path] = self.count
         base, is_new = (
@@ -375,7 +375,7 @@ class Endpoint:
         )
 
     def _add_other_names(self, found: dict[str, Entry | None]) -> None:
-        """A file that was written in place has also changed under its other names."""
+        """Add the other hard links of files that were modified in place to `found`."""
         for path, entry in list(found.items()):
             with suppress(OSError):
                 if entry and entry.type == Type.FILE and (self.root / path).lstat().st_nlink > 1:
@@ -385,9 +385,9 @@ class Endpoint:
                         found |= self.scanner.differences(self.scanner.names_of(entry.inode), ())
 
     def _adopt_writes(self, found: dict[str, Entry | None]) -> None:
-        """Compiled code writes through a placeholder, so its file must take that link's place."""
+        """Replace each placeholder symlink that native code wrote through with the written file."""
         names = []
-        # Whoever clears the cache may begin with this folder.
+        # Whoever clears the cache may begin with this directory.
         with suppress(FileNotFoundError):
             names = os.listdir(self.targets) if self.lazy and self.targets else []  # noqa: PTH208
         if not names:

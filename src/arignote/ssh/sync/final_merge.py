@@ -1,11 +1,11 @@
-"""End a session: let the last files arrive, and put the versions that have no place aside.
+"""Finish file synchronization: fetch the last files and back up conflicting versions.
 
-Three kinds of versions may still be only on a mirror: losers, heads that the user's folder could
-not take, and incomplete files. Each goes aside, unless the user's folder has the same
-bytes at its path.
+Three kinds of versions may still exist only on a mirror (a remote host's cached copy): losers of
+conflicts, files that could not be written locally, and incomplete files. Each is backed up to
+`.arignote/aside`, unless the local file at its path is identical.
 
-**Invariant: a mirror only counts as returned if it has told its last changes, and none of them is
-lacking here.** Otherwise the next run looks there again (`recovery.py`).
+**Invariant: a mirror only counts as returned if it has reported its last changes and all of them
+have arrived.** Otherwise the next run checks it again (`recovery.py`).
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ _ONE_SAVE_NS = 30 * 10**9
 _OF_EACH_WORKER = re.compile(
     r"(.*/)?((opt|hyp|args|cfg|config|hparams|params|settings)\.(ya?ml|json|txt)|[^/]*\.cache)"
 )
-"""Programs let each worker or host write its settings and its caches under one name."""
+"""Config and cache files that every worker or host commonly writes under the same name."""
 
 
 class _Reason(Enum):
-    """Why a version has gone aside, and the line that says so."""
+    """The reasons for backing up a file to `.arignote/aside`, with their message templates."""
 
     CONFLICT = (
         "conflicting versions of {} were written by two hosts, or by a host and you. Arignote kept "
@@ -75,11 +75,11 @@ class _Reason(Enum):
 
 
 class FinalMerge:
-    """The last steps of a session, when no worker runs anymore.
+    """Collects the remaining files from the remote hosts after all workers have exited.
 
     Attributes:
-        incomplete: the mirrors' files that may not be whole, and so go aside.
-        late: the files of an earlier run whose places the user has changed since.
+        incomplete: the mirrors' files that may be incomplete, and so are only backed up.
+        late: the files of an earlier run whose local paths the user has changed since.
     """
 
     def __init__(self, session: Session, hosts: Hosts, console: Console) -> None:
@@ -90,12 +90,12 @@ class FinalMerge:
         self.late: list[Change] = []
         self._kept: dict[_Reason, set[str]] = defaultdict(set)
         self._of_user: set[str] = set()
-        """The paths of which a version has gone aside that no worker has written."""
+        """The paths for which a version that no worker wrote has been backed up."""
         self._lacking: dict[Change, Problem] = {}
         self._unheard: set[int] = set()
 
     def hear_mirrors(self, *, has_succeeded: bool) -> None:
-        """Get the last changes of the mirrors that still answer."""
+        """Collect the final file changes from the remote hosts that are still reachable."""
 
         def finish(disk: int) -> list[tuple[str, str]]:
             try:
@@ -124,7 +124,7 @@ class FinalMerge:
                 )
 
     def run(self, *, has_succeeded: bool) -> set[str]:
-        """Return the names of the mirrors that have no only copy of a file anymore."""
+        """Fetch the remaining files, and return the hosts that have nothing left to retrieve."""
         broker, session = self._broker, self._session
         with broker.changed:
             broker.home.refresh()
@@ -165,7 +165,7 @@ class FinalMerge:
             self._session.counters.remove(count)
 
     def _differs(self, version: Change) -> bool:
-        """Return whether a mirror's version is worth keeping beside that of the user's folder."""
+        """Return whether a remote version differs from the local file and so needs a backup."""
         with self._broker.changed:
             shown = self._broker.home.version_at(version.path)
         if not version.entry or version.entry.type == Type.FOLDER:
@@ -238,7 +238,7 @@ class FinalMerge:
             self._kept[_Reason.INCOMPLETE if version in self.incomplete else kind].add(version.path)
 
     def _sort_displaced(self, has_succeeded: bool) -> None:
-        """Keep those displaced files of the user's folder that somebody may miss."""
+        """Keep the backups of replaced local files that the user may need, and delete the rest."""
         transition, root = self._service.transition, self._session.root
         has_missed, unseen = (
             self._session.cycle.run.has_missed.is_set(),
@@ -277,7 +277,7 @@ class FinalMerge:
         return False
 
     def _note_lagging(self, versions: Sequence[Change]) -> None:
-        """Note the files whose newer versions have not come, although other shards have."""
+        """Record checkpoint shards whose newest version never arrived, for the next run."""
         broker, names = self._broker, self._session.names
         lagging = {v.path: (names[v.disk], int(1e9 * v.time)) for v in versions if v.is_file}
         # We may not even have heard of a lost host's last save.
@@ -324,7 +324,7 @@ class FinalMerge:
             )
 
     def _is_harmless(self, path: str) -> bool:
-        """Return whether a conflict needs no line, because either version would do."""
+        """Return whether a write conflict needs no warning because either version will do."""
         head = self._broker.heads.get(path)
         is_of_workers = head is not None and head.by_worker and path not in self._of_user
         is_usual = is_of_workers and _OF_EACH_WORKER.fullmatch(path) is not None
@@ -337,7 +337,7 @@ class FinalMerge:
 
 
 def describes_model(path: Path) -> bool:
-    """Return whether a file differs between workers that save one model, as in their timings."""
+    """Return whether a file is model metadata that may differ harmlessly between workers."""
     if path.name == "README.md":
         return any(path.parent.glob("*.safetensors"))
     # PEFT writes a set of modules, whose order differs between processes.

@@ -1,7 +1,7 @@
-"""Bring the heads from one disk to another: stage their bytes, and then rename them all.
+"""Transfer changed files between hosts: stage their data, then rename them into place.
 
-Each mirror has one flow to the user's folder, and one from it. A mirror only gets what the user's
-folder already has, so losing a host never takes away a file that another one has seen.
+Each mirror (a remote host's cached copy) has one flow to the local host and one from it. It only
+gets what the local host already has, so losing a host never loses a file that another has seen.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from arignote.ssh.sync.unknown import is_unknown
 _SMALL_BYTES = 1 << 16
 """Sending so many bytes is quicker than asking whether the other disk has them."""
 _RETRY_SECONDS: dict[Problem, float] = {Why.LATER: 0.02, Why.OPEN: math.inf}
-"""A disk tells us when an open file is closed. All other problems get the next time."""
+"""Retry delays. A disk reports when an open file is closed. Others use `_FAILED_SECONDS`."""
 _EARLY_BYTES = 1 << 22
 _FAILED_SECONDS = 2.0
 _MOST_PAUSE_SECONDS = 1.0
@@ -33,10 +33,10 @@ _Batch = dict[str, tuple[Change, Task]]
 
 
 class Flow:
-    """Carries changes between two disks, of which one is the user's folder.
+    """Transfers file changes in one direction between the local host and one remote host.
 
     Args:
-        count: is called with the number of bytes that have travelled.
+        count: is called with the number of bytes transferred.
     """
 
     def __init__(
@@ -58,11 +58,11 @@ class Flow:
 
     @property
     def is_busy(self) -> bool:
-        """Whether enough bytes are on their way to disturb the timings of the rules."""
+        """Whether enough data is in transit to distort the training's network measurements."""
         return sum(self._carrier.under_way) > 4 * _SMALL_BYTES
 
     def run(self) -> None:
-        """Repeat the cycle until the broker is closed."""
+        """Transfer batches of pending changes until the broker is closed or the host is lost."""
         broker = self._broker
         while batch := self._next():
             begun = time.monotonic()
@@ -79,7 +79,7 @@ class Flow:
     def stage(
         self, versions: Sequence[Change], is_wanted: Callable[[str], bool], *, asks: bool = True
     ) -> dict[str, Problem]:
-        """Let the target have these versions' bytes; return the problems by content id."""
+        """Send file data to the target's staging directory, and return any errors by content id."""
         versions = list({version.content_id: version for version in versions}.values())
         offers = [Offer()] * len(versions)
         if asks and (self._to == HOME or sum(version.size for version in versions) > _SMALL_BYTES):
@@ -101,7 +101,7 @@ class Flow:
         return problems | failed
 
     def is_equal(self, new: str, old: str, size: int) -> bool:
-        """Return whether the source's `new` and the target's `old` begin with the same bytes."""
+        """Return whether the first `size` bytes match between a source file and a target file."""
         # Most files that differ do so early, which spares both disks the whole hash.
         for length in sorted({min(size, _EARLY_BYTES), size}):
             with ThreadPoolExecutor(1) as pool:
@@ -112,14 +112,14 @@ class Flow:
         return True
 
     def _reuse(self, version: Change, old: str, size: int) -> int:
-        """Return how many bytes need not travel, because the target's old file has them."""
+        """Reuse the target's old file as a prefix if possible, and return the bytes saved."""
         new = version.content_id
         if not (_SMALL_BYTES < size <= version.size and self.is_equal(new, old, size)):
             return 0
         return size if self._target.reuse(old, new, version.size) else 0
 
     def _next(self) -> _Batch:
-        """Wait for tasks that are due; return none if the flow is over."""
+        """Wait for the next batch of due tasks. Return an empty batch once syncing has stopped."""
         broker = self._broker
         with broker.changed:
             while not (broker.why_closed or broker.is_lost(self._from) or broker.is_lost(self._to)):
@@ -142,7 +142,7 @@ class Flow:
         return path not in self._broker.tasks[HOME]
 
     def _is_wanted(self, content_id: str) -> bool:
-        # A checkpoint that is saved faster than it travels must still arrive now and then.
+        # A checkpoint that is saved faster than it can be sent must still arrive occasionally.
         head = self._broker.heads.get(self.staged[content_id])
         is_resaved = head is not None and head.is_file and head.disk == self._from != HOME
         is_wanted = is_resaved or content_id in self._broker.paths
@@ -166,7 +166,7 @@ class Flow:
         failed = {
             head.path: problems[head.content_id] for head in files if head.content_id in problems
         }
-        # The user's folder decides and changes under one lock, so its `kept` is never outdated.
+        # The local directory decides and changes under one lock, so its `kept` is never outdated.
         with self._broker.changed if self._to == HOME else nullcontext():
             done = self._rename(batch, failed)
             arrivals = [(head, self._broker.home.scanner.get(head.path)) for head in done]
@@ -176,7 +176,7 @@ class Flow:
             self._source.note_arrivals(arrivals)
 
     def _rename(self, batch: _Batch, problems: dict[str, Problem]) -> list[Change]:
-        """Let the target make the changes that still hold; return those that it has made."""
+        """Apply the batch on the target, skipping outdated changes. Return the applied changes."""
         broker = self._broker
         with broker.changed:
             if broker.why_closed:
@@ -203,7 +203,7 @@ class Flow:
         return [head for head in changes if head.path not in problems]
 
     def _as_at_home(self, head: Change) -> Change:
-        """A mirror notes the entry of the user's folder, which the next start compares."""
+        """Adapt a change for a remote host, giving it the local file's metadata."""
         home = self._broker.home
         if head.entry and self._is_excluded(head):
             # The mirror cannot get this version, and its workers must not read the previous one.
@@ -228,7 +228,7 @@ class Flow:
                 elif self._must_defer(head, why):
                     self._broker.defer(self._to, path, str(why))
                 else:
-                    # The user may just have renamed the version's folder, or have deleted ours.
+                    # The user may just have renamed the version's directory, or have deleted ours.
                     task.failures += 0 if why in (Why.LATER, Why.OPEN) else 1
                     task.problem = why if why == Why.OPEN or task.failures > 1 else Why.LATER
                     task.retry_at = now + _RETRY_SECONDS.get(task.problem, _FAILED_SECONDS)
@@ -242,7 +242,7 @@ class Flow:
 
 
 def _held_back(changes: Sequence[Change], failed: dict[Change, Problem]) -> dict[str, Problem]:
-    """Return the changes that share the problem of a large file which has not arrived.
+    """Return the changes that must be postponed because a large file has not arrived.
 
     Older checkpoints stay until it is here. After an error, so does a marker that names it.
     """

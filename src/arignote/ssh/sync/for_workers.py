@@ -1,4 +1,4 @@
-"""Answer the workers of one disk, which ask before they use a path, and at each barrier."""
+"""Handle the sync requests that a host's workers make before file accesses and at barriers."""
 
 from __future__ import annotations
 
@@ -35,9 +35,10 @@ _IN_USE_SECONDS = 0.2
 
 
 class _Budget:
-    """A loader may miss a file for each sample, so fruitless round trips are limited.
+    """Rate-limits lookups that find nothing, since a data loader may cause one per sample.
 
-    After a burst of them, they get a small share of the time. Changes still arrive by themselves.
+    After an initial burst, they may use only a small share of the time. Changes still arrive in the
+    background.
     """
 
     def __init__(self) -> None:
@@ -54,14 +55,14 @@ class _Budget:
 
 
 class ForWorkers(FolderRequests):
-    """Each thread of a worker has a thread here, in which its requests run.
+    """Handles workers' requests for one synced directory, using one thread per worker thread.
 
     Args:
         ranks: the workers that use this disk.
-        key: that of the folder.
-        scope: the part of the folder that we may share.
+        key: identifies the directory.
+        scope: the part of the directory that we may share.
         theirs: in a mirror, the launcher's tree.
-        has_missed: in the user's folder, see `OfRun`.
+        has_missed: in the local directory, see `OfRun`.
     """
 
     def __init__(
@@ -83,11 +84,11 @@ class ForWorkers(FolderRequests):
         self._budgets: dict[tuple[Access, str], _Budget] = defaultdict(_Budget)
 
     def enter_barrier(self, members: list[int], rank: int, mapped: list[str]) -> bool:
-        """Report all that was done before a barrier; return whether other disks take part."""
+        """Report file changes before a barrier. Return whether the ranks need files synced."""
         if self._ranks.issuperset(members):
             return False
         if rank not in self._ranks:
-            return True  # Its host only shares another folder with this one.
+            return True  # Its host only shares another directory with this one.
         service, endpoint = self._service, self._endpoint
         # The run goes on, so no worker has failed while it wrote these files.
         endpoint.watch.incomplete.clear()
@@ -110,7 +111,7 @@ class ForWorkers(FolderRequests):
         return seconds
 
     def leave_too(self) -> None:
-        """The worker has left a barrier through another folder's service, which waits for all."""
+        """Record the end of a barrier whose waiting was done by another directory's service."""
         if self._endpoint.watch.why_unwatched:
             self._launcher.try_barrier(self._endpoint.watch.why_unwatched)
         self._endpoint.finished_barriers = self._endpoint.barriers
@@ -120,7 +121,7 @@ class ForWorkers(FolderRequests):
         return self._launcher.backlog_seconds()
 
     def catch_up(self, path: str, access: Access, insists: bool = False) -> bool:
-        """Wait for what any host has done to a path so far; return False if we have not asked.
+        """Wait for other hosts' changes to `path`. Return False if the check was skipped.
 
         Args:
             insists: whether to ask even if the budget is spent.
@@ -157,7 +158,7 @@ class ForWorkers(FolderRequests):
         self._claim(path, Claim.WRITES)
 
     def before_write(self, path: str, mode: str) -> None:
-        """Prepare for an `open` in this mode."""
+        """Prepare the sync state before a worker opens `path` for writing in the given mode."""
         if not is_plain(path):
             return
         # SQLite and memory maps open a file for writing even if they only read it.
@@ -170,7 +171,7 @@ class ForWorkers(FolderRequests):
             endpoint.discover(path)
             old, is_unsent = endpoint.current(path), path in endpoint.unsent
         if keeps and path in endpoint.unsettled:
-            # The few new bytes must not replace the whole file in the user's folder.
+            # The few new bytes must not replace the whole file in the local directory.
             self._service.settle_deletions()
             self._flush(path)
         if is_unsent and keeps:
@@ -191,13 +192,13 @@ class ForWorkers(FolderRequests):
             self._service.transition.in_use |= dict.fromkeys(ancestors(path), until)
 
     def before_removal(self, path: str, target: str | None, or_below: bool) -> bool:
-        """Wait for the files that a deletion or a rename must act on.
+        """Wait for in-transit files that a worker's deletion or rename must also apply to.
 
         Returns whether the worker must call `after_move`.
 
         Args:
-            target: the new name, which is empty outside the folder; None for a deletion.
-            or_below: whether what lies in a folder goes too.
+            target: the new name, which is empty outside the directory; None for a deletion.
+            or_below: whether what lies in a directory goes too.
         """
         endpoint = self._endpoint
         if not is_plain(path):
@@ -230,7 +231,7 @@ class ForWorkers(FolderRequests):
         if is_leaving and target is not None:
             self.fetch(path, waits=True)
         if is_leaving and (is_folder or old.size >= LARGE_BYTES):
-            # The newer checkpoint must be in the user's folder before an older one goes.
+            # The newer checkpoint must be in the local directory before an older one goes.
             self._service.publish()
             if endpoint.disk == HOME or endpoint.unsent:
                 self._launcher.flush(None)
@@ -263,7 +264,7 @@ class ForWorkers(FolderRequests):
             self._claimed.update(self._launcher.claim(path, claim))
 
     def _is_users_sibling(self, path: str) -> bool:
-        """Return whether a path lies in a sibling, and the run has not written it."""
+        """Return whether `path` only shares a prefix with a path argument and is not run output."""
         entry = entry_at(self._endpoint.root, path)
         is_old = (
             entry is None
@@ -290,7 +291,7 @@ class ForWorkers(FolderRequests):
                     self._spare(file)
 
     def _fetch_if_excluded(self, source: str, target: str) -> None:
-        """Download the checkpoints that a rename moves to excluded paths, while that is allowed."""
+        """Download checkpoints before a rename moves them to paths that are excluded from sync."""
         with self._endpoint.lock:
             moved = [lazy for lazy in self._endpoint.lazy if f"{lazy}/".startswith(f"{source}/")]
         by_new_path = {target + lazy.removeprefix(source): lazy for lazy in moved}
@@ -302,7 +303,7 @@ class ForWorkers(FolderRequests):
         return is_sibling and self._claimed.isdisjoint(upward(path))
 
     def _may_be_hidden(self, path: str, access: Access) -> bool:
-        """Return whether the launcher may have something here that it only shows on request."""
+        """Return whether the local host may have files at `path` that it shares only on request."""
         if self._endpoint.disk == HOME:
             return False
         if not self._is_unclaimed(path):
@@ -323,7 +324,7 @@ class ForWorkers(FolderRequests):
             service.publish((), texts)
 
     def _before_replacing(self, old: Change, *, in_place: bool) -> None:
-        """Let a transfer finish although its file is saved again.
+        """Keep a large file's old version readable so that its ongoing transfer can finish.
 
         The worker must not wait for it. Its peers would overwrite their shards meanwhile, and a
         stop at that time would leave shards of two saves.
@@ -332,7 +333,7 @@ class ForWorkers(FolderRequests):
             self._service.contents.preserve(old.content_id, copies=in_place)
 
     def _withdraw(self, path: str) -> None:
-        """End the announcements for a path that is written again; the caller holds the lock."""
+        """Cancel deletion announcements for a rewritten path. The caller must hold the lock."""
         deletions = self._endpoint.deletions
         if deletions and deletions.announcements_for(path):
             self._endpoint.refresh([""] if self._endpoint.watch.why_unwatched else [])
@@ -343,7 +344,7 @@ class ForWorkers(FolderRequests):
         self._launcher.flush(path)
 
     def has_raced(self, path: str, or_below: bool) -> bool:
-        """Return whether another host has changed a path since the last barrier, and forget that.
+        """Return whether another host changed `path` since the last barrier, and clear the record.
 
         A script may do the same on each host, such as delete a checkpoint. That must not fail on
         the host that comes second.
@@ -355,7 +356,7 @@ class ForWorkers(FolderRequests):
             return max(barriers) >= self._endpoint.barriers
 
     def fetch(self, path: str, waits: bool, need: Need = Need.ASKED) -> None:
-        """Replace the placeholders at or below a path; all of them for an empty one.
+        """Download the on-demand files at or under `path`, or all of them if `path` is empty.
 
         Args:
             waits: whether to wait for a file that is being written again.

@@ -1,4 +1,4 @@
-"""Follow the notes of interrupted runs to their mirrors, and fetch what has stayed there."""
+"""Retrieve the files that interrupted runs left on remote hosts, using the runs' saved records."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _KEY = "interrupted"
 
 
 class InterruptedRuns:
-    """The earlier runs in the working folder `root`.
+    """Recovers the output of earlier interrupted runs in the working directory `root`.
 
     Attributes:
         saves: the checkpoints that the Trainer had begun in those runs that have left files.
@@ -32,14 +32,14 @@ class InterruptedRuns:
         self.saves: set[Path] = set()
 
     def fetch(self) -> None:
-        """Bring back their files.
+        """Copy the files that interrupted runs left on remote hosts back to the local host.
 
         Raises:
             UserError: a mirror is out of reach, and may have a newer shard than this host.
         """
         for note in interrupted_runs(self._root):
             begun: list[str] = []
-            # The files of a copied folder's run belong into the original.
+            # The files of a copied directory's run belong into the original.
             found = {
                 index: Reopened.ABSENT if note.twin() else self._fetch(note, mirror, begun)
                 for index, mirror in enumerate(note.mirrors)
@@ -61,11 +61,11 @@ class InterruptedRuns:
         return Original(_KEY, self._root / mirror.root, Scope(*mirror.scope), self._root)
 
     def _fetch(self, note: RunNote, mirror: Noted, begun: list[str]) -> Reopened:
-        """Look on all hosts, since one may have another address by now."""
+        """Search all remote hosts for a run's leftover files, since addresses may have changed."""
         remote = (connection for connection in self._hosts.connections if connection.is_remote)
         for connection in sorted(remote, key=lambda connection: connection.name != mirror.host):
             if (found := self._fetch_from(connection, note, mirror, begun)) is Reopened.TAKEN:
-                # That run has brought the files to the folder that had the old name.
+                # That run has brought the files to the directory that had the old name.
                 return found if mirror.root or note.working == self._root else Reopened.ABSENT
             if found is not Reopened.ABSENT:
                 return found

@@ -1,4 +1,4 @@
-"""The socket on which a disk's service answers its user's workers; see `worker/agent_client.py`."""
+"""The Unix socket server that receives workers' sync requests; see `worker/agent_client.py`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _OTHER_VERSION = (
 
 
 class WorkerSocket:
-    """It has no file, so nothing is left of it if its process is killed.
+    """Listens for workers on an abstract Unix socket, which leaves no file behind if killed.
 
     Attributes:
         server: answers the requests.

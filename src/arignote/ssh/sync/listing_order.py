@@ -1,4 +1,4 @@
-"""The order in which all workers list a folder: that of the launcher's host."""
+"""Make all workers list a directory in the same order as the local host does."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from arignote.ssh.disk.privacy import is_secret
 
 
 def in_order(names: Sequence[str], order: Sequence[str]) -> list[str]:
-    """Return `names` as in `order`, followed by the others in the order of the alphabet."""
+    """Sort `names` according to `order`, with any remaining names last, alphabetically."""
     present = set(names)
     return [*filter(present.__contains__, order), *sorted(present.difference(order))]
 
 
 class Orders:
-    """The launcher's answers for the folders that have changed, or that no mirror has.
+    """Caches the local listing order of directories that have changed or are not copied.
 
-    A file's place in its folder may change when it arrives. So an answer holds until a worker lists
-    a name that it did not have, and all workers that list the same names get the same order.
+    A file's position may change when it arrives. A cached order is therefore kept until a worker
+    lists a new name, so that all workers that list the same names get the same order.
     """
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class Orders:
         self._lock = threading.Lock()
 
     def of(self, folder: Path, names: Sequence[str]) -> list[str]:
-        """Return these names of a folder in their order. No other name leaves this host."""
+        """Return `names` in the directory's local listing order, without revealing other names."""
         common = [name for name in names if not (name in CACHES or is_secret(name))]
         with self._lock:
             if not set(self._known.get(folder, ())).issuperset(common):

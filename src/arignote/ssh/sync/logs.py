@@ -1,4 +1,4 @@
-"""Append the mirrors' new lines to the logs in the user's folder, in place."""
+"""Append log lines from remote hosts to the corresponding log files on the local host."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _RECHECK_SECONDS = 5.0
 
 
 class Logs:
-    """Callers hold the broker's lock.
+    """Queues remote log lines and appends them locally. Callers must hold the broker's lock.
 
     Attributes:
         waiting: for each log, the lines that could not be appended yet.
@@ -31,12 +31,12 @@ class Logs:
         self._writers: dict[str, tuple[float, bool]] = {}
 
     def add(self, lines: Lines) -> None:
-        """Append lines as soon as that is safe."""
+        """Queue log lines, and append them to the local file as soon as it is safe."""
         self.waiting.setdefault(lines.version.path, deque()).append(lines)
         self.flush()
 
     def flush(self, *, is_last: bool = False) -> None:
-        """Append the lines that need not wait anymore."""
+        """Append the queued log lines that can now be written safely, or all if `is_last`."""
         for path, queue in list(self.waiting.items()):
             self._home.refresh([path])
             if is_last or not (path in self._broker.tasks[HOME] or self._must_wait(path)):
@@ -47,7 +47,7 @@ class Logs:
                 self._broker.changed.notify_all()
 
     def _must_wait(self, path: str) -> bool:
-        """Return whether a writer here is within a line, or would write over our lines."""
+        """Return whether a local writer is in the middle of a line or would overwrite new lines."""
         if not self._home.is_open(path):
             self._writers.pop(path, None)
             return False
@@ -60,7 +60,7 @@ class Logs:
         return self._writers[path][1]
 
     def _append(self, lines: Lines) -> bool:
-        """Return False if the user's folder cannot take the lines."""
+        """Append lines to the local log file, and return whether that succeeded."""
         home, version, path = self._home, lines.version, lines.version.path
         if not home.accepts(version):
             self._broker.refused.add(version.content_id)
@@ -85,7 +85,7 @@ class Logs:
             return False
         entry = entry_at(home.root, path)
         if was_equal and entry and entry.size == lines.offset + len(lines.data) == version.size:
-            # Both disks have the same file, so it need not travel back.
+            # Both disks have the same file, so it does not need to be sent back.
             is_ours = home.version_at(path).entry is None or head.by_worker
             home.note(version._replace(entry=entry, by_worker=is_ours), entry)
             self._broker.set_head(version._replace(entry=entry), [HOME, version.disk])

@@ -1,4 +1,4 @@
-"""The lines about files that a run prints while its workers are running."""
+"""Warnings and status messages about file synchronization while the workers are running."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def about_sensitive(paths: Sequence[str]) -> str:
 
 
 class Notices:
-    """Says each thing once.
+    """Prints file synchronization messages, each at most once.
 
     Args:
         names: the name of each disk.
@@ -47,7 +47,7 @@ class Notices:
         self._once((disk, text), text)
 
     def unwatched(self, disk: int, advice: str) -> None:
-        """Say that inotify misses changes."""
+        """Warn that inotify cannot watch all directories, so each barrier needs a full scan."""
         if advice != MOUNTED:
             self.once(
                 disk,
@@ -56,7 +56,7 @@ class Notices:
             )
 
     def blocked(self, disk: int, path: str) -> None:
-        """Say that an open file keeps out another host's version."""
+        """Warn that a host cannot receive updates to a file while it has the file open."""
         self.once(
             disk,
             f"{self._names[disk]} has {self.prefix}{path} open for writing and will not see "
@@ -65,7 +65,7 @@ class Notices:
         )
 
     def lost_edit(self, version: Change) -> None:
-        """Say that the workers will not see a host's part of a file."""
+        """Warn that a host's in-place edit of a file was lost to a concurrent edit."""
         host = self._names[version.disk]
         self.once(
             version.disk,
@@ -75,7 +75,7 @@ class Notices:
         )
 
     def resent(self, disk: int) -> None:
-        """Say that a deletion in a mirror is undone."""
+        """Warn that files that disappeared from a remote host are being uploaded again."""
         self.once(
             disk,
             f"some of your files disappeared from the copy on {self._names[disk]} and are being "
@@ -85,7 +85,7 @@ class Notices:
         )
 
     def deferred(self, disk: int, path: str, why: str) -> None:
-        """Name one of the first files that a mirror does not get."""
+        """Report that a file will only be copied on demand. Only the first few are reported."""
         self._deferred += 1
         if self._deferred <= _MOST_DEFERRED:
             self.once(
@@ -95,7 +95,7 @@ class Notices:
             )
 
     def not_copied(self, disk: int, path: str, why: str, advice: str) -> None:
-        """Name a sibling that a worker uses, and that its host does not get."""
+        """Warn that a path that a worker tried to use is not copied to its host."""
         self.once(
             disk,
             f"{self.prefix}{path} is not copied to {self._names[disk]} "
@@ -112,11 +112,11 @@ class Notices:
         )
 
     def name_of(self, disk: int) -> str:
-        """Return the name of a disk's host."""
+        """Return the name of the host with the given disk number."""
         return self._names[disk]
 
     def fetching(self, disk: int, version: Change) -> None:
-        """Name a large checkpoint for which a worker waits."""
+        """Report that a host is downloading a checkpoint, if the file is large."""
         if version.size >= _ANNOUNCED_BYTES:
             self.once(
                 disk,
@@ -125,7 +125,7 @@ class Notices:
             )
 
     def slow(self, heads: Sequence[Change]) -> None:
-        """Name the files for which workers have been waiting long."""
+        """Report which file transfers are keeping the workers waiting."""
         files = [head for head in heads if head.is_file and (head.disk != HOME or not head.is_lazy)]
         if not (files := sorted(files, key=lambda head: -head.size)):
             return
@@ -143,7 +143,7 @@ class Notices:
         self._once(("slow", writer), line)
 
     def failed(self, disk: int, path: str, problem: str) -> str:
-        """Return the error for a file that cannot reach a disk."""
+        """Return the error message for a file that could not be copied to a host."""
         return f"could not copy {self.prefix}{path} to {self._names[disk]}: {with_advice(problem)}"
 
     def _once(self, subject: object, line: str) -> None:

@@ -1,4 +1,4 @@
-"""Decide which version of a path all hosts get. Nothing here touches a file.
+"""Resolve conflicts between file versions from different hosts. This module does no I/O.
 
 The *head* of a path is what one shared disk would have there. All disks move toward the heads.
 
@@ -20,28 +20,28 @@ from arignote.ssh.disk.changes import FOLDER, Change, Move
 
 _SAME_SAVE_SECONDS = 1.0
 _SLOW_DISK_RATE = 50e6
-"""Workers that save in the same step end within that time, plus that of a disk with this rate."""
+"""Saves in the same step end within `_SAME_SAVE_SECONDS` plus the write time at this rate."""
 _CLOCK_ERROR_SECONDS = 0.1
 
 
 class Outcome(Enum):
-    """What becomes of a change, given the head of its path."""
+    """The result of comparing a change with the current version (head) of its file."""
 
     FOLLOWS = auto()
-    """It is the new head, and the old one is given up."""
+    """The change becomes the head, and the old head is discarded."""
     WINS = auto()
-    """It is the new head, and the old one is a loser."""
+    """The change becomes the head, and the old head is a loser."""
     LOSES = auto()
     """The head stays. Unless the change is a removal, it is a loser."""
 
 
 def decide(head: Change, change: Change, ranks: Sequence[int]) -> Outcome:
-    """Return what becomes of `change`, where `ranks` has the lowest rank on each disk."""
+    """Resolve `change` against the current version `head`. `ranks` has each disk's lowest rank."""
     if head.entry is None:
         # Nothing can be lost. Whether a deletion has come after this write is up to `precedes`.
         return Outcome.FOLLOWS
     if head.content_id == change.content_id or (head.content_id == FOLDER and not change.entry):
-        # Both hosts have done the same, or a folder goes, which a disk only allows if it is empty.
+        # Both hosts made the same change, or a directory is removed, which only works if empty.
         return Outcome.FOLLOWS
     if head.is_private and not head.by_worker and change.disk != head.disk:
         # No other host has seen the user's secret, whatever base it names.
@@ -80,7 +80,7 @@ def decide_excluded(head: Change, change: Change, ranks: Sequence[int]) -> Outco
 
 
 def is_later(change: Change, head: Change) -> bool:
-    """Return whether a write over the head is a later one, and no part of the same save.
+    """Return whether `change` is a later write than `head`, rather than part of the same save.
 
     If all workers save under one name, the fastest one's file reaches the others before they
     write. Letting the slowest win would be correct too, but would send its whole file.
@@ -93,7 +93,7 @@ def is_later(change: Change, head: Change) -> bool:
 
 
 def precedes(version: Change, move: Move) -> bool:
-    """Return whether a rename or a deletion acts on a version that its host did not have yet.
+    """Return whether a worker wrote `version` clearly before the rename or deletion `move`.
 
     In doubt it does not, so a later write survives. A worker first waits for the files under way,
     so this is for the user and other programs. A deletion makes a loser of the version: for all

@@ -1,4 +1,4 @@
-"""Bring back what a killed run or a lost link has left in the mirrors, in a session of its own."""
+"""Retrieve files left on remote hosts after a killed run or a lost connection."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ from arignote.ssh.sync.traffic import clock_ahead
 
 
 def scan_of(original: Original) -> Scan:
-    """Return a listing of all that another host may have changed in a folder."""
+    """Return a scan of all paths in a local directory that a remote host may have changed."""
     root, scope = original.root, original.scope
     return Scan(root, is_filtered=False) if scope.is_whole else OutsideScan(root, scope)
 
 
 def recover(hosts: Hosts, console: Console, original: Original, names: Sequence[str]) -> set[str]:
-    """Fetch the only copies that these mirrors have; return those that have none anymore.
+    """Fetch leftover files from these hosts, and return the hosts that were fully recovered.
 
-    A mirror's deletions are not made up for, since a power cut or a cleaner may have caused them.
+    A mirror's deletions are not applied, since a power cut or a cleanup job may have caused them.
     """
 
     def ask(connection: AgentConnection) -> list[tuple[Change, Leftover]]:
@@ -63,7 +63,7 @@ def recover(hosts: Hosts, console: Console, original: Original, names: Sequence[
 def recover_all(
     hosts: Hosts, console: Console, original: Original, paths: Mapping[str, str]
 ) -> None:
-    """Before a start, `recover` the mirrors at these paths; raise a UserError if files stay."""
+    """Fetch leftover files from the remote `paths`, and raise UserError if any remain."""
     console.summarize("copied")
     if left := sorted(paths.keys() - recover(hosts, console, original, list(paths))):
         raise UserError(
@@ -76,14 +76,14 @@ def recover_all(
 def _submit(
     session: Session, merge: FinalMerge, disk: int, leftovers: list[tuple[Change, Leftover]]
 ) -> list[str]:
-    """Let each file take its place if that is safe, and otherwise go aside; return their paths."""
+    """Schedule each leftover file to be restored if safe, or else backed up. Return the paths."""
     broker, changes, paths = session.broker, [], []
     for change, (_, state, bases, folder) in leftovers:
         version = broker.checked(disk, change)
         session.siblings.show(version.path)
         now = broker.home.version_at(version.path)
         paths.append(session.original.prefix + version.path)
-        # The user may have edited the file since, or have deleted its folder to begin anew.
+        # The user may have edited the file since, or have deleted its directory to begin anew.
         is_unchanged = any(is_same(now.entry or ABSENT, base) for base in bases)
         if broker.home.excludes(version.path):
             # The mirror never had the local file, so only its time shows whether it is older.

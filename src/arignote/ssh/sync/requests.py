@@ -1,4 +1,4 @@
-"""The launcher's answers to the disks. Most of them wait until the flows have done their tasks."""
+"""Handle the hosts' sync requests in the launcher, mostly by waiting for file transfers."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ _RETRY_SECONDS = 0.05
 
 @dataclass
 class OfRun:
-    """What the cycles of all folders have in common.
+    """State that is shared by all synced directories of a run.
 
     Attributes:
         order: see `Launcher.order`.
-        most_gb: the limit for each folder's files of unknown origin, and for each sibling.
-        has_missed: is set once a line has named a file that a worker has missed, or that we have
-            refused. The workers may then have begun anew, so we keep what they overwrite.
+        most_gb: the limit for each directory's files of unknown origin, and for each sibling.
+        has_missed: is set once a worker could not get a file, or one of its writes has been
+            rejected. The workers may have started from scratch, so overwritten files are backed up.
         cycles: a barrier waits for all of them at once.
     """
 
@@ -54,10 +54,10 @@ class OfRun:
 
 @dataclass
 class Cycle:
-    """What the requests of all disks of one folder have in common.
+    """The launcher's sync state for one directory, shared by the request handlers of all hosts.
 
     Attributes:
-        contents: those of the user's folder.
+        contents: the file data of the local directory.
         flows: by their source and target.
         scans: whether a barrier must look at all of the user's files.
         owners: for each lock file, the disk on which it was last taken, and when.
@@ -91,7 +91,7 @@ class Cycle:
 
 
 class Requests(Launcher):
-    """The answers to the disk with this number. Any thread may call these methods."""
+    """Handles one host's sync requests in the launcher. All methods are thread-safe."""
 
     def __init__(self, cycle: Cycle, disk: int) -> None:
         self._cycle, self._disk = cycle, disk

@@ -1,4 +1,4 @@
-"""Pass each request of a host's workers on to the service of the folder that it concerns."""
+"""Route each worker request to the sync service of the directory that contains its path."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from arignote.ssh.worker.protocol import WORKING, Access, FolderRequests, Need, 
 
 
 class Router(Workers):
-    """A barrier needs one round trip to the launcher, however many folders there are.
+    """Dispatches requests by directory, and combines all directories' waits at a barrier.
 
     Args:
-        first: answers for the working folder, and for all that concerns no single folder.
-        outside: answer for the other folders, by their keys. They may include `first`.
+        first: answers for the working directory, and for all that concerns no single directory.
+        outside: answer for the other directories, by their keys. They may include `first`.
     """
 
     def __init__(self, first: FolderRequests, outside: Mapping[str, ForWorkers]) -> None:

@@ -1,4 +1,4 @@
-"""What one copy of a folder had when we last looked, and what has changed since."""
+"""Detect file changes in one copy of a synced directory, using inotify and cached metadata."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _MOST_LOOKS = 5
 
 
 class Scanner:
-    """The entries of the folder that `watch` follows, beginning with those of `tree`.
+    """Tracks the file metadata of the directory that `watch` monitors, starting from `tree`.
 
     Args:
         scope: no other path ever gets an entry, and so none can reach another host.
@@ -47,11 +47,11 @@ class Scanner:
         self._listings: dict[str, Listing] = {}
 
     def get(self, path: str) -> Entry | None:
-        """Return the entry that we know."""
+        """Return the cached metadata of `path`, or None if the path is unknown."""
         return self._listing(parent_of(path)).get(path)
 
     def set(self, path: str, entry: Entry | None) -> None:
-        """Take note of a change."""
+        """Update the cached metadata of `path`, or remove it if `entry` is None."""
         if entry is None:
             self._listing(parent_of(path)).pop(path, None)
             return
@@ -60,7 +60,7 @@ class Scanner:
             self.watch.follow(f"{path}/")
 
     def is_behind_symlink(self, path: str) -> bool:
-        """Return whether we only know a path through a link, and so do not follow its changes."""
+        """Return whether `path` was reached through a symlink, so its changes are not tracked."""
         for part in filter(self._followed.__contains__, upward(path) if self._followed else ()):
             entry = entry_at(self.root, part)
             if entry and (entry.type, entry.inode) == (Type.SYMLINK, self._followed[part]):
@@ -69,7 +69,7 @@ class Scanner:
         return False
 
     def differences(self, also: Iterable[str], written: Iterable[str]) -> dict[str, Entry | None]:
-        """Return the present entries that differ from ours.
+        """Return the current metadata of each path that has changed (None if it was deleted).
 
         Args:
             also: the paths to look at besides those that inotify names. An empty one means all.
@@ -96,12 +96,12 @@ class Scanner:
         return found
 
     def discover(self, paths: Iterable[str]) -> Listing:
-        """Return the entries that we lack at these paths, which the scope has just got."""
+        """Return metadata for the files at or under `paths` that are not tracked yet."""
         found = sorted(self._look_at(paths, {}).items())
         return {path: entry for path, entry in found if entry and self.get(path) is None}
 
     def names_of(self, inode: int) -> list[str]:
-        """Return the known paths of a file that has several names."""
+        """Return all known paths (hard links) of the file with this inode."""
         number = inode.to_bytes(8, "little")
         folders = {*self._listings, *(f for f, packed in self._tree.items() if number in packed)}
         entries = (item for folder in folders for item in self._listing(folder).items())
@@ -120,7 +120,7 @@ class Scanner:
 
         @cache
         def state_of(folder: str) -> bool | None:
-            """Return whether a folder exists; None if it is, or lies in, a cache."""
+            """Return whether a directory exists, or None if it is a cache or inside a cache."""
             if not folder or not (above := state_of(parent_of(folder[:-1]))):
                 return not folder or above
             entry = entry_at(self.root, folder[:-1])
@@ -154,7 +154,7 @@ class Scanner:
             # A copy may have the size and the time of the file that it overwrites.
             if identity(old) != identity(new) or (written.get(path) and old != new):
                 found[path] = new
-                # A new folder must be known before what is in it.
+                # A new directory must be known before what is in it.
                 waiting += [parent_of(path)[:-1]] if new and self._lacks_parent(path) else []
         return found
 
@@ -162,7 +162,7 @@ class Scanner:
         return "/" in path and self.get(parent_of(path)[:-1]) is None
 
     def _children(self, folder: str, *, exists: bool) -> list[str]:
-        """Return the paths in a folder that may have changed."""
+        """Return the paths in a directory that may have changed."""
         if not exists:
             return list(self._listing(folder))
         self.watch.follow(folder)

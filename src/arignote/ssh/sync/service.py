@@ -1,4 +1,4 @@
-"""What runs beside each copy of a folder: it reports changes, and takes the others'."""
+"""The sync service for each copy of a directory, which reports and applies file changes."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ _CLOSE_SECONDS = 2.0
 
 
 class Service(Disk):
-    """Any thread may call these methods.
+    """Publishes one host's file changes and applies those from other hosts. Thread-safe.
 
     Args:
-        unfinished: a mirror's mark, which goes when the user's folder has all of its files.
+        unfinished: a mirror's marker file, removed once the local host has all of its files.
 
     Attributes:
         open_at_barrier: the files that were still being written at the last barrier.
@@ -89,7 +89,7 @@ class Service(Disk):
         self.endpoint.clock.ahead_seconds = ahead_seconds
 
     def follow(self) -> None:
-        """Report this disk's changes as they happen, until the workers have ended."""
+        """Report this host's file changes as they happen, until the workers have exited."""
         watch = self.endpoint.watch
         while not self._is_over.is_set():
             watch.has_events.clear()
@@ -102,7 +102,7 @@ class Service(Disk):
             watch.has_events.wait(_IDLE_SECONDS)
 
     def publish(self, also: Iterable[str] = (), snapshots: Collection[str] = ()) -> None:
-        """Return when the broker has all changes so far; see `Endpoint.refresh`."""
+        """Send all file changes so far to the launcher. Arguments are as in `Endpoint.refresh`."""
         endpoint, has_more = self.endpoint, True
         with self._publishing:
             self.absolute.adopt()
@@ -127,21 +127,21 @@ class Service(Disk):
                     endpoint.save_journal()
 
     def is_idle(self) -> bool:
-        """Return whether the broker has all changes so far, so that `publish` would do nothing."""
+        """Return whether all file changes have been reported, so `publish` would do nothing."""
         with self._publishing:
             self.absolute.adopt()
             with self.endpoint.lock:
                 return self.endpoint.is_idle()
 
     def settle_deletions(self) -> None:
-        """Publish the deletions that no worker has announced, once they have paused."""
+        """Wait until deletions that no worker announced have paused, then report them."""
         awaited = set(self.endpoint.unsettled)
         while not awaited.isdisjoint(self.endpoint.unsettled):
             time.sleep(_SETTLING_SECONDS)
             self.publish()
 
     def look(self, path: str, reads: bool) -> bool:
-        """Publish, since a worker needs a path; return whether this disk has anything there.
+        """Report pending changes because a worker needs `path`. Return whether it exists here.
 
         Args:
             reads: whether it opens the file. It then also gets a log, or a file that has stayed
@@ -154,20 +154,20 @@ class Service(Disk):
         return os.path.lexists(self.endpoint.root / path)
 
     def open_texts(self) -> list[str]:
-        """Return the texts that a worker keeps open, and whose last line is complete."""
+        """Return the text files that workers have open and that end with a complete line."""
         endpoint = self.endpoint
         with endpoint.lock:
             texts = [
                 path for path in endpoint.unfinished if "b" not in endpoint.modes.get(path, "b")
             ]
-            # A log changes all the time, so after its first lines it only travels when it is read.
+            # A log changes constantly, so after its first lines it is only sent when it is read.
             texts = [path for path in texts if not (is_log(path) and endpoint.scanner.get(path))]
         # An empty one is probably about to be written.
         filled = (path for path in texts if (entry := entry_at(endpoint.root, path)) and entry.size)
         return [path for path in filled if ends_with_line(endpoint.root / path)]
 
     def close(self) -> None:
-        """Note the last changes in a mirror's journal, and remove what was on its way."""
+        """Record the final changes in the journal, if any, and discard incomplete transfers."""
         self._is_over.set()
         if self.endpoint.lock.acquire(timeout=_CLOSE_SECONDS):
             with suppress(OSError):

@@ -1,4 +1,4 @@
-"""The launcher's side of one folder's cycle: its service, the broker, and the mirrors' flows."""
+"""Set up the launcher's side of syncing one directory with its copies on the remote hosts."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ from arignote.ssh.sync.waits import Waits
 
 
 class Session:
-    """The cycle between the user's folder and some mirrors, until `close`.
+    """Synchronizes one local directory with its remote copies until `close` is called.
 
     Args:
-        scanner: follows the user's folder.
-        ranks: the workers of each disk by its name, beginning with the user's folder.
-        lazy: the checkpoints of the user's folder.
+        scanner: follows the local directory.
+        ranks: the workers of each disk by its name, beginning with the local directory.
+        lazy: the checkpoints of the local directory.
 
     Attributes:
-        counters: each is called with the number of bytes that have travelled.
+        counters: each is called with the number of bytes transferred.
     """
 
     def __init__(
@@ -95,11 +95,11 @@ class Session:
         self._inbound = [self._start(self.flows[disk, HOME].run) for disk in calls]
 
     def label_of(self, disk: int) -> str:
-        """Return the folder in `aside` for the files of a disk."""
+        """Return the subdirectory of `.arignote/aside` that holds a host's backed-up files."""
         return f"{label_of(self.names[disk])}{self.original.prefix}".rstrip("/")
 
     def follow(self) -> None:
-        """Let changes flow in both directions."""
+        """Start syncing in both directions, and wait for the changes that are already pending."""
         for disk in range(HOME + 1, len(self.disks)):
             self._start(self.flows[HOME, disk].run)
         self._start(self._traffic.run)
@@ -111,7 +111,7 @@ class Session:
         self._start(self.service.follow)
 
     def drain(self, disks: Collection[int]) -> None:
-        """Wait until these disks have all that can still reach them."""
+        """Wait until these hosts have received all pending changes that can still be delivered."""
         broker = self.broker
 
         def is_moving(disk: int, path: str) -> bool:
@@ -128,12 +128,12 @@ class Session:
         )
 
     def join_flows(self) -> None:
-        """Once the broker is closed, wait until no flow changes the user's folder anymore."""
+        """Wait for the download threads to exit. The broker must be closed first."""
         for thread in self._inbound:
             thread.join()
 
     def close(self) -> None:
-        """End the flows, and remove what was on its way."""
+        """Stop syncing and discard incomplete transfers."""
         self.broker.close("the workers of this run have already exited")
         self.service.close()
 
@@ -142,7 +142,7 @@ class Session:
             count(size)
 
     def _say(self, line: str) -> None:
-        """Print a line from any thread."""
+        """Queue a message for printing. This is safe to call from any thread."""
         self._hosts.events.put(Event("", Said(line)))
 
     def _start(self, function: Callable[[], None]) -> threading.Thread:

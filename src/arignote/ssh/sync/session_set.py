@@ -1,4 +1,4 @@
-"""The cycles of all folders during one start of the workers, and what those need to use them."""
+"""Manage the sync sessions of all copied directories for one launch of the workers."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from arignote.ssh.worker.scope import Scope
 
 
 class SessionSet:
-    """One session for each of these `copies`, until `close`.
+    """Runs one sync session for each directory in `copies` until `close` is called.
 
     Args:
         ranks: the workers of each host.
-        own: the user's paths of the folders that some host has itself.
+        own: the user's paths of the directories that some host has itself.
         has_missed: see `OfRun`.
     """
 
@@ -53,7 +53,7 @@ class SessionSet:
         self._of_run = OfRun(self._order, most_gb, has_missed)
         self._sessions = {some.original.key: self._session_for(some) for some in copies}
         self._listed = {path: (Path(path), Scope()) for path in own}
-        """The folders whose order a host may ask for."""
+        """The directories whose order a host may ask for."""
         self._listed |= {key: (s.root, s.original.scope) for key, s in self._sessions.items()}
         workers = {
             key: ForWorkers(
@@ -71,19 +71,19 @@ class SessionSet:
 
     @property
     def missed(self) -> list[str]:
-        """See `Notices.missed`."""
+        """The paths that workers tried to read but that are not copied between hosts."""
         return [path for session in self._sessions.values() for path in session.notices.missed]
 
     def withheld(self, name: str) -> list[Path]:
-        """See `Siblings.withheld`."""
+        """Return the paths next to path arguments whose changes never reached the given host."""
         mirrored = (one for one in self._sessions.values() if name in one.names[1:])
         return [p for one in mirrored for p in one.siblings.withheld(one.names.index(name, 1))]
 
     def serve_workers(self, paths: Mapping[str, str]) -> dict[str, dict[str, Any]]:
-        """Let changes flow. If a host is lost, the attempt will find that.
+        """Start syncing and return each host's worker setup. The caller detects lost hosts later.
 
         Args:
-            paths: the working folder of each host.
+            paths: the working directory of each host.
 
         Returns:
             For each host, some arguments of its workers' `agent_client.Agent`.
@@ -126,7 +126,7 @@ class SessionSet:
         return setups
 
     def merge(self, *, has_succeeded: bool) -> set[tuple[str, str]]:
-        """Let the last files arrive; return the key and the host of each mirror that is done."""
+        """Fetch the last files, and return (directory key, host) for each fully retrieved copy."""
         merges = {
             key: FinalMerge(one, self._hosts, self._console) for key, one in self._sessions.items()
         }
@@ -136,7 +136,7 @@ class SessionSet:
         return {(key, name) for key, names in done.items() for name in names}
 
     def close(self) -> None:
-        """End all sessions, and name the user's files that have left as siblings."""
+        """Close all sessions, and report uploaded files that the user did not pass explicitly."""
         for session in self._sessions.values():
             session.close()
             for line in session.siblings.lines():
@@ -162,7 +162,7 @@ class SessionSet:
         scanner = Scanner(copies.watch, copies.tree, scope, copies.listed.followed)
         session = Session(self._hosts, copies.original, scanner, ranks, copies.lazy, self._of_run)
         session.broker.home.hard_linked.update(copies.listed.hard_linked)
-        # The workers of a host that mounts an outside folder tell us of no barrier.
+        # The workers of a host that mounts an outside directory tell us of no barrier.
         session.cycle.scans = copies.is_mounted and not is_working
         return session
 

@@ -1,6 +1,6 @@
-"""Share the siblings of a named path, such as `run_state.json` beside `run`, as the workers ask.
+"""Sync on demand the files whose names start with a path argument, such as `run.json` for `run`.
 
-Scripts add suffixes to their output's path, but `run notes.txt` may be the user's private file. So
+Scripts add suffixes to output paths, but a *sibling* such as `run notes.txt` may be private. So
 the launcher's scanner begins without any sibling, whether or not the path exists, and only learns:
 
     a worker's Python writes in one     it counts as named from then on (`claim`)
@@ -44,7 +44,7 @@ _MOST_IN_FOLDER, _MOST_NAMED = 3, 20
 
 
 class Siblings:
-    """The siblings in one folder. Any thread may call these methods.
+    """Shares files whose names start with a path argument (siblings) on demand. Thread-safe.
 
     Attributes:
         unseen: the content ids of the user's files that a host has replaced without knowing them.
@@ -73,11 +73,11 @@ class Siblings:
         self.unseen: set[str] = set()
 
     def may_arrive(self, path: str) -> bool:
-        """Return whether a path that a worker here has missed may be on its way from a mirror."""
+        """Return whether `path` is missing locally but could still arrive from a remote host."""
         return self._all.covers(path) and not os.path.lexists(self._root / path)
 
     def answer(self, disk: int, path: str, access: Access) -> set[str]:
-        """A worker on a mirror needs a path; return those of which the mirrors now learn."""
+        """Share the paths that a remote worker's lookup needs. Return the newly shared paths."""
         if not self._all.reaches(path) or self._known.covers(path):
             return set()
         if (sibling := self._all.sibling_of(path)) and (why := self._why_never(path)):
@@ -91,7 +91,7 @@ class Siblings:
         return {shown for one in paths for shown in self.show(one)}
 
     def show(self, path: str, symlinks: int = _MOST_SYMLINKS) -> list[str]:
-        """Give the mirrors the name of one path; return the paths that are new to them."""
+        """Tell the remote hosts that `path` exists, and return the paths that are new to them."""
         if not self._is_hidden(path) or self._known.has(path):
             return []
         with self._broker.changed:
@@ -104,7 +104,7 @@ class Siblings:
             return found + self._discover(parts)
 
     def take(self, change: Change) -> Change:
-        """Return a mirror's change as the broker must see it. Compiled code claims nothing."""
+        """Share a file that a remote host wrote unannounced, and return the adjusted change."""
         if change.entry and self._is_hidden(change.path):
             is_new = change.path in self.show(change.path)
             old = self._home.version_at(change.path)
@@ -117,7 +117,7 @@ class Siblings:
         return change
 
     def claim(self, path: str) -> list[str]:
-        """A worker is about to write a path; return it, or its sibling, if that counts as named."""
+        """Start syncing a path that a worker is about to write, and return the claimed paths."""
         sibling = self._all.sibling_of(path)
         if not is_plain(path) or not sibling or self._why_never(path):
             return []
@@ -140,14 +140,14 @@ class Siblings:
         return named
 
     def note_sent(self, disk: int, version: Change) -> None:
-        """A mirror gets the bytes of a version."""
+        """Record that the contents of a file version are sent to a remote host."""
         self._delivered.add((disk, version.content_id))
         is_users = version.is_file and not (version.by_worker or version.is_private)
         if is_users and self._all.sibling_of(version.path):
             self._sent[disk].add(version.path)
 
     def withheld(self, disk: int) -> Iterator[Path]:
-        """Yield the siblings with a file that changed during the run and is missing in a mirror."""
+        """Yield the sibling paths whose changes during the run never reached a remote host."""
 
         def is_missing(path: str) -> bool:
             with self._broker.changed:
@@ -163,7 +163,7 @@ class Siblings:
                 yield Path(whole)
 
     def lines(self) -> Iterator[str]:
-        """Yield a line for each host that has got files which no worker of this run has written."""
+        """Yield a message for each host that received files the user did not pass explicitly."""
         while self._sent:
             disk, paths = self._sent.popitem()
             groups, names = defaultdict(list), []
@@ -189,7 +189,7 @@ class Siblings:
         return privacy.why_never(self._root / sibling)
 
     def _below(self, path: str, access: Access) -> Iterator[str]:
-        """Yield the paths in a folder that a listing, or a removal, must know."""
+        """Yield the paths under a directory that must be revealed to list, move or delete it."""
         is_moved = access is Access.MOVE and bool(self._all.sibling_of(path))
         folder = path and f"{path}/"
         if (is_moved or access is Access.LIST) and has_only_folders_above(self._root, folder):
@@ -199,13 +199,13 @@ class Siblings:
                     yield from self._below(folder + name, access)
 
     def _targets(self, path: str) -> Iterator[str]:
-        """Yield where the links on the way to a path lead, since the worker will follow them."""
+        """Yield `path` as resolved through each of its symlinks, which the worker will follow."""
         for part in filter(self._all.sibling_of, upward(path)):
             if (entry := entry_at(self._root, part)) and entry.type == Type.SYMLINK:
                 yield os.path.normpath(parent_of(part) + entry.target + path[len(part) :])
 
     def _is_small(self, path: str) -> bool:
-        """Return whether a path may count as named; say so once if it may not."""
+        """Return whether `path` is within the size limit, and warn once if it is not."""
         if path not in self._fits:
             scan = OutsideScan(self._root, Scope([path]))
             is_folder = (entry := entry_at(self._root, path)) and entry.type == Type.FOLDER

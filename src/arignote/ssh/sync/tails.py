@@ -1,4 +1,4 @@
-"""In a mirror, find the new lines of logs, and of other texts to which a worker appends."""
+"""Find the lines appended to logs and text files on a remote host, so that only those are sent."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class _Position:
 
 
 class Tails:
-    """Remembers how much of each log in `root` has been sent.
+    """Tracks how much of each log file under `root` has been sent to the launcher.
 
     Attributes:
         unsent: the lines that the launcher has not got yet.
@@ -35,7 +35,10 @@ class Tails:
         self.unsent: list[Lines] = []
 
     def before_write(self, path: str, mode: str) -> None:
-        """A worker is about to open a file in this mode, and all earlier changes are recorded."""
+        """Update the read position for a file that a worker is about to open in `mode`.
+
+        All earlier changes to the file must already be recorded.
+        """
         if "a" in mode and ("b" not in mode or is_log(path)):
             if not self._is_valid(path):
                 self.start_at_end(path)
@@ -45,23 +48,23 @@ class Tails:
             self._positions.pop(path, None)
 
     def start_at_end(self, path: str) -> None:
-        """Let only the bytes that are added from now on count as new."""
+        """Move the read position to the end of the file, so that only later bytes are sent."""
         size = entry.size if (entry := entry_at(self._root, path)) else 0
         self._positions[path] = _Position(size, self._before(path, size))
 
     def after_whole(self, path: str, size: int) -> None:
-        """A file with this size has arrived or left as a whole, or has been removed."""
+        """Reset the read position after a file was transferred in full or deleted."""
         if path in self._positions:
             self._positions[path] = _Position(size, self._before(path, size))
 
     def withdraw(self, path: str, base: str) -> str:
-        """Drop a log's unsent lines; return the content id before them, or else `base`."""
+        """Drop a log's unsent lines. Return the content id that preceded them, or else `base`."""
         bases = [lines.version.base for lines in self.unsent if lines.version.path == path]
         self.unsent = [lines for lines in self.unsent if lines.version.path != path]
         return bases[0] if bases else base
 
     def follows(self, path: str, entry: Entry, *, is_new: bool) -> bool:
-        """Return whether a file's change is known to consist of new lines."""
+        """Return whether a file is known to have changed only by appending."""
         if is_new and is_log(path):
             self._positions.setdefault(path, _Position())
         return self._is_valid(path) and (self.lags(path, entry) or not entry.size)
@@ -71,7 +74,7 @@ class Tails:
         return self._positions[path].offset < entry.size
 
     def read(self, version: Change, *, is_open: bool) -> bool:
-        """Add some of a log's new lines to `unsent`; return whether all are there now."""
+        """Queue the next chunk of new log lines, and return whether the end was reached."""
         path, position = version.path, self._positions[version.path]
         data = self._read(path, position.offset, min(version.size - position.offset, _MOST_BYTES))
         is_cut = len(data) == _MOST_BYTES

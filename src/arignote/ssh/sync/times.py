@@ -1,6 +1,6 @@
-"""Give files and folders their times by the user's clock, on every host.
+"""Adjust file and directory timestamps on every host to match the local host's clock.
 
-Scripts find their newest checkpoint by these times, and the Trainer deletes the oldest folder.
+Scripts find their newest checkpoint by these times, and the Trainer deletes the oldest directory.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _LEAST_SECONDS = 0.05
 
 
 class Clock:
-    """The clock of the host that has the folder `root`.
+    """Corrects the timestamps under `root` for this host's clock offset from the local host.
 
     Attributes:
         ahead_seconds: how far it is ahead of the user's.
@@ -39,7 +39,7 @@ class Clock:
         self.begun_ns = file_time_ns()
 
     def correct(self, path: str, entry: Entry | None) -> Entry | None:
-        """Set the time of a file or a folder if this clock has given it; return its entry."""
+        """Convert a path's mtime to the local host's clock if needed, and return its metadata."""
         if abs(self.ahead_seconds) < _LEAST_SECONDS or not entry or entry.type == Type.SYMLINK:
             return entry
         ahead_ns, age_ns = int(1e9 * self.ahead_seconds), entry.ctime_ns - entry.mtime_ns
@@ -57,11 +57,11 @@ class Clock:
 
 @contextmanager
 def keeping_times(root: Path, changes: Sequence[Change]) -> Iterator[None]:
-    """Let folders get the times at which these changes were made, not those of their arrival."""
+    """Set directory mtimes to when the changes were made instead of when they arrived."""
     times: dict[str, int] = {}
     for change in changes:
         if (parent := parent_of(change.path)[:-1]) not in times:
-            # Python's imports notice a new module by the time of its folder, so it must differ.
+            # Python's imports notice a new module by the time of its directory, so it must differ.
             times[parent] = entry.mtime_ns + 1000 if (entry := entry_at(root, parent)) else 0
         if change.entry:
             folder = change.path if change.content_id == FOLDER else parent

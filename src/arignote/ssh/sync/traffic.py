@@ -1,4 +1,4 @@
-"""What the launcher measures beside the flows: the use of the link, its rate, and the clocks."""
+"""Monitor file transfer activity, bandwidth and clock offsets from the launcher."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ _CLOCK_SECONDS = 60.0
 _CLOCK_TRIALS = 3
 _PROBE_BYTES = 1 << 19
 _ASSUMED_RATE = 1e6
-"""We calculate with this rate until the files are large enough to deserve a probe."""
+"""The assumed bytes per second until the checkpoints are large enough to justify a probe."""
 _PROBED_FROM_BYTES = 50e6
 
 
 class Traffic:
-    """Counts the bytes of all flows.
+    """Tracks the volume of file transfers and estimates how long checkpoint downloads will take.
 
     Args:
-        agents: those of all hosts with workers.
-        lazy: the checkpoints that the user's folder has at the start.
+        agents: the helper processes of all hosts with workers.
+        lazy: the checkpoints that the local directory has at the start.
     """
 
     def __init__(
@@ -53,15 +53,15 @@ class Traffic:
         self._most_at_start = max(sizes.values(), default=0)
 
     def count(self, size: int) -> None:
-        """Take note of bytes that have travelled."""
+        """Add `size` to the number of bytes transferred."""
         self._bytes += size
 
     def backlog_seconds(self) -> float:
-        """Return how long all mirrors would need to fetch the largest folder of checkpoints."""
+        """Estimate the time to send the largest checkpoint directory to all remote hosts."""
         return len(self._mirrors) * self._backlog() / (self._rate or _ASSUMED_RATE)
 
     def run(self) -> None:
-        """Measure until the broker is closed."""
+        """Monitor transfers, bandwidth and clock offsets until the broker is closed."""
         clocks_at = time.monotonic()
         while not self._broker.why_closed:
             with suppress(OSError):
@@ -83,7 +83,7 @@ class Traffic:
             return max(self._most_at_start, max(self._broker.lazy_bytes.values(), default=0))
 
     def _compare_clocks(self) -> None:
-        """Clocks drift by seconds in a day, and may be set at any time."""
+        """Measure each remote host's clock offset again, since clocks drift and can be reset."""
         for index, mirror in enumerate(self._mirrors):
             ahead, seconds = clock_ahead(mirror.clock)
             self._round_trips[index] = min(self._round_trips[index], seconds)
@@ -93,7 +93,7 @@ class Traffic:
 
 
 def clock_ahead(ask: Callable[[], float]) -> tuple[float, float]:
-    """Return how far a host's clock is ahead of ours, and the round trip that has shown it."""
+    """Return how far a remote clock is ahead of ours and the round-trip time, in seconds."""
     trials = []
     for _ in range(_CLOCK_TRIALS):
         before, theirs, after = time.time(), ask(), time.time()
@@ -102,7 +102,7 @@ def clock_ahead(ask: Callable[[], float]) -> tuple[float, float]:
 
 
 def _rate_to(mirror: Disk) -> float:
-    """Return a lower bound of the link's bytes per second."""
+    """Measure a lower bound on the bandwidth to a remote host, in bytes per second."""
     data, begun = os.urandom(_PROBE_BYTES), time.monotonic()
     mirror.stage([], data)
     # A longer time is that of an outage.

@@ -1,7 +1,7 @@
-"""Make other hosts' changes on this disk, each by one rename.
+"""Apply file changes from other hosts to this host's directory, using one rename per file.
 
-Any program may use the folder meanwhile, and none asks us first. So we swap the new file with the
-old one, and then examine what we have taken. If it has changed or is open, we swap it back.
+Other programs may use the directory at any time. We therefore swap the new file with the old file
+first and inspect the old file afterward. If it has changed or is open, we swap it back.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ _RACES = (FileNotFoundError, FileExistsError, NotADirectoryError, IsADirectoryEr
 
 
 class Transition:
-    """Changes the folder of `endpoint`, and keeps displaced files below `label` in `aside`.
+    """Applies incoming changes to a directory, and backs up replaced files when necessary.
 
     Attributes:
         arrived: for each path that another host has changed, that change's count of barriers.
-        in_use: the folders into which a worker is about to write, and until when they must stay.
+        in_use: the directories that a worker is about to write into, and how long they must stay.
     """
 
     def __init__(self, endpoint: Endpoint, contents: Contents, aside: Aside, label: str) -> None:
@@ -61,7 +61,7 @@ class Transition:
     def apply(
         self, changes: Sequence[Change], seen: int, kept: Collection[str] | None
     ) -> dict[str, Problem]:
-        """Make these changes; return why some paths have not taken theirs.
+        """Apply the changes, and return the reason for each path that could not be updated.
 
         Args:
             seen: how many of this disk's changes the broker knew when it decided.
@@ -88,19 +88,19 @@ class Transition:
         return problems
 
     def release(self, kept: Collection[str]) -> None:
-        """Delete the displaced files that nobody needs anymore."""
+        """Delete the backups of replaced files, except those in `kept` or with user data."""
         for key, (_, version) in list(self._contents.displaced.items()):
             if key not in kept and not self.is_users(version):
                 self.delete_displaced(key)
 
     def delete_displaced(self, content_id: str) -> None:
-        """Delete a displaced file."""
+        """Delete the backup of a replaced file."""
         location, _ = self._contents.displaced.pop(content_id)
         location.unlink(missing_ok=True)
         remove_empty_folders(location.parent)
 
     def spare(self, path: str) -> None:
-        """Copy a file from before the run aside, since a worker here is about to replace it."""
+        """Back up a file from before the run that a local worker is about to replace or delete."""
         with self._endpoint.lock:
             self._endpoint.discover(path)
             old = self._endpoint.current(path)
@@ -117,7 +117,7 @@ class Transition:
                 copy.unlink(missing_ok=True)
 
     def make_parents(self, path: str) -> bool:
-        """Create the folders above a path; return False if a link, a file or a cache is there."""
+        """Create the parent directories. Return False if a symlink, file or cache is in the way."""
         if not has_only_folders_above(self._root, path):
             return False
         for folder in reversed(list(ancestors(path))):
@@ -201,7 +201,7 @@ class Transition:
                 self.delete_displaced(version.content_id)
 
     def _prepare(self, version: Change, leaving: set[Path]) -> Path:
-        """Return a name in the staging folder that has the version; it is free for a folder."""
+        """Return a staging path that holds the version. For a directory, nothing is created."""
         entry, new = version.entry, self._staging.new_path()
         assert entry is not None
         if entry.type == Type.SYMLINK:
@@ -225,7 +225,7 @@ class Transition:
         return new
 
     def _unprepare(self, version: Change, new: Path) -> None:
-        """Keep bytes that have travelled for the next try."""
+        """Undo `_prepare`, keeping any transferred data for the next attempt."""
         if new.is_file() and not new.is_symlink() and new.stat().st_nlink == 1:
             self._staging.add(version.content_id, new)
         else:
@@ -234,7 +234,7 @@ class Transition:
     def _change(
         self, change: Change, new: Path, kept: set[str], problems: dict[str, Problem]
     ) -> Problem:
-        """Give a path the file `new`, a folder, or nothing; return why that has failed."""
+        """Apply one change, using the staged file `new`. Return the problem, or "" on success."""
         endpoint, path, whole = self._endpoint, change.path, self._root / change.path
         if self._has(change):
             return ""
@@ -245,7 +245,7 @@ class Transition:
             return Why.OBSTRUCTED
         if old.content_id == FOLDER:
             if not _remove_folder(whole):
-                # What the other host has not removed stays, and so does its folder.
+                # What the other host has not removed stays, and so does its directory.
                 below = {why for other, why in problems.items() if other.startswith(f"{path}/")}
                 return Why.LATER if Why.LATER in below else Why.OBSTRUCTED
             endpoint.note(Change(path), old_entry := None)
@@ -298,7 +298,7 @@ class Transition:
             self._contents.displaced[old.content_id] = location, old
 
     def _is_from_before(self, version: Change) -> bool:
-        """Return whether a version is older than the run. An excluded one may have a newer id."""
+        """Return whether a file version existed before the run started."""
         if version.content_id.startswith(START):
             return True
         endpoint, entry = self._endpoint, version.entry
@@ -311,13 +311,13 @@ class Transition:
         if version.disk == HOME and self._endpoint.excludes(version.path):
             # A file that a worker has appended to still has the user's data.
             must_stay |= version.has_read_base or not version.by_worker
-        # Compiled code writes checkpoints without telling us, and they must not pile up aside.
+        # Native code writes checkpoints without telling us, and they must not pile up aside.
         is_of_run = version.by_worker or version.is_lazy
         return self._endpoint.disk == HOME and (must_stay or not is_of_run)
 
 
 def _with_properties(file: Path, wanted: Entry, path: str) -> Entry:
-    """Give a staged file its mode and its time, and return its entry."""
+    """Set a staged file's permissions and mtime from `wanted`, and return its metadata."""
     if not file.is_symlink():
         # Some file systems have no modes.
         with suppress(PermissionError):
@@ -334,7 +334,7 @@ def _with_properties(file: Path, wanted: Entry, path: str) -> Entry:
 def _swap_checked(
     ours: Path, theirs: Path, expected: Entry | None, new: Entry | None
 ) -> tuple[bool, Entry | None]:
-    """Swap two names if `theirs` is as `expected`; return whether we did, and the new entry."""
+    """Swap two files if `theirs` matches `expected`. Return success and the new metadata."""
     if new and not os.path.lexists(ours):
         raise FileNotFoundError(ours)
     try:
@@ -351,7 +351,7 @@ def _swap_checked(
     is_open = is_being_written(ours)
     taken = entry_at(ours.parent, ours.name)
     if taken and expected and taken.type == expected.type == Type.SYMLINK:
-        # A link's target has another meaning in our folder. A placeholder may be written through.
+        # A link's target resolves differently in staging. A placeholder may be written through.
         taken = taken._replace(target=expected.target)
         is_open = is_placeholder(expected.target) and os.path.lexists(expected.target)
     if is_open or (os.path.lexists(ours) and identity(taken) != identity(expected)):
@@ -361,7 +361,7 @@ def _swap_checked(
 
 
 def _remove_folder(folder: Path) -> bool:
-    """Return False if the folder is not empty, or is a mount point."""
+    """Remove a directory. Return False if it is not empty or is a mount point."""
     try:
         folder.rmdir()
     except OSError as error:

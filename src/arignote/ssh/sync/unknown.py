@@ -1,8 +1,8 @@
-"""Keep the user's other work in a folder from stalling or ending the run.
+"""Prevent files that unrelated local programs write from stalling or ending the run.
 
-A file of unknown origin travels, since pyarrow or `tar` may have written it for the workers. If it
-is rewritten faster than it travels, does not fit, or exceeds the limit, it is *deferred*. The
-mirror then gets a placeholder in place of its old version, and nobody waits for the bytes.
+A file of unknown origin is synced, since pyarrow or `tar` may have written it for the workers. If
+it changes faster than it can be sent, does not fit, or exceeds the size limit, it is *deferred*:
+the remote host gets a placeholder instead of its old version, and nobody waits for the data.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ TOO_MUCH = "new files written by other programs exceed the launch.copy_gb limit"
 
 
 def is_unknown(head: Change) -> bool:
-    """Return whether some program here has written a file during the run, and it must travel."""
+    """Return whether a file to sync was written locally during the run by an unknown program."""
     is_new = head.disk == HOME and head.is_file and not head.content_id.startswith(START)
     return is_new and not (head.by_worker or head.is_lazy or head.is_private or head.is_snapshot)
 
 
 class UnknownFiles:
-    """Callers hold the broker's lock.
+    """Limits uploads of files that no worker wrote. Callers must hold the broker's lock.
 
     Args:
-        most_bytes: the limit for all of them.
+        most_bytes: the limit on their total size.
         on_deferred: is called with a disk, a path and the reason.
         scope: what it has but does not cover is always deferred; see `siblings.py`.
     """
@@ -42,7 +42,7 @@ class UnknownFiles:
         self._deferred: dict[str, set[int]] = defaultdict(set)
 
     def admit(self, head: Change, before: str | None) -> bool:
-        """Take note of a new head; return False if it exceeds the limit.
+        """Account for a new file version, and return False if it exceeds the size limit.
 
         Args:
             before: the path that has had these contents, if any.
@@ -61,12 +61,12 @@ class UnknownFiles:
         return True
 
     def defer(self, disk: int, path: str, why: str) -> None:
-        """Defer a path until a worker writes it, or it is removed. No reason means no line."""
+        """Send `path` to a host only on demand, and report the reason `why` unless it is empty."""
         if disk not in self._deferred[path]:
             self._deferred[path].add(disk)
             if why:
                 self._on_deferred(disk, path, why)
 
     def is_deferred(self, disk: int, path: str) -> bool:
-        """Return whether a disk only gets a placeholder."""
+        """Return whether a host gets a placeholder for `path` instead of the file's contents."""
         return disk in self._deferred.get(path, ()) or not self._scope.covers(path)

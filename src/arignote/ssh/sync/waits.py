@@ -1,4 +1,4 @@
-"""Wait until the flows have done the tasks that a worker or the launcher needs."""
+"""Block until the file transfers that a worker or the launcher needs have finished."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from arignote.ssh.sync.notices import Notices
 from arignote.ssh.sync.unknown import REWRITTEN, is_unknown
 
 LONG_SECONDS = 5.0
-"""A longer wait gets a line."""
+"""A message is printed if a wait takes longer than this."""
 STUCK_SECONDS = 300.0
-"""We wait so long for a file that is being written again, or for a disk that puts a change off."""
+"""The timeout for a file that keeps being rewritten, or a change that keeps being postponed."""
 _MOST_NAMED = 1000
 
 
 class Waits:
-    """Any thread may call these methods."""
+    """Waits for pending file transfers. All methods are thread-safe."""
 
     def __init__(self, broker: Broker, logs: Logs, notices: Notices) -> None:
         self._broker, self._logs, self._notices = broker, logs, notices
 
     def wait(self, disks: Collection[int], matters: Callable[[str], bool]) -> bool:
-        """Wait until these disks have the changes so far to the paths that matter.
+        """Wait until `disks` have received all changes so far to the paths that `matters` accepts.
 
         Nobody waits for a file that is open on either side, since its writer may be waiting for us.
         If a host is lost, the launcher ends the workers, which must not fail before for its files.
@@ -74,7 +74,7 @@ class Waits:
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Tell the flows that a worker waits."""
+        """Mark a worker as waiting within this context, so that transfers are not throttled."""
         broker = self._broker
         with broker.changed:
             broker.waiters += 1
@@ -88,7 +88,7 @@ class Waits:
     def _defer_rewritten(
         self, pending: Sequence[tuple[int, str, Task]], awaited: dict[str, str]
     ) -> None:
-        """`awaited` has the content id that each path had when this wait first met it."""
+        """Stop waiting for large files that other programs have rewritten during this wait."""
         for disk, path, _ in pending:
             head = self._broker.heads[path]
             is_rewritten = awaited.setdefault(path, head.content_id) != head.content_id
@@ -103,7 +103,7 @@ class Waits:
             for path, own in broker.tasks[disk].items():
                 if own.since > limit or not matters(path):
                     continue
-                # A mirror only gets what the user's folder has.
+                # A mirror only gets what the local directory has.
                 first = HOME if path in broker.tasks[HOME] else disk
                 task, writer = broker.tasks[first][path], broker.heads[path].disk
                 is_lost = broker.is_lost(first) or broker.is_lost(writer)

@@ -1,7 +1,7 @@
-"""What runs within each worker of a run over ssh.
+"""Code that runs inside each worker process of a run launched over ssh.
 
 `rank_env.py` and `nested.py` let any command be a worker. The other files act if the run has other
-hosts, and mostly if those have a copy of the working folder; see `ssh/sync/`.
+hosts, and mostly if those have a copy of the working directory; see `ssh/sync/`.
 
 `site/sitecustomize.py` calls `install` when Python starts, and `import torch` calls it again. So
 these files import little. Loader processes and other children of the worker get the same patches.
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 
 def install() -> None:
-    """Make this process the worker if it may be, and patch Python's functions for files."""
+    """Set up this process as a worker if applicable, and patch Python's file functions."""
     from arignote.ssh.worker import agent_client, nested, program, rank_env
 
     rank_env.take(nested.start)
@@ -23,7 +23,7 @@ def install() -> None:
 
 
 def install_barriers() -> None:
-    """Patch torch's barriers. These patches come last, so that they enclose all of our waits."""
+    """Patch torch's barriers. This runs last, so that these patches wrap all of our others."""
     from arignote.ssh.worker import agent_client, joining
 
     joining.install()

@@ -1,4 +1,4 @@
-"""A worker's connection to the agent that keeps its copy of the working folder."""
+"""A worker's client for the agent, the helper process that syncs files on the worker's host."""
 
 from __future__ import annotations
 
@@ -17,29 +17,29 @@ from arignote.ssh.rpc.values import encode, parse
 from arignote.ssh.worker.protocol import WORKING, Workers
 
 SETUP = "files.json"
-"""This file in the control folder has the arguments of `Agent`, if it has other hosts."""
+"""The file in the control directory with the arguments of `Agent`, if the run has other hosts."""
 OUTSIDE = "outside.json"
-"""This one has `Agent.outside`, since a worker of 0.8.0 would crash on a further argument."""
+"""The file with `Agent.outside`. It is separate because 0.8.0 workers reject extra arguments."""
 ABOVE = "above"
-"""This folder in the control folder stands for the missing folders above a path of `--copy`."""
+"""A directory in the control directory that stands in for missing parents of `--copy` paths."""
 
 
 class Agent:
-    """Any thread and any child of a worker may ask the agent.
+    """Client for the host's file sync process, usable from any thread or child of a worker.
 
     Attributes:
-        root: this host's working folder.
+        root: this host's working directory.
         has_copies: whether any host has a mirror. Otherwise there is nobody to ask.
-        has_cycle: whether the working folder has mirrors, and not only outside folders.
-        disk: the service of this host's folders, if `has_copies`.
+        has_cycle: whether the working directory has mirrors, and not only outside directories.
+        disk: the service of this host's directories, if `has_copies`.
         outside: the arguments of `outside.Outside`.
         redirects: where this host has each usual name of a path of `--copy`.
-        aliases: the paths that it has on the other hosts.
-        originals: for each folder on this host whose listings must have the launcher's order, the
+        aliases: the paths of the working directory on the other hosts.
+        originals: for each directory on this host that must be listed in the launcher's order, the
             `original` of `Workers.order`.
         begun_ns: the time at which the workers were started, by the user's clock.
-        ctimes: in a mirror, those of the user's checkpoints, by their sizes and times.
-        sentinels: in a mirror, the folder for `sentinels.py`.
+        ctimes: in a mirror, the ctimes of the local host's checkpoints, keyed by size and mtime.
+        sentinels: in a mirror, the directory for `sentinels.py`.
     """
 
     def __init__(
@@ -87,16 +87,16 @@ class Agent:
 
 class _Connection(socket.socket):
     def __del__(self) -> None:
-        """Close it when its thread ends, without a ResourceWarning."""
+        """Close the socket when its thread exits, to avoid a ResourceWarning."""
         self.close()
 
 
 @cache
 def find() -> Agent | None:
-    """Return the agent; None if the run has no other host, or this is no worker over ssh."""
+    """Return the file sync client, or None unless this is a worker in a multi-host ssh run."""
     folder = os.environ.get("ARIGNOTE_CONTROL")
     with suppress(OSError), open(f"{folder}/{SETUP}", "rb") as file:
-        # Under MPI, other hosts get the variable too, and there anybody could create the folder.
+        # Under MPI, other hosts get the variable too, and there anybody could create the directory.
         if folder and os.fstat(file.fileno()).st_uid == os.geteuid():
             agent = Agent(**json.load(file))
             with suppress(FileNotFoundError), open(f"{folder}/{OUTSIDE}", "rb") as more:

@@ -1,4 +1,4 @@
-"""Let each barrier also wait for the files that any worker has closed before it."""
+"""Patch barriers to also wait until files written before the barrier have reached every host."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SLOW_BYTES = 10_000_000
 
 @cache
 def install() -> None:
-    """Replace the barriers, the collectives of objects and some compiled functions for good."""
+    """Permanently patch barriers, object collectives and file I/O in native libraries."""
     after_import("safetensors", patch_safetensors)
     after_import("sqlite3", patch_sqlite)
     internals.Patch(lambda: torch, "save", _saving).hold()
@@ -34,7 +34,7 @@ def install() -> None:
 
 
 def _saving(save: Callable[..., None]) -> Callable[..., None]:
-    """Another worker may wait for a saved file, while this one waits in a collective."""
+    """Wrap `torch.save` to sync the file and extend timeouts while a large file is transferred."""
     noted = noting_write(save)
 
     @wraps(save)
@@ -63,7 +63,7 @@ def _around(call: Collective, run: Callable[[], Any]) -> Any:
 
 
 def _around_start(original: Callable[..., None], *arguments: Any, **options: Any) -> None:
-    """A training that follows another one in a shell script must find its results."""
+    """Run `init_process_group` as a file barrier, so that earlier jobs' outputs are visible."""
     # A worker's child may create a group of its own.
     if os.getenv("ARIGNOTE_STARTED") != str(os.getpid()):
         original(*arguments, **options)
@@ -80,7 +80,7 @@ def _leave() -> None:
 
 
 class _Work(dist.Work):
-    """An asynchronous barrier, which counts when the script waits for it."""
+    """The handle of an asynchronous barrier. Its `wait` also waits for file transfers."""
 
     def __init__(self, work: Any, leave: Callable[[], None]) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Ask for files on behalf of compiled code, which bypasses Python's `open`."""
+"""Add file sync hooks to native libraries that bypass Python's `open`, such as safetensors."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ Function = Callable[..., Any]
 
 
 def noting_write(save: Function, name: str = "f") -> Function:
-    """Return a replacement for a compiled writer whose second argument, `name`, is the file."""
+    """Wrap a native function such as `torch.save` to notify the sync service before it writes.
+
+    The file is the function's second positional argument, or the keyword argument `name`.
+    """
 
     def prepared(file: Any) -> Any:
         paths().before_write(file := paths().located(file), None, "wb")
@@ -32,7 +35,7 @@ def noting_write(save: Function, name: str = "f") -> Function:
 
 
 def patch_sqlite() -> None:
-    """SQLite would create an empty database if another host still has the file open."""
+    """Patch `sqlite3.connect` to fetch the database first instead of creating an empty one."""
     module: Any = sys.modules["sqlite3"]
     original = module.connect
 
@@ -50,7 +53,7 @@ def patch_sqlite() -> None:
 
 
 def patch_safetensors() -> None:
-    """Scripts read these files without asking whether they exist."""
+    """Patch safetensors to download files before reading them and to announce its writes."""
     module: Any = sys.modules["safetensors"]
     original = module.safe_open
 

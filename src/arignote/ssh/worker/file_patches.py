@@ -1,7 +1,7 @@
-"""Let Python's functions for files see the user's folder, and not only this host's cache of it.
+"""Patch Python's file functions so that workers see files as if on a shared file system.
 
-Most patches first try what the script has asked for, and only do more if the file is missing.
-Compiled code asks for no checkpoint, but it usually follows an `exists`, so that fetches one.
+Most patches try the original call first, and only contact other hosts if the file is missing.
+Native code cannot trigger a download but usually follows `exists`, so `exists` downloads the file.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _ON_CONTENTS = ("chmod", "chown", "utime", "truncate", "getxattr", "setxattr", "
 
 @cache
 def install() -> None:
-    """Replace the functions for good."""
+    """Permanently patch Python's file, subprocess and import functions in this process."""
     if paths().is_worker and paths().agent.sentinels:
         with suppress(OSError):
             sentinels.open_in(paths().agent.sentinels)
@@ -171,7 +171,7 @@ def _access(paths: Paths, original: Function) -> Function:
 
 
 def _as_written(paths: Paths, path: Any, dir_fd: int | None, status: os.stat_result) -> Any:
-    """Another host's file gets its ctime when it arrives, and files arrive in any order."""
+    """Correct a synced file's ctime, which would otherwise show when the file arrived."""
     agent, time_ns = paths.agent, status.st_mtime_ns
     if not agent.has_copies:
         return status
@@ -190,9 +190,9 @@ def _mkdir(paths: Paths, original: Function) -> Function:
             original(ours, mode, dir_fd=dir_fd)
         except (FileNotFoundError, FileExistsError):
             if ours is not path and os.path.isdir(os.path.dirname(os.path.abspath(path))):
-                # This host has the folder above under the user's name, but its mirror has not.
+                # This host has the directory above under the user's name, but its mirror has not.
                 os.makedirs(os.path.dirname(paths.real(ours)), exist_ok=True)
-            # Another host may have made the folder above, or have renamed this one.
+            # Another host may have made the directory above, or have renamed this one.
             if not paths.catch_up(ours, dir_fd, Access.WRITE):
                 raise
             is_made = False
@@ -205,7 +205,7 @@ def _mkdir(paths: Paths, original: Function) -> Function:
             if not (os.path.isdir(paths.real(ours, dir_fd)) and paths.has_raced(ours, dir_fd)):
                 raise
         finally:
-            # Within an alias, the new folder now gets its link.
+            # Within an alias, the new directory now gets its link.
             paths.located(path)
 
     return mkdir

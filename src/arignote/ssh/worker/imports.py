@@ -1,4 +1,4 @@
-"""Let imports follow the user's names of a copied folder, as in `sys.path.append("/home/me/job")`.
+"""Redirect imports to the remote copy of a directory, as after `sys.path.append("/home/me/job")`.
 
 Python's import system calls none of the functions that `file_patches.py` replaces.
 """
@@ -17,8 +17,8 @@ from arignote.ssh.worker.paths import Paths
 
 
 def install(paths: Paths) -> None:
-    """Add a path hook, and replace the constructor of the loader for single files."""
-    # This host's own environment may lie in an old clone of the working folder.
+    """Add a `sys.path_hooks` entry and patch `SourceFileLoader` to use this host's paths."""
+    # This host's own environment may lie in an old clone of the working directory.
     own, initialize = (f"{sys.prefix}/lib", f"{sys.base_prefix}/lib"), SourceFileLoader.__init__
 
     def located(path: Any) -> Any:
@@ -38,7 +38,7 @@ def install(paths: Paths) -> None:
         initialize(self, fullname, located(path))
 
     sys.path_hooks.insert(0, find_importer)
-    # A .pth file may have named such a folder before we were installed.
+    # A .pth file may have named such a directory before we were installed.
     for path in [path for path in sys.path_importer_cache if located(path) is not path]:
         del sys.path_importer_cache[path]
     registry.replace(SourceFileLoader, "__init__", initialize_located)

@@ -1,4 +1,4 @@
-"""Tell the launcher while a worker waits for all others in `init_process_group`."""
+"""Report to the launcher when a worker enters and leaves `init_process_group`, to detect hangs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from arignote.ssh.worker.reports import Joining, report
 
 @cache
 def install() -> None:
-    """Replace `init_process_group` for good."""
+    """Permanently patch `init_process_group` to report its progress to the launcher."""
     for patch in patches_of_process_group(_around) if torch.distributed.is_available() else ():
         patch.hold()
 
@@ -38,7 +38,7 @@ def _around(original: Callable[..., None], *arguments: Any, **options: Any) -> N
 
 
 def _size_of(*arguments: Any, **options: Any) -> str | None:
-    """Return the number of members that a call of `init_process_group` asks for."""
+    """Return the world size that these `init_process_group` arguments request, as a string."""
     names = "backend", "init_method", "timeout", "world_size"
     given = dict(zip(names, arguments, strict=False)) | options
     if given.get("world_size") not in (None, -1):

@@ -1,6 +1,6 @@
-"""Let `listdir` and `scandir` show the same names in the same order on all hosts.
+"""Patch `listdir` and `scandir` to return the same names in the same order on all hosts.
 
-Each file system has its own order, and many data sets number their classes by it.
+Each file system has a different order, and many datasets derive their class indices from it.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ _MOST_CACHED = 4096
 
 
 class Listings:
-    """Asks the agent for a folder's order, again only if the folder's names have changed."""
+    """Orders directory listings consistently across hosts, caching each order until it changes."""
 
     def __init__(self, paths: Paths) -> None:
         self._paths = paths
         self._orders: dict[str, tuple[list[str], list[str]]] = {}
 
     def wrap_listdir(self, original: Callable[[Any], Any]) -> Callable[..., Any]:
-        """Return the replacement of `os.listdir`."""
+        """Return a replacement for `os.listdir` that uses the same order on all hosts."""
 
         def listdir(path: Any = None) -> Any:
             path = "." if path is None else path
@@ -40,7 +40,7 @@ class Listings:
         return listdir
 
     def wrap_scandir(self, original: Callable[[Any], Any]) -> Callable[..., Any]:
-        """Return the replacement of `os.scandir`."""
+        """Return a replacement for `os.scandir` that uses the same order on all hosts."""
 
         def entries_of(path: Any, listed: Any) -> dict[str, Any]:
             with original(listed) as entries:
@@ -62,7 +62,7 @@ class Listings:
         return scandir
 
     def _location_of(self, path: Any) -> tuple[str, str] | None:
-        """Catch up on a folder; return the `original` that has it, and its path in that."""
+        """Sync a directory's listing, and return the key of its root and its relative path."""
         if not (whole := self._paths.real(path)):
             return None
         if not self._paths.catch_up(whole, None, Access.LIST):
@@ -93,7 +93,7 @@ def _is_bytes(path: Any) -> bool:
 
 
 class _Entries:
-    """Like the iterator of `scandir`."""
+    """A replacement for the iterator that `os.scandir` returns."""
 
     def __init__(self, entries: Iterable[Any]) -> None:
         self._entries = iter(entries)
@@ -115,7 +115,7 @@ class _Entries:
 
 
 class _Entry:
-    """Like a `DirEntry` in the folder `parent`, but it sees through a placeholder."""
+    """A replacement for `os.DirEntry` that shows files not yet downloaded as regular files."""
 
     def __init__(self, parent: Any, entry: os.DirEntry[Any]) -> None:
         self.name = os.fsencode(entry.name) if _is_bytes(parent) else entry.name

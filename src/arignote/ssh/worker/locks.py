@@ -1,7 +1,7 @@
-"""Let only one host at a time hold a lock file in the working folder.
+"""Make exclusive `flock` locks on `.lock` files in synced directories apply across hosts.
 
-Libraries prepare data under a `FileLock`. Since their files travel meanwhile, two hosts that both
-had the lock would delete each other's work. Other kinds of locks only hold on their own host.
+Libraries prepare data under a `FileLock`. Their files are synced meanwhile, so two hosts that both
+held the lock would delete each other's work. Other kinds of locks only apply within a host.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _RETRY_SECONDS = 0.1
 
 
 def shared_flock(paths: Paths, original: Callable[[Any, int], None]) -> Callable[..., None]:
-    """Return the replacement of `fcntl.flock`."""
+    """Return a replacement for `fcntl.flock` that locks `.lock` files across all hosts."""
 
     def flock(file: Any, operation: int) -> None:
         original(file, operation)

@@ -1,4 +1,4 @@
-"""Find the files that this process has mapped for writing, since inotify misses such writes."""
+"""Find this process's writable memory-mapped files, since inotify misses writes to them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import re
 
 
 class Mappings:
-    """The mappings of files below these `folders`, which end with a slash."""
+    """Tracks writable memory maps of files under `folders`, each of which ends with a slash."""
 
     def __init__(self, folders: list[str]) -> None:
         starts = b"|".join(re.escape(os.fsencode(folder)) for folder in folders)
@@ -17,11 +17,11 @@ class Mappings:
         self._paths: list[str] = []
 
     def forget(self) -> None:
-        """A file has been opened that may take the place of a mapping with the same size."""
+        """Invalidate the cache, since a new memory map may replace an old map of the same size."""
         self._pages = 0
 
     def paths(self) -> list[str]:
-        """Return their absolute paths."""
+        """Return the absolute paths of the files that are memory-mapped for writing."""
         # Reading all mappings takes longer than a barrier. The pages that are no private data are
         # quick to count, and their number changes with each shared mapping.
         numbers = self._statm().split()

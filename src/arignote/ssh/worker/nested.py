@@ -1,4 +1,4 @@
-"""Let torchrun within a worker's command start its program once, as that worker.
+"""Make a torchrun inside the user's command run its program once, as the current worker.
 
 The program is a child process, as it would be under torchrun, so the caller goes on afterwards.
 """
@@ -28,7 +28,7 @@ _PASSED_ON = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
 def start(
     config: Any, entrypoint: str | Callable[..., Any], arguments: list[Any]
 ) -> dict[int, Any]:
-    """Run the program, and return its result by rank; nothing if this process is not the worker.
+    """Run a nested launcher's program and return its result by rank, or {} if not a worker.
 
     Raises:
         SystemExit: the program has failed, and has said why.
@@ -91,7 +91,7 @@ def _passing_signals(child: subprocess.Popen[bytes]) -> Iterator[None]:
 
 
 def _remove_log_folder(config: Any) -> None:
-    """torchrun has already made a temporary folder for logs, which stays empty."""
+    """Remove the empty temporary log directory that torchrun has already created."""
     with suppress(AttributeError, OSError):
         folder = config.logs_specs.root_log_dir
         if folder.startswith(os.path.join(tempfile.gettempdir(), "torchelastic_")):

@@ -1,4 +1,4 @@
-"""The folders outside the working folder whose files this host keeps alike with other hosts."""
+"""Resolve a worker's paths in synced directories that are outside the working directory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from arignote.ssh.worker.scope import Scope, upward
 
 
 class Folder:
-    """One of them, which is the user's own or a mirror.
+    """A synced directory outside the working directory, either the original or a remote copy.
 
     Args:
         key: names it in requests.
@@ -24,17 +24,17 @@ class Folder:
         self.names, stems = names, set(scope[1])
         self._stems = [name for name, path in names.items() if path in stems]
         self._above: dict[str, str] = {}
-        """The same for the folders on the way to a path beside which the run may write."""
+        """Like `names`, for the parent directories of paths next to which the run may write."""
         for name in self._stems:
             self._above |= zip(list(upward(name))[1:], list(upward(names[name]))[1:], strict=False)
 
     def path_of(self, whole: str) -> str | None:
-        """Return a real path relative to this folder; None unless it is ours or on the way."""
+        """Return the relative form of a synced path or its parent, or None for any other path."""
         path = whole[len(self.top) :]
         return path if f"{whole}/".startswith(self.top) and self.scope.reaches(path) else None
 
     def located(self, whole: str) -> str:
-        """Return this host's path for another name of one of ours, or an empty text."""
+        """Translate an alias of a synced path to this host's path, or return ""."""
         exact = filter(self.names.__contains__, upward(whole))
         for name in (*exact, *filter(whole.startswith, self._stems)):
             longer = name + whole[len(name) :].partition("/")[0]
@@ -44,13 +44,13 @@ class Folder:
         return ""
 
     def above(self, whole: str) -> str:
-        """Like `located`, for a folder above ours that this user can neither find nor create."""
-        # `makedirs` would try to create the home folder of another user.
+        """Like `located`, for a missing parent directory that the user cannot create."""
+        # `makedirs` would try to create the home directory of another user.
         return self.top + self._above[whole] if whole in self._above and _is_denied(whole) else ""
 
 
 class Outside:
-    """All of them; `setups` has the arguments of each `Folder`."""
+    """All synced directories outside the working directory, built from `Folder` arguments."""
 
     def __init__(self, setups: list[dict[str, Any]]) -> None:
         self.folders = [Folder(**setup) for setup in setups]
@@ -61,15 +61,15 @@ class Outside:
         self._scopes = {folder.key: folder.scope for folder in self.folders}
 
     def find(self, whole: str) -> tuple[str, str] | None:
-        """Return the key of the folder that has a real path, and the path in it."""
+        """Look up an absolute path, returning (synced directory key, relative path) or None."""
         paths = ((folder, folder.path_of(whole)) for folder in self.folders)
         found = [(folder, path) for folder, path in paths if path is not None]
-        # One folder may have a path that for another is only on the way.
+        # One directory may have a path that for another is only on the way.
         found.sort(key=lambda pair: not pair[0].scope.covers(pair[1]))
         return (found[0][0].key, found[0][1]) if found else None
 
     def located(self, text: str) -> str:
-        """Return this host's path for another host's name of a path, or an empty text."""
+        """Translate another host's path to the equivalent path on this host, or return ""."""
         is_final = text.startswith(self._mirrors) and not text.startswith(self._beside)
         if ".." not in text and (text[:1] != "/" or is_final):
             return ""
@@ -77,14 +77,14 @@ class Outside:
         return next(filter(None, (folder.located(whole) for folder in self.folders)), "")
 
     def above(self, text: str) -> str:
-        """See `Folder.above`."""
+        """Redirect a synced path's parent directory if it cannot be created, or else return ""."""
         if ".." not in text and (text[:1] != "/" or text.startswith(self._mirrors)):
             return ""
         whole = os.path.abspath(text)
         return next(filter(None, (folder.above(whole) for folder in self.folders)), "")
 
     def is_beside(self, own: str) -> bool:
-        """Return whether a path of `Paths.within` is in a sibling, or is a folder with siblings."""
+        """Return whether a path is next to or above a path argument, so it syncs only on demand."""
         if not own.startswith("/"):
             return False
         _, key, path = own.split("/", 2)
@@ -92,6 +92,6 @@ class Outside:
 
 
 def _is_denied(path: str) -> bool:
-    """Return whether a folder is missing, and this user cannot create it."""
+    """Return whether a directory is missing, and this user cannot create it."""
     nearest = next(part for part in upward(path) if posix.access(part or "/", os.F_OK))
     return nearest != path and not posix.access(nearest or "/", os.W_OK)

@@ -1,4 +1,4 @@
-"""Report how a program uses paths outside the working folder; `files/unshared.py` judges that."""
+"""Report a worker's accesses to unsynced paths, so that `files/unshared.py` can warn about them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from arignote.ssh.worker.reports import Used, report
 
 MISSES, LISTS, READS, WRITES = "misses", "lists", "reads", "writes"
 GIT = "git"
-"""The program has looked for `.git` in the working folder, or above it."""
+"""The program has looked for `.git` in the working directory, or above it."""
 _OF_LIBRARIES = re.compile(
     r"^/(dev(?!/shm/)|proc|sys|run(?!/media/)|etc|s?bin|lib(32|64)?|opt/(rocm|cuda)[^/]*"
     r"|usr(?!/src/|/(local/)?share/[^/]*data))/"
@@ -43,10 +43,10 @@ _BURST, _MOST_FOLDERS = 32, 1000
 
 
 class OutsideUses:
-    """The reports of one process.
+    """Reports this process's accesses to unsynced paths outside the working directory.
 
     Args:
-        folder: this host's working folder.
+        folder: this host's working directory.
         real: returns a path without links.
         is_copied: returns whether we keep a path alike on the hosts.
     """
@@ -56,10 +56,10 @@ class OutsideUses:
     ) -> None:
         self._folder, self._real, self._is_copied = f"{folder}/", real, is_copied
         self._counts: dict[tuple[str, str], tuple[int, float]] = {}
-        """For each use of a folder, how often we have looked at it, and when last."""
+        """For each use of a directory, how often we have looked at it, and when last."""
 
     def note(self, how: str, path: Any) -> None:
-        """The program misses, lists, reads or writes a path, which may lie anywhere."""
+        """Report an access to `path` of the kind `how`, unless it is irrelevant or rate-limited."""
         if not isinstance(path, str | bytes | os.PathLike):
             return
         text = os.fsdecode(path)
@@ -67,11 +67,11 @@ class OutsideUses:
             how, folder := text.rpartition("/")[0], _BURST
         ):
             return
-        # A data set may have a folder for each class or for each sample.
+        # A dataset may have a directory for each class or for each sample.
         if not self._has_turn(how, f"{folder.rpartition('/')[0]}/*", 8 * _BURST):
             return
         with suppress(OSError, ValueError):
-            # Links outside the folder differ between hosts, so we keep the program's spelling.
+            # Links outside the directory differ between hosts, so we keep the program's spelling.
             if f"{(whole := os.path.abspath(text))}/".startswith(self._folder):
                 whole = self._real(text)
             if not whole or self._is_left_out(whole) or self._is_copied(text):
@@ -84,12 +84,12 @@ class OutsideUses:
                 self._report(how, whole)
 
     def note_git(self) -> None:
-        """The program has missed a `.git`, by which it may find its own folder."""
+        """Report a failed lookup of `.git`, which scripts often use to find the project root."""
         if self._has_turn(GIT, "", _BURST) and not _is_probing(sys._getframe()):
             report(Used(GIT, ".git"))
 
     def _has_turn(self, how: str, folder: str, burst: int) -> bool:
-        """A loader uses a path for each sample, so after a burst we take one in a second."""
+        """Return whether the rate limit allows a report: `burst` at first, then one per second."""
         is_known = (how, folder) in self._counts or len(self._counts) < _MOST_FOLDERS
         key, now = (how, folder if is_known else "*"), time.monotonic()
         count, last = self._counts.get(key, (0, 0.0))
@@ -118,7 +118,7 @@ class OutsideUses:
 
 
 def _is_probing(frame: FrameType | None) -> bool:
-    """Return whether a library looks for its own sake, as it does while it is being imported."""
+    """Return whether the call stack shows a library's internal lookup, such as during import."""
     while frame is not None:
         module, code = str(frame.f_globals.get("__name__")), frame.f_code
         is_installed = "-packages/" in code.co_filename

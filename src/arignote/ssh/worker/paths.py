@@ -1,4 +1,4 @@
-"""Find the file that a script means by a path, and ask the agent to bring it up to date."""
+"""Resolve a script's paths on this host, and ask the sync service to bring the files up to date."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _UNCHECKED = (".py", ".pyc", ".jpg", ".jpeg", ".JPEG", ".png", ".webp", ".wav", 
 
 
 class Paths:
-    """The slow paths of the patches. Except for `located`, the methods take what it returns."""
+    """Path resolution and sync requests for the patched file functions. Call `located` first."""
 
     def __init__(self, agent: Agent) -> None:
         self.agent = agent
@@ -47,14 +47,14 @@ class Paths:
             os.register_at_fork(before=self._note_fork)
 
     def enter_barrier(self, members: list[int], rank: int) -> bool:
-        """Report this host's changes; return whether the worker must ask to leave the barrier."""
+        """Report this host's file changes. Return whether `leave_barrier` must be called later."""
         self.is_worker = True
         if mapped := self._mappings.paths():
             mapped = list(filter(None, map(self.within, mapped)))
         return self.agent.has_copies and self.agent.disk.enter_barrier(members, rank, mapped)
 
     def located(self, path: Any) -> Any:
-        """Return this host's path for one that it has under another name; otherwise `path`."""
+        """Translate a path from another host to this host's equivalent, or return it unchanged."""
         aliases, root = self.agent.aliases, self.agent.root
         has_names = aliases or self.agent.redirects or self.outside.folders
         if not has_names or not isinstance(path, str | bytes | os.PathLike):
@@ -75,7 +75,7 @@ class Paths:
         return path
 
     def real(self, path: Any, dir_fd: int | None = None, *, follows: bool = True) -> str:
-        """Return a path without links, up to a placeholder; it is empty if `path` is no path."""
+        """Return the absolute path with symlinks (except placeholders) resolved, or "" on error."""
         with suppress(OSError, TypeError, ValueError):
             if isinstance(path, int):
                 return posix.readlink(f"/proc/self/fd/{path}")
@@ -92,21 +92,21 @@ class Paths:
         return ""
 
     def within(self, whole: str) -> str | None:
-        """Return a real path as our requests name it; None unless a cycle has it."""
+        """Convert a resolved path to its form in sync requests, or None if it is not synced."""
         if f"{whole}/".startswith(root := f"{self.agent.root}/"):
             return whole[len(root) :] if self.agent.has_cycle else None
         found = self.outside.find(whole) if self.outside.folders else None
         return f"/{found[0]}/{found[1]}" if found and found[1] else None
 
     def placeholder_at(self, path: Any, dir_fd: int | None = None) -> str:
-        """Return the target of the placeholder that `path` is or leads to, or an empty text."""
+        """Return the placeholder symlink's target if `path` is not downloaded yet, or else ""."""
         target = _target(path, dir_fd) and _target(self.real(path, dir_fd))
         return target if is_placeholder(target) else ""
 
     def fetch(
         self, path: Any, dir_fd: int | None = None, *, waits: bool = True, need: Need = Need.ASKED
     ) -> bool:
-        """Fetch the file at `path` if it has a placeholder; return whether it had."""
+        """Download the file if `path` is a placeholder for it, and return whether it was one."""
         if self.placeholder_at(path, dir_fd) and (own := self.within(self.real(path, dir_fd))):
             if not self._must_not_ask(own):
                 self.agent.disk.fetch(own, waits, need)
@@ -115,7 +115,7 @@ class Paths:
 
     @contextmanager
     def for_program(self) -> Iterator[None]:
-        """We look at the words of another program. That must not pass for a worker's request."""
+        """Mark lookups in this context as checks of a subprocess's arguments, not real accesses."""
         self._thread.is_for_program = True
         try:
             yield
@@ -123,23 +123,23 @@ class Paths:
             self._thread.is_for_program = False
 
     def find_sibling(self, path: Any, dir_fd: int | None) -> None:
-        """Ask for a missing path beside a named one, which does not arrive by itself."""
+        """Request a missing file whose name starts with a path argument; these sync on demand."""
         if self._beside(path, dir_fd) and not _is_there(self.real(path, dir_fd, follows=False)):
             self.catch_up(path, dir_fd, Access.LOOK)
 
     def claim(self, path: Any, dir_fd: int | None) -> None:
-        """Prepare for the creation of a folder or a link."""
+        """Start syncing a new directory or symlink if its name starts with a path argument."""
         if own := self._beside(path, dir_fd):
             self.agent.disk.claim(own)
 
     def catch_up(self, path: Any, dir_fd: int | None, access: Access) -> bool:
-        """Wait for other hosts' changes to a path; return whether a cycle has it."""
+        """Wait for other hosts' changes to `path`, and return whether the path is synced."""
         whole = self.real(path, dir_fd)
         above, git, _ = f"{whole}/".partition("/.git/")
         if git and f"{self.agent.root}/".startswith(f"{above}/") and not _exists(f"{above}/.git"):
             self.uses.note_git()
         if (own := self.within(whole)) is None:
-            # The top of an outside folder is no path of ours, but it has the siblings.
+            # The top of an outside directory is no path of ours, but it has the siblings.
             top = access is Access.LIST and self.outside.folders and self.outside.find(whole)
             if top and not self._must_not_ask(f"/{top[0]}/"):
                 self.agent.disk.catch_up(f"/{top[0]}/", access)
@@ -157,7 +157,7 @@ class Paths:
         return True
 
     def before_read(self, path: Any) -> None:
-        """Catch up on a file that another host may just have replaced, but not on a sample."""
+        """Check other hosts for a newer version of a file, unless it looks like a data sample."""
         if not self.is_worker or not isinstance(path, str | bytes | os.PathLike):
             return
         text = os.fsdecode(path).removeprefix(f"{self.agent.root}/").removeprefix("./")
@@ -175,12 +175,12 @@ class Paths:
             self.catch_up(path, None, Access.CHECK)
 
     def obtain(self, path: Any, dir_fd: int | None = None) -> bool:
-        """A read has failed: return whether another try may find the file."""
+        """Try to get a file after a failed read, and return whether a retry may succeed."""
         is_ours = not isinstance(path, int) and self.catch_up(path, dir_fd, Access.READ)
         return self.fetch(path, dir_fd) or is_ours
 
     def before_write(self, path: Any, dir_fd: int | None, mode: str) -> None:
-        """Prepare for an `open` in this mode."""
+        """Notify the sync service that `path` is about to be opened for writing in `mode`."""
         if isinstance(path, int) or not (whole := self.real(path, dir_fd)):
             return
         if (own := self.within(whole)) is None:
@@ -192,7 +192,7 @@ class Paths:
             self._mappings.forget()
 
     def find_folder(self, whole: str) -> None:
-        """A file is to be created in this folder, which another host may have made or removed."""
+        """Sync a missing directory before a write, recreating it if another host removed it."""
         if _is_folder(whole) or not (own := self.within(whole)):
             return
         self.agent.disk.catch_up(own, Access.WRITE, insists=True)
@@ -208,7 +208,7 @@ class Paths:
         return bool(self.outside.folders) and self.within(self.real(text)) is not None
 
     def _note_fork(self) -> None:
-        """A loader inherits the files that are open for writing, and never closes them."""
+        """Report the synced files open for writing, since a forked child may never close them."""
         found = []
         with suppress(OSError):
             for descriptor in map(int, posix.listdir("/proc/self/fd")):
@@ -221,7 +221,7 @@ class Paths:
                 self.agent.disk.note_fork(os.getpid(), found)
 
     def _in_mirror(self, text: str) -> str:
-        """Return where this host has an outside path under another name, or an empty text."""
+        """Return this host's location for a path outside the working directory, or ""."""
         outside = self.outside
         copy = outside.located(text) if outside.folders else ""
         copy = copy or (self._in_copy(text) if self.agent.redirects else "")
@@ -235,7 +235,7 @@ class Paths:
         return getattr(self._thread, "is_for_program", False) and self.outside.is_beside(own)
 
     def _in_copy(self, text: str) -> str:
-        """Return where this host has a path of `--copy`, or an empty text."""
+        """Return this host's location for a path that was passed to `--copy`, or ""."""
         if text.startswith("/") or ".." in text:
             whole = os.path.abspath(text)
             for name, copy in self.agent.redirects.items():
@@ -247,7 +247,7 @@ class Paths:
         return ""
 
     def _note_alias(self, alias: str, folder: str) -> None:
-        """Compiled code may use the same folder next."""
+        """Report a directory accessed via another host's path, as native code may use it next."""
         if self.agent.has_copies and (alias, folder) not in self._noted:
             self._noted.add((alias, folder))
             self.agent.disk.note_absolute(alias, "" if folder == "." else folder)
@@ -255,14 +255,14 @@ class Paths:
 
 @cache
 def paths() -> Paths:
-    """Return the process's only `Paths`."""
+    """Return the `Paths` singleton of this process."""
     found = agent_client.find()
     assert found is not None
     return Paths(found)
 
 
 def _top_of(own: str) -> str:
-    """Return the highest folder in a path of `Paths.within`."""
+    """Return the top-level directory of a path in the form that `Paths.within` returns."""
     return "/".join(own.split("/")[:-1][: 3 if own.startswith("/") else 1])
 
 
@@ -289,7 +289,7 @@ def _is_folder(path: str) -> bool:
 
 
 def _real_folder(path: str) -> str:
-    """The kernel resolves links much faster than `realpath`, and calls none of our patches."""
+    """Resolve a directory's symlinks through `/proc`, which is faster than `realpath`."""
     try:
         handle = posix.open(path, os.O_PATH | os.O_DIRECTORY)
     except OSError:

@@ -1,7 +1,7 @@
-"""A placeholder is a link in a mirror that stands for a checkpoint which was not fetched.
+"""Placeholders: dangling symlinks that stand in for checkpoints that are not downloaded yet.
 
-It leads to a missing file in a folder of ours. So it can be listed, renamed and removed like the
-file, and no program can read an old version through it. Its target says what `stat` should show.
+A placeholder can be listed, renamed and removed like the real file, but no program can read an old
+version through it. The name of its target encodes the metadata that `stat` should return.
 """
 
 from __future__ import annotations
@@ -12,21 +12,21 @@ _PREFIX = "arignote-awaited_"
 
 
 def name_for(size: int, mtime_ns: int, mode: int) -> str:
-    """Return the last part of the target for a file with these properties."""
+    """Return a unique placeholder target name that encodes a file's size, mtime and mode."""
     return f"{_PREFIX}{os.urandom(6).hex()}_{size}_{mtime_ns}_{mode}"
 
 
 def is_placeholder(target: str) -> bool:
-    """Return whether a link with this target is a placeholder."""
+    """Return whether a symlink with this target stands in for a file that is not downloaded yet."""
     return target.rpartition("/")[2].startswith(_PREFIX)
 
 
 def has_placeholders(packed: bytes) -> bool:
-    """Return whether a packed folder may have a placeholder."""
+    """Return whether a serialized directory listing may contain a placeholder symlink."""
     return _PREFIX.encode() in packed
 
 
 def properties_in(target: str) -> tuple[int, int, int]:
-    """Return the size, the time in nanoseconds and the mode of the file that is awaited."""
+    """Parse the size, mtime in nanoseconds and mode from a placeholder symlink's target."""
     size, mtime_ns, mode = map(int, target.split("_")[-3:])
     return size, mtime_ns, mode

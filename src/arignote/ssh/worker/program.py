@@ -1,4 +1,4 @@
-"""Let a program on another host import the working folder's modules, and notice its variables."""
+"""Set up imports on a remote worker, and detect reads of unforwarded environment variables."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from typing import Any
 from arignote.base.internals import launchers, registry
 
 PROGRAM = "program.json"
-"""This file in the control folder has the working folder, and what `python/program.py` found."""
+"""The control directory's file with the working directory and `python/program.py`'s findings."""
 ACCELERATE_CONFIG = "default_config.yaml"
-"""The control folder has this file if the user has run `accelerate config`."""
+"""The control directory has this file if the user has run `accelerate config`."""
 UNSET = "unset-"
-"""A mark with this prefix names a variable that the program has missed."""
+"""The prefix of marker files for environment variables that the program read but did not get."""
 
 
 @cache
 def install() -> None:
-    """Change the import system and `os.environ` of a worker that is not on the launcher's host."""
+    """On a remote worker, install the import hook, Accelerate config and `os.environ` monitor."""
     folder = os.environ.get("ARIGNOTE_CONTROL")
     with suppress(OSError), open(f"{folder}/{PROGRAM}", "rb") as file:
         if folder and os.fstat(file.fileno()).st_uid == os.geteuid():
@@ -40,7 +40,7 @@ def install() -> None:
 
 
 def _accelerate_config(folder: str, usual: str, found: str) -> str:
-    """Return the user's file, unless the command has chosen or written one on each host."""
+    """Return the user's forwarded Accelerate config, unless the command chose or wrote another."""
     started_at = os.path.getmtime(f"{folder}/{PROGRAM}")
     is_written = os.path.exists(found) and os.path.getctime(found) > started_at
     is_chosen = os.path.realpath(found) != os.path.realpath(usual)
@@ -48,7 +48,7 @@ def _accelerate_config(folder: str, usual: str, found: str) -> str:
 
 
 class _Finder:
-    """Finds the given modules in the working folder, whatever this host has installed."""
+    """An import finder that prefers the working directory's modules over installed packages."""
 
     def __init__(self, root: str, modules: Mapping[str, list[str]]) -> None:
         self._root, self._modules = root, modules
@@ -60,7 +60,7 @@ class _Finder:
     ) -> ModuleSpec | None:
         if name not in self._modules:
             return None
-        # The script's folder, and what the script has put in front, come first on each host.
+        # The script's directory, and what the script has put in front, come first on each host.
         ahead = list(takewhile(lambda folder: folder not in self._first_path, sys.path))
         if path is None and (spec := PathFinder.find_spec(name, ahead)) and spec.loader:
             return spec
@@ -95,7 +95,7 @@ def _watch(unset: set[str], folder: str) -> None:
 
 
 def _is_traced() -> bool:
-    """Return whether torch.compile is tracing the caller, whose graph a mark would break."""
+    """Return whether torch.compile is tracing, in which case file I/O would break the graph."""
     compiler: Any = sys.modules.get("torch.compiler")
     return hasattr(compiler, "is_dynamo_compiling") and compiler.is_dynamo_compiling()
 

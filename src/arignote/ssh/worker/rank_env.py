@@ -1,8 +1,8 @@
-"""A worker's place in the run, which passes down a command's processes to the one that trains.
+"""Pass a worker's rank environment down a chain of processes to the process that trains.
 
-A command may be a chain, such as a shell, `accelerate launch` and a script. Each Python in it takes
-the place from its parent, until one creates a process group. The children of that one are not the
-worker. The processes leave marks in the worker's folder, which `worker/wrapper.py` describes.
+A command may be a chain, such as a shell, `accelerate launch` and a script. Each Python process
+inherits the worker's role from its parent until one creates a process group, whose children are not
+the worker. The processes leave marker files, which `worker/wrapper.py` describes.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _SAID = "said"
 
 
 class RankEnv(NamedTuple):
-    """What the wrapper has told the worker's processes."""
+    """A worker's state directory and initial environment variables, as set by `wrapper.py`."""
 
     folder: str
     variables: dict[str, str | None]
@@ -39,19 +39,19 @@ class RankEnv(NamedTuple):
     """Whether a child process is the worker. That of a plain script is only its helper."""
 
     def mark(self, name: str) -> None:
-        """Leave an empty file in the worker's folder."""
+        """Create an empty marker file in the worker's state directory."""
         with suppress(OSError):
             os.close(os.open(f"{self.folder}/{name}", os.O_CREAT))
 
     def say_once(self, line: str) -> None:
-        """Print the line if this is worker 0, and no launcher of its command has done so."""
+        """Print a message on rank 0, unless one of this worker's processes already printed one."""
         if self.variables["RANK"] == "0" and not os.path.exists(f"{self.folder}/{_SAID}"):
             self.mark(_SAID)
             sys.stderr.write(f"arignote: {line}\n")
             sys.stderr.flush()
 
     def mention_options(self) -> None:
-        """Say that we have overruled the command's launcher."""
+        """Tell the user that a nested launcher's process, host and port options are ignored."""
         if agent_client.find() is not None:
             return  # With other hosts, our launcher has said who starts.
         count = self.variables["WORLD_SIZE"]
@@ -63,7 +63,7 @@ class RankEnv(NamedTuple):
 
 
 def find() -> RankEnv | None:
-    """Return the worker's place; None if there is none, or another process trains in it."""
+    """Return the rank environment, or None if it is unset or another process is the worker."""
     # A script that calls `arignote.attach` joins the run without a process group.
     if PLACE_VARIABLE not in os.environ or "ARIGNOTE_JOINED" in os.environ:
         return None
@@ -75,7 +75,7 @@ def find() -> RankEnv | None:
 
 @cache
 def take(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> None:
-    """Make this process the worker if it may be, and prepare it for a launcher or a group.
+    """Make this process the worker unless another is, and patch launchers such as torchrun.
 
     Args:
         start: takes the place of a torchrun within the command.
@@ -107,7 +107,7 @@ def _prepare_deepspeed(env: RankEnv, include: str, exclude: str) -> None:
 
 
 def _undo_launcher(env: RankEnv) -> None:
-    """Restore what a shell has exported, or a launcher that starts only one process has set."""
+    """Restore the master address and device variables that a shell or nested launcher changed."""
     ours = env.variables
     if any(os.environ.get(name) != ours[name] for name in ("RANK", "WORLD_SIZE")):
         return  # The command starts workers of its own.
@@ -130,7 +130,7 @@ def _undo_launcher(env: RankEnv) -> None:
 
 
 def enough_gpus(env: RankEnv) -> dict[str, str]:
-    """Return the variables that give each worker a GPU, if the command has listed too few."""
+    """Return environment variables that give each worker a GPU, if too few GPUs are visible."""
     workers, restored = int(env.variables["LOCAL_WORLD_SIZE"] or 1), {}
     for name in wrapper.VISIBLE:
         listed, ours = os.environ.get(name, ""), env.variables[name]
@@ -147,7 +147,7 @@ def enough_gpus(env: RankEnv) -> dict[str, str]:
 
 
 def _note_processes(env: RankEnv) -> None:
-    """Let the launcher find this process, and learn if a signal kills a child that trains."""
+    """Register this process with the launcher, and record if a signal kills a training child."""
     pid = os.getpid()
     env.mark(f"{wrapper.RUNNING}{pid}")
 
@@ -190,5 +190,5 @@ def _watch_groups(env: RankEnv) -> None:
 
 
 def _keep(_: int) -> None:
-    """This process has created a group, so its children do not get the place."""
+    """Keep child processes from acting as the worker once this process has a process group."""
     os.environ.pop(PLACE_VARIABLE, None)

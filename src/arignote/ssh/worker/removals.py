@@ -1,4 +1,4 @@
-"""Let a worker's deletions and renames act on all that any host has closed before them.
+"""Patch deletions and renames to also apply to files that other hosts have already written.
 
 A script may also do the same on each host. It must not fail because another host was faster.
 """
@@ -23,7 +23,7 @@ _in_tree = threading.local()
 
 
 def install(paths: Paths) -> None:
-    """Replace the functions for good."""
+    """Permanently patch the delete and rename functions of `os`, and `shutil.rmtree`."""
     for name in ("remove", "unlink", "rmdir"):
         replace(os, name, partial(_remove, paths))
     for name in ("rename", "replace"):

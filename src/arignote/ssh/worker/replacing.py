@@ -1,4 +1,4 @@
-"""Replace a built-in function so that a script cannot tell."""
+"""Helpers for monkey-patching built-in functions and classes without changing their behavior."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _WITH_OWN_NAMES = ("io", "tarfile", "bz2", "tokenize", "pathlib", "glob")
 
 
 class _Builtin(staticmethod):  # type: ignore[type-arg]
-    """Like a built-in function, it becomes no method in a class, and is pickled by its name."""
+    """A function wrapper that, like a built-in, is not bound as a method and is pickled by name."""
 
     location: tuple[str, str]
 
@@ -34,7 +34,7 @@ class _Module:
 
 
 def replace(module: ModuleType, name: str, wrap: Callable[[Any], Callable[..., Any]]) -> None:
-    """Replace `module.name` by `wrap` of it, also where the standard library has kept it."""
+    """Replace `module.name` with `wrap(original)`, including aliases in the standard library."""
     original = getattr(module, name)
     replacement = _Builtin(update_wrapper(wrap(original), original))
     replacement.location = module.__name__, name
@@ -54,7 +54,7 @@ def replace(module: ModuleType, name: str, wrap: Callable[[Any], Callable[..., A
 
 
 def imitation(original: type, create: Callable[..., Any]) -> Any:
-    """Return a class that stands for a compiled one, but calls `create` for its instances."""
+    """Return a proxy for the native class `original` that builds instances by calling `create`."""
 
     class Imitation(type):
         def __new__(cls, name: str, bases: tuple[type, ...], members: Any, **options: Any) -> Any:

@@ -1,4 +1,4 @@
-"""A worker's reports to the launcher, for which it never waits. The agent passes them on."""
+"""Non-blocking event reports from a worker to the launcher, sent through a JSON Lines file."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from contextlib import suppress
 from typing import NamedTuple
 
 REPORTS = "reports.jsonl"
-"""The agent creates this file in the control folder."""
+"""The agent creates this file in the control directory."""
 
 
 class Used(NamedTuple):
-    """A worker has used a path outside the copied folders; `inode` is that of its folder."""
+    """Reports an access to an unsynced path. `inode` identifies the path's directory."""
 
     how: str
     path: str
@@ -21,7 +21,7 @@ class Used(NamedTuple):
 
 
 class Command(NamedTuple):
-    """A command has begun the training with this number, which counts from 0."""
+    """Reports a training job's arguments. `training` is its zero-based index in the command."""
 
     training: int
     ranks: list[int]
@@ -30,14 +30,14 @@ class Command(NamedTuple):
 
 
 class Program(NamedTuple):
-    """A Python program has started in this working directory, with these arguments."""
+    """Reports the working directory and arguments of a Python program that has started."""
 
     folder: str
     words: list[str]
 
 
 class Joining(NamedTuple):
-    """A worker has entered or left an `init_process_group` for all workers."""
+    """Reports that a worker has entered or left `init_process_group` for the whole run."""
 
     rank: int
     is_waiting: bool = False

@@ -1,4 +1,4 @@
-"""The part of a folder that we copy. Of a folder outside the working folder, that is only some."""
+"""Define which paths within a directory are synced, since some are only synced in part."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from contextlib import suppress
 
 
 class Scope:
-    """Paths that are relative to a folder, with all that lies below them.
+    """A set of relative paths to sync within a directory, including everything under them.
 
     A *sibling* is a path whose name extends a named one, as `model.pt` does `model`. It may be the
     script's or the user's, so `sync/siblings.py` decides when it is shared.
 
     Args:
-        named: these paths. An empty one stands for the whole folder.
-        stems: those of them whose siblings we cover too.
+        named: these paths. An empty one stands for the whole directory.
+        stems: the named paths whose siblings are included too.
         excluded: the exceptions.
 
     >>> scope = Scope(["runs/a"], ["runs/a"], ["runs/a-old"])
@@ -31,17 +31,17 @@ class Scope:
         self._named, self._stems, self._excluded = dict.fromkeys(named), tuple(stems), set(excluded)
         self.is_whole = "" in self._named and not self._excluded
         self._above: dict[str, dict[str, None]] = {}
-        """For each folder on the way to the named paths, the names that lead on."""
+        """For each directory on the way to the named paths, the names that lead on."""
         self._single: set[str] = set()
         for path in self._named:
             self._lead_to(path)
 
     def without_siblings(self) -> Scope:
-        """Return a new scope with the named paths alone."""
+        """Return a copy of this scope that does not match by prefix (`a.pt` for `a`)."""
         return Scope(self._named, (), self._excluded)
 
     def add(self, path: str, *, or_below: bool) -> None:
-        """Add a path with all below it, which `covers` then accepts, or alone, for `has`."""
+        """Add a path to the scope, together with everything under it if `or_below` is true."""
         if or_below:
             self._named[path] = None
         else:
@@ -49,11 +49,11 @@ class Scope:
         self._lead_to(path)
 
     def fields(self) -> list[list[str]]:
-        """Return the arguments for an equal scope."""
+        """Return the constructor arguments of this scope as JSON-serializable lists."""
         return [list(self._named), list(self._stems), sorted(self._excluded)]
 
     def covers(self, path: str) -> bool:
-        """Return whether a path is ours to copy."""
+        """Return whether `path` is in the scope, not counting paths added without `or_below`."""
         if self.is_whole:
             return True
         for part in upward(path):
@@ -64,15 +64,15 @@ class Scope:
         return False
 
     def has(self, path: str) -> bool:
-        """Return whether another host may know of a file or a link."""
+        """Return whether `path` is in the scope, including paths added without `or_below`."""
         return path in self._single or self.covers(path)
 
     def reaches(self, path: str) -> bool:
-        """Return whether we have a path, or it is a folder on the way to ours."""
+        """Return whether `path` is in the scope or is a parent directory of a path in it."""
         return path in self._above or self.has(path)
 
     def sibling_of(self, path: str) -> str:
-        """Return the sibling that a path is or lies in; otherwise an empty text."""
+        """Return the part of `path` that adds a suffix to a named path (`a.pt` for `a`), or ""."""
         if not path.startswith(self._stems):
             return ""
         parts = list(upward(path))
@@ -81,7 +81,7 @@ class Scope:
         return next(filter(self._extends, reversed(parts)), "")
 
     def names_in(self, root: os.PathLike[str], folder: str) -> list[str]:
-        """Return the names that may be ours in a folder which is only on the way."""
+        """Return the names in a parent directory that may be in the scope or lead to it."""
         names = self._above.get(folder.removesuffix("/"), {})
         with suppress(OSError):
             if self._stems:
@@ -91,11 +91,11 @@ class Scope:
 
     @property
     def excluded(self) -> frozenset[str]:
-        """The exceptions."""
+        """The paths that are excluded from the scope."""
         return frozenset(self._excluded)
 
     def excluded_in(self, folder: str) -> list[str]:
-        """Return the names of the exceptions in a folder."""
+        """Return the names of the excluded paths that are directly inside `folder`."""
         pairs = (path.rpartition("/") for path in self._excluded)
         return [name for parent, slash, name in pairs if parent + slash == folder]
 
@@ -114,7 +114,7 @@ class Scope:
 
 
 def upward(path: str) -> Iterator[str]:
-    """Yield a path and the folders above it, down to an empty text for the top."""
+    """Yield `path` and each of its parent directories, ending with "" for the root."""
     yield path
     while path:
         yield (path := path.rpartition("/")[0])

@@ -1,8 +1,8 @@
-"""Let the agent tell the files that a worker has closed from those that its death has closed.
+"""Distinguish files that a worker closed normally from files that were closed when it died.
 
-inotify reports both alike. But Linux closes a dead process's descriptors in the order of their
-numbers. So the worker keeps one file open with a low number, and one with a high number. All that
-is closed between those two was still open.
+inotify reports both alike, but Linux closes a dead process's descriptors in numerical order. The
+worker therefore keeps two sentinel files open, with a low and a high descriptor. Any file that is
+closed between the two was still open when the worker died.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _HIGHEST = 4095
 
 
 def open_in(folder: str) -> None:
-    """Open this process's two files in a folder that the agent watches."""
+    """Open this process's two sentinel files in a directory that the sync service watches."""
     names = [f"{folder}/{os.getpid()}.{end}" for end in ("low", "high")]
     low, second = (os.open(name, os.O_WRONLY | os.O_CREAT, 0o600) for name in names)
     highest = min(_HIGHEST, resource.getrlimit(resource.RLIMIT_NOFILE)[0] - 1)

@@ -1,4 +1,4 @@
-"""Let `stat` show on each host what it would show on one disk."""
+"""Build `stat` results that make synced files look as they would on a shared file system."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from arignote.ssh.worker.placeholders import properties_in
 
 
 def status_of(target: str, symlink: os.stat_result) -> os.stat_result:
-    """Return what `stat` would show for the file that a placeholder stands for."""
+    """Return the `stat` result for a file that is not downloaded yet, given its placeholder."""
     with suppress(OSError):
-        # Compiled code has written through the link.
+        # Native code has written through the link.
         return real_stat(target)
     size, time_ns, mode = properties_in(target)
     times = {f"st_{kind}time": time_ns / 1e9 for kind in "amc"}
@@ -24,7 +24,7 @@ def status_of(target: str, symlink: os.stat_result) -> os.stat_result:
 
 
 def with_ctime(status: os.stat_result, time_ns: int) -> os.stat_result:
-    """Return a status with another ctime."""
+    """Return a copy of a `stat` result with its ctime set to `time_ns`."""
     reduced: Any = status.__reduce__()
     numbers, more = reduced[1]
     more |= {"st_ctime": time_ns / 1e9, "st_ctime_ns": time_ns}

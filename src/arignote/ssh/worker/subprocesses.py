@@ -1,7 +1,7 @@
-"""Fetch the checkpoints that another program may read, since it has none of our patches.
+"""Download checkpoints before starting a subprocess, which cannot download them on demand.
 
-An installed program gets those that its words name, also within a folder or by a pattern. The
-user's own programs and shell scripts may read any, and so get all.
+For an installed program, we download the checkpoints that its arguments match, including
+directories and glob patterns. For the user's programs and shell scripts, we download all of them.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ _READS_NONE = re.compile(
     r"|nvidia-smi|rocm-smi|wandb-\w+|(\S*-)?(gcc|g\+\+)|cc|c\+\+|clang\S*|ld|objdump|nvcc|ptxas\S*"
     r"|ninja"
 )
-"""These need no checkpoint, even if they name its folder. A Python has our patches."""
+"""These need no checkpoint, even if they name its directory. A Python has our patches."""
 _SHELLS = ("sh", "bash", "dash", "zsh")
 _HIDE_WORDS = (*_SHELLS, "cd", "source", "eval", "xargs", "make")
-"""With one of these, the words do not show what is read."""
+"""If a command contains one of these, its arguments do not show which files it reads."""
 _INSTALLED = ("/usr/", "/bin/", "/sbin/", "/opt/", "/snap/", "/nix/")
 _SCRIPTS = (".sh", ".bash", ".pl", ".rb", ".js", ".R", ".jl", ".lua")
 
 
 def install() -> None:
-    """Replace the functions that start programs."""
+    """Patch `subprocess.Popen` and the `os` functions that start programs."""
     replace(os, "system", lambda original: _starting(original, _of_system))
     for name in ("execv", "execve", "posix_spawn", "posix_spawnp"):
         replace(os, name, lambda original: _starting(original, _of_exec))
@@ -78,7 +78,7 @@ def _starting(original: Function, command_of: Callable[..., tuple[list[Any], Any
 
 
 def _wanted(words: Sequence[str], folder: str) -> Iterator[str]:
-    """Yield the paths in the working folder that a command may read; an empty one means all."""
+    """Yield the synced paths that a command may read. An empty string means all paths."""
     name = os.path.basename(words[0])
     if words[0] == sys.executable or _READS_NONE.fullmatch(name):
         return
@@ -106,7 +106,7 @@ def _wanted(words: Sequence[str], folder: str) -> Iterator[str]:
 
 
 def _commands_in(line: str) -> Iterator[list[str]]:
-    """Yield the words of each simple command in a shell's line."""
+    """Split a shell command line into simple commands, and yield the arguments of each."""
     reader = shlex.shlex(line, posix=True, punctuation_chars=";&|()\n")
     reader.whitespace, reader.commenters, reader.whitespace_split = " \t<>", "", True
     words: list[str] = []
@@ -124,7 +124,7 @@ def _is_own_program(word: str, folder: str) -> bool:
     # `shutil.which` would fetch a checkpoint of that name, which is harmless: the word names it.
     if not (found := shutil.which(os.path.join(folder, word) if "/" in word else word)):
         return False
-    # An environment may lie in the working folder.
+    # An environment may lie in the working directory.
     prefixes = (*_INSTALLED, f"{sys.prefix}/", f"{sys.base_prefix}/")
     is_ours = os.path.basename(found).startswith("arignote-")
     return not (is_ours or paths().real(found).startswith(prefixes))

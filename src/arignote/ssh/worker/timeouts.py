@@ -1,4 +1,4 @@
-"""Keep the wait for files out of the timeouts.
+"""Extend collective timeouts so that slow checkpoint downloads do not trigger them.
 
 While a worker fetches a checkpoint, the others may already wait for it in a collective. A timeout
 cannot change once its collective has begun, so all workers allow for such a fetch beforehand.
@@ -19,7 +19,7 @@ _allowed_seconds = 0
 
 
 def allow_for_files(seconds: float) -> None:
-    """Until the next call, let each wait for other workers last `seconds` beyond its timeout."""
+    """Extend the timeouts of collectives by `seconds`, replacing any previous extension."""
     global _extension, _allowed_seconds
     if not (seconds or _allowed_seconds):
         return

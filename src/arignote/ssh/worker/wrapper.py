@@ -1,4 +1,4 @@
-"""What torchrun starts in a worker's place: it runs the command, and notes how that ends.
+"""The script that torchrun starts for each worker. It runs the command and records its exit.
 
     python wrapper.py
 
@@ -14,10 +14,10 @@ import signal
 from contextlib import suppress
 
 JOB = "job.json"
-"""This file in the control folder has the arguments of the command, the variables that override
+"""This file in the control directory has the arguments of the command, the variables that override
 torchrun, and whether the command may start the training as a child process."""
 PROCESS = "process-"
-"""A folder with this prefix exists while a worker runs. The id of its first process follows.
+"""A directory with this prefix exists while a worker runs. The id of its first process follows.
 
 The worker's processes leave files with the next four prefixes in it.
 """
@@ -43,12 +43,12 @@ _PR_SET_PDEATHSIG = 1
 
 
 def stream_file(rank: int, descriptor: int) -> str:
-    """Return the name of the pipe or terminal that a worker gets as this descriptor."""
+    """Return the file name of the pipe or terminal for a rank's stdin, stdout or stderr."""
     return f"stream-{rank}-{descriptor}"
 
 
 def numbers(folder: str, prefix: str) -> list[int]:
-    """Return the numbers of the files with this prefix in a worker's folder, the oldest first."""
+    """Return the numeric suffixes of the files in `folder` with this prefix, oldest first."""
     with suppress(OSError), os.scandir(folder) as entries:
         found = []
         for entry in entries:
@@ -103,7 +103,7 @@ def _become_worker(folder: str, rank: int) -> None:
 
 
 def _code_of_training(own: str, code: int) -> int:
-    """Return the negative signal if one has killed the training, and so has ended the command."""
+    """Return the command's exit code, or the negated signal if one killed the training process."""
     if code > 0 and (signals := numbers(own, KILLED)):
         return -signals[-1]
     # A shell adds 128 to the signal, but a script may also exit with such a code.
@@ -113,7 +113,7 @@ def _code_of_training(own: str, code: int) -> int:
 
 
 def main() -> None:
-    """Run the worker, and leave a file that says how it has ended."""
+    """Run the worker's command, and record its exit code in a marker file."""
     _die_with_parent()
     folder, rank = os.environ["ARIGNOTE_CONTROL"], int(os.environ["RANK"])
     if not (pid := os.fork()):

@@ -1,4 +1,4 @@
-"""Python runs this file at a worker's start, because the agent has put it on PYTHONPATH."""
+"""Install Arignote's worker patches at Python startup. This file is put on PYTHONPATH."""
 
 import os
 import sys
@@ -21,7 +21,7 @@ def _start() -> None:
 
 
 class _TorchrunWatch:
-    """A finder for `sys.meta_path` that only warns of a torchrun without our patch."""
+    """An import hook that warns if torchrun starts in an environment without Arignote."""
 
     def find_spec(self, name: str, *_: object, **__: object) -> None:
         if name == "torch.distributed.run":
