@@ -1,4 +1,4 @@
-"""After a worker has failed, say what its host has lacked, and what to do."""
+"""Explain which files or environment variables a failed worker was missing, and suggest a fix."""
 
 from __future__ import annotations
 
@@ -32,15 +32,21 @@ _MOST_PROGRAMS = 64
 
 
 class Advice:
-    """In all methods, `error` is the end of what a host's workers have printed or reported."""
+    """Builds the hints that the launcher prints after a worker has failed.
+
+    In all methods, `error` is the last output or the error report of the host's workers.
+    """
 
     def __init__(self, hosts: Hosts, job: Job, folders: Folders, differences: Differences) -> None:
         self._hosts, self._job, self._folders, self._differences = hosts, job, folders, differences
         self.programs: dict[str, deque[Program]] = defaultdict(lambda: deque(maxlen=_MOST_PROGRAMS))
-        """The latest Python programs that the command has started on each host."""
+        """The Python programs that the user's command most recently started on each host."""
 
     def about_unfetched(self, host: str, error: str) -> list[str]:
-        """Return lines about files of the copied folders. They are only known until the merge."""
+        """Return hints about files that were not synchronized to `host`.
+
+        Call this before the final merge of the hosts' files, which discards this information.
+        """
         lines = []
         with suppress(ArignoteError):
             mirrors = self._hosts.by_name[host].agent.mirrors
@@ -64,17 +70,18 @@ class Advice:
         return lines
 
     def last_lines(self, cause: Failure, error: str) -> tuple[list[str], Lack | None]:
-        """Return the advice that ends a failed run, and the lack for which it has options."""
+        """Return the final hints for a failed run, and the missing inputs to offer to upload."""
         host, about_packages = cause.host, self._hosts.differences.explain(cause.host)
         if cause.may_pass or host not in self._hosts.remote:
             about_kernels = "" if cause.may_pass else missing.about_kernels(host, error)
             return [*filter(None, [about_kernels or about_packages])], None
-        # Earlier output may mention the Hub, although the download has worked.
+        # Earlier output may mention the Hub even though the download succeeded.
         is_download = missing.is_of_download(cause.report.message if cause.report else cause.error)
         models = self._folders.unsent_models(host) if is_download else {}
         if not models and (line := self._about_uncopied(host, error)):
             return [line], None
-        # Programs look for much that they can do without. It matters if the worker here went on.
+        # Programs look up many optional things, which are not the cause if a local worker
+        # failed in the same way.
         may_matter = not (cause.is_common and len(self._hosts.remote) < len(self._hosts.by_name))
         variables = self._variables(host) if may_matter and not about_packages else []
         has_looked = may_matter and host in self._differences.without_git & {
@@ -109,7 +116,7 @@ class Advice:
                 too_large.add(real)
             elif real not in self._folders.remarked:
                 copies.add(path)
-        # A higher limit brings the model by itself.
+        # A higher size limit is enough to upload the model, so it needs no --copy.
         hub = hub_cache.folders(os.environ)["hub"]
         copies = {path for path in copies if not (models and path.resolve().is_relative_to(hub))}
         copies = {path for path in copies if copies.isdisjoint(path.parents)} - {*self._job.copies}
@@ -129,12 +136,15 @@ class Advice:
         return Lack(host, things, remedy) if remedy else None
 
     def _arguments(self, host: str, error: str, *, has_missed: bool) -> list[Path]:
-        """Return the missing paths in the failed program's arguments, if it failed on a path."""
+        """Return the paths among the failed program's arguments that are missing on `host`.
+
+        Return nothing unless the error mentions one of them or `has_missed` is set.
+        """
         found: dict[Path, str] = {}
         is_broad = self._differences.is_too_broad
         programs = list(self.programs[host]) if self._job.settings.copy_gb else []
         with suppress(ArignoteError):
-            # A shell script may have gone on to other programs, so the error decides if it can.
+            # A shell script may have run more programs since, so prefer one that the error names.
             for age, program in enumerate(reversed(programs)):
                 paths = self._folders.host_paths.missing_arguments(host, program)
                 paths = {p: t for p, t in paths.items() if not any(map(is_broad, (p, p.resolve())))}
@@ -150,7 +160,7 @@ class Advice:
         ]
 
     def _paths_in(self, host: str, variables: Sequence[str]) -> Iterator[Path]:
-        """Yield the paths that these variables name, and of which the host has no file."""
+        """Yield the paths in these environment variables that have no files on `host`."""
         root, agent = self._folders.root, self._hosts.by_name[host].agent.outside
         for value in (os.environ[name] for name in variables if self._job.settings.copy_gb):
             path = Path(os.path.abspath(os.path.expanduser(value)))  # noqa: PTH100, PTH111
@@ -162,9 +172,9 @@ class Advice:
                         yield path
 
     def _about_uncopied(self, host: str, error: str) -> str:
-        """Return the advice for a worker whose error names what we never copy."""
+        """Return a hint if the error is about something that is never copied, such as `.git`."""
         folders = self._folders
-        # Many programs ask git at their start, and go on without its answer.
+        # Many programs call git at startup and ignore a failure, so check only the last lines.
         advice = host in folders.mirrored and missing.about_git(host, _end_of(error), folders.root)
         return (
             advice
@@ -179,7 +189,7 @@ def _end_of(error: str) -> str:
 
 
 def _mentions(error: str, path: str) -> bool:
-    """Return whether an error names a path, perhaps in absolute form. Stack frames do not count."""
+    """Return whether the error's last lines mention `path`, ignoring the traceback's frames."""
     tail = re.escape(re.sub(r"^(~/|\.{0,2}/)+", "", path))
     return bool(re.search(rf"/{tail}(?![\w-])", re.sub(r'File ".*", line', "", _end_of(error))))
 

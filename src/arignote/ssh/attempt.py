@@ -1,4 +1,4 @@
-"""Supervise one start of the workers, and decide when all processes must end."""
+"""Supervise the workers from a start or restart until they exit or must be stopped."""
 
 from __future__ import annotations
 
@@ -25,21 +25,23 @@ from arignote.ssh.worker.reports import Joining
 
 _LOOK_SECONDS = 0.05
 _SETTLE_SECONDS = 1.0
-"""After a failure, we wait this long for the other hosts to report an earlier one."""
+"""How long to wait after a failure for other hosts to report an earlier failure."""
 _EFFECT_SECONDS = 3.0
-"""We wait this long instead if the workers have only reported that a peer is gone."""
+"""How long to wait instead if the workers have only reported a lost peer."""
 _SAME_ERROR_SECONDS = 5.0
-"""After an error of the script, we wait this long for a slower host to make the same one."""
+"""How long to wait after an error in the script for a slower host to hit the same error."""
 _REPORTED_GRACES = 5
-"""After its report, a worker may finish an upload for so many times `launch.grace_seconds`."""
+"""How many times `launch.grace_seconds` a worker may keep running after it reports an error."""
 
 
 class Attempt:
-    """One start of the workers. The caller passes the agents' events to `on_event`.
+    """Supervises one start or restart of the workers until they finish or fail.
+
+    The caller must pass the agents' events to `on_event`.
 
     Attributes:
-        cause: why the workers have ended early; None if they have not.
-        failures: all that the hosts have reported, of which most only follow from the cause.
+        cause: the failure that ended the attempt early, or None.
+        failures: all failures that the hosts reported, most of which follow from the cause.
     """
 
     def __init__(self, start: Start, hosts: Hosts, console: Console) -> None:
@@ -56,19 +58,19 @@ class Attempt:
 
     @property
     def marks(self) -> set[str]:
-        """The names of the files that workers have left in their control folders."""
+        """The names of the marker files through which the workers have reported their status."""
         return self._marks.names
 
     @property
     def has_succeeded(self) -> bool:
-        """Whether all workers have ended with the code 0, and none has reported an error."""
-        # A shell script may go on after a failed training, whose traceback only we have.
+        """Whether all workers exited with code 0 and none reported an error."""
+        # A shell script may continue after training fails, and only the report shows the error.
         if any(failure.how is FailureKind.REPORTED for failure in self.failures):
             return False
         return len(self._marks.codes) == self._workers and not any(self._marks.codes.values())
 
     def run(self, asked: list[int]) -> None:
-        """Start the workers, and return when no process is left on the hosts that answer."""
+        """Start the workers, and block until all their processes on reachable hosts have exited."""
         with suppress(LostHostError):  # `_watch` finds that host.
             for line in self._start.on_all(self._hosts, self._keyboard.terminal):
                 self._console.say(line)
@@ -77,7 +79,7 @@ class Attempt:
             self.cause = self._marks.explain(first_cause(self.failures, self._names))
         self._wait_for_silent_hosts()
         self._hosts.obeyed = len(asked)
-        # A script's helpers, such as an upload of its curves, may finish.
+        # Give the script's background processes, such as a metrics uploader, time to finish.
         patience = self._grace_seconds if self.has_succeeded else 0
         self.output.is_stopping = True
         self._hosts.ask_living(lambda agent: agent.torchrun.stop(patience))
@@ -85,7 +87,7 @@ class Attempt:
         self._console.finish(lambda host, rank: self._shows_errors_of(host, rank, bool(asked)))
 
     def on_event(self, event: Event) -> None:
-        """Show or record an event that an agent has sent."""
+        """Handle a host's event by displaying worker output or recording a status change."""
         match event.news:
             case Printed() as printed:
                 self.output.show(event.host, printed)
@@ -96,18 +98,18 @@ class Attempt:
             case Mark() as mark:
                 if failure := self._marks.add(event.host, mark):
                     self.failures.append(failure)
-                    # The parent of a spawned process answers that line with a traceback.
+                    # If the process was spawned, its parent reacts with a traceback, so hide it.
                     self._console.holds_errors |= failure.is_alone
 
     def _watch(self, asked: list[int]) -> None:
-        """Return when the workers have ended, or must be ended."""
+        """Block until all workers have exited, or until a failure or signal ends the attempt."""
         failed_at = asked_at = reported_at = None
         while len(self._marks.codes) < self._workers:
             self._hosts.poll(_LOOK_SECONDS)
             now = time.monotonic()
             if asked and asked_at is None:
                 asked_at, self._hosts.obeyed = now, len(asked)
-                # As under MPI, any other request than Ctrl-C asks the script to save.
+                # As with MPI, any signal other than Ctrl-C asks the script to save a checkpoint.
                 number = signal.SIGINT if asked[0] == signal.SIGINT else signal.SIGUSR1
                 self._console.holds_errors = True
                 if not any(self._hosts.ask_living(partial(_signal, number))):
@@ -119,7 +121,7 @@ class Attempt:
             self._keyboard.pass_on()
             self.failures += [failure for failure in self._breaks() if failure not in self.failures]
             if any(failure.how is FailureKind.REPORTED for failure in self.failures):
-                # A thread or NCCL may keep that worker from ever ending.
+                # A thread or NCCL may prevent the failed worker from ever exiting.
                 reported_at, self._console.holds_stack = reported_at or now, True
                 if now - reported_at > _REPORTED_GRACES * self._grace_seconds:
                     return
@@ -132,7 +134,10 @@ class Attempt:
                     return
 
     def _wait_for_silent_hosts(self) -> None:
-        """Name a failure now, since its error may wait for minutes. Ctrl-C ends that wait."""
+        """After a failure, wait until each unresponsive host responds or is declared lost.
+
+        This can take minutes, so print the failure in the meantime. Ctrl-C ends the wait.
+        """
         has_said = False
         while self.cause and (silent := self._hosts.silent):
             if not has_said and any(one.channel.silent_seconds > CTRL_C_SECONDS for one in silent):
@@ -147,7 +152,10 @@ class Attempt:
             self._hosts.poll(_LOOK_SECONDS)
 
     def _grace_after(self, asked: list[int]) -> float:
-        """Without a host, the other workers may be stuck in a collective, and see no Ctrl-C."""
+        """Return how long the workers may take to exit after a stop signal.
+
+        If a host is lost, the other workers may be stuck in a collective and never see Ctrl-C.
+        """
         if signal.SIGINT in asked and len(self._hosts.answering) < len(self._names):
             return min(self._grace_seconds, CTRL_C_SECONDS)
         return self._grace_seconds
@@ -175,7 +183,7 @@ class Attempt:
         if self.cause.is_alone:
             return False
         is_culprit = host == self.cause.host and self.cause.rank in (rank, None)
-        # If we know no error, only some worker's text can tell why all have ended.
+        # If the error is unknown, show the stderr of the first worker that failed.
         first = next((failure for failure in self.failures if failure.rank is not None), self.cause)
         is_culprit |= not self.cause.error and (first.host, first.rank) == (host, rank)
         return is_culprit and self.cause.how is not FailureKind.BROKE and not was_asked

@@ -1,6 +1,6 @@
-"""The first cause of a run's end: a pure function of the hosts' failures, in their order.
+"""Determine the root cause of a failed run from the failures that the hosts reported.
 
-One failure makes all other workers fail, so most of what we hear is only its effect.
+When one worker fails, all the others fail too, so most reports are only side effects.
 """
 
 from __future__ import annotations
@@ -17,40 +17,40 @@ from arignote.ssh.tracebacks import error_in
 
 
 class FailureKind(Enum):
-    """The kinds of failure."""
+    """The ways in which a worker, torchrun or the connection to a host can fail."""
 
     BROKE = auto()
-    """The connection to a host has ended."""
+    """The connection to a host was lost."""
     TORCHRUN_ENDED = auto()
     REPORTED = auto()
-    """A worker has written a `Report`."""
+    """A worker wrote an error report."""
     CALLED_EXIT = auto()
-    """A script has called `sys.exit`, and its worker may still wait for the others."""
+    """The script called `sys.exit`, but its worker may still be waiting for the others."""
     ENDED = auto()
-    """A worker has ended with another code than 0."""
+    """A worker exited with a nonzero code."""
     LEFT = auto()
-    """A worker has ended with 0, and another waits for it in `init_process_group`."""
+    """A worker exited with code 0 while another waits for it in `init_process_group`."""
 
 
 @dataclass(frozen=True)
 class Failure:
-    """One failure on one host, which may be the cause or only an effect."""
+    """A failure on one host, which may be the root cause or a side effect of another failure."""
 
     host: str
     how: FailureKind
     code: int = 1
-    """The process's exit code, or the negative number of the signal that has killed it."""
+    """The process's exit code, or the negated number of the signal that killed it."""
     rank: int | None = None
     report: Report | None = None
     why: str = ""
     is_common: bool = False
-    """Whether the workers of all hosts have failed in this way, so that no host is to blame."""
+    """Whether the workers on all hosts failed in this way, so that no single host is to blame."""
     outlived: int | None = None
-    """The rank of a worker that had ended well, if this one has failed for its absence."""
+    """The rank of a worker that exited successfully, if its absence caused this failure."""
 
     @property
     def error(self) -> str:
-        """The line that names the error; empty if we know none."""
+        """The one-line error message, or an empty string if it is unknown."""
         if self.why or self.report is None:
             return self.why
         message = self.report.message
@@ -59,26 +59,26 @@ class Failure:
 
     @property
     def is_alone(self) -> bool:
-        """Whether we have stopped a worker that would train without the others."""
+        """Whether Arignote stopped the worker because it would have trained without the others."""
         return self.error.startswith(wording.ALONE)
 
     @property
     def is_effect(self) -> bool:
-        """Whether the worker has only noticed that another one is gone."""
+        """Whether the worker failed only because it lost contact with another worker."""
         if self.report is not None:
             return self.report.may_pass
         return self.how is FailureKind.ENDED and has_lost_peer(self.why)
 
     @property
     def may_pass(self) -> bool:
-        """Whether a restart can help. After an error of the script, it cannot."""
+        """Whether the failure may be transient, so that a restart could help."""
         if self.report is not None:
             return self.report.may_pass
         return self.how in (FailureKind.BROKE, FailureKind.TORCHRUN_ENDED) or self.code < 0
 
     @property
     def exit_code(self) -> int:
-        """The launcher's exit code, which is the script's own, or else 1."""
+        """The exit code for the launcher: the script's exit code if there is one, otherwise 1."""
         return self.code if self.code > 0 and self.how is not FailureKind.TORCHRUN_ENDED else 1
 
     def line(self) -> str:
@@ -106,13 +106,13 @@ class Failure:
 
 
 def first_cause(failures: Sequence[Failure], hosts: Collection[str] = ()) -> Failure:
-    """Return the failure that explains the others; `failures` must not be empty.
+    """Return the root cause among `failures`, which must be nonempty and in order of arrival.
 
     Args:
         hosts: all hosts of the run.
     """
-    # The news of an effect may overtake that of its cause, which comes from another host. So the
-    # kind of a failure decides, and the order of arrival only breaks ties.
+    # A side effect may be reported before its cause, which comes from another host. So rank the
+    # failures by kind, and use the order of arrival only to break ties.
     ranked = [(_weight(failure, failures[:index]), index) for index, failure in enumerate(failures)]
     cause = failures[min(ranked)[1]]
     if cause.may_pass or cause.is_effect or cause.code < 0:
@@ -120,7 +120,7 @@ def first_cause(failures: Sequence[Failure], hosts: Collection[str] = ()) -> Fai
     if cause.is_alone:
         return replace(cause, is_common=True)
     alike = [failure for failure in failures if _is_alike(failure, cause, failures)]
-    # The same exit code alone may be the answer of one host to the error of another.
+    # A matching exit code is not enough, since one host may be reacting to another's error.
     errors = {failure.error for failure in alike if failure.how is not FailureKind.CALLED_EXIT}
     is_everywhere = len(hosts) > 1 and {failure.host for failure in alike} == set(hosts)
     is_common = is_everywhere and len(errors) == 1
@@ -131,7 +131,7 @@ def first_cause(failures: Sequence[Failure], hosts: Collection[str] = ()) -> Fai
             if failure.host == cause.host and failure.how is FailureKind.ENDED
         ]
         return replace(cause, rank=own[0].rank, why=own[0].why) if len(own) == 1 else cause
-    # Worker 0's text has been shown already, so it stands for the others.
+    # Prefer worker 0, because its output has already been shown.
     first = next((failure for failure in alike if failure.rank == 0), cause)
     return replace(first, is_common=is_common)
 
@@ -148,18 +148,18 @@ def _is_alike(failure: Failure, cause: Failure, failures: Sequence[Failure]) -> 
 
 
 def is_only_effect(failures: Sequence[Failure]) -> bool:
-    """Return whether the workers may only have noticed that another one is gone."""
+    """Return whether all failures so far may just be side effects of losing another worker."""
     cause = first_cause(failures)
     return cause.is_effect or cause.code == -signal.SIGABRT
 
 
 def _weight(failure: Failure, earlier: Sequence[Failure]) -> int:
-    """Return 0 for a failure that no other one can cause, and more for a likelier effect."""
+    """Score how likely a failure is to be a side effect, where 0 means that it cannot be one."""
     if failure.how is FailureKind.BROKE:
         return 0
     if failure.code < 0:
-        # gloo and NCCL abort when a peer is gone. But a worker may also abort by itself, so this
-        # still comes before the errors that are surely effects.
+        # gloo and NCCL abort when they lose a peer. A worker may also abort for other reasons,
+        # so an abort still ranks ahead of errors that are certainly side effects.
         return 3 if failure.code == -signal.SIGABRT else 0
     if failure.how is FailureKind.ENDED and _is_told(failure, earlier):
         return 5
@@ -169,9 +169,9 @@ def _weight(failure: Failure, earlier: Sequence[Failure]) -> int:
 
 
 def _is_told(end: Failure, failures: Sequence[Failure]) -> bool:
-    """Return whether a report explains a worker's end.
+    """Return whether an error report from the same host explains a worker's exit.
 
-    A host only keeps the first report of its workers, which stands for the later ones.
+    Each host keeps only its workers' first report, which also represents any later ones.
     """
     return any(
         failure.host == end.host and failure.how is FailureKind.REPORTED for failure in failures

@@ -1,4 +1,4 @@
-"""Frames and heartbeats between the launcher and an agent, over a pair of pipes."""
+"""Message framing and heartbeats over the pipes between the launcher and a host's agent."""
 
 from __future__ import annotations
 
@@ -12,36 +12,36 @@ from enum import IntEnum
 from typing import IO
 
 SILENT_SECONDS = 20.0
-"""Until the workers start, each side takes the other for lost after this time without a byte."""
+"""Until the workers start, each side considers its peer lost after this long without data."""
 CHUNK_BYTES = 1 << 16
 _BEAT_SECONDS = 1.0
 _HEADER = struct.Struct("!BI")
 
 
 class Kind(IntEnum):
-    """What a frame carries. No text of a shell begins with these bytes."""
+    """The type of a frame's payload. These byte values never occur in a shell's UTF-8 output."""
 
     BEAT = 0xF5
     EVENT = 0xF6
-    """An event of `protocol/events.py`."""
+    """An event defined in `protocol/events.py`."""
     TRANSFER = 0xF7
-    """Bytes of rsync or tar; an empty frame ends them."""
+    """Data from rsync or tar. An empty frame marks the end of the stream."""
     KEYBOARD = 0xF8
-    """What the user has typed for worker 0."""
+    """Keyboard input for worker 0."""
     CALL = 0xF9
-    """A request or an answer of `rpc/calls.py`."""
+    """An RPC request or response; see `rpc/calls.py`."""
 
 
 class Channel:
-    """One end of a channel, which sends heartbeats until it is closed.
+    """One end of a framed connection over two pipes, which sends heartbeats until it is closed.
 
     Both files must be unbuffered.
 
     Attributes:
-        silent_seconds: how long `frames` has waited for its next byte. The time in which this
-            process is suspended, or does not read, is left out.
-        patience_seconds: the silence after which `frames` ends.
-        is_given_up: whether it ends at the next second of silence instead.
+        silent_seconds: how long `frames` has been waiting for the next byte, excluding any time
+            in which this process was suspended or not reading.
+        patience_seconds: how long `frames` waits for data before it stops.
+        is_given_up: if set, `frames` stops after the next second without data.
     """
 
     def __init__(self, source: IO[bytes], target: IO[bytes]) -> None:
@@ -54,20 +54,20 @@ class Channel:
         threading.Thread(target=self._beat, daemon=True).start()
 
     def send(self, kind: Kind, data: bytes = b"") -> None:
-        """Send a frame. A lost peer raises no error here, but makes `frames` end."""
+        """Send a frame. If the peer is gone, this raises no error, but `frames` stops."""
         if threading.get_ident() == self._reader:
-            # Over a dead link, a write blocks, and then nobody would count the silence.
+            # A write can block during an outage, which would keep this thread from timing out.
             self.post(kind, data)
             return
         with self._lock, suppress(OSError, ValueError):
             write_all(self._target, _HEADER.pack(kind, len(data)) + data)
 
     def post(self, kind: Kind, data: bytes) -> None:
-        """Let another thread send a frame, so that a dead link cannot block this one."""
+        """Queue a frame for the background thread, so that an outage cannot block the caller."""
         self._answers.put((kind, data))
 
     def frames(self) -> Iterator[tuple[Kind, bytes]]:
-        """Yield the frames, until the other side has ended or has been silent for too long."""
+        """Yield incoming frames until the peer disconnects or times out."""
         self._reader = threading.get_ident()
         with suppress(EOFError, OSError, ValueError):
             while True:
@@ -79,7 +79,10 @@ class Channel:
         self._reader = 0
 
     def close(self) -> None:
-        """Let the other side end. If a frame is stuck, the caller must end the process instead."""
+        """Close the outgoing pipe so that the peer exits.
+
+        If a write is stuck, the pipe stays open and the caller must kill the process instead.
+        """
         if self._lock.acquire(timeout=_BEAT_SECONDS):
             self._target.close()
             self._lock.release()
@@ -101,7 +104,7 @@ class Channel:
         return bytes(data)
 
     def _beat(self) -> None:
-        """Send the frames of `post`, and a heartbeat whenever there is none."""
+        """Send the frames that `post` has queued, and a heartbeat whenever the queue is idle."""
         while not self._target.closed:
             try:
                 self.send(*self._answers.get(timeout=_BEAT_SECONDS))
@@ -110,7 +113,7 @@ class Channel:
 
 
 def write_all(target: IO[bytes], data: bytes) -> None:
-    """Write to an unbuffered file, which may take only a part at a time."""
+    """Write all of `data` to an unbuffered file, retrying after partial writes."""
     rest = memoryview(data)
     while rest:
         rest = rest[target.write(rest) :]

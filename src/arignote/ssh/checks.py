@@ -1,4 +1,4 @@
-"""What must hold on a host before a run starts there."""
+"""Check each host's Arignote installation, torch version and GPUs before a run starts."""
 
 from __future__ import annotations
 
@@ -21,10 +21,12 @@ from arignote.ssh.python import compatibility, triton_module
 
 
 def ask_and_check(connection: AgentConnection, settings: Launch, *, counts_gpus: bool) -> None:
-    """Set `connection.facts`, and bring Triton's module if the host needs it.
+    """Check a host's Arignote installation, and store the host's details in `connection.facts`.
+
+    If the host has no C compiler, also try to upload a prebuilt module for Triton.
 
     Raises:
-        UserError: the host has another Arignote than we do.
+        UserError: Arignote is missing or broken on the host, or differs from the local build.
     """
     name, version = connection.name, arignote.__version__
     if not connection.version:
@@ -62,7 +64,7 @@ def ask_and_check(connection: AgentConnection, settings: Launch, *, counts_gpus:
             f"{name} has a different build of Arignote {version} than the local host. Copy your "
             f"Arignote clone to {name} and run `{_pip_of(connection)} .` in it, or {TAKE_COPY}."
         )
-    # A CC that the user sends along would replace ours.
+    # If the user forwards CC, it would override the CC that provides the prebuilt module.
     is_wanted = (
         connection.facts.compiler_problem and settings.devices != ["cpu"] and "CC" not in offered
     )
@@ -71,18 +73,18 @@ def ask_and_check(connection: AgentConnection, settings: Launch, *, counts_gpus:
 
 
 def _pip_of(connection: AgentConnection) -> str:
-    """The environments of uv have no pip."""
+    """Return the host's `pip install` command, using uv if its environment has no pip."""
     python = shlex.quote(connection.python)
     has_pip = "pip" in connection.facts.packages
     return f"{python} -m pip install" if has_pip else f"uv pip install --python {python}"
 
 
 def unlike_torch(connections: Sequence[AgentConnection], copied: Collection[str]) -> dict[str, str]:
-    """Return an error for each host whose torch does not match that of the other workers.
+    """Return an error message for each host whose torch version does not match the others.
 
     Args:
         connections: all hosts of the run.
-        copied: those that run a copy of this Python, or will get one.
+        copied: the hosts that use, or will get, a copy of the local Python environment.
     """
     ours = version_of("torch")
     own = [host for host in connections if host.is_remote and host.name not in copied]
@@ -114,7 +116,7 @@ def unlike_torch(connections: Sequence[AgentConnection], copied: Collection[str]
 
 
 def about_gpus(connection: AgentConnection, *, runs_copy: bool) -> Iterator[str]:
-    """Yield what may stop a script on a host's GPUs. It is no error, since not all need them."""
+    """Yield warnings about problems that may prevent a script from using a host's GPUs."""
     name, facts = connection.name, connection.facts
     if old := compatibility.old_driver(facts.driver, facts.cuda):
         yield f"torch will probably not find a GPU on {name}, because {old.why}. {old.advice}"
@@ -132,12 +134,12 @@ def about_gpus(connection: AgentConnection, *, runs_copy: bool) -> Iterator[str]
 
 
 def devices_of(facts: Facts, ranks: range, devices: Sequence[str]) -> str:
-    """Name what these workers of a host will find to compute on, given the setting `devices`."""
+    """Describe the devices that these ranks will use on a host, for the startup message."""
     has_gpus = facts.visible_gpus and not compatibility.old_driver(facts.driver, facts.cuda)
     named = [parse_device(devices[rank % len(devices)]) if devices else "" for rank in ranks]
     on_gpus = [device for device in named if has_gpus and device != CPU]
     models = dict.fromkeys(re.sub("^NVIDIA (GeForce )?", "", name) for name in facts.gpu_names)
-    # CUDA numbers unlike cards in another order than NVML does.
+    # CUDA and NVML order mixed GPUs differently, so we cannot tell which ones are used.
     uses_all = min(len(on_gpus), facts.visible_gpus) >= len(facts.gpu_names)
     gpus = [(" and " if uses_all else " or ").join(models) or "GPU"] if on_gpus else []
     return " and ".join(gpus + ["CPU"] * (len(on_gpus) < len(ranks)))

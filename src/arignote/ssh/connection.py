@@ -1,4 +1,4 @@
-"""The launcher's connection to the agent of one host."""
+"""The launcher's connection to the agent, the helper process that it starts on each host."""
 
 from __future__ import annotations
 
@@ -33,21 +33,21 @@ _ENDING_SECONDS = 5.0
 _PIPE_BYTES = 1 << 20
 _MOST_LINES = 1000
 _MOST_EVENTS = 1000
-"""With more unhandled events, we stop reading. So workers wait for a slow terminal, as usual."""
+"""Stop reading above this many unhandled events, so that a slow terminal throttles the workers."""
 
 
 class LostHostError(ArignoteError):
-    """A host cannot be reached, but may be later."""
+    """Raised when a host is unreachable, possibly only temporarily."""
 
     exit_code = 1
 
 
 class CrashError(LostHostError):
-    """An agent has ended with a traceback."""
+    """Raised when a host's agent process has crashed with a traceback."""
 
 
 class Event(NamedTuple):
-    """What an agent has said without being asked."""
+    """A notification for the launcher, together with the name of the host that sent it."""
 
     host: str
     news: News
@@ -57,22 +57,22 @@ Events = queue.SimpleQueue[Event]
 
 
 class AgentConnection:
-    """The connection to one host, on which `sh` runs until an agent replaces it.
+    """The launcher's connection to one host, first to a shell and then to Arignote's agent.
 
     Call `log_in` first; `close` may be called at any time.
 
     Args:
-        patience_seconds: the silence that ssh must bear.
+        patience_seconds: how long ssh keeps an unresponsive connection open.
 
     Attributes:
-        tag: that of the agent; see `tags.py`.
-        away_seconds: how long the host has answered neither here nor to a new login.
+        tag: the agent's unique identifier; see `tags.py`.
+        away_seconds: how long the host has not responded to this connection or to new logins.
     """
 
     channel: Channel
     facts: Facts
     on_transfer: Callable[[bytes], None]
-    """Gets what the far end of a transfer sends. Each transfer sets it before it begins."""
+    """The callback for incoming rsync or tar data. Each transfer sets it before it begins."""
 
     def __init__(self, name: str, events: Events, patience_seconds: float = SILENT_SECONDS) -> None:
         self.name, self._events, self.patience_seconds = name, events, patience_seconds
@@ -82,22 +82,22 @@ class AgentConnection:
         self._why_given_up = ""
         self.is_remote = True
         self.version = self.python = ""
-        """The agent's version of Arignote and its Python; empty if the host has no Arignote."""
+        """The agent's Arignote version and Python path, or empty if the host has no Arignote."""
         self.is_open = False
         self.said: deque[str] = deque(maxlen=50)
         """The last lines that ssh and the login scripts have printed to stderr."""
         self._log: deque[str] = deque(maxlen=_MOST_LINES)
         """The last lines on stderr since the agent has started."""
         self.crashes: dict[str, str] = {}
-        """The agent's tracebacks, as `crashes_in` returns them, once the link has closed."""
+        """The agent's tracebacks by error message, filled in when the connection closes."""
         self.calls = Calls(lambda data: self.channel.send(Kind.CALL, data), name)
         self.agent = stub(Agent, self._call)
         self._process: subprocess.Popen[bytes] | None = None
         self.why_closed = f"the connection to {name} is closed"
 
     def log_in(self) -> None:
-        """Start the login. If it fails, the first `ask` says why."""
-        # Another account on this machine needs ssh too.
+        """Start a shell on the host. Login errors are raised by the first call to `ask`."""
+        # Logging in as another user requires ssh, even on the local host.
         self.is_remote = "@" in self.name or not is_here(self.name)
         command = login.ssh_command(
             self.name, "-oClearAllForwardings=yes", patience_seconds=self.patience_seconds
@@ -110,7 +110,7 @@ class AgentConnection:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
-                # ssh gets neither the terminal's Ctrl-C nor a terminal to ask questions on.
+                # Detach ssh from the terminal, so that it gets no Ctrl-C and cannot prompt.
                 start_new_session=True,
             )
         except FileNotFoundError:
@@ -124,13 +124,13 @@ class AgentConnection:
         self._listener.start()
 
     def ask(self, script: bytes) -> str:
-        """Let `sh` run a script, and return its `answer`."""
+        """Run a script in the host's shell and return its one-line response."""
         with suppress(BrokenPipeError):
             self.write(script, _LOGIN_SECONDS)
         return self.answer(_LOGIN_SECONDS)
 
     def start_agent(self, script: bytes) -> bool:
-        """Run a script of `login.py`; return whether it has found a Python for the agent."""
+        """Run a startup script from `login.py`, and return whether it started an agent."""
         self.version, _, self.python = self.ask(login.with_tag(self.tag, script)).partition(" ")
         if self.version:
             self.channel = Channel(self._source, self._target)
@@ -139,15 +139,15 @@ class AgentConnection:
         return bool(self.version)
 
     def write(self, data: bytes, seconds: float) -> None:
-        """Write to the stdin of `sh`; raise a BrokenPipeError if it has ended.
+        """Write to the stdin of the host's shell, raising BrokenPipeError if it has exited.
 
         Raises:
-            LostHostError: the host has taken no byte for so many seconds.
+            LostHostError: the host has not accepted any data for `seconds`.
         """
         rest, waiting = memoryview(data), select.poll()
         try:
             if len(data) >= _PIPE_BYTES:
-                # ssh must not run dry while we read the next files.
+                # Enlarge the pipe so that ssh stays busy while we read the next files.
                 with suppress(OSError):
                     fcntl.fcntl(self._target, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
             waiting.register(self._target, select.POLLOUT)
@@ -161,14 +161,14 @@ class AgentConnection:
             raise BrokenPipeError from None
 
     def end_input(self) -> None:
-        """Close the stdin of `sh`, whose answers can still be read."""
+        """Close the shell's stdin. Its output can still be read."""
         self._target.close()
 
     def answer(self, seconds: float) -> str:
-        """Return the rest of the next line that begins with the greeting.
+        """Wait for an output line that starts with `login.GREETING`, and return the rest of it.
 
         Raises:
-            LostHostError: the login has failed, or no such line has come in time.
+            LostHostError: the login failed, or no such line arrived within `seconds`.
         """
         deadline, line, source = time.monotonic() + seconds, bytearray(), self._source
         printed: deque[int] = deque(maxlen=4096)
@@ -192,7 +192,7 @@ class AgentConnection:
         return os.fsdecode(bytes(line)).removeprefix(login.GREETING).strip()
 
     def read(self, size: int, seconds: float) -> bytes:
-        """Return the bytes that an answer has announced; raise a LostHostError if they stop."""
+        """Read exactly `size` bytes from the shell, raising LostHostError on timeout or EOF."""
         data, waiting = bytearray(), select.poll()
         waiting.register(self._source, select.POLLIN)
         while len(data) < size:
@@ -202,13 +202,13 @@ class AgentConnection:
         return bytes(data)
 
     def send_transfer(self, data: bytes) -> None:
-        """Send bytes of rsync or tar."""
+        """Send a chunk of rsync or tar data to the agent."""
         self.channel.send(Kind.TRANSFER, data)
         self.calls.active_at = time.monotonic()
 
     @property
     def seconds_left(self) -> float:
-        """How long the agent may still wait for us, unless it learns that we are gone."""
+        """The maximum time until the agent times out and exits if it hears nothing more from us."""
         if not self.version or self._has_ended:
             return 0.0
         return (
@@ -216,12 +216,15 @@ class AgentConnection:
         )
 
     def give_up(self, why: str, *, has_ended: bool = False) -> None:
-        """Take a silent host for lost within a second; `has_ended` if its agent is known to."""
+        """Declare the host lost after one more second without data.
+
+        Pass `has_ended` if its agent is known to have exited.
+        """
         self._why_given_up, self._has_ended = self._why_given_up or why, has_ended
         self.channel.is_given_up = True
 
     def close(self) -> None:
-        """End the agent, which first ends its processes."""
+        """Close the connection, which makes the agent kill its child processes and exit."""
         if (process := self._process) is None:
             return
         if self.is_open:
@@ -229,7 +232,7 @@ class AgentConnection:
             with suppress(subprocess.TimeoutExpired):
                 process.wait(_CLOSE_SECONDS)
         if process.poll() is None:
-            # The group also has the ssh to a jump host.
+            # Signal the whole process group, which includes any ssh to a jump host.
             with suppress(OSError):
                 os.killpg(process.pid, signal.SIGTERM)
             with suppress(subprocess.TimeoutExpired):
@@ -276,9 +279,9 @@ class AgentConnection:
                         time.sleep(0.01)
                     self._events.put(Event(self.name, decode(data)))
         if not self.channel.fell_silent:
-            # The traceback travels on stderr, and may arrive after the end of stdout.
+            # The traceback is sent on stderr, and may arrive after stdout has closed.
             self._listener.join(1.0)
-        # Another version may have its agent elsewhere, and `checks.py` refuses it in one line.
+        # Another version may fail to import the agent, which `checks.py` reports more clearly.
         if self.version == __version__:
             self.crashes = crashes_in("\n".join(self._log.copy()))
         if self.crashes:
@@ -298,7 +301,7 @@ class AgentConnection:
 
 
 def with_advice(error: str) -> str:
-    """Return a host's error, with what to do if it means that the disk is full."""
+    """Return a host's error message, adding advice if it indicates a full disk."""
     if "No space left" in error or "quota exceeded" in error or "No usable temporary" in error:
         return (
             f"the disk is full ({error}). Run `df -h ~/.cache /tmp` on that host to see which file "

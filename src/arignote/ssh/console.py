@@ -1,6 +1,7 @@
-"""One terminal for all workers. Worker 0's output is unchanged; other lines name their worker.
+"""Merge the output of all workers into the launcher's terminal.
 
-A line that several workers print appears once. So the other workers' lines wait for worker 0.
+Worker 0's output is passed through, and other workers' lines are prefixed with their rank and host.
+Those lines are delayed briefly, so that a line that several workers print appears only once.
 """
 
 from __future__ import annotations
@@ -23,19 +24,19 @@ from arignote.base.wording import ALONE
 from arignote.ssh.log_dedup import Repeats, continues
 
 _HOLD_SECONDS = 3.0
-"""Other workers' lines wait so long, since they may turn out to repeat or to follow a failure."""
+"""How long to delay other workers' lines, which may be duplicates or side effects of a failure."""
 _ABOUT_THE_RUN = f"arignote: {ALONE}".encode()
 _LINE_SECONDS = 0.3
-"""If a line of worker 0 stays unfinished for longer, it is a progress bar or a question."""
+"""If worker 0 leaves a line unfinished for longer than this, it is a progress bar or a prompt."""
 _PROGRESS_SECONDS = {True: 0.2, False: 10.0}
-"""The time between two reports of a transfer's progress, on a terminal (True) and in a file."""
+"""The interval between progress updates, on a terminal (True) and in a file (False)."""
 _ESTIMATE_SECONDS = 3.0
 _AFTER_BAR = re.compile(rb"([\r\b\x1b][^\r\n]*?)(arignote: )")
 _STACK = re.compile(
     rb"(\[rank0\]: ?)?\[E\d+ [\d:.]+ \w+\.cpp:|terminate called after throwing"
     rb"|\[rank0\]: Traceback|(\[rank0\]: ?)?\[W\d+ [^\n]*\nException raised from "
 )
-"""So torch begins a stack. It prints one on each worker if any other worker has failed."""
+"""Matches the start of a torch stack trace, which every worker prints when another one fails."""
 _MOST_BYTES = 1 << 16
 _ERASE = b"\r\x1b[K"
 
@@ -45,15 +46,15 @@ class Terminal:
     """Which of the launcher's standard streams are terminals, and how large the window is."""
 
     descriptors: list[int]
-    """The descriptors that are terminals."""
+    """The file descriptors that are terminals."""
     merged: list[int]
-    """This list is `[2]` if stderr leads to the same file as stdout, and otherwise empty."""
+    """`[2]` if stderr goes to the same file as stdout, otherwise empty."""
     size: list[int]
     """The window's columns and lines."""
 
     @classmethod
     def find(cls) -> Terminal:
-        """Examine the standard streams as they are now."""
+        """Inspect the current state of this process's standard streams."""
         descriptors = [number for number in range(3) if os.isatty(number)]
         size, merged = [0, 0], []
         with suppress(OSError, IndexError):
@@ -65,15 +66,15 @@ class Terminal:
 
 @dataclass
 class _Source:
-    """The output that we hold back from one stream of a worker other than worker 0."""
+    """Buffered output from the stdout or stderr of a worker other than worker 0."""
 
     rest: bytes = b""
     lines: list[bytes] = field(default_factory=list)
     times: list[float] = field(default_factory=list)
-    """When each line has come."""
+    """The arrival time of each line."""
 
     def take(self, until: float = math.inf) -> list[bytes]:
-        """Remove and return the lines that have come until then, and the rest of their passage."""
+        """Pop the lines that arrived by time `until`, without splitting a multiline message."""
         count = bisect_right(self.times, until)
         while 0 < count < len(self.lines) and continues(*self.lines[count - 1 : count + 1]):
             count += 1
@@ -83,7 +84,7 @@ class _Source:
 
 
 class Console:
-    """The launcher's stdout and stderr. Only the main thread calls these methods."""
+    """Prints worker output, status messages and progress. Use it only from the main thread."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -93,7 +94,7 @@ class Console:
         self._open_since = 0.0
         self._sources: dict[tuple[str, int, int], _Source] = defaultdict(_Source)
         self._stack: list[tuple[str, int, bytes]] = []
-        """What worker 0 has printed since the start of a stack, with its host and stream."""
+        """Worker 0's output since the start of a stack trace, with its host and stream."""
         self._stack_since = 0.0
         self._repeats = Repeats()
         self._remarks: list[str] = []
@@ -106,39 +107,39 @@ class Console:
         """Whether a worker has failed, although it may still run."""
 
     def say(self, line: str) -> None:
-        """Print a line that begins with `arignote:`."""
+        """Print a message to stderr with the `arignote:` prefix."""
         self._insert(2, [f"arignote: {line}".encode(errors="replace")])
 
     def show_crashes(self, host: str, tracebacks: Iterable[str]) -> None:
-        """Print the tracebacks of our own processes on a host, unless they have been printed."""
+        """Print the tracebacks of Arignote's processes on a host, skipping any already shown."""
         for text in tracebacks:
             if text not in self._crashes:
                 self._crashes.add(text)
                 self.say(f"an Arignote process on {host} crashed:\n{text}")
 
     def remark(self, line: str) -> None:
-        """Keep a line for `flush_remarks`, so that a run that cannot start shows only its error."""
+        """Defer a message until `flush_remarks`, so that a failed startup shows only its error."""
         self._remarks.append(line)
 
     def flush_remarks(self) -> None:
-        """Print the lines that `remark` has kept."""
+        """Print the messages that `remark` has deferred."""
         while self._remarks:
             self.say(self._remarks.pop(0))
 
     def printed(self, host: str, rank: int, descriptor: int, data: bytes) -> None:
-        """Show what a worker has printed."""
+        """Show output from worker 0, or buffer it for deduplication if it is from another rank."""
         if rank == 0:
             self._printed_by_first(host, descriptor, data)
             return
         source = self._sources[host, rank, descriptor]
         *lines, rest = (source.rest + data).split(b"\n")
-        # Of a progress bar, only the last state is worth a line.
+        # Keep only the latest state of a progress bar.
         source.rest = rest[max(0, rest.rfind(b"\r", 0, -1)) :]
         source.lines += map(_last_state, lines)
         source.times += [self._clock()] * len(lines)
 
     def _printed_by_first(self, host: str, descriptor: int, data: bytes) -> None:
-        """Hold a stack back like another worker's lines, since it may only follow a failure."""
+        """Show worker 0's output, but delay stack traces, which another worker may have caused."""
         if descriptor == 1 and not self._terminal.merged:
             self._pass_through(descriptor, data)
             return
@@ -156,7 +157,7 @@ class Console:
         self._stack.clear()
 
     def refresh(self) -> None:
-        """Show the held lines that have waited long enough, and a transfer's progress."""
+        """Print buffered output whose delay has expired, and update the transfer progress."""
         now = self._clock()
         self._show_progress()
         if not (self.holds_errors or self.holds_stack) and now - self._stack_since > _HOLD_SECONDS:
@@ -168,7 +169,7 @@ class Console:
                 self._release(key, source.take(now - _HOLD_SECONDS))
 
     def finish(self, shows_errors_of: Callable[[str, int], bool]) -> None:
-        """Show the output that is left after the workers have ended.
+        """Flush the remaining output after the workers have exited.
 
         Args:
             shows_errors_of: whether to show the stderr of the worker with this host and rank.
@@ -187,12 +188,12 @@ class Console:
         self.holds_errors = self.holds_stack = False
 
     def note_transfer(self, what: str, way: str, size: int) -> None:
-        """Keep a finished transfer for `summarize`; `way` is like "to b"."""
+        """Record a finished transfer for `summarize`. `way` is a direction, such as "to b"."""
         self._transfers[way].append(what)
         self._transferred_bytes += size
 
     def summarize(self, verb: str) -> None:
-        """Print one line for the transfers since the last one."""
+        """Print a one-line summary of the transfers since the previous summary."""
         if self._transfers:
             parts = "; ".join(
                 f"{', '.join(dict.fromkeys(things))} {way}"
@@ -204,7 +205,7 @@ class Console:
 
     @contextmanager
     def progress(self, title: str, size: int) -> Iterator[Callable[[int], None]]:
-        """Show a transfer while it lasts; any thread may call the result with further bytes."""
+        """Show a transfer's progress, yielding a thread-safe callback that adds bytes to it."""
         self.flush_remarks()
         counts: list[int] = []
         done, is_terminal = 0, 2 in self._terminal.descriptors
@@ -215,13 +216,13 @@ class Console:
             nonlocal done, shown_at, has_title_line
             while counts:
                 done += counts.pop()
-            # A file keeps each line, so it gets them ever more rarely.
+            # A log file keeps every update, so double the interval each time.
             pause = max(_PROGRESS_SECONDS[is_terminal], 0 if is_terminal else shown_at - begun_at)
             if self._clock() - shown_at < pause:
                 return
             shown_at = self._clock()
             text = f": {size_text(min(done, size))} of {size_text(size)}"
-            # The first bytes are only lists of files, and say nothing of the rate.
+            # The first bytes are only file lists, which say nothing about the transfer rate.
             if shown_at - begun_at >= _ESTIMATE_SECONDS and min(size / 100, 1e6) < done < size:
                 text += f", about {duration((shown_at - begun_at) * (size / done - 1))} left"
             if is_terminal:
@@ -243,7 +244,7 @@ class Console:
             _write(2, _ERASE if is_terminal else b"")
 
     def _pass_through(self, descriptor: int, data: bytes) -> None:
-        """Show worker 0's output at once."""
+        """Write worker 0's output without delay."""
         begun = self._open[descriptor]
         if b"arignote: " in data and (descriptor == 2 or self._terminal.merged):
             # A worker cannot know that the script has left a progress bar unfinished.
@@ -254,8 +255,8 @@ class Console:
             self._open_since = self._clock()
         self._open[descriptor] = rest[-_MOST_BYTES:]
         news = [self._repeats.is_new(0, _last_state(line)) for line in lines]
-        # If worker 0 is late, another worker's line has been shown in its place. But a stdout
-        # that goes to a file of its own may be the script's result.
+        # If worker 0 is late, the same line from another worker has already been shown. Never
+        # drop lines from a separately redirected stdout, which may be the script's result.
         is_read = descriptor == 2 or self._terminal.merged or 1 in self._terminal.descriptors
         if is_read and lines and not (begun or any(news) or self.holds_errors):
             data = rest
@@ -270,7 +271,7 @@ class Console:
         )
 
     def _insert(self, descriptor: int, lines: list[bytes]) -> None:
-        """Print whole lines above worker 0's unfinished one."""
+        """Print complete lines without corrupting worker 0's unfinished line or progress bar."""
         if not lines:
             return
         descriptor = 1 if descriptor in self._terminal.merged else descriptor
@@ -283,36 +284,36 @@ class Console:
 
     def _end_lines(self) -> None:
         for descriptor, unfinished in self._open.items():
-            # What goes to a file of its own stays as the script has written it.
+            # Leave a separately redirected stdout exactly as the script wrote it.
             if unfinished and (descriptor == 2 or self._terminal.merged):
                 _write(descriptor, b"\n")
         self._open.clear()
 
 
 def duration(seconds: float) -> str:
-    """Return an expected time for a message."""
+    """Format an estimated duration in seconds or minutes."""
     return f"{max(1.0, seconds):.0f} s" if seconds < 100 else f"{seconds / 60:,.0f} min"
 
 
 def size_text(size: int) -> str:
-    """Return a number of bytes for a message."""
+    """Format a byte count in B, kB or MB."""
     if size < 1e3:
         return f"{size} B"
     return f"{size / 1e6:,.1f} MB" if size >= 1e5 else f"{size / 1e3:.1f} kB"
 
 
 def with_tilde(path: Path) -> str:
-    """Return a path of the user's host for a message."""
+    """Format a local path, abbreviating the home directory as `~`."""
     is_at_home = Path.home() in path.parents and Path.home() != Path(os.sep)
     return f"~/{path.relative_to(Path.home())}" if is_at_home else str(path)
 
 
 def _without_effects(held: bytes) -> bytes:
-    """Return what worker 0 has printed since a stack, without what follows from a lost worker."""
+    """Strip native stack traces and lost-peer tracebacks from worker 0's buffered output."""
     starts = [found.start() for found in _STACK.finditer(held)]
     kept = b""
     for start, end in pairwise([*starts, len(held)]):
-        # Only a traceback marks its lines, so only there can we tell what the script has added.
+        # Only Python tracebacks prefix their lines, which sets them apart from script output.
         if (part := held[start:end]).startswith(b"[rank0]: Traceback"):
             is_effect = has_lost_peer(part.decode(errors="replace"))
             kept += re.sub(rb"(?m)^\[rank0\]:.*\n?", b"", part) if is_effect else part
@@ -325,7 +326,7 @@ def _last_state(line: bytes) -> bytes:
 
 def _write(descriptor: int, data: bytes) -> None:
     stream = sys.stdout if descriptor == 1 else sys.stderr
-    # If the terminal is gone, the run's files must still come back.
+    # Ignore a closed terminal, because the run's files must still be copied back.
     with suppress(OSError):
         stream.flush()
         stream.buffer.write(data)

@@ -1,4 +1,4 @@
-"""Say what differs between the hosts of a run, once a worker has met it, and what to do."""
+"""Warn when a worker hits a missing or outdated file, or gets different arguments than rank 0."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from arignote.ssh.worker.outside_uses import GIT, LISTS, READS
 from arignote.ssh.worker.reports import Command, Used
 
 _MOST_LINES = 10
-"""We name so many paths of each kind, since a data set may have thousands of folders."""
+"""The maximum number of paths to report per kind, since a dataset may have thousands."""
 _MOST_OUTDATED = 3
 _PATH = re.compile(r"(?<![\w.])/[^,:;\n]*")
 _NUMBER = re.compile(r"(\d+)")
@@ -46,39 +46,41 @@ _OF_LIBRARY = re.compile(
     r"|\.(fastai|keras)(/\w+)?|\.local/share|nltk_data)|/(mnt|media|opt|srv)"
 )
 _COLLECTION = re.compile(r".*/((\w+_)?datasets|models)", re.IGNORECASE)
-"""These two kinds of folders have many models or data sets."""
+"""These two patterns match directories that hold many models or datasets."""
 
 
 class Differences:
-    """Hears the workers' reports. It outlasts a restart, so that no line is said twice.
+    """Turns the workers' reports about files and arguments into warnings about host differences.
+
+    One instance is kept across restarts, so that no warning is repeated.
 
     Args:
-        has_missed: we set it when a line names a path that a worker has missed.
+        has_missed: an event that is set when a worker could not find a path.
     """
 
     def __init__(self, hosts: Hosts, job: Job, has_missed: threading.Event) -> None:
         self._hosts, self._job, self._has_missed = hosts, job, has_missed
         self.without_git: set[str] = set()
-        """The hosts on which a worker has looked for `.git` in vain."""
+        """The hosts on which a worker looked for `.git` and did not find it."""
         self.missed: dict[str, set[Path]] = defaultdict(set)
-        """The paths that each host has missed although a line at the start had named them."""
+        """The paths from startup warnings that the workers on each host then failed to find."""
         self._names: dict[str, PathNames] = {}
         self._unshared: Unshared | None = None
         self._named: dict[bool, list[Path]] = {True: [], False: []}
-        """The paths that a line has named, by whether the run has written them."""
+        """The paths already reported, keyed by whether this run wrote them."""
         self._known: list[Path] = []
         self._outdated: list[Path] = []
         self.advised: dict[str, list[Path]] = defaultdict(list)
-        """The paths of `--copy` that each host needs."""
+        """The paths that we have suggested passing to `--copy`, by host."""
         self._commands: dict[tuple[int, int], tuple[list[str], list[int]]] = {}
         self._has_named_command = False
 
     def begin(self, names: Mapping[str, PathNames], known: Iterable[Path]) -> None:
-        """The workers are about to start.
+        """Prepare to receive reports, just before the workers start.
 
         Args:
-            names: those of each other host.
-            known: the paths of which a line has said that they are missing or differ.
+            names: the path translations for each remote host.
+            known: the paths that have already been reported as missing or different.
         """
         here = PathNames(Path.cwd(), str(Path.cwd()), str(Path.home()), {})
         self._names, self._known = {HERE: here, **names}, list(known)
@@ -87,7 +89,7 @@ class Differences:
         self._unshared = Unshared(agents, self._names, self._tell) if names else None
 
     def hear(self, host: str, report: Used | Command) -> None:
-        """Take a worker's report."""
+        """Process a worker's report of a file access or of its command line."""
         host = host if host in self._names else HERE
         if isinstance(report, Command):
             self._compare_commands(host, *report)
@@ -97,13 +99,13 @@ class Differences:
             self._unshared.note(Use(host, *report))
 
     def end(self) -> None:
-        """The workers have ended."""
+        """After the workers exit, warn about results that were not copied to the local host."""
         if self._unshared is None:
             return
         writes, _ = self._hosts.beside(self._unshared.close)
         self._unshared = None
         for host, names in self._names.items():
-            # Nobody would look for a result beside the mirror, where ../runs leads.
+            # A path such as ../runs ends up next to the mirror, where no user would look.
             top = names.folder.parent.parent
             paths = [Path(use.path) for use in writes if use.host == host]
             paths = [path for path in paths if path.is_relative_to(top) and path.suffix != ".lock"]
@@ -125,7 +127,7 @@ class Differences:
         self._hosts.poll()
 
     def _tell_outdated(self, host: str, path: Path) -> None:
-        """Warn that a worker has read its host's own version of a file, once per directory."""
+        """Warn, once per directory, that a remote worker read a file that differs from ours."""
         is_known = any(map(path.is_relative_to, (*self._known, *self._outdated)))
         if is_known or len(self._outdated) >= _MOST_OUTDATED or privacy.why_never(path):
             return
@@ -142,7 +144,7 @@ class Differences:
             self._tell_outdated(missed.use.host, missed.path)
             return
         host, path, named = missed.use.host, missed.path, self._named[missed.is_new]
-        # Workers that meet in a folder leave their locks there, and a copy would not help them.
+        # Workers leave lock files in a rendezvous directory, and copying those would not help.
         is_written = missed.is_new or path.suffix == ".lock"
         covered = named if is_written else [*named, *self._known]
         self._has_missed.set()
@@ -152,7 +154,7 @@ class Differences:
         shown, folder = with_tilde(path), path.parent if self._may_copy(path.parent) else path
         is_beside_named = missed.use.how == LISTS and is_in_mirror(missed.use.path)
         if is_beside_named and not (is_written or self.may_advise(path.parent)):
-            # A pattern for a named path lists its folder, whose other files may be private.
+            # Globbing lists the parent directory, whose other files may be private.
             named.append(path.parent)
             self._say(
                 f"a worker on {host} listed the directory {with_tilde(path.parent)}, but it only "
@@ -185,7 +187,10 @@ class Differences:
             )
 
     def _whole_of(self, missed: MissingPath) -> Path:
-        """A program that has missed one file of a folder would next miss the others."""
+        """Return the path to suggest copying: the missing path or a suitable parent directory.
+
+        A program that needs one file in a directory will probably need the others too.
+        """
         host = missed.use.host
         whole = (
             missed.path.parent
@@ -198,7 +203,7 @@ class Differences:
         for folder in whole.parents:
             if self.is_too_broad(folder) or outside.has_old_files(self._names[host].usual(folder)):
                 break
-            # A project may have a folder `models`, with its other files beside that.
+            # Look past a directory such as `models`, which may be one part of a project.
             if not _COLLECTION.fullmatch(str(folder)):
                 if measure_path(folder, self._job, 0).tree is None:
                     break
@@ -206,11 +211,11 @@ class Differences:
         return whole
 
     def may_advise(self, folder: Path) -> bool:
-        """Return whether we would name a path for `--copy`."""
+        """Return whether a path is specific enough to suggest for `--copy`."""
         return not (self.is_too_broad(folder) or _COLLECTION.fullmatch(str(folder)))
 
     def is_too_broad(self, folder: Path) -> bool:
-        """Return whether we name neither this folder nor one above it."""
+        """Return whether a directory is too general or too private to suggest for `--copy`."""
         has_cache = any(
             cache.is_relative_to(folder) for cache in hub_cache.folders(os.environ).values()
         )
@@ -235,7 +240,7 @@ class Differences:
     def _compare_commands(
         self, host: str, training: int, ranks: list[int], words: list[str]
     ) -> None:
-        """Compare a worker's command with worker 0's; `ranks` begins with its rank in the run."""
+        """Warn if a worker's arguments differ from worker 0's. `ranks[0]` is its global rank."""
         words = [_PATH.sub(lambda path: self._spelled_here(host, path[0]), word) for word in words]
         self._commands[training, ranks[0]] = words, ranks
         if self._has_named_command or (training, 0) not in self._commands:
@@ -252,7 +257,7 @@ class Differences:
                 return
 
     def _spelled_here(self, host: str, path: str) -> str:
-        # Each host has the installed programs in a place of its own.
+        # Installed programs are in a different directory on each host.
         return re.sub(
             r".*/(site-packages|dist-packages|bin)/", "", str(self._names[host].here(path))
         )
@@ -262,7 +267,7 @@ class Differences:
 
 
 def measure_path(path: Path, job: Job, seconds: float) -> Measured:
-    """Return what `--copy` would find at a path; see `outside_roots.measure`."""
+    """Measure the files that `--copy` would upload from `path`; see `outside_roots.measure`."""
     scan, allows_lazy = (
         one_root([real_path(path, Path.cwd())]).scan(),
         not is_shell_script(job.words),
@@ -273,7 +278,7 @@ def measure_path(path: Path, job: Job, seconds: float) -> Measured:
 def differing_argument(
     first: Sequence[str], other: Sequence[str], ranks: Sequence[int]
 ) -> tuple[str, str] | None:
-    """Return the first argument in which a worker differs from worker 0, but not by its `ranks`.
+    """Return the first pair of arguments that differ, ignoring differences due to the rank.
 
     >>> differing_argument(["--log=0.txt", "--seed", "7"], ["--log=1.txt", "--seed", "90"], [1])
     ('--seed 7', '--seed 90')
@@ -290,7 +295,7 @@ def differing_argument(
 
 def _follows_rank(name: str, ours: str, theirs: str, ranks: Sequence[int]) -> bool:
     for own, other in zip_longest(_NUMBER.split(ours), _NUMBER.split(theirs), fillvalue=""):
-        # Scripts add the rank to a seed. A long one is the time, which may differ by 1 too.
+        # Scripts often add the rank to a seed. A long seed is a timestamp, so report it.
         is_base = own == "0" or ("seed" in name and own.isdecimal() and len(own) < 6)
         if own != other and not (is_base and other in (str(int(own) + rank) for rank in ranks)):
             return False

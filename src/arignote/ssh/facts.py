@@ -1,4 +1,4 @@
-"""What the launcher must know of a host before it starts anything there."""
+"""Collect the details that the launcher needs about a host, such as its GPUs and packages."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ _TORCH_SECONDS = 120
 
 
 def collect(*, counts_gpus: bool, is_remote: bool, offered: dict[str, str] | None = None) -> Facts:
-    """Return the facts of this host, whose workers get the `offered` variables."""
+    """Collect this host's GPUs, network addresses and installed software for the launcher."""
     relocated.hold()
     offered = relocated.pointed_at_copy(offered or {})
-    # Unlike the launcher, an agent has no folder of its own at the front of `sys.path`.
+    # Unlike the launcher, an agent does not have its directory at the front of `sys.path`.
     search_path = [*filter(None, offered.get("PYTHONPATH", "").split(os.pathsep)), *sys.path]
     packages = installed.distributions(search_path) if is_remote else {}
     connection = os.environ.get("SSH_CONNECTION", "").split() if is_remote else []
@@ -55,7 +55,7 @@ def collect(*, counts_gpus: bool, is_remote: bool, offered: dict[str, str] | Non
 
 
 def _compiler_problem(offered: dict[str, str]) -> str:
-    """Workers find programs beside their Python, and on the launcher's PATH as well as on ours."""
+    """Return why Triton could not compile with the workers' PATH, or an empty string."""
     folders = str(Path(sys.executable).parent), offered.get("PATH"), os.environ.get("PATH")
     return c_compiler.problem({**os.environ, **offered, "PATH": ":".join(filter(None, folders))})
 
@@ -63,7 +63,7 @@ def _compiler_problem(offered: dict[str, str]) -> str:
 def _count_gpus() -> int:
     if (count := topology.count_gpus()) is not None:
         return count
-    # Only torch can count AMD's.
+    # Only torch can count AMD GPUs.
     command = [sys.executable, "-c", _ASK_TORCH]
     try:
         return int(subprocess.check_output(command, timeout=_TORCH_SECONDS).split()[-1])

@@ -1,4 +1,7 @@
-"""The launcher's side: give each host the user's folders, and bring back what the run wrote."""
+"""Copy the user's directories to the remote hosts, and copy back the files that the run wrote.
+
+This module runs in the launcher. A remote host's cached copy of a directory is called a mirror.
+"""
 
 from __future__ import annotations
 
@@ -44,16 +47,19 @@ _DELIMITERS = re.compile(r"""[=,:;\s"'\[\]{}]""")
 
 
 class Folders:
-    """The working folder of each host: the user's own, a mirror, or that with the same path."""
+    """Manages each host's working directory and the other paths that a run copies.
+
+    A host works either in a mirror or in the directory with the same path as on the local host.
+    """
 
     def __init__(self, hosts: Hosts, console: Console, job: Job) -> None:
         self._hosts, self._console, self._job = hosts, console, job
         self._most_gb = job.settings.copy_gb
         self.root = Path.cwd()
         self.paths: dict[str, str] = {}
-        """The working folder of each host."""
+        """The working directory on each host."""
         self._unreturned: set[tuple[str, str]] = set()
-        """The key and the host of each mirror whose files have not come back yet."""
+        """The key and host of each mirror whose files have not been copied back yet."""
         self._sharing: list[str] = []
         self._run = uuid.uuid4().hex
         self._copies = MirrorSet(hosts, console, Original.of_working(self.root), [], self._run)
@@ -63,24 +69,24 @@ class Folders:
         self._hub = HubCopies(hosts, console, job.words, self._variables_for, self._most_gb)
         self._sessions: SessionSet | None = None
         self.has_missed = threading.Event()
-        """See `OfRun`."""
+        """Set after a warning about a missing file, so that overwritten files get backed up."""
         self._setups: dict[str, dict[str, Any]] = {}
         self._ranks: dict[str, list[int]] = {}
         self._entered: dict[str, AgentConnection] = {}
 
     @property
     def mirrored(self) -> Sequence[str]:
-        """The hosts that work in a mirror."""
+        """The hosts that run in a cached copy (mirror) of the working directory."""
         return self._copies.names
 
     @property
     def remarked(self) -> list[Path]:
-        """The outside paths of which a line has said that they are missing or differ."""
+        """The paths outside the working directory already reported as missing or different."""
         return [*self._outside.remarks.paths, *map(Path, self._outside.left_out())]
 
     @property
     def unreturned(self) -> dict[str, list[str]]:
-        """For each host, the mirrors whose files have not come back since the workers' start."""
+        """The remote directories, by host, whose new files have not been copied back yet."""
         found: dict[str, list[str]] = {}
         for mirror in self._noted():
             found.setdefault(mirror.host, []).append(mirror.path)
@@ -92,20 +98,20 @@ class Folders:
 
     @property
     def missed(self) -> list[str]:
-        """See `Notices.missed`."""
+        """The paths that a worker could not find because caches and secrets are not synced."""
         return self._sessions.missed if self._sessions else []
 
     @property
     def too_large(self) -> Mapping[Path, float]:
-        """See `OutsideRemarks`."""
+        """The paths that were too large to copy, each with the size limit that it would need."""
         return self._outside.remarks.too_large
 
     def withheld(self, name: str) -> list[Path]:
-        """See `Siblings.withheld`."""
+        """Return changed paths that were not sent to a host, among the copied paths' siblings."""
         return self._sessions.withheld(name) if self._sessions else []
 
     def unsent_models(self, name: str) -> Mapping[str, Amount]:
-        """Return the named entries of the Hugging Face cache that were too large for a host."""
+        """Return the requested Hugging Face cache entries that were too large to send to a host."""
         return self._hub.unsent[name]
 
     def read_ignore_file(self) -> None:
@@ -117,9 +123,12 @@ class Folders:
             )
 
     def choose(self) -> None:
-        """Find the hosts that need a mirror; raise a UserError if they cannot have one."""
+        """Decide which hosts need a copy of the working directory.
+
+        Also fetch the results of interrupted runs. Raise a UserError if copying is impossible.
+        """
         with ExitStack() as stack:
-            # A folder with the same path may be another one, even if it has the same files.
+            # Detect a shared file system with a temporary file. Equal contents would not prove it.
             token = problem = ""
             try:
                 if self._hosts.remote:
@@ -155,15 +164,15 @@ class Folders:
         earlier.fetch()
         self._saves.begun = earlier.saves
         self.move_half_written(0)
-        # A host that mounts the working folder may still lack the paths of `--copy`.
+        # A host that mounts the working directory may still be missing the `--copy` paths.
         self._use_outside_for(self._hosts.remote if self._job.copies else self.mirrored)
 
     def enter(self) -> None:
-        """Let each new agent enter its folder."""
+        """Set the working directory of each newly connected host's agent process."""
         self._hosts.each(self._enter)
 
     def send(self, *, is_first: bool) -> None:
-        """Make all mirrors equal to the user's folder, and to what it needs from outside."""
+        """Upload the working directory and the other paths that the run needs to the hosts."""
         uncopied = [name for name in self._hosts.remote if name not in self._outside.own]
         if is_first and uncopied:
             for line in missing.about_arguments(
@@ -194,7 +203,7 @@ class Folders:
         self._hub.send(self.mirrored)
 
     def begin(self, placed: Sequence[Host]) -> None:
-        """The workers are about to start on these hosts."""
+        """Start synchronizing files, just before the workers start on the `placed` hosts."""
         self._hosts.poll()
         self._saves.clear()
         if self._outside.remarks.has_refused:
@@ -216,21 +225,21 @@ class Folders:
         )
 
     def setup_for(self, name: str) -> dict[str, Any] | None:
-        """Return what a host's workers need to reach their agent; None if they need none."""
+        """Return the file sync settings for a host's workers, or None if all hosts are local."""
         if not self._hosts.remote:
             return None
         served = self._setups[name] if self._sessions else None
         return self.host_paths.setup_for(name, served, has_cycle=bool(self.mirrored))
 
     def note_save(self, host: str, path: str) -> None:
-        """Take note of a checkpoint that the Trainer has begun."""
+        """Record that the Hugging Face Trainer has started writing a checkpoint on `host`."""
         self._saves.note(host, Path(path), self._all_copies, self._sharing)
 
     def bring_back(self, *, has_succeeded: bool, is_last: bool) -> None:
-        """Bring what the run has written on the hosts that still answer into the user's folder.
+        """Copy the files that the run wrote on the reachable hosts back to the local host.
 
         Raises:
-            LostHostError: a host is lost, and this is not the last try.
+            LostHostError: a host is lost and `is_last` is false.
         """
         if self._sessions is not None:
             with closing(self._sessions) as sessions:
@@ -259,7 +268,7 @@ class Folders:
             self._outside.name_unshared_writes()
 
     def close(self) -> None:
-        """Stop following the user's folders."""
+        """Stop watching and synchronizing the user's directories."""
         if self._sessions is not None:
             self._sessions.close()
         for copies in self._all_copies:
@@ -267,7 +276,7 @@ class Folders:
         self._note.close()
 
     def move_half_written(self, workers: int) -> None:
-        """Move the checkpoints that the Trainer has not finished out of the script's sight."""
+        """Move incomplete Trainer checkpoints away, so that the script cannot resume from them."""
         self._saves.move_half_written(workers, self._all_copies, self._sharing, self._unreturned)
 
     def _check_script(self, host: str) -> None:
@@ -300,7 +309,7 @@ class Folders:
         ]
 
     def _scan(self, *, is_first: bool) -> list[str]:
-        """List the user's folder and the mirrors; return the hosts that have leftovers."""
+        """Scan the local and remote working directories; return hosts with unfetched results."""
         self._copies.is_mounted = any(name in self._hosts.remote for name in self._sharing)
         follow = self._copies.watch_anew().follow
         scan = Scan(self.root, is_filtered=True, keeps_symlinks=True, before_reading=follow)
@@ -340,7 +349,7 @@ class Folders:
         return {key: self.host_paths.variables_for(name, some) for key, some in given.items()}
 
     def _name_excluded(self, paths: list[str]) -> None:
-        """Name the excluded paths up front, because we cannot see every lookup by the workers."""
+        """Report excluded paths at startup, since we cannot see every lookup by the workers."""
         paths += [os.path.relpath(link, self.root) for link in ignore.excluded_symlinks()]
         if not (self.mirrored and ignore.is_active()):
             return

@@ -1,4 +1,4 @@
-"""All hosts of a run: connect to them, ask them at once, and wait for one that is lost."""
+"""Manage the connections to a run's hosts: connect, send parallel requests and reconnect."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ U = TypeVar("U")
 _LOOK_SECONDS = 0.05
 _RETRY_SECONDS = 2.0
 _REMIND_SECONDS = 30.0
-"""While a host is lost, a line comes this often."""
+"""The interval between reminders that a lost host is still unreachable."""
 
 
 class StoppedError(Exception):
-    """A signal has asked the launcher to stop while it waited."""
+    """Raised when a stop signal, such as Ctrl-C, interrupts the launcher's wait for the hosts."""
 
 
 def _skip(_: AgentConnection) -> Any:
@@ -42,10 +42,10 @@ def _skip(_: AgentConnection) -> Any:
 
 
 class Hosts:
-    """The links to all hosts, in the user's order. Only the main thread calls these methods.
+    """The connections to all hosts, in the user's order. Use it only from the main thread.
 
     Args:
-        asked: the list to which the handlers append each signal that asks the run to stop.
+        asked: the list to which the signal handlers append each stop signal.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class Hosts:
         self.outages = Outages(settings.start_timeout_seconds, asked, self._say)
         self.by_name = self._new_connections(names)
         self._former: set[str] = set()
-        """The tags of the agents that we have given up."""
+        """The tags of the agents whose connections we have abandoned."""
         self._on_event = on_event
         self._pythons, self.misses = Pythons(settings, console), program.Misses(settings, console)
         self.differences = Differences()
@@ -70,12 +70,12 @@ class Hosts:
 
     @property
     def connections(self) -> list[AgentConnection]:
-        """The links to all hosts, whether open or not."""
+        """The connections to all hosts, including closed connections."""
         return list(self.by_name.values())
 
     @property
     def remote(self) -> list[str]:
-        """The names of the hosts that ssh leads to."""
+        """The names of the hosts that are reached over ssh."""
         return [name for name, connection in self.by_name.items() if connection.is_remote]
 
     @property
@@ -85,11 +85,11 @@ class Hosts:
 
     @property
     def answering(self) -> list[str]:
-        """The names of the hosts whose agents are alive."""
+        """The names of the hosts whose connections are still open."""
         return [name for name, connection in self.by_name.items() if connection.is_open]
 
     def connect(self, counted: Collection[str], then: Callable[[AgentConnection], None]) -> None:
-        """Start and check all agents; the hosts in `counted` also count their GPUs.
+        """Connect to all hosts and check their setup, counting GPUs on the hosts in `counted`.
 
         Args:
             then: a function to call for each host as soon as it has passed the checks.
@@ -116,7 +116,7 @@ class Hosts:
             self._console.remark(line)
 
     def reconnect(self) -> None:
-        """Give each lost host a new agent; raise an ArignoteError if one does not come back."""
+        """Reconnect to the lost hosts, raising an ArignoteError if one does not return in time."""
         seconds = self._settings.start_timeout_seconds
         lost = [name for name in self.by_name if name not in self.answering]
         # We have already waited for a host that has been silent.
@@ -126,7 +126,7 @@ class Hosts:
             self._console.say(f"waiting up to {left:g} s for {', '.join(lost)} to come back online")
         while lost:
             self._renew(lost)
-            # After a reboot, Python's disk may come later than sshd, so any problem may pass.
+            # Retry on any error: after a reboot, sshd may start before Python's disk is mounted.
             problems = self._open_all(lost)
             if (lost := list(problems)) and time.monotonic() > deadline:
                 raise ArignoteError(
@@ -145,10 +145,10 @@ class Hosts:
     def each(
         self, function: Callable[[AgentConnection], T], names: Collection[str] | None = None
     ) -> dict[str, T]:
-        """Call `function` for these hosts or for all at once, and handle the events meanwhile.
+        """Call `function` in parallel for the named hosts (default: all), while handling events.
 
         Raises:
-            StoppedError: a signal has come. Only `close` may follow, since answers are under way.
+            StoppedError: a stop signal arrived. Requests are still in flight, so only call `close`.
         """
         return self.beside(lambda: None, function, self.by_name if names is None else names)[1]
 
@@ -158,7 +158,10 @@ class Hosts:
         function: Callable[[AgentConnection], T] = _skip,
         names: Collection[str] = (),
     ) -> tuple[U, dict[str, T]]:
-        """Like `each`, but also call `own` in a thread, and return its result first."""
+        """Run the local task `own` in parallel with a call to `function` for each named host.
+
+        Return the result of `own` and the results by host. See `each`.
+        """
         names = [name for name in self.by_name if name in names]
         tasks: dict[str | None, Callable[[], Any]] = {None: own}
         tasks |= {name: partial(function, self.by_name[name]) for name in names}
@@ -185,7 +188,7 @@ class Hosts:
         return results[None], {name: results[name] for name in names}
 
     def ask_living(self, request: Callable[[Agent], T]) -> list[T | None]:
-        """Return the answers of the hosts that still answer."""
+        """Send a request to every connected host, and return the responses (None if it is lost)."""
 
         def call(connection: AgentConnection) -> T | None:
             with suppress(LostHostError):
@@ -195,7 +198,7 @@ class Hosts:
         return list(self.each(call, self.answering).values())
 
     def poll(self, seconds: float = 0.0) -> None:
-        """Wait up to `seconds` for an event, and handle all events that have come."""
+        """Wait up to `seconds` for an event, then handle all pending events."""
         with suppress(queue.Empty):
             self._handle(self.events.get(timeout=seconds))
             for _ in range(self.events.qsize()):
@@ -225,7 +228,10 @@ class Hosts:
         self.events.put(Event("", Said(line)))
 
     def _settle_in(self, connection: AgentConnection) -> None:
-        """Give a new agent the user's limit of files, and the locks and GPUs of deserted ones."""
+        """Apply the local open-file limit to a new agent, and stop orphaned agents on its host.
+
+        Orphaned agents may still hold locks and GPUs.
+        """
         process = connection.agent.process
         process.allow_open_files(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
         others = process.other_tags() if connection.is_remote else []
@@ -238,10 +244,10 @@ class Hosts:
         counted: Collection[str] = (),
         then: Callable[[AgentConnection], None] = _skip,
     ) -> dict[str, str]:
-        """Start and check these hosts' agents; return the problems of those that have failed."""
+        """Start and check the agents on these hosts, and return an error for each that failed."""
 
         def open_one(connection: AgentConnection) -> str | None:
-            """Return the problem or an empty text; None if the host first needs our Python."""
+            """Return an error message, "" on success, or None if the host needs our Python."""
             try:
                 if not self._pythons.start_agent(connection):
                     return None
@@ -256,12 +262,12 @@ class Hosts:
         found = self.each(open_one, names)
         if self._settings.check_hosts and not any(found.values()):
             unlike = unlike_torch(self.connections, self._pythons.copied)
-            # After a loss, only the hosts that have come back can have changed.
+            # When reconnecting, attribute a mismatch to the hosts that have just come back.
             found |= {name: unlike.get(name) or line for name, line in found.items()}
             if unlike and not any(found.values()):
                 found |= dict.fromkeys(found, next(iter(unlike.values())))
         bare = [name for name in found if found[name] is None]
-        # A copy takes minutes, which the user must not wait for another host's error.
+        # Copying Python takes minutes, so skip it if another host has already failed.
         if bare and not any(found.values()):
             self._renew(bare)
             try:
@@ -279,7 +285,7 @@ class Hosts:
         return problems
 
     def close(self) -> None:
-        """End all agents."""
+        """Close all connections, which stops the agents."""
         self.outages.close()
         ends = [connection.close for connection in self.connections] + [self._pythons.close]
         threads = [threading.Thread(target=end, daemon=True) for end in ends]

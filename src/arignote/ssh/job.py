@@ -1,4 +1,4 @@
-"""What `arignote run` starts over ssh, and when it uses ssh instead of MPI."""
+"""Describe the job that `arignote run` launches over ssh, and choose between ssh and MPI."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _ALSO_FORWARDED = ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "TERM", "COLORTERM", "N
 
 
 def uses_ssh(settings: Launch, rule: str | None, *, is_command: bool = False) -> bool:
-    """Return whether `arignote run` starts torchrun instead of MPI's launcher."""
+    """Return whether `arignote run` should launch with ssh and torchrun instead of MPI."""
     if settings.launcher != "auto":
         return settings.launcher == "ssh"
     if is_command:
@@ -40,12 +40,12 @@ def uses_ssh(settings: Launch, rule: str | None, *, is_command: bool = False) ->
 
 @dataclass(frozen=True)
 class Job:
-    """A script or a command, with all that the user has asked for.
+    """The script or command to run, together with the user's launch options.
 
     Args:
         words: the script or the program, and its arguments.
-        variables: the variables that the workers on all hosts get.
-        uncounted: the hosts for which the user has given no number of workers.
+        variables: the environment variables for the workers on all hosts.
+        uncounted: the hosts for which the user did not specify a number of workers.
         port: the master port, or 0 to take a free one.
     """
 
@@ -54,14 +54,14 @@ class Job:
     variables: Mapping[str, str]
     uncounted: Collection[str] = ()
     has_total: bool = False
-    """Whether the user has given the number of all workers."""
+    """Whether the user specified the total number of workers."""
     port: int = 0
     copies: Sequence[Path] = ()
-    """The absolute paths of `--copy`."""
+    """The absolute paths that were passed to `--copy`."""
 
     @property
     def hosts(self) -> list[Host]:
-        """The hosts as the user has named them."""
+        """The hosts that the user specified, or just localhost by default."""
         return named_hosts(self.settings) or [Host("localhost", self.settings.workers)]
 
     @property
@@ -73,7 +73,7 @@ class Job:
         return self.uncounted if takes_gpus and is_qsgd else ()
 
     def check(self) -> None:
-        """Raise a UserError for what a run over ssh cannot do."""
+        """Raise a UserError if the job's options are invalid for a launch over ssh."""
         refuse_inside_srun()
         asked_variables(self.settings, os.environ)
         for option, value in (
@@ -99,7 +99,7 @@ class Job:
                 "--copy cannot be used with launch.copy_gb=0, which disables copying. Remove one "
                 "of the two options."
             )
-        # A folder for results need not exist yet.
+        # An output directory does not have to exist yet.
         nearest = next(filter(os.path.lexists, (path, *path.parents)))
         may_create = nearest.is_dir() and os.access(nearest, os.W_OK)
         if not (os.access(path, os.R_OK) if nearest == path else may_create):
@@ -119,7 +119,7 @@ class Job:
             )
 
     def missing_on(self, host: str) -> UserError:
-        """Return the error for a host that cannot start the first of the words."""
+        """Return the error to raise when `host` cannot find or execute the script or program."""
         first = Path(self.words[0])
         if not first.is_file():
             return UserError(
@@ -137,7 +137,7 @@ class Job:
         )
 
     def about_shell(self, placed: Sequence[Host]) -> str:
-        """Return the line for a shell script that runs several times on a host; else nothing."""
+        """Return a warning if a shell script will run several times on one host, or else ""."""
         host = max(placed, key=lambda host: host.slots)
         if host.slots == 1 or not command.is_shell_script(self.words):
             return ""
@@ -148,7 +148,7 @@ class Job:
         )
 
     def place(self, gpus: Mapping[str, int]) -> tuple[Host, ...]:
-        """Return the hosts that get workers, and how many; `gpus` has the counted hosts' GPUs."""
+        """Assign workers to hosts. `gpus` has the GPU counts of hosts that get a worker per GPU."""
         hosts = [Host(host.name, gpus.get(host.name) or host.slots) for host in self.hosts]
         slots = sum(host.slots for host in hosts)
         workers = self.settings.workers if self.has_total else slots
@@ -162,12 +162,12 @@ class Job:
         return fill(hosts, workers)
 
     def offered(self) -> dict[str, str]:
-        """Return the variables that other hosts get if they have the paths and interfaces named."""
+        """Return the environment variables that remote hosts get if the values are valid there."""
         environment = {**env_vars.without_variables(os.environ), **self.variables}
         return for_other_hosts(environment, (*_ALSO_FORWARDED, cuda_archs.VARIABLE))
 
     def required(self, workers_here: int, *, is_remote: bool) -> dict[str, str]:
-        """Return the variables that a host gets in any case."""
+        """Return the environment variables that are always set for a host's workers."""
         variables = asked_variables(self.settings, os.environ) | dict(self.variables)
         variables |= outage.variables(self.settings.start_timeout_seconds)
         if is_remote and "PYTHONPATH" not in self.settings.environment:
@@ -179,14 +179,14 @@ class Job:
         if threads := self.settings.threads:
             variables |= dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS"), str(threads))
         elif workers_here > 1:
-            # torchrun sets the same, and says so in five lines.
+            # torchrun would set the same default, but with a five-line warning.
             variables["OMP_NUM_THREADS"] = os.environ.get("OMP_NUM_THREADS", "1")
             if "OMP_NUM_THREADS" not in os.environ and not command.sets_threads(self.words):
                 variables[env_vars.DEFAULT_THREADS_VARIABLE] = "1"
         return variables
 
     def shell(self) -> str:
-        """Return the commands that this job stands for, one for each host."""
+        """Return the equivalent torchrun command for each host, one per line."""
         hosts = self.place({})
         assignments = [f"{name}={shlex.quote(value)}" for name, value in self.variables.items()]
         lines = []
@@ -210,7 +210,7 @@ def needs_mpi(option: str) -> UserError:
 
 
 def torchrun_options(hosts: Sequence[Host], index: int, address: str, port: object) -> list[str]:
-    """Return the options for the torchrun of one host."""
+    """Return torchrun's command-line options for the host at `index`."""
     return [
         *(f"--nnodes={len(hosts)}", f"--node-rank={index}"),
         *(f"--nproc-per-node={hosts[index].slots}", f"--master-addr={address}"),
@@ -219,6 +219,6 @@ def torchrun_options(hosts: Sequence[Host], index: int, address: str, port: obje
 
 
 def moved(variables: Mapping[str, str], root: str, folder: str) -> dict[str, str]:
-    """Return the variables for a host that has the working folder `root` at `folder`."""
+    """Replace the local working directory `root` with `folder` in environment variable values."""
     inside = re.compile(rf"(?<![^:=,]){re.escape(root)}(?![^/:,])")
     return {name: inside.sub(lambda _: folder, value) for name, value in variables.items()}

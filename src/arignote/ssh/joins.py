@@ -1,4 +1,4 @@
-"""Find a worker that has ended without joining a process group for which another one waits."""
+"""Detect a worker that exited while another worker waits for it in `init_process_group`."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from arignote.ssh.cause import Failure, FailureKind
 from arignote.ssh.worker.reports import Joining
 
 _WAIT_SECONDS = 3.0
-"""A shorter call may not wait for anybody, as with torch's fake backend."""
+"""A shorter call may not be waiting for a peer at all, as with torch's fake backend."""
 
 
 class Joins:
-    """The calls of `init_process_group` for all workers, during one start.
+    """Tracks the workers' calls to `init_process_group` to detect a wait that can never finish.
 
     Args:
         hosts: the host of each worker.
@@ -27,14 +27,17 @@ class Joins:
         self._waiting_since: dict[int, float] = {}
 
     def hear(self, joining: Joining) -> None:
-        """Take a worker's report."""
+        """Record that a worker has entered or left `init_process_group`."""
         self._joined[joining.rank] += joining.has_joined
         self._waiting_since.pop(joining.rank, None)
         if joining.is_waiting:
             self._waiting_since[joining.rank] = self._clock()
 
     def failure(self, codes: Mapping[int, int]) -> Failure | None:
-        """Return the failure of such a worker, given the exit codes of those that have ended."""
+        """Return a failure if a worker exited with code 0 while another is waiting for it.
+
+        `codes` maps the ranks that have exited to their exit codes.
+        """
         for waiting, since in sorted(self._waiting_since.items()):
             if waiting in codes or self._clock() - since < _WAIT_SECONDS:
                 continue

@@ -1,4 +1,4 @@
-"""Pass typed text and a new size of the window on to worker 0."""
+"""Forward keyboard input and terminal size changes from the launcher to worker 0."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from arignote.ssh.hosts import Hosts
 
 
 class Keyboard:
-    """The launcher's terminal during one start of the workers."""
+    """Polls the launcher's terminal for input and size changes while the workers run."""
 
     def __init__(self, hosts: Hosts) -> None:
         self._hosts = hosts
@@ -21,7 +21,7 @@ class Keyboard:
         self._is_open = 0 in self.terminal.descriptors
 
     def pass_on(self) -> None:
-        """Send what has changed since the last call."""
+        """Forward any new keyboard input or terminal size to worker 0."""
         if not self.terminal.descriptors:
             return
         if (terminal := Terminal.find()).size != self.terminal.size:

@@ -1,4 +1,4 @@
-"""Estimate the time of a transfer from short trials, whose bytes the other host throws away."""
+"""Estimate how long a transfer will take by timing short uploads of random data."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ _TRIAL_SECONDS = 1.0
 
 
 def estimate_seconds(deliver: Callable[[list[bytes]], None], size: int) -> float:
-    """Return how long so many bytes would take; 0 if they are too few to be worth a trial.
+    """Estimate the time to send `size` bytes, or return 0 if that is too little to measure.
 
     Args:
-        deliver: sends some chunks, and returns when the host has confirmed them.
+        deliver: sends a list of chunks and blocks until the host has acknowledged them.
     """
     data = os.urandom(CHUNK_BYTES)
 
@@ -25,7 +25,7 @@ def estimate_seconds(deliver: Callable[[list[bytes]], None], size: int) -> float
         return time.monotonic() - begun
 
     round_trip, deadline = min(trial(0), trial(0)), time.monotonic() + _TRIAL_SECONDS
-    # TCP starts slowly, and a busy host pauses, so the fastest of the large trials counts.
+    # TCP slow start and a busy host both skew the result, so use the fastest large trial.
     chunks, found = 1, []
     while chunks * len(data) <= size / 20 and time.monotonic() < deadline:
         found.append(max(0.0, trial(chunks) - round_trip) * size / (chunks * len(data)))

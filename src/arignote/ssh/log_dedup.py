@@ -1,4 +1,4 @@
-"""Tell the lines that a worker only repeats from those that are its own."""
+"""Deduplicate log lines that several workers print, so that the launcher shows them once."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ _UNLIKE = re.compile(
     rb"^\[rank\d+\]: ?|\d\d:\d\d:\d\d([.,]\d+)?"
     rb'|(?<![^\s"])/\S*(-packages|/python3\.\d+)/'  # The folder of a module.
 )
-"""torch's prefix, the time of day and the place of Python differ between equal lines."""
+"""The parts to ignore when comparing lines: the rank prefix, the time and Python's location."""
 _PREFIX = re.compile(rb"^\[rank\d+\]: ?")
 
 
 class Repeats:
-    """Counts how often each worker has printed each of the latest lines."""
+    """Detects duplicate log lines by counting how often each worker printed each recent line."""
 
     def __init__(self) -> None:
         self._counts: dict[int, Counter[int]] = {}
 
     def is_new(self, rank: int, line: bytes) -> bool:
-        """Count a line, and return whether no other worker has printed it as often."""
+        """Count a line, and return False if it only repeats another worker's output."""
         key = hash(_UNLIKE.sub(b"", line))
         counts = self._counts[key] = self._counts.pop(key, Counter())
         most = max(counts.values(), default=0)
@@ -32,7 +32,7 @@ class Repeats:
         return counts[rank] > most
 
     def own_lines(self, rank: int, lines: list[bytes]) -> list[bytes]:
-        """Count the lines, and return the passages that have a new one."""
+        """Count a worker's lines and drop the duplicates, keeping multiline messages intact."""
         own = []
         for passage in _passages(lines):
             news = [self.is_new(rank, line) and bool(line.strip()) for line in passage]
@@ -41,7 +41,7 @@ class Repeats:
 
 
 def continues(before: bytes, line: bytes) -> bool:
-    """Return whether two lines make no sense apart, as those of a traceback or a warning."""
+    """Return whether `line` continues the previous line, as in a traceback or a warning."""
     before, line = (_PREFIX.sub(b"", text) for text in (before, line))
     is_exception = before.startswith(b"  ") and re.match(rb"[\w.]+(Error|Exception)\b", line)
     return line.startswith((b"  ", b"\t")) or bool(is_exception)

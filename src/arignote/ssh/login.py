@@ -1,4 +1,7 @@
-"""The ssh command that starts an agent, and what to tell the user if it fails."""
+"""Build the ssh command and the shell scripts that start Arignote's agent on a host.
+
+The agent is the launcher's helper process. This module also explains failed logins.
+"""
 
 from __future__ import annotations
 
@@ -19,22 +22,22 @@ GREETING = "arignote-agent:"
 On both stdout and stderr, whatever precedes that line comes from ssh or from a login script.
 """
 COPY = "copy"
-"""With this value of `launch.python`, each other host runs a copy of the launcher's Python."""
+"""The value of `launch.python` that makes every remote host use a copy of the local Python."""
 TAKE_COPY = f"add --set launch.python={COPY} to use a copy of the local Python environment"
 COPIES = '"${XDG_CACHE_HOME:-$HOME/.cache}"/arignote/pythons'
-"""The folder of those copies, as a word for `sh`."""
+"""The directory that holds the copied Python environments, quoted for `sh`."""
 OWN_VENV = "~/arignote-env"
-"""Where we advise to make an environment on a host that cannot run a copy."""
+"""The suggested location for a virtual environment on a host that cannot run a copied Python."""
 _OPTIONS = (
     *("-T", "-x", "-oBatchMode=yes", "-oConnectTimeout=10", "-oRemoteCommand=none"),
-    # We use a shared connection that exists, but start none, which would outlive the run.
+    # Reuse an existing ControlMaster connection, but never start one: it would outlive the run.
     "-oControlMaster=no",
 )
 _ALIVE_SECONDS = 5
 _MOST_ALIVE_COUNT = 2**31 - 1
 REFUSAL = r"Permission denied \([\w@.,-]*\)"
-"""A firewall or a shell may deny permission too. Only a refused login lists the methods."""
-# The home folder, where ssh starts, may have a clone called arignote or a file called json.py.
+"""Matches an authentication failure. Other "Permission denied" errors list no login methods."""
+# ssh starts in the home directory, where an arignote clone or a json.py could shadow imports.
 _IMPORT = "import sys; sys.path[:] = filter(None, sys.path); from arignote import __version__"
 _AGENT = (
     f"{_IMPORT}; print('\\n{GREETING}', __version__, sys.executable, flush=True); "
@@ -46,54 +49,54 @@ _ON_PATH = (
     "python3",
     "python",
     f"{OWN_VENV}/bin/python",
-    # The first line of our command names its Python, as after pipx.
+    # The shebang of the `arignote` command reveals its Python, for example after a pipx install.
     """ "$(sed -n '1s/^#!//p' "$(command -v arignote)" 2>/dev/null)" """,
-    # conda and others only extend the PATH of a shell that the user would see.
+    # conda and similar tools extend PATH only in interactive shells.
     """ "$(timeout 5 "$SHELL" -lic 'command -v python3' </dev/null 2>/dev/null | tail -n 1)" """,
 )
 
 
 def ssh_command(host: str, *options: str, patience_seconds: float = SILENT_SECONDS) -> list[str]:
-    """Return the command that logs in to `host`, never asks a question, and bears this silence."""
+    """Return a noninteractive ssh command for `host` that survives outages of the given length."""
     count = min(patience_seconds / _ALIVE_SECONDS + 1, _MOST_ALIVE_COUNT)
     alive = f"-oServerAliveInterval={_ALIVE_SECONDS}", f"-oServerAliveCountMax={count:.0f}"
     return ["ssh", *_OPTIONS, *alive, *options, destination(host)]
 
 
 def destination(host: str) -> str:
-    """Return a host's name as ssh takes it, which has no brackets around an IPv6 address."""
+    """Convert a host name to an ssh destination by removing the brackets of an IPv6 address."""
     return host if host.startswith("ssh://") else host.replace("[", "").replace("]", "")
 
 
 def ssh_environment() -> dict[str, str]:
-    """Return ssh's variables, which also keep the ssh to a jump host from asking questions."""
+    """Return the environment for ssh, which disables askpass prompts, also for jump hosts."""
     return {**os.environ, "SSH_ASKPASS_REQUIRE": "never"}
 
 
 def script(*lines: str) -> bytes:
-    """Return commands for the stdin of `sh`, so that the user's own shell has nothing to parse."""
+    """Encode commands for the stdin of `sh`, which avoids depending on the user's login shell."""
     # The braces make sh read all of it before a program reads from the same pipe.
     return os.fsencode("\n".join(["{", *lines, "}\n"]))
 
 
 def with_tag(tag: str, start: bytes) -> bytes:
-    """Return one of the next three scripts with its agent's tag, which no other program gets."""
+    """Prefix a startup script with the agent's tag, in a shell variable that is not exported."""
     return f"agent_tag={tag}; ".encode() + start
 
 
 def own_script() -> bytes:
-    """Return the script that makes `sh` the agent on the launcher's own host."""
+    """Return the shell script that starts the agent on the local host."""
     return script(f"{_TAG}; exec {shlex.quote(sys.executable)} -c {shlex.quote(_AGENT)}")
 
 
 def search_script(named: str, code: str) -> bytes:
-    """Return the script that makes `sh` find a Python and become the agent.
+    """Return the shell script that finds a Python with Arignote and starts the agent with it.
 
     Args:
-        named: the setting `launch.python`. If it is empty, only this version of Arignote will do.
-        code: the hash that this version's source must have, or an empty text.
+        named: the `launch.python` setting. If empty, search for this exact version of Arignote.
+        code: the required hash of Arignote's source code, or an empty string to accept any.
     """
-    # Arignote itself may only be found through this variable.
+    # Arignote itself may be importable only through PYTHONPATH.
     folders = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     found = [_quoted(folder) for folder in folders if folder and Path(folder, "arignote").is_dir()]
     lines = [f'export PYTHONPATH="${{PYTHONPATH:+$PYTHONPATH:}}"{folder}' for folder in found[:1]]
@@ -106,17 +109,20 @@ def search_script(named: str, code: str) -> bytes:
 
 
 def copy_script(name: str) -> bytes:
-    """Return the script that makes `sh` the agent in the copy with this name."""
+    """Return the shell script that starts the agent in the copied Python environment `name`."""
     return script(*_tries([f"{COPIES}/{name}/start"], _IMPORT))
 
 
 def stat_script(pid: int) -> bytes:
-    """Return the script that prints the greeting, and the status of this process if it exists."""
+    """Return a shell script that prints `GREETING` and the process's `/proc` status, if any."""
     return script(f"stat=; read -r stat < /proc/{pid}/stat", f'echo; echo "{GREETING} $stat"')
 
 
 def _tries(pythons: Sequence[str], test: str) -> list[str]:
-    """If no Python passes the test, the greeting is empty, and `sh` waits for another script."""
+    """Return shell commands that start the agent with the first Python that passes `test`.
+
+    If none passes, they print a bare `GREETING`, and the shell waits for another script.
+    """
     return [
         f'try() {{ "$1" -c {shlex.quote(test)} </dev/null >/dev/null 2>&1 &&',
         f'{_TAG} && exec "$1" -c {shlex.quote(_AGENT)}; }}',
@@ -130,7 +136,7 @@ def _quoted(path: str) -> str:
 
 
 def why_no_login(host: str, said: Sequence[str], printed: str = "") -> str:
-    """Return the error for a login that has failed.
+    """Return an error message with advice for a failed ssh login.
 
     Args:
         said: the lines of ssh's stderr.

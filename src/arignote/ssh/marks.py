@@ -1,4 +1,4 @@
-"""Read from the workers' marks who has ended, and how."""
+"""Interpret the marker files ("marks") through which workers report exits and failures."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from arignote.ssh.worker.wrapper import ENDED, LAUNCHED
 
 
 class Marks:
-    """The marks of one start of the workers.
+    """Tracks the marker files that the workers create to report their status during one attempt.
 
     Attributes:
-        names: those of all marks so far.
+        names: the names of all marker files seen so far.
         codes: the exit code of each worker that has ended.
     """
 
@@ -33,17 +33,17 @@ class Marks:
         self._has_lone_launcher = False
 
     def add(self, host: str, mark: Mark) -> Failure | None:
-        """Take note of a mark, and return the failure that it stands for, if any."""
+        """Record a worker's marker file, and return the failure that it reports, if any."""
         self.names.add(mark.name)
         failure = self._failure_in(host, *mark)
         self._mention_lone_launcher()
         return failure
 
     def explain(self, cause: Failure) -> Failure:
-        """Return the run's cause, with the worker that has ended too early for it, if any."""
+        """Add the probable reason to a lost-peer failure: a rank that exited early with code 0."""
         ended = [rank for rank, code in self.codes.items() if not code]
         is_aborted = cause.code == -signal.SIGABRT and self._output.has_lost_peer(cause.rank or 0)
-        # A worker that has written a report has looked for the cause itself.
+        # A worker that wrote a report has already diagnosed the cause.
         is_late = cause.report is None and (cause.is_effect or is_aborted)
         return replace(cause, outlived=ended[0]) if ended and is_late else cause
 
@@ -65,7 +65,7 @@ class Marks:
         return None
 
     def _mention_lone_launcher(self) -> None:
-        """A launcher within the command waits for all workers, also for those that have ended."""
+        """Warn if a worker exited without running a nested launcher that other workers ran."""
         launches = Counter(name.split("_")[1] for name in self.names if name.startswith(LAUNCHED))
         ended = [rank for rank, code in self.codes.items() if not code]
         fewest = min((launches[str(rank)] for rank in ended), default=math.inf)

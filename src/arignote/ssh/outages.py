@@ -1,12 +1,12 @@
-"""Wait for a silent host, and decide when it is lost.
+"""Wait out network outages, and decide when an unresponsive host is lost.
 
     silence   10 s   new logins begin, and look for the agent (`probe.py`)
               20 s   a line names the host
              limit   the host is lost, unless a login has lately found its agent
      limit + 130 s   the agent, ssh and the tunnel give up
 
-TCP resumes by itself, but it doubles its pauses up to two minutes. So a connection may stay silent
-for that long after the link is back, and only a new login shows the difference.
+TCP recovers by itself, but it retransmits with exponential backoff of up to two minutes. A
+connection may stay silent that long after the network is back, which only a new login can detect.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from arignote.ssh.connection import AgentConnection
 from arignote.ssh.probe import Found, Probe
 
 PAUSE_SECONDS = 130.0
-"""TCP's longest pause, with a margin."""
+"""TCP's longest retransmission interval, plus a margin."""
 CTRL_C_SECONDS = 5.0
-"""After Ctrl-C, we only wait so long for a silent host."""
+"""How long to wait for an unresponsive host after Ctrl-C."""
 _PROBE_SECONDS = 10.0
-"""The time between two logins. `ufw limit` refuses the sixth one within 30 s."""
+"""The interval between probe logins. `ufw limit` blocks the sixth login within 30 s."""
 _LOGIN_SECONDS = 20.0
 _LOOK_SECONDS = 0.2
 
 
 class Watch:
-    """Follows the silences of one connection.
+    """Monitors one connection, and probes its host with new ssh logins when it stops responding.
 
     Args:
-        limit_seconds: how long the host may be away.
-        probe: begins a new login.
+        limit_seconds: how long the host may be unreachable.
+        probe: starts a new login.
     """
 
     def __init__(
@@ -59,7 +59,10 @@ class Watch:
         self._found = Found.NO_ANSWER
 
     def look(self, seconds: float, most_seconds: float = math.inf) -> None:
-        """The host has now been silent for `seconds`. It is lost after `most_seconds` at most."""
+        """Check an unresponsive host, and decide whether to warn, probe it or give up.
+
+        It has been silent for `seconds`, and is declared lost at `most_seconds` at the latest.
+        """
         name = self.connection.name
         if seconds < self._seconds:
             if self._seconds >= SILENT_SECONDS:
@@ -83,15 +86,15 @@ class Watch:
         self.connection.away_seconds = seconds if self._found is Found.NO_ANSWER else 0.0
 
     def close(self) -> None:
-        """End a login that is under way."""
+        """Cancel the probe login, if one is in progress."""
         if self._probe is not None:
             self._probe.close()
             self._probe = None
 
     def _probed(self) -> Found | None:
-        """Begin a login if one is due, and return what one has just found."""
+        """Start a probe login if one is due, and return its result once it has finished."""
         if self._probe is None:
-            # Many refused logins would get this host banned.
+            # Repeated authentication failures could get the local host banned.
             pause = math.inf if self._found is Found.REFUSED else _PROBE_SECONDS
             if self._seconds < min(self._probed_at + pause, self._deadline):
                 return None
@@ -101,7 +104,7 @@ class Watch:
             except OSError:
                 return Found.NO_ANSWER
         found = self._probe.poll()
-        # The login that decides must begin after the limit, since the link may just have returned.
+        # The final probe must start after the deadline, since the network may just have recovered.
         is_early = self._probed_at < self._deadline <= self._seconds
         if found is None and self._seconds < self._probed_at + _LOGIN_SECONDS and not is_early:
             return None
@@ -110,7 +113,7 @@ class Watch:
 
     def _decide(self, found: Found) -> None:
         name = self.connection.name
-        # Even a refusal shows that the link is back.
+        # Even a rejected login shows that the network is back.
         if found in (Found.ALIVE, Found.REFUSED) and self._found is Found.NO_ANSWER:
             self._deadline = max(self._deadline, self._seconds + PAUSE_SECONDS)
         self._found = found
@@ -127,14 +130,16 @@ class Watch:
 
 
 class Outages:
-    """Watches the connections in a thread, from the first start of the workers until `close`.
+    """Monitors all host connections for network outages in a background thread.
+
+    Monitoring lasts from the first start of the workers until `close`.
 
     Args:
-        asked: the signals that have asked the run to stop.
-        say: prints a line from any thread.
+        asked: the stop signals received so far.
+        say: a thread-safe function that prints a message.
 
     Attributes:
-        patience_seconds: how long an agent, ssh and a tunnel wait.
+        patience_seconds: the timeout for the agents, the ssh connections and the tunnels.
     """
 
     def __init__(
@@ -150,7 +155,10 @@ class Outages:
         self._thread = threading.Thread(target=self._run, daemon=True)
 
     def outlast(self, connection: AgentConnection) -> None:
-        """Let both ends of a connection wait for an outage from now on; any thread may call it."""
+        """Extend a connection's timeouts to survive outages, and start monitoring it.
+
+        This method is thread-safe.
+        """
         if connection.channel.patience_seconds == self.patience_seconds:
             return
         agent = connection.agent.process.outlast(self.patience_seconds)
@@ -163,11 +171,11 @@ class Outages:
                 self._thread.start()
 
     def has_lately_seen_one(self) -> bool:
-        """Return whether an outage may explain that the workers' connections are silent."""
+        """Return whether a recent outage could explain why the workers' connections are silent."""
         return time.monotonic() < self._silent_at + SILENT_SECONDS + PAUSE_SECONDS
 
     def close(self) -> None:
-        """End the thread and its logins."""
+        """Stop the monitoring thread and cancel any probe logins."""
         self._is_over.set()
         with self._lock:
             while self._watches:

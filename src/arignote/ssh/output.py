@@ -1,4 +1,4 @@
-"""Show what the workers and their torchruns print, and keep its end, which may name an error."""
+"""Filter the output of the workers and torchrun, and keep its tail to diagnose failures."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ _COPIED_LINE = re.compile(rb"^.*%b.*\n?" % re.escape(_COPY), re.MULTILINE)
 
 
 class Output:
-    """The output of one start of the workers.
+    """Forwards the workers' output to the console and extracts error messages from it.
 
     Args:
-        has_outage: returns whether the launcher itself has lately missed a host.
+        has_outage: returns whether the launcher has recently seen a network outage.
 
     Attributes:
         is_stopping: whether the launcher has begun to end the processes.
@@ -39,7 +39,7 @@ class Output:
     def __init__(self, folders: Folders, console: Console, has_outage: Callable[[], bool]) -> None:
         self._folders, self._console, self._has_outage = folders, console, has_outage
         self._silences = 0
-        """How many silences that the relay has named, and we have shown, still last."""
+        """The number of ongoing relay outages that we have reported to the user."""
         self._is_merged = bool(Terminal.find().merged)
         self._logs: dict[str, str] = defaultdict(str)
         self._last_words: dict[int, bytes] = defaultdict(bytes)
@@ -50,7 +50,7 @@ class Output:
     def show(self, host: str, printed: Printed) -> None:
         """Show what a worker has printed."""
         rank, descriptor, data = printed.rank, printed.descriptor, printed.text.encode("latin-1")
-        # `tee` passes on a worker's copy of its error report, which the launcher prints itself.
+        # Under `tee`, drop the worker's copy of its error report, which the launcher also prints.
         data = self._unfinished[rank, descriptor] + data
         self._unfinished[rank, descriptor] = _COPY * (_COPY in data.rpartition(b"\n")[2])
         data = _COPIED_LINE.sub(b"", data)
@@ -64,11 +64,11 @@ class Output:
         local = data.replace(os.fsencode(self._folders.paths[host]), bytes(self._folders.root))
         if descriptor == 2 or (rank == 0 and self._is_merged):
             self._last_words[rank] = (self._last_words[rank] + local)[-_LAST_BYTES:]
-        # So the same traceback has the same text on all hosts.
+        # Use local paths in stderr, so that tracebacks from different hosts can be deduplicated.
         self._console.printed(host, rank, descriptor, local if rank and descriptor == 2 else data)
 
     def log(self, host: str, text: str) -> None:
-        """Keep what a torchrun has printed, and show the lines that concern the user."""
+        """Record torchrun's log output, and show the messages that are relevant to the user."""
         self._logs[host] = (self._logs[host] + text)[-_LOG_CHARACTERS:]
         # After a crash in a thread or in the relay, torchrun may go on waiting for minutes.
         whole_lines = self._logs[host].rpartition("\n")[0]
@@ -82,7 +82,7 @@ class Output:
                 self._console.say(line.removeprefix("arignote: "))
 
     def _is_news(self, line: str) -> bool:
-        """The relay's word on a silence only counts if ssh has not been silent too."""
+        """Return whether to show a message from the traffic relay, skipping known outages."""
         if HEARS_NOTHING in line:
             if self._has_outage():
                 return False
@@ -94,28 +94,28 @@ class Output:
         return True
 
     def error_of_worker(self, rank: int) -> str:
-        """Return the error that a worker has printed last; empty if there is none."""
+        """Return the last error message that a worker printed, or an empty string."""
         return error_in(self._last_words[rank].decode(errors="replace"))
 
     def has_lost_peer(self, rank: int) -> bool:
-        """Return whether gloo or NCCL has lately said on a worker that another one is gone."""
+        """Return whether a worker's recent output has a gloo or NCCL error about a lost peer."""
         return has_lost_peer(self._last_words[rank].decode(errors="replace"))
 
     def stderr_of(self, host: str) -> str:
-        """Return the end of what a host's workers have printed to stderr."""
+        """Return the most recent stderr output of a host's workers."""
         return self._errors[host].decode(errors="replace")
 
     def error_of_torchrun(self, host: str) -> str:
-        """Return the line that says most about the end of a host's torchrun."""
+        """Return the log line that best explains why torchrun exited on `host`."""
         return _error_in(self._logs[host])
 
     def as_here(self, host: str, text: str) -> str:
-        """Return a host's text with the working folder's path here, as all hosts would print it."""
+        """Replace a host's working directory in `text` with the local working directory."""
         return text.replace(self._folders.paths[host], str(self._folders.root))
 
 
 def _error_in(log: str) -> str:
-    # torchrun's report about killed wrappers has the first of them last.
+    # torchrun's failure report lists the first killed process last.
     if signals := re.findall(r"exitcode +: -(\d+)", log):
         return f"a worker's parent process was killed by signal {signals[-1]}"
     lines = [line.strip() for line in log.splitlines() if any(map(str.isalnum, line))]

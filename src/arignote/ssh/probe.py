@@ -1,4 +1,4 @@
-"""A new login to a silent host, which looks whether its agent still exists."""
+"""Check whether an unresponsive host's agent process is still running, using a new ssh login."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from arignote.ssh.protocol.process import Identity
 
 
 class Found(Enum):
-    """What a probe has found."""
+    """The result of probing an unresponsive host with a new ssh login."""
 
     ALIVE = auto()
     GONE = auto()
     NO_ANSWER = auto()
     REFUSED = auto()
-    """The host wants a password, as when only a shared connection has let us in."""
+    """Authentication failed, for example because the original login used a shared connection."""
 
 
 class Probe:
-    """It runs in the background until `close`, and needs only `sh` on the host."""
+    """A background ssh login that checks whether the agent process on a host is still running."""
 
     def __init__(self, host: str, agent: Identity, *, is_remote: bool) -> None:
         self._agent = agent
-        # A shared connection would be as silent as ours.
+        # Bypass any shared connection, which would be stalled like the original one.
         ssh = login.ssh_command(host, "-oClearAllForwardings=yes", "-oControlPath=none")
         self._output = os.fdopen(memory_file("output"), "w+b")
         with os.fdopen(memory_file("script"), "w+b") as script:
@@ -45,7 +45,7 @@ class Probe:
             )
 
     def poll(self) -> Found | None:
-        """Return the result; None if there is none yet."""
+        """Return the probe's result, or None if the login is still in progress."""
         has_ended = self._process.poll() is not None
         file = self._output.fileno()
         text = os.pread(file, os.fstat(file).st_size, 0).decode(errors="replace")
@@ -56,9 +56,9 @@ class Probe:
         return Found.REFUSED if re.search(login.REFUSAL, text) else Found.NO_ANSWER
 
     def close(self) -> None:
-        """End the login."""
+        """Kill the ssh process if it is still running, and discard its output."""
         if self._process.poll() is None:
-            # The group also has the ssh to a jump host.
+            # Kill the whole process group, which includes any ssh to a jump host.
             with suppress(OSError):
                 os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait()

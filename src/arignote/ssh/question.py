@@ -1,4 +1,4 @@
-"""After a start that has failed for a lack, offer to start again with the options that help."""
+"""Offer to rerun a failed command with options that send a host the inputs it was missing."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ _LOOK_SECONDS = 0.1
 
 
 class Lack(NamedTuple):
-    """What a failed worker's host has lacked."""
+    """The files, models and environment variables that a failed worker's host was missing."""
 
     host: str
     things: list[str]
-    """The paths and the models, each with its file count and size, and the variables."""
+    """Their descriptions, with a file count and size for each path and model."""
     remedy: Remedy
 
     def question(self) -> str:
-        """Return the question. It shows all that a yes adds."""
+        """Return the yes/no prompt, which lists everything that a rerun would add."""
         things, remedy = self.things, self.remedy
         listed = " and ".join(filter(None, [", ".join(things[:-1]), things[-1]]))
         action = f"Copy {'it' if len(things) == 1 else 'them'}"
@@ -37,17 +37,17 @@ class Lack(NamedTuple):
 
 
 def can_ask() -> bool:
-    """Return whether this process is in the foreground of a terminal that shows its lines."""
+    """Return whether this process is in the foreground of a terminal and can prompt the user."""
     with suppress(OSError):
         return os.isatty(2) and os.tcgetpgrp(0) == os.getpgrp()
     return False
 
 
 def agrees(question: str, asked: Sized) -> bool:
-    """Ask at the terminal. Silence means no, and so does a signal in `asked`."""
+    """Ask a yes/no question on the terminal. A timeout or a signal in `asked` counts as no."""
     answer, deadline = b"", time.monotonic() + _ANSWER_SECONDS
     with suppress(OSError, termios.error):
-        # What the user has typed during the run is no answer to this.
+        # Discard anything that the user typed during the run.
         termios.tcflush(0, termios.TCIFLUSH)
         sys.stderr.write(f"arignote: {question} ")
         sys.stderr.flush()
@@ -61,7 +61,7 @@ def agrees(question: str, asked: Sized) -> bool:
 
 
 def with_remedy(job: Job, remedy: Remedy) -> Job:
-    """Return the job as if its command had these options too."""
+    """Return a copy of `job` with the options in `remedy` added."""
     settings = job.settings
     changes = {
         "environment": type(settings.environment)(remedy.environment or settings.environment),

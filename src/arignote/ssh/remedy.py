@@ -1,4 +1,4 @@
-"""The options that would give a host what it has lacked."""
+"""Build the command-line options that we suggest when a host is missing files or variables."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from arignote.ssh.console import with_tilde
 
 
 class Remedy(NamedTuple):
-    """As a text, it is those options."""
+    """Suggested `--copy` and `--set` options. `str()` formats them for the command line."""
 
     copies: Sequence[Path] = ()
     environment: Sequence[str] = ()
-    """All of `launch.environment`, if a variable must be added to that."""
+    """The new value of `launch.environment`, or empty if it does not need to change."""
     copy_gb: float = 0.0
-    """What `launch.copy_gb` must exceed, if it is too low."""
+    """The size that `launch.copy_gb` must exceed, or 0 if the limit is high enough."""
 
     def __bool__(self) -> bool:
         return bool(self.copies or self.environment or self.copy_gb)
@@ -37,7 +37,7 @@ class Remedy(NamedTuple):
         return " ".join(options)
 
     def followed_by(self, later: Remedy) -> Remedy:
-        """Return the options of both."""
+        """Combine these suggested options with the options in `later`."""
         return Remedy(
             [*self.copies, *later.copies],
             later.environment or self.environment,
@@ -46,5 +46,5 @@ class Remedy(NamedTuple):
 
     @property
     def limit_gb(self) -> int:
-        """The value for `launch.copy_gb`."""
+        """The suggested value for the `launch.copy_gb` setting, in whole gigabytes."""
         return math.floor(self.copy_gb) + 1

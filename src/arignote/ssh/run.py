@@ -1,17 +1,17 @@
-"""A whole run over ssh: check the hosts, start the workers, restart them, and bring files back.
+"""Drive a run over ssh: check the hosts, start and restart the workers, and copy results back.
 
-A restart is for all workers, and the script resumes from its own files. **Invariant: workers only
-start when all hosts show the same checkpoints in our copies.** Otherwise they would resume
-from different steps. So a restart has this order:
+A restart applies to all workers, and the script resumes from its own checkpoints. **Invariant:
+workers start only when all hosts see the same checkpoints in the copied directories.** Otherwise,
+they would resume from different steps. A restart therefore proceeds in this order:
 
-1. `Attempt.run` ends the processes on the hosts that answer. On a lost host, its new agent ends
-   the old one, which has the lock on the mirror.
-2. All hosts must answer again. The run never goes on with fewer, which would change its batch.
-3. The mirrors' last files come back, since a mirror may have the only copy of a newer shard.
-4. The Trainer's half-written checkpoints go aside. Before step 3, a whole one could look like that.
-5. The user's folders go to the mirrors.
+1. `Attempt.run` kills the processes on the reachable hosts. On a lost host, the new agent stops
+   the old agent, which holds the lock on the mirror (that host's copy of the directory).
+2. All hosts must reconnect. Continuing with fewer hosts would change the global batch size.
+3. The mirrors' remaining files are fetched, since a mirror may have the only copy of a newer shard.
+4. Incomplete Trainer checkpoints are moved away. Before step 3, a complete one may look incomplete.
+5. The user's directories are uploaded to the mirrors.
 
-If a host is lost on the way, we begin again at step 2. `cause.py` says whether a restart can help.
+If a host is lost meanwhile, we go back to step 2. `cause.py` decides whether a restart can help.
 """
 
 from __future__ import annotations
@@ -62,11 +62,11 @@ from arignote.ssh.tunnels import ConnectionPlan
 from arignote.ssh.worker.reports import Command, Program, Used
 
 _MOST_TRIES = 3
-"""How often a host may be lost again during one recovery."""
+"""The maximum number of attempts at one recovery, if hosts keep getting lost."""
 
 
 def run_over_ssh(job: Job, asked: list[int]) -> int:
-    """Run a job, and return the exit code.
+    """Run a training job over ssh, and return its exit code.
 
     Args:
         asked: a list to which we append each signal that asks the run to stop.
@@ -100,7 +100,7 @@ def run_over_ssh(job: Job, asked: list[int]) -> int:
 
 
 class Run:
-    """One run over ssh, with the state that outlasts a restart."""
+    """Runs a job over ssh, and holds the state that persists across restarts of the workers."""
 
     def __init__(self, job: Job, asked: list[int]) -> None:
         self._job, self._asked = job, asked
@@ -112,14 +112,14 @@ class Run:
         self._differences = Differences(self._hosts, job, self._folders.has_missed)
         self._advice = Advice(self._hosts, job, self._folders, self._differences)
         self.lack: question.Lack | None = None
-        """What has made the run fail before its first step, if we know the options that help."""
+        """The missing inputs that made the run fail before its first step, if we can send them."""
         self._placed: tuple[Host, ...] = ()
         self._attempt: Attempt | None = None
         self._marks: set[str] = set()
         self._name = uuid.uuid4().hex
 
     def run(self) -> int:
-        """Prepare the hosts, run the workers until no restart is due, and return the exit code."""
+        """Prepare the hosts, run the workers with any restarts, and return the exit code."""
         try:
             self._prepare()
             plan = self._open_plan()
@@ -132,7 +132,7 @@ class Run:
             with closing(plan):
                 attempt = self._run_workers(plan, restarts)
             cause = attempt.cause
-            # A script's own error would come again, and a restart would only hide its traceback.
+            # An error in the script would recur, and a restart would only bury its traceback.
             if cause is None or not cause.may_pass or self._asked or restarts == most:
                 break
             restarts += 1
@@ -142,7 +142,7 @@ class Run:
                 wording.restarting(cause.line(), restarts, most, has_trainer=has_trainer, lost=lost)
             )
             plan = self._recover(cause)
-        # The hosts forget their missing files when the last ones have come back.
+        # Get the advice first, because the final file transfer clears the lists of missing files.
         advice = self._advice_for(cause, attempt) if cause and not self._asked else []
         is_whole = self._collect_at_end(has_succeeded=attempt.has_succeeded)
         if self._asked:
@@ -165,7 +165,7 @@ class Run:
         return 0 if is_whole else 1
 
     def close(self) -> None:
-        """End all agents, and say where files have stayed."""
+        """Stop all agents, and warn about any files that could not be copied back."""
         self._hosts.close()
         self._folders.close()
         if self._asked:
@@ -202,7 +202,7 @@ class Run:
         self._check_command()
 
     def _mention_idle_gpus(self) -> None:
-        """Some rules start only one worker on a host for which the user has given no number."""
+        """Warn if a host with several GPUs got only one worker by default."""
         job = self._job
         for host in self._placed if not (job.has_total or job.settings.devices) else ():
             gpus = self._hosts.by_name[host.name].facts.visible_gpus
@@ -213,7 +213,7 @@ class Run:
                 )
 
     def _check_command(self) -> None:
-        """Raise a UserError if a host lacks the script or the program."""
+        """Raise a UserError if the script or program is missing on any host."""
         job = self._job
         found = self._hosts.each(
             lambda connection: connection.agent.torchrun.can_start(
@@ -245,7 +245,7 @@ class Run:
         self._console.summarize("copied")
         self._console.flush_remarks()
         is_elsewhere = any(connection.is_remote for connection in self._hosts.connections)
-        # A restart opens another port, which the user must know if that is open to all.
+        # A restart opens a new port, so repeat the message if anyone can connect to it.
         if (plan.describe() or is_elsewhere) and (not restarts or plan.may_be_open):
             for line in wording.starting(list(self._workers()), plan.describe()):
                 self._console.say(line)
@@ -262,7 +262,7 @@ class Run:
         return attempt
 
     def _workers(self) -> Iterator[tuple[str, int, str]]:
-        """Yield each host, with the number of its workers and their devices."""
+        """Yield each host's name, number of workers and device description."""
         ranks = range(0)
         for host in self._placed:
             ranks = range(ranks.stop, ranks.stop + host.slots)
@@ -270,7 +270,7 @@ class Run:
             yield host.name, host.slots, devices_of(facts, ranks, self._job.settings.devices)
 
     def _recover(self, cause: Failure) -> ConnectionPlan:
-        """Bring all hosts and their folders to one state, and return the plan for a new start."""
+        """Reconnect lost hosts, resynchronize their files, and return a new connection plan."""
         tries_left = _MOST_TRIES
         restart = {"reason": cause.line(), "ended_at": time.time()}
         unrecorded = self._job.variables.get(OUT_VARIABLE)
@@ -284,7 +284,7 @@ class Run:
                 self._folders.enter()
                 self._collect(has_succeeded=False, is_last=False)
                 if unrecorded:
-                    # Only now are worker 0's events here, if it runs on another host.
+                    # If worker 0 is remote, its events have only now been copied back.
                     append_event(Path(unrecorded), "restart", **restart)
                     unrecorded = None
                 self._folders.send(is_first=False)
@@ -302,7 +302,7 @@ class Run:
             self._folders.move_half_written(sum(host.slots for host in self._placed))
 
     def _collect_at_end(self, *, has_succeeded: bool) -> bool:
-        """Return whether the files of all hosts have come back."""
+        """Fetch the remaining files, and return whether all hosts' files were copied back."""
         with suppress(LostHostError):
             self._collect(has_succeeded=has_succeeded, is_last=True)
         return not self._folders.unreturned
@@ -339,7 +339,7 @@ class Run:
         return [*lines, about_gpu] if about_gpu else lines
 
     def _error_for(self, cause: Failure, advice: list[str], stderr: str) -> ArignoteError:
-        """Return the error of the run, which ends with the cause and its remedies."""
+        """Build the exception for a failed run, with the root cause and any suggested fixes."""
         error: ArignoteError
         message = f"{stderr}{cause.report.message if cause.report else ''}\n{cause.error}"
         lines, lack = self._advice.last_lines(cause, message)

@@ -1,4 +1,4 @@
-"""Start torchrun on all hosts, each with its own options and variables."""
+"""Start torchrun on every host, with that host's options and environment variables."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from arignote.ssh.tunnels import ConnectionPlan
 
 @dataclass(frozen=True)
 class Start:
-    """What the hosts need to know for one start of the workers.
+    """The configuration for starting, or restarting, the workers on all hosts.
 
     Args:
-        run: the name of the run.
-        restarts: how many starts have come before.
+        run: the run's unique ID.
+        restarts: the number of earlier starts.
     """
 
     job: Job
@@ -37,7 +37,7 @@ class Start:
     restarts: int
 
     def on_all(self, hosts: Hosts, terminal: Terminal) -> list[str]:
-        """Start the workers; return a line for each variable that a host has left out."""
+        """Start the workers, and return warnings about environment variables not forwarded."""
         lacking = hosts.each(lambda connection: self._on(connection, hosts, terminal))
         return [
             f"{variable} is not forwarded to {name}, because {why_left_out(variable)}"
@@ -86,7 +86,7 @@ class Start:
         if connection.facts.compiler_problem:
             variables[env_vars.NO_COMPILER_VARIABLE] = "1"
         if OUT_VARIABLE in required:
-            # Only worker 0 uses it, and the workers would remark on a difference.
+            # Only worker 0 uses this path, and the workers would warn if their values differed.
             variables[OUT_VARIABLE] = self._moved_to(self.placed[0].name, required)[OUT_VARIABLE]
         return variables
 

@@ -1,6 +1,6 @@
-"""Each agent has a tag that names its launcher, so that a later run can tell whether that is gone.
+"""Tag each agent process with its launcher's identity, so that later runs can detect orphans.
 
-Silence proves nothing, since a launcher may be suspended or cut off. Only its own host can know.
+A silent launcher may just be suspended or disconnected, so only its host can tell that it exited.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from functools import cache
 from pathlib import Path
 
 TAG_VARIABLE = "ARIGNOTE_AGENT"
-"""The agent and the command of its tunnel are started with their tag in this variable."""
+"""The environment variable that holds the tag of an agent and of its tunnel's remote command."""
 _MACHINE_ID = Path("/etc/machine-id")
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _CARDS = Path("/sys/class/net")
 
 
 def new_tag() -> str:
-    """Return a tag for an agent of this process."""
+    """Return a unique agent tag that encodes this process's host, boot, PID and start time."""
     pid = os.getpid()
     return f"{_host()}.{_digest(_text_of(_BOOT_ID))}.{pid}.{start_of(pid)}.{uuid.uuid4().hex[:8]}"
 
 
 def is_launcher_gone(tag: str) -> bool:
-    """Return whether the launcher of this tag has run on this host, and no longer exists."""
+    """Return whether the launcher that created `tag` ran on this host and has since exited."""
     match tag.split("."):
         case [host, boot, pid, start, _] if host == _host() and pid.isdecimal():
             return boot != _digest(_text_of(_BOOT_ID)) or start_of(int(pid)) != start
@@ -35,12 +35,12 @@ def is_launcher_gone(tag: str) -> bool:
 
 
 def start_of(pid: int) -> str:
-    """Return what tells a process from a later one with its id; empty if it has ended."""
+    """Return a process's start time, which guards against PID reuse, or "" if it has exited."""
     return start_in(_text_of(Path(f"/proc/{pid}/stat")))
 
 
 def start_in(stat: str) -> str:
-    """Return `start_of` for the process whose `/proc/PID/stat` has this text."""
+    """Parse the start time from the text of `/proc/PID/stat`, or return "" for a dead process."""
     # The state follows the program's name in brackets, and the time of the start is field 22.
     fields = stat.rpartition(")")[2].split()
     return fields[19] if len(fields) > 19 and fields[0] not in "ZX" else ""
@@ -48,9 +48,9 @@ def start_in(stat: str) -> str:
 
 @cache
 def _host() -> str:
-    """Return a name for this account's view of this host's processes, also across a reboot."""
+    """Return an ID for this machine, user and PID namespace, stable across reboots if possible."""
     machine = _text_of(_MACHINE_ID)
-    # Clones of a machine or of a container share its id, but no network card.
+    # Cloned machines and containers share a machine ID, but not a physical network card.
     cards = sorted(_text_of(card.with_name("address")) for card in _CARDS.glob("*/device"))
     lasting = [machine, *cards] if machine and cards else [_text_of(_BOOT_ID)]
     namespace = ""

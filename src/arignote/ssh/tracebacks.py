@@ -1,6 +1,6 @@
-"""Find the errors and tracebacks in what a process has printed.
+"""Extract error messages and Python tracebacks from a process's output.
 
-An agent prints to the stderr of its ssh connection. The standby and the workers' wrappers print to
+An agent prints to the stderr of its ssh connection, and torchrun and the workers' wrappers print to
 torchrun's log. The user sees neither stream, so the launcher shows the tracebacks in them.
 """
 
@@ -14,7 +14,7 @@ _EXCEPTION = re.compile(r'^  File ".*\n(?:    .*\n)*([A-Za-z_][\w.]*(?::.*)?)$',
 """The first line of an exception follows the last frame of its traceback."""
 _OF_A_PARENT = re.compile(r"[\w.]*(CalledProcessError|ChildFailedError)")
 _COMPLAINT = re.compile(r"^(?:\S+: )?error: .*|^\S+: .*not found$", re.IGNORECASE | re.MULTILINE)
-"""argparse, click and a shell end with such a line."""
+"""Matches the final error line of argparse, click or a shell."""
 _MOST_LATER_LINES = 20
 """If more lines follow an exception, the script has probably caught it."""
 _TRACEBACK = re.compile(
@@ -25,10 +25,10 @@ _TRACEBACK = re.compile(
 
 
 def crashes_in(log: str) -> dict[str, str]:
-    """Return the tracebacks in `log`, each under the line that names its error.
+    """Return the tracebacks in `log`, keyed by their error messages.
 
-    The errors of torch.distributed are left out. With those, torchrun only reports a lost peer
-    or a failed child, and `cause.py` says that in one line.
+    Errors from torch.distributed are omitted. torchrun raises them only for a lost peer or a
+    failed child process, which `cause.py` reports more concisely.
     """
     found = {
         match["error"] or match["fatal"]: match[0].rstrip() for match in _TRACEBACK.finditer(log)
@@ -41,7 +41,7 @@ def crashes_in(log: str) -> dict[str, str]:
 
 
 def error_in(text: str) -> str:
-    """Return the line that names the error, or an empty text.
+    """Return the line with the final error message in a process's output, or an empty string.
 
     >>> error_in('Traceback:\\n  File "a.py", line 1\\n    f()\\nKeyError: 3\\nSee the manual.\\n')
     'KeyError: 3'
@@ -49,7 +49,7 @@ def error_in(text: str) -> str:
     text = _RANK.sub("", _COLOR.sub("", text)).replace("\r\n", "\n")
     found = list(_EXCEPTION.finditer(text))
     if found and text.count("\n", found[-1].end()) <= _MOST_LATER_LINES:
-        # A launcher within the command only says that its child has failed.
+        # Skip a nested launcher's exception, which says only that its child process failed.
         own = [traceback for traceback in found if not _OF_A_PARENT.match(traceback[1])]
         return (own or found)[-1][1].strip()
     complaints: list[str] = _COMPLAINT.findall("\n".join(text.splitlines()[-3:]))

@@ -1,4 +1,4 @@
-"""How the hosts reach the first one's master port: directly, or through tunnels that we open."""
+"""Connect all hosts to the master port on the first host, directly or through ssh tunnels."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ _ASKED_SECONDS = 5.0
 """How long the hosts try to connect directly if the user has ruled out a tunnel."""
 _TRIAL_SECONDS, _TUNNEL_SECONDS = 3.0, 30.0
 _IDLE_COMMAND = f"exec env {TAG_VARIABLE}={{}} cat"
-"""What a tunnel's ssh runs on the other host. It ends with ssh, which closes its input,
-or with the agent whose tag it has.
+"""The remote command of a tunnel's ssh. It exits when ssh closes its input, or is terminated by
+the agent with the same tag.
 
 Before OpenSSH 10.1, sshd only turns Nagle's algorithm off when a command starts. So with `ssh -N`,
 many small messages would wait 40 ms for an acknowledgment.
@@ -45,22 +45,22 @@ many small messages would wait 40 ms for an acknowledgment.
 
 
 class Master(NamedTuple):
-    """Where one host's torchrun finds the store."""
+    """The address and port at which a host's torchrun reaches the rendezvous store."""
 
     address: str
     port: int
 
 
 def is_public(addresses: Iterable[str]) -> bool:
-    """Return whether the internet may reach one of these addresses."""
+    """Return whether any of these IP addresses is publicly routable."""
     return any(ip_address(address).is_global for address in addresses)
 
 
 def why_no_open_port(connections: Sequence[AgentConnection], *, meets_over_ipv4: bool) -> str:
-    """Return which public address speaks against an open master port; empty if there is none.
+    """Return why opening the master port is unsafe (a public IP address), or an empty string.
 
-    Many routers give each machine at home a public IPv6 address. That does not count if ssh uses
-    private addresses, and the workers meet over IPv4, on which gloo and NCCL then listen too.
+    Many home routers give each machine a public IPv6 address. It is ignored if ssh uses private
+    addresses and the rendezvous uses IPv4, because gloo and NCCL then listen on IPv4 too.
     """
     remote = [connection for connection in connections if connection.is_remote]
     is_at_home = meets_over_ipv4 and all(connection.facts.ssh_addresses for connection in remote)
@@ -70,7 +70,7 @@ def why_no_open_port(connections: Sequence[AgentConnection], *, meets_over_ipv4:
         for address in connection.facts.addresses
         if not (is_at_home and ip_address(address).version == 6)
     ]
-    # A cloud's machine only knows its private address, but ssh comes from a public one.
+    # A cloud VM knows only its private address, but sees ssh connect from a public one.
     owners += [
         (f"ssh to {connection.name} uses", address)
         for connection in connections
@@ -86,20 +86,20 @@ def why_no_open_port(connections: Sequence[AgentConnection], *, meets_over_ipv4:
 
 
 def addresses_to_try(first: AgentConnection, other: AgentConnection) -> list[str]:
-    """Return the first host's addresses for another host, beginning with what the user has named.
+    """Return the addresses at which `other` may reach the `first` host, in order of preference.
 
-    That is the address in `--hosts`, or else the one under which ssh has seen the first host.
+    The address in `--hosts` comes first, followed by the address that the ssh connection uses.
     """
     seen = first.facts.ssh_addresses[1:] if first.is_remote else other.facts.ssh_addresses[:1]
     meant = {name := destination(first.name)}
-    # For another host, ssh has resolved the name, which may be an alias in its configuration.
+    # ssh has already resolved a remote host's name, which may be an alias in the ssh config.
     with suppress(OSError, ValueError):
         meant |= (
             set() if first.is_remote else {str(one[4][0]) for one in socket.getaddrinfo(name, 0)}
         )
     named = [address for address in first.facts.addresses if address in meant]
     found = map(ip_address, dict.fromkeys([*named, *seen, *first.facts.addresses]))
-    # A link-local address of IPv6 needs a scope. Those of IPv4 serve a cable between two hosts.
+    # Link-local IPv6 addresses need a scope ID. Keep IPv4 ones, which a direct cable may use.
     return [
         str(address)
         for address in found
@@ -108,7 +108,7 @@ def addresses_to_try(first: AgentConnection, other: AgentConnection) -> list[str
 
 
 def options_for_speed(host: str) -> list[str]:
-    """Return the options with which ssh spends the least processor time on the workers' bytes.
+    """Return the ssh options that minimize the CPU cost of tunneling the workers' traffic.
 
     AES-GCM takes about half the time of ssh's first choice, ChaCha20. We only change the order of
     the ciphers that the user's configuration allows.
@@ -138,7 +138,7 @@ class Tunnel:
         self._port = port
         self._forward = f"{option}{LOOPBACK}:{port}:{LOOPBACK}:{to_port}"
         self._errors = os.fdopen(memory_file("errors"), "w+b")
-        # The user's own forwardings for this host may fail, so a trial checks ours instead.
+        # The user's own port forwardings may fail harmlessly, so we test ours separately.
         options = ["-oExitOnForwardFailure=no", "-oForkAfterAuthentication=no"]
         options += [*options_for_speed(host), self._forward]
         # ssh before 8.7 lacks ForkAfterAuthentication. Only the first IgnoreUnknown counts, so
@@ -165,7 +165,7 @@ class Tunnel:
         return bool(self._process.poll())
 
     def refusal(self) -> str:
-        """Return the line in which ssh says that it cannot forward the port; empty if none."""
+        """Return ssh's error message if it cannot forward the port, or an empty string."""
         said = os.pread(self._errors.fileno(), 1 << 16, 0).decode(errors="replace").strip()
         if self.has_broken:
             return said.rpartition("\n")[2].strip() or "ssh exited"
@@ -175,7 +175,7 @@ class Tunnel:
         return found[0] if found else ""
 
     def close(self) -> None:
-        """End ssh, and cancel the forwarding in case a shared connection has taken it over."""
+        """Stop ssh, and cancel the port forwarding in case a ControlMaster connection holds it."""
         self._process.kill()
         self._process.wait()
         cast("IO[bytes]", self._process.stdin).close()
@@ -187,7 +187,9 @@ class Tunnel:
 
 
 class ConnectionPlan:
-    """How the workers reach the master port. Each start or restart of the workers has its own way.
+    """Chooses and sets up the route to the master port: a direct connection or ssh tunnels.
+
+    Each start or restart of the workers gets a new plan.
 
     Args:
         asked: the user's value of ARIGNOTE_CONNECT.
@@ -200,18 +202,18 @@ class ConnectionPlan:
         self.masters: dict[str, Master] = {}
         self.tunnels: list[Tunnel] = []
         self.reason = ""
-        """Why we chose the tunnel; empty if the choice was not ours."""
+        """Why a tunnel was chosen automatically, or empty if it was not."""
         self.admitted: list[str] = []
-        """The addresses that the relay admits; empty with a tunnel, or without a relay."""
+        """The client addresses that the relay accepts; empty with a tunnel or without a relay."""
         self._may_have_proxy = False
         self._word = uuid.uuid4().hex
         self._between = Port()
-        """The port on the launcher's host where the tunnels meet if the first host is remote."""
+        """The local port that joins the tunnels if the first host is remote."""
 
     def open(self) -> None:
-        """Find a way that works; afterward `mode` is the workers' ARIGNOTE_CONNECT."""
+        """Set up a working route to the master port, and store the chosen mode in `self.mode`."""
         first, *others = connections = self._hosts.connections
-        # After a cut link, another host's sshd still holds the port of the old tunnel.
+        # After an outage, a remote sshd may still hold the old tunnel's port, so reserve new ones.
         ports = self._hosts.each(
             lambda connection: connection.agent.port.reserve(
                 self._port if connection is first else 0
@@ -223,7 +225,7 @@ class ConnectionPlan:
             self.mode = TUNNEL
         first.agent.port.listen(self._word, everywhere=self.mode != TUNNEL)
         if self.mode in (AUTO, TUNNEL):
-            # ssh logs in while the direct way is tried.
+            # Start the tunnels now, so that ssh logs in while we try to connect directly.
             self._open_tunnels(first, others, ports)
         if self.mode != TUNNEL and self._go_directly(first, others, ports[first.name]):
             self.close()
@@ -234,11 +236,11 @@ class ConnectionPlan:
 
     @property
     def may_be_open(self) -> bool:
-        """Whether strangers may get to use the master port."""
+        """Whether machines outside the run may be able to use the master port."""
         return self.mode == DIRECT or self._may_have_proxy
 
     def describe(self) -> str:
-        """Return the words that follow "they connect"; empty if no traffic leaves the host."""
+        """Describe how the workers connect, for the startup message; empty for a single host."""
         connections = self._hosts.connections
         if self.may_be_open:
             alarm = wording.open_to_all(self.masters[connections[0].name].port)
@@ -251,7 +253,7 @@ class ConnectionPlan:
         return f"through an ssh tunnel{detour}" + (self.reason and f", because {self.reason}")
 
     def close(self) -> None:
-        """End the tunnels."""
+        """Close all ssh tunnels and release the local port between them."""
         while self.tunnels:
             self.tunnels.pop().close()
         self._between.close()

@@ -1,1 +1,4 @@
-"""The code that runs on each host. It imports little, because the first step waits for it."""
+"""The agent, the helper process that the ssh launcher starts on each host to run torchrun.
+
+This package keeps its imports light, because they delay the start of training.
+"""

@@ -1,4 +1,7 @@
-"""The agent of one host: it answers the launcher's requests, and ends when the launcher is gone."""
+"""The agent's entry point: a helper process on each host that serves the launcher's requests.
+
+When the launcher disconnects, the agent kills the processes that it started and exits.
+"""
 
 from __future__ import annotations
 
@@ -31,12 +34,12 @@ from arignote.ssh.rpc.interfaces import Server
 
 
 class Agent:
-    """The parts that answer the launcher, and the threads that serve them."""
+    """The RPC server on each host, which dispatches the launcher's requests to their handlers."""
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
         self._calls = Calls(partial(channel.send, Kind.CALL), "the launcher")
-        # A checkpoint may take hours, and each of the launcher's own steps has a deadline.
+        # Transferring a checkpoint may take hours, and the launcher enforces its own timeouts.
         self._calls.has_deadline = False
         self._calls.servers[""] = Server[protocol.Agent](protocol.Agent, self)
         self.host, self.port, self.transfer = Machine(), ports.Port(), Receiver(channel)
@@ -46,7 +49,7 @@ class Agent:
         self.torchrun = Torchrun(self._tell, self.mirrors)
 
     def serve(self) -> NoReturn:
-        """Run the requests in turn until the launcher is gone."""
+        """Handle requests one at a time until the launcher disconnects."""
         # Without one of its threads, the agent would keep the launcher waiting forever.
         threading.excepthook = lambda failed: self._crash(failed.exc_value)
         threading.Thread(target=self._read, daemon=True).start()
@@ -66,7 +69,7 @@ class Agent:
                 return self._calls.turns.get(timeout=0.5)
 
     def _read(self) -> NoReturn:
-        # The main thread may be blocked, as by a dead connection, so this one ends the process.
+        # The main thread may be blocked on a dead connection, so this thread exits the process.
         for kind, data in self._channel.frames():
             if kind is Kind.TRANSFER:
                 self.transfer.receive(data)
@@ -80,7 +83,7 @@ class Agent:
         self._channel.send(Kind.EVENT, events.encode(news))
 
     def _give_up(self, mirror: Path) -> None:
-        """End the agent, so that the launcher treats this host as lost."""
+        """Report that the host's copy of a directory was deleted, and shut down the agent."""
         line = (
             f"the remote copy {mirror} on {platform.node()} was deleted during the run. Your local "
             "directory is not affected."
@@ -91,7 +94,7 @@ class Agent:
         os.kill(os.getpid(), signal.SIGTERM)
 
     def _crash(self, error: BaseException | None) -> NoReturn:
-        """Print the traceback, which the launcher shows, and end the agent."""
+        """Print the traceback for the launcher to show, and exit with code 1."""
         with suppress(OSError):
             os.write(2, "".join(traceback.format_exception(error)).encode(errors="replace"))
         self._exit(1)
@@ -102,7 +105,7 @@ class Agent:
         os._exit(code)
 
     def _clean_up(self) -> None:
-        # The launcher must not take the processes that we now kill for the cause of the end.
+        # Close the channel first, or the launcher would blame the processes that we now kill.
         self._channel.close()
         end_descendants()
         self.torchrun.remove_folder()
@@ -112,7 +115,7 @@ class Agent:
 
 
 def main() -> NoReturn:
-    """Serve the launcher at the other end of stdin and stdout."""
+    """Run the agent, communicating with the launcher over stdin and stdout."""
     source, target = os.fdopen(os.dup(0), "rb", 0), os.fdopen(os.dup(1), "wb", 0)
     # Nothing else may read from the channel or print into it.
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)

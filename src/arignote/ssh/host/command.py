@@ -1,4 +1,4 @@
-"""What the words after `arignote run` start on a host: a Python script, or any other command."""
+"""Resolve the user's command, a Python script or any other program, on the current host."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from pathlib import Path
 _SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "fish", "csh", "tcsh")
 _PYTHON = re.compile(rf"python(3(\.{sys.version_info.minor})?)?")
 _PYTHON_IN_SHELL = b"#!/bin/sh\n'''exec'"
-"""pip begins a console command like this if the path of its Python is long."""
+"""How pip starts a console script when the interpreter's path is too long for a shebang."""
 _BINARY = b"\x7fELF"
 
 
 def portable(words: Sequence[str]) -> list[str]:
-    """Return a command in words that hold on a host whose Python has another path."""
+    """Rewrite a command so that it also works on a host where Python is installed elsewhere."""
     first, *rest = words
     name = Path(first).name
     if "/" in first and Path(first).parent.resolve() == Path(sys.executable).parent.resolve():
-        # A script may lie there too, and only a program is found by its name.
+        # That directory may also hold scripts, but only executables can be looked up by name.
         is_program = shutil.which(first) and not name.endswith(".py") and not Path(name).is_file()
         first = name if is_program else first
     if not _is_our_python(first):
@@ -33,22 +33,22 @@ def portable(words: Sequence[str]) -> list[str]:
 
 
 def is_script(words: Sequence[str]) -> bool:
-    """Return whether the words begin with a file or a module for Python itself."""
+    """Return whether a command starts with a Python file or with `-m`."""
     return words[0] == "-m" or _is_python_file(words[0])
 
 
 def is_shell_script(words: Sequence[str]) -> bool:
-    """Return whether a shell runs these words."""
+    """Return whether a command is a shell script or invokes a shell."""
     return any(Path(word).name in _SHELLS for word in _interpreter(words[0]) or words[:1])
 
 
 def variables_in(words: Sequence[str]) -> set[str]:
-    """Return the variables that a shell command, or a script that it names, mentions."""
+    """Return the names of the `$VARIABLES` used in a command or in its shell scripts."""
     return {name for text in _shell_texts(words) for name in re.findall(r"\$\{?(\w+)", text)}
 
 
 def sets_threads(words: Sequence[str]) -> bool:
-    """Return whether a command, or a shell script that it names, sets `OMP_NUM_THREADS`."""
+    """Return whether a command or one of its shell scripts sets `OMP_NUM_THREADS`."""
     assignment = re.compile(r"^[^#\n]*\bOMP_NUM_THREADS=", re.MULTILINE)
     return any(map(assignment.search, _shell_texts(words)))
 
@@ -61,7 +61,7 @@ def _shell_texts(words: Sequence[str]) -> list[str]:
 
 
 def find(words: Sequence[str], path: str) -> list[str] | None:
-    """Return the arguments that start `words` on this host; None if it lacks the program.
+    """Return the argv that runs a command on this host, or None if the program is missing.
 
     Args:
         path: the workers' PATH.
@@ -73,14 +73,14 @@ def find(words: Sequence[str], path: str) -> list[str] | None:
     if _is_our_python(first):
         return [*python, *rest]
     if interpreter := _interpreter(first):
-        # So a shell script needs no permission to execute, as a Python script needs none.
+        # Call the interpreter explicitly, so that the script does not need execute permission.
         program = shutil.which(interpreter[0], path=path)
         program = program or shutil.which(Path(interpreter[0]).name, path=path)
         return [program, *interpreter[1:], *words] if program else None
     if Path(first).is_file():
         return [str(Path(first).absolute()), *rest] if os.access(first, os.X_OK) else None
     if beside := shutil.which(first, path=str(Path(sys.executable).parent)):
-        # If the environment was moved, the command's first line names a Python that is gone.
+        # If the environment was moved, the script's shebang points to a missing Python.
         return [*python, beside, *rest] if _is_python_file(beside) else [beside, *rest]
     program = shutil.which(first, path=path)
     return [program, *rest] if program else None
@@ -105,7 +105,7 @@ def _is_python_file(word: str) -> bool:
 
 
 def _interpreter(word: str) -> list[str]:
-    """Return the program and the options that run a script; nothing if Python runs it."""
+    """Return the interpreter command for a non-Python script, or an empty list otherwise."""
     start = _start_of(word)
     if not start or word.endswith(".py") or start.startswith(_PYTHON_IN_SHELL):
         return []
@@ -129,7 +129,7 @@ def _is_valid_python(path: str) -> bool:
 
 
 def _start_of(word: str) -> bytes:
-    """Return the first bytes of a file; nothing if the word names no file that we can read."""
+    """Return the first 256 bytes of a file, or no bytes if `word` is not a readable file."""
     if not (os.path.isfile(word) and os.access(word, os.R_OK)):  # noqa: PTH113
         return b""
     with Path(word).open("rb") as file:

@@ -1,4 +1,4 @@
-"""Give another host's workers the user's time zone, and Accelerate's default configuration."""
+"""Forward the local time zone and default Accelerate configuration to remote workers."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ _LOCAL_TIME = Path("/etc/localtime")
 
 @cache
 def collect() -> dict[str, str]:
-    """Return the defaults of the user's host."""
+    """Read the time zone and the default Accelerate configuration on the local host."""
     zone = os.environ.get("TZ", str(_LOCAL_TIME)).removeprefix(":")
     if rules := _text_of(file := _zone_file(zone)):
         zone = str(file.resolve()).rpartition("/zoneinfo/")[2]
     elif not zone or zone.startswith("/"):
         zone = "UTC"
-    # The numbers of this host's GPUs would hide those of another.
+    # The local GPU IDs could hide some of a remote host's GPUs.
     config = re.sub(
         r"\bgpu_ids: *\S[^\r\n]*", "gpu_ids: all", _text_of(accelerate_file(os.environ))
     )
@@ -31,17 +31,17 @@ def collect() -> dict[str, str]:
 
 
 def accelerate_file(environment: Mapping[str, str]) -> Path:
-    """Return where `accelerate config` writes with these variables."""
+    """Return the path of Accelerate's default config file under the given environment."""
     return hub_cache.folders(environment)["home"] / "accelerate" / ACCELERATE_CONFIG
 
 
 def apply(defaults: Mapping[str, str], folder: Path) -> dict[str, str]:
-    """Write the defaults into a control folder, and return the variables for its workers."""
+    """Write the settings from `collect` to `folder`, and return the workers' `TZ` variable."""
     if defaults["accelerate"]:
         (folder / ACCELERATE_CONFIG).write_bytes(defaults["accelerate"].encode("latin-1"))
     zone, rules = defaults["zone"], defaults["rules"]
     if rules and _text_of(_zone_file(zone)) != rules:
-        # A container often has no time zones, and would silently take an unknown one for UTC.
+        # Containers often have no time zone database, and would silently fall back to UTC.
         zone = str(folder / "localtime")
         Path(zone).write_bytes(rules.encode("latin-1"))
     return {"TZ": zone}

@@ -1,4 +1,4 @@
-"""The variables of the workers on another host than the launcher's."""
+"""Merge the launcher's environment variables into the environment of a remote host's workers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 _SEARCH_PATHS = ("PATH", "LD_LIBRARY_PATH", "PYTHONPATH")
 _ENVIRONMENTS = ("VIRTUAL_ENV", "CONDA_PREFIX")
 _HOMES = {"HF_HOME": "huggingface", "TORCH_HOME": "torch"}
-"""The variables that name a library's downloads, and their default folders below `~/.cache`."""
+"""The variables that set a library's download directory, and their defaults in `~/.cache`."""
 _CACHES = {
     **{name: [name] for name in _HOMES},
     **{name: ["HF_HOME"] for name in ("HF_HUB_CACHE", "HF_DATASETS_CACHE", "TRANSFORMERS_CACHE")},
@@ -29,10 +29,10 @@ _CACHES = {
 def with_offered(
     own: Mapping[str, str], offered: Mapping[str, str]
 ) -> tuple[dict[str, str], list[str]]:
-    """Add the launcher's variables to this host's, unless they name what this host lacks.
+    """Add the `offered` environment variables to `own`, skipping values that are invalid here.
 
     Returns:
-        The variables, and the names of those that were left out and that the user should hear of.
+        The merged environment, and the names of the skipped variables to warn the user about.
     """
     environment, lacking = dict(own), []
     for name, value in pointed_at_copy(offered).items():
@@ -42,7 +42,7 @@ def with_offered(
             folders = [*first, *value.split(os.pathsep), *theirs]
             environment[name] = os.pathsep.join(dict.fromkeys(filter(_exists, folders)))
         elif name in INTERFACE_VARIABLES and name in own:
-            # Desktops name their cards by slot, so a host knows its own interface best.
+            # Interface names depend on the hardware, so the host's own setting takes precedence.
             continue
         elif _suits_this_host(name, value):
             environment[name] = value
@@ -56,7 +56,7 @@ def with_offered(
 
 
 def why_left_out(name: str) -> str:
-    """Return why `with_offered` did not give a host this variable."""
+    """Return why an environment variable was not forwarded to a host, for use in a warning."""
     if name == cuda_archs.VARIABLE:
         return "it does not match the GPUs there"
     kind = "network interface" if name in INTERFACE_VARIABLES else "path"
@@ -73,7 +73,7 @@ def _suits_this_host(name: str, value: str) -> bool:
 
 
 def _has_interfaces(name: str, value: str) -> bool:
-    """Return whether gloo or NCCL would find an interface with this value of its variable."""
+    """Return whether a `GLOO_SOCKET_IFNAME` or `NCCL_SOCKET_IFNAME` value works on this host."""
     present = [interface for interface, addresses in interface_addresses().items() if addresses]
     if name == "GLOO_SOCKET_IFNAME":
         return all(interface in present for interface in value.split(","))
@@ -88,10 +88,10 @@ def _has_interfaces(name: str, value: str) -> bool:
 
 
 def _gets_cache(name: str, value: str, environment: Mapping[str, str]) -> bool:
-    """Return whether this host has no such cache yet, and can create it below an existing folder.
+    """Return whether to forward a cache variable even though its directory does not exist here.
 
-    A container's large disk is such a folder, as in HF_HOME=/workspace/.cache/huggingface. But a
-    new cache must not hide the models and the token that the host already has.
+    The directory must be creatable under an existing one, as with HF_HOME=/workspace/.cache/hf on
+    a container's large disk. It must also not hide the models and token in an existing cache.
     """
     if name not in _CACHES or name in environment:
         return False
@@ -107,5 +107,5 @@ def _gets_cache(name: str, value: str, environment: Mapping[str, str]) -> bool:
 
 
 def _exists(path: str) -> bool:
-    # Unlike `Path.exists`, this raises no error for another user's home.
+    # Unlike `Path.exists`, this does not raise an error inside another user's home directory.
     return os.access(path or os.curdir, os.F_OK)

@@ -1,4 +1,7 @@
-"""An agent's mirrors, and its end of the cycle in `ssh/sync/`."""
+"""Manage a remote host's mirrors, its cached copies of the user's directories.
+
+This module runs in the agent, and is the remote end of the synchronization in `ssh/sync/`.
+"""
 
 from __future__ import annotations
 
@@ -44,10 +47,10 @@ from arignote.ssh.worker.scope import Scope
 
 
 class Files(Mirrors):
-    """The mirrors that this agent has locked, and their services.
+    """Handles the launcher's requests to open, update and synchronize this host's cached copies.
 
     Args:
-        on_lost: is called with a mirror that somebody has removed during the run.
+        on_lost: called with the path of a mirror that was deleted during the run.
     """
 
     def __init__(self, calls: Calls, on_lost: Callable[[Path], None]) -> None:
@@ -61,7 +64,7 @@ class Files(Mirrors):
 
     @property
     def saves(self) -> Path | None:
-        """Where the workers note their checkpoints if the current folder is a mirror."""
+        """The directory where workers record new checkpoints; None unless they run in a copy."""
         return self._mirrors[WORKING].saves if WORKING in self._mirrors else None
 
     def open(
@@ -116,7 +119,7 @@ class Files(Mirrors):
             service.absolute.add(aliases if key == WORKING else {})
             workers[key] = ForWorkers(service, ranks, key, Scope(*scope), mirror.theirs, None)
             threading.Thread(target=service.follow, daemon=True).start()
-        # Without a mirror of the working folder, this host mounts it, and the launcher serves it.
+        # Without a mirror of the working directory, forward its requests to the launcher.
         first: FolderRequests = workers.get(WORKING) or self._forwarding
         self._listener.server = Server[Workers](Workers, Router(first, workers))
         self._is_following = True

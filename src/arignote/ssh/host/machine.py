@@ -1,4 +1,4 @@
-"""The requests that concern an agent's host as a whole."""
+"""Handle the launcher's general requests about a host, such as its GPUs, clock and paths."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from arignote.ssh.python import triton_module
 
 
 class Machine(Host):
-    """The host on which this agent runs."""
+    """Answers the launcher's queries about this host, and sets the agent's working directory."""
 
     def __init__(self) -> None:
         self.usual_names = UsualNames()

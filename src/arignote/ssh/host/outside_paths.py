@@ -1,4 +1,7 @@
-"""An agent's answers about paths outside the working folder; see `outside/choice.py`."""
+"""Handle the launcher's requests about a host's own files outside the working directory.
+
+The launcher uses the responses to decide which paths to copy; see `outside/choice.py`.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +25,10 @@ _TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
 
 
 class OutsidePaths(Outside):
-    """None of these paths lies in a mirror.
+    """Inspects files that this host already has, and adds files to its Hugging Face cache.
 
     Attributes:
-        started_ns: when the workers have last started.
+        started_ns: the time at which the workers were last started.
     """
 
     _fingerprint: Fingerprint
@@ -33,7 +36,7 @@ class OutsidePaths(Outside):
     def __init__(self) -> None:
         self.started_ns = 0
         self._entry = Path()
-        """The folder in a Hugging Face cache that the launcher has last asked about."""
+        """The Hugging Face cache entry that the launcher most recently asked about."""
         self._stage: Path | None = None
 
     def file_time(self) -> int:
@@ -73,7 +76,7 @@ class OutsidePaths(Outside):
         return [examine(paths, self.started_ns, lists=lists) for paths, lists in asked]
 
     def close(self) -> None:
-        """Remove the files that were on their way into a Hugging Face cache."""
+        """Remove any files that are still staged for the Hugging Face cache."""
         if self._stage is not None:
             shutil.rmtree(self._stage, ignore_errors=True)
             self._stage = None
@@ -87,7 +90,7 @@ class OutsidePaths(Outside):
         offered: dict[str, str],
         variables: dict[str, str],
     ) -> list[str] | None:
-        """Return the files that an entry lacks here; None if it is at another commit."""
+        """Return the files missing from a Hub cache entry, or None if it is at another commit."""
         environment, _ = with_offered(os.environ, offered)
         self._entry = hub_cache.folders(environment | variables)[cache] / entry
         own = hub_cache.refs_in(self._entry)
@@ -96,11 +99,11 @@ class OutsidePaths(Outside):
         return [path for path in paths if not os.path.lexists(self._entry / path)]
 
     def stage_for_hub(self, paths: list[str]) -> str:
-        """Return a folder for these files beside the entry, where a part would count as whole."""
+        """Create a staging directory, so that partial files never appear in the Hub cache."""
         self.close()
         cache = self._entry.parent
         (cache / ".locks").mkdir(parents=True, exist_ok=True)
-        # As after a download. Within a mirror, the files would otherwise count as the run's work.
+        # Tag the cache as a download would. In a mirror, it would otherwise be synced as output.
         with suppress(FileExistsError), (cache / "CACHEDIR.TAG").open("x") as file:
             file.write(_TAG)
         stage = self._stage = Path(tempfile.mkdtemp(prefix="arignote-", dir=cache / ".locks"))
@@ -111,7 +114,7 @@ class OutsidePaths(Outside):
     def add_to_hub(self) -> None:
         assert self._stage is not None
         paths = [file.relative_to(self._stage) for file in self._stage.rglob("*") if file.is_file()]
-        # A branch must not name a commit before its files are there.
+        # Move the refs last, so that a branch never points to a commit whose files are missing.
         for path in sorted(paths, key=lambda file: file.parts[0] == "refs"):
             if not os.path.lexists(target := self._entry / path):
                 target.parent.mkdir(parents=True, exist_ok=True)

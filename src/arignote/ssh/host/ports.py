@@ -1,4 +1,4 @@
-"""A host's master port, and the trial by which the hosts find out whether they reach it."""
+"""Reserve torchrun's master port on a host, and test whether the other hosts can reach it."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ _ADDRESS_BYTES = 64
 
 
 class Port(protocol.Port):
-    """Keeps a free port for torchrun or for a tunnel."""
+    """Reserves a TCP port for torchrun or an ssh tunnel, and runs connectivity tests."""
 
     def __init__(self) -> None:
         self._holder, self._listener = socket.socket(), socket.socket()
 
     def reserve(self, port: int) -> int:
-        """Reserve `port`, or any free one for 0; return its number."""
+        """Reserve `port`, or any free port if it is 0, and return the port number."""
         self.close()
         self._holder = socket.socket()
-        # Linux gives a bound port to nobody who asks for a free one. But while we do not listen,
-        # this option lets torch and ssh bind it by its number.
+        # Linux never hands out a bound port as a free one. As long as we do not listen on it,
+        # SO_REUSEADDR still lets torch and ssh bind it explicitly.
         self._holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             self._holder.bind(("", port))
@@ -43,7 +43,7 @@ class Port(protocol.Port):
         return int(self._holder.getsockname()[1])
 
     def listen(self, word: str, *, everywhere: bool) -> None:
-        """Send `word` to whoever connects to the reserved port, and then that peer's address."""
+        """Listen on the reserved port, replying to each client with `word` and its own address."""
         self.stop_listening()
         port = self._holder.getsockname()[1]
         if everywhere and socket.has_dualstack_ipv6():
@@ -54,19 +54,19 @@ class Port(protocol.Port):
         threading.Thread(target=_answer, args=(listener, word), daemon=True).start()
 
     def stop_listening(self) -> None:
-        """Free the port for torchrun."""
+        """Stop answering connectivity tests, so that torchrun can listen on the port."""
         with suppress(OSError), self._listener:
             self._listener.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Give the port up."""
+        """Release the reserved port."""
         self.stop_listening()
         self._holder.close()
 
     def dial(
         self, addresses: list[str], port: int, word: str, seconds: float
     ) -> protocol.Reached | None:
-        """Return a connection that is answered with `word`; None if none is in time.
+        """Try all `addresses`, and return one whose server replies with `word`, or None on timeout.
 
         The first address wins if it answers within a second, however fast the others are.
         """
@@ -101,7 +101,7 @@ class Port(protocol.Port):
         return best
 
     def is_exposed(self, port: int) -> bool:
-        """Return whether something listens on this port outside loopback."""
+        """Return whether any process listens on `port` on a non-loopback address."""
         listeners = [
             connection.laddr
             for connection in psutil.net_connections("tcp")
@@ -114,7 +114,10 @@ class Port(protocol.Port):
 
 
 def _answer(listener: socket.socket, word: str) -> None:
-    """A stranger may connect too, so each host learns its own address, and tells the launcher."""
+    """Reply to each client with `word` and the client's address, until the listener closes.
+
+    Anyone may connect, so each host reports its own address to the launcher instead.
+    """
     with suppress(OSError):
         while True:
             client, source = listener.accept()

@@ -1,4 +1,4 @@
-"""The requests that concern an agent's own process, and the other agents of its host."""
+"""Handle the launcher's requests to configure the agent process and to stop orphaned agents."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _LOOK_SECONDS = 0.02
 
 
 class Process(protocol.Process):
-    """This agent's process."""
+    """Sets this agent's file limit and timeout, and finds or stops other agents on the host."""
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
@@ -45,7 +45,7 @@ class Process(protocol.Process):
         _end([process for tag, process in _tagged() if tag in tags])
 
     def end_tunnels(self) -> None:
-        """End our tunnels' commands, which would not notice for hours that the link is gone."""
+        """Stop our tunnels' remote commands, which could take hours to notice a lost connection."""
         for tag, process in _tagged():
             if tag == self._tag:
                 with suppress(psutil.Error):
@@ -53,7 +53,7 @@ class Process(protocol.Process):
 
 
 def _tagged() -> Iterator[tuple[str, psutil.Process]]:
-    """Yield this account's other processes that have been started with a tag."""
+    """Yield the tag and process of each other agent or tunnel command that this user runs."""
     for pid in set(psutil.pids()) - {os.getpid()}:
         with suppress(psutil.Error, OSError):
             if os.stat(f"/proc/{pid}").st_uid == os.geteuid():  # noqa: PTH116
@@ -63,7 +63,10 @@ def _tagged() -> Iterator[tuple[str, psutil.Process]]:
 
 
 def _end(agents: Collection[psutil.Process]) -> None:
-    """Let the agents clean up, since they note which files are whole; kill those that hang."""
+    """Terminate the given agent processes, and kill those that do not exit in time.
+
+    SIGTERM comes first because an agent records which files are complete as it exits.
+    """
     for agent in agents:
         with suppress(psutil.Error):
             agent.terminate()
@@ -79,7 +82,7 @@ def _end(agents: Collection[psutil.Process]) -> None:
 
 
 def _left_of(processes: Collection[psutil.Process]) -> list[psutil.Process]:
-    """Wait until these processes have ended; return those that have not done so in time."""
+    """Wait for the processes to exit, and return those still running after the timeout."""
     deadline = time.monotonic() + _CLEAN_UP_SECONDS
     while (left := list(filter(_is_running, processes))) and time.monotonic() < deadline:
         time.sleep(_LOOK_SECONDS)

@@ -1,4 +1,4 @@
-"""End all processes that an agent has started, also those that have left their parents."""
+"""Kill all processes that a host's agent has started, including orphaned descendants."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _LOOK_SECONDS = 0.02
 
 
 def adopt_orphans() -> None:
-    """Become the parent of each descendant whose own parent ends, in place of init."""
+    """Make this process a subreaper, so that it becomes the parent of orphaned descendants."""
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
 def end_descendants(patience_seconds: float = 0.0) -> None:
-    """Kill the descendants that have not ended by themselves within this time."""
+    """Wait up to `patience_seconds` for all descendant processes to exit, then kill the rest."""
     kill_at = time.monotonic() + patience_seconds
     while time.monotonic() < kill_at + _DYING_SECONDS:
         with suppress(ChildProcessError):

@@ -1,7 +1,7 @@
-"""In a worker: tell the agent each checkpoint that the Hugging Face Trainer begins to write.
+"""Tell the launcher whenever the Hugging Face Trainer starts writing a checkpoint.
 
-The files alone cannot show which checkpoints are this run's. Other scripts also name their folders
-`checkpoint-N`, and another run may be saving in the same working folder.
+The files alone do not show which checkpoints belong to this run. Other scripts also use the name
+`checkpoint-N`, and another run may be saving to the same working directory.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from pathlib import Path
 from arignote.base import control
 
 SAVES = "saves"
-"""This folder in the control folder has a link to each checkpoint that a worker has begun."""
+"""The subdirectory of the control directory with a symlink to each checkpoint that was started."""
 
 
 def note_saves() -> None:
-    """Begin to note the Trainer's checkpoints, if an agent has started this worker."""
+    """Patch the Trainer to record new checkpoints, if this worker was launched over ssh."""
     folder = control.folder()
     if folder is None or not (folder / SAVES).is_dir():
         return

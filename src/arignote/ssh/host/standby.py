@@ -1,7 +1,7 @@
-"""A torchrun that imports torch while the launcher still copies files and finds the way.
+"""Start torchrun's process early, so that it imports torch while the launcher copies files.
 
-The standby then reads its folder, its variables and its arguments from stdin. Until then, it opens
-no port and starts no worker.
+This standby process then reads its working directory, environment and arguments from stdin. Until
+they arrive, it opens no port and starts no worker.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from arignote.base.orphans import die_with_parent
 _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
 _READ_EARLY = ("LD_", "PYTHON", "TORCH_")
 """The prefixes of the variables that the loader, Python and `import torch` read."""
-# The current folder may have a file called json.py.
+# Keep a file such as json.py in the current directory from shadowing an import.
 _PROGRAM = f"import sys; sys.path[:] = filter(None, sys.path); from {__name__} import main; main()"
 
 
 class Standby:
-    """The agent's handle on a standby process.
+    """A subprocess that imports torch in advance and then waits to be told to run torchrun.
 
     Only the main thread may create one, because the process dies with the thread that started it.
     """
@@ -53,24 +53,24 @@ class Standby:
             )
 
     def suits(self, environment: Mapping[str, str]) -> bool:
-        """Return whether a new process with these variables would import the same modules."""
+        """Return whether the process is alive and can be reused with this environment."""
         return self.process.poll() is None and _read_early(environment) == self._early
 
     def go(self, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
-        """Let the process become torchrun in the current folder."""
+        """Tell the waiting process to run torchrun in the current directory."""
         # If the process has ended, its exit code and its log say why.
         with suppress(BrokenPipeError), cast("IO[bytes]", self.process.stdin) as pipe:
             pipe.write(json.dumps([str(Path.cwd()), environment, arguments]).encode())
 
     def dismiss(self) -> None:
-        """End a process that has not become torchrun."""
+        """Kill the standby process without running torchrun."""
         self.process.kill()
         self.process.communicate()
         self.log.close()
 
 
 def _read_early(environment: Mapping[str, str]) -> dict[str, object]:
-    """Return the variables that act before `go`, with their relative paths made absolute."""
+    """Return the environment variables that affect startup and imports, with absolute paths."""
     return {
         name: [*map(os.path.abspath, value.split(os.pathsep))] if name.endswith("PATH") else value
         for name, value in environment.items()
@@ -79,11 +79,11 @@ def _read_early(environment: Mapping[str, str]) -> dict[str, object]:
 
 
 def main() -> None:
-    """Import torch, wait for the agent, and run torchrun."""
+    """Import torch, read the launch settings from stdin, and run torchrun."""
     has_succeeded = False
-    # The run waits for this process, and unloading torch takes long. This handler runs last.
+    # Skip torch's slow teardown, which the run would wait for. This handler runs last.
     atexit.register(lambda: has_succeeded and os._exit(0))
-    # The imports make no garbage, so looking for it would only delay the workers.
+    # The imports create little garbage, so collecting it would only delay the workers.
     gc.disable()
     importlib.import_module("torch")
     gc.freeze()
@@ -92,8 +92,8 @@ def main() -> None:
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
-    # `import torch` normally ends by loading the backends. We have put that off, because our own
-    # backend reads from the variables whether the workers use a tunnel.
+    # `import torch` normally loads the backends. We deferred that, because Arignote's backend
+    # reads from the environment whether the workers use a tunnel.
     if os.environ.get(_AUTOLOAD, "1") == "1":
         for backend in entry_points(group="torch.backends"):
             backend.load()()
@@ -101,7 +101,7 @@ def main() -> None:
         if ADMITTED_VARIABLE in os.environ:
             from arignote.comm import master_port
 
-            # Only the relay can refuse strangers, so a run without a rule gets one too.
+            # Only the relay can reject unknown hosts, so start it even for a run without a rule.
             stack.enter_context(master_port.for_run(may_span_hosts=True))
         runpy.run_module("torch.distributed.run", run_name="__main__", alter_sys=True)
     has_succeeded = True

@@ -1,4 +1,4 @@
-"""The pipes and terminals through which the workers of a host print, and worker 0 reads."""
+"""Create the pipes and pseudo-terminals for the standard streams of a host's workers."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ from arignote.ssh.channel import CHUNK_BYTES
 from arignote.ssh.worker.wrapper import stream_file
 
 _MOST_READS = 32
-"""This many reads empty a terminal, which gives 4 KiB at a time."""
+"""Enough reads to drain a pseudo-terminal, which returns 4 KiB at a time."""
 
 
 class Streams:
-    """The workers' standard streams, as files in the control folder that the wrappers open.
+    """The workers' stdin, stdout and stderr, as named pipes or links to pseudo-terminals.
+
+    They are created in the control directory, where each worker's wrapper opens them.
 
     Args:
         terminal: the fields of `console.Terminal`, which worker 0's streams imitate.
@@ -36,7 +38,7 @@ class Streams:
             terminals = terminal["descriptors"] if rank == 0 else []
             if 0 in terminals:
                 self._keyboard.append(_pipe(paths[0]))
-                # Ctrl-D may come before the worker starts, and a pipe that nobody holds is emptied.
+                # Ctrl-D may come before the worker starts, and a pipe with no open end loses data.
                 self._held.append(os.open(paths[0], os.O_RDONLY | os.O_NONBLOCK))
             else:
                 paths[0].symlink_to(os.devnull)
@@ -50,14 +52,14 @@ class Streams:
         self.resize(terminal["size"])
 
     def wait(self, seconds: float) -> None:
-        """Return when a worker has printed something, or after this time."""
+        """Block until a worker has printed something, or for at most `seconds`."""
         waiting = select.poll()
         for reader in self._readers:
             waiting.register(reader, select.POLLIN)
         waiting.poll(1000 * seconds)
 
     def read(self) -> Iterator[tuple[int, int, bytes]]:
-        """Yield what has been printed, each with the rank and the descriptor."""
+        """Yield `(rank, descriptor, data)` for each stream that has new output."""
         for reader, (rank, descriptor) in self._readers.items():
             data = b""
             with suppress(OSError):
@@ -67,7 +69,7 @@ class Streams:
                 yield rank, descriptor, data
 
     def type(self, data: bytes) -> None:
-        """Give worker 0 what the user has typed; empty `data` ends its input."""
+        """Write keyboard input to worker 0's stdin. Empty `data` closes it."""
         for keyboard in self._keyboard:
             with suppress(OSError):
                 os.write(keyboard, data)
@@ -75,7 +77,7 @@ class Streams:
             os.close(self._keyboard.pop())
 
     def resize(self, size: list[int]) -> None:
-        """Give the terminals these columns and lines."""
+        """Set the size of the pseudo-terminals to `[columns, lines]`."""
         for terminal in self._terminals:
             fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", size[1], size[0], 0, 0))
 
@@ -100,5 +102,5 @@ class Streams:
 
 def _pipe(path: Path) -> int:
     os.mkfifo(path)
-    # Since we hold both ends, no `open` blocks, and no read finds the end.
+    # Opening both ends keeps `open` from blocking and reads from returning EOF.
     return os.open(path, os.O_RDWR | os.O_NONBLOCK)

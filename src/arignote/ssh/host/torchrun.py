@@ -1,4 +1,4 @@
-"""Run torchrun on this host, and tell the launcher what its workers print and how they end."""
+"""Run torchrun on a host, and forward its workers' output and exit status to the launcher."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ from arignote.ssh.worker.program import PROGRAM, UNSET
 from arignote.ssh.worker.reports import REPORTS
 
 TORCHRUN_ENDED = "torchrun_"
-"""The prefix of the mark that reports torchrun's end; the exit code follows it."""
+"""The prefix of the marker that reports a failure of torchrun, followed by the exit code."""
 _SITE = str(Path(__file__).parents[1] / "worker" / "site")
 _LOOK_SECONDS = 0.05
 
 
 class Torchrun(protocol.Torchrun):
-    """This host's torchrun, of which one runs at a time.
+    """Starts, monitors and stops this host's torchrun process, one at a time.
 
-    As under MPI's launchers, the workers report by creating files in a control folder. We call
-    these files marks, and pass their names on to the launcher.
+    As with MPI, the workers report their status by creating marker files ("marks") in a temporary
+    control directory. This class forwards their names to the launcher.
 
     Args:
         tell: sends the launcher an event.
@@ -56,12 +56,12 @@ class Torchrun(protocol.Torchrun):
         self._standby: Standby | None = None
 
     def warm_up(self, offered: dict[str, str], variables: dict[str, str]) -> None:
-        """Begin to import torch, with the variables that `start` will probably get."""
+        """Start importing torch in the background, with the environment expected for `start`."""
         environment, _ = with_offered(env_vars.without_variables(os.environ), offered)
         self._standby = Standby(environment | variables)
 
     def can_start(self, words: Sequence[str], offered: dict[str, str]) -> bool:
-        """Return whether this host has the script or the program that the words begin with."""
+        """Return whether the command's script or program exists on this host."""
         path = with_offered(os.environ, offered)[0].get("PATH", "")
         return command.find(words, command.search_path(path)) is not None
 
@@ -77,14 +77,14 @@ class Torchrun(protocol.Torchrun):
         files: Mapping[str, Any] | None,
         program: dict[str, Any] | None,
     ) -> list[str]:
-        """Start torchrun in the current folder; return the offered variables that were left out.
+        """Start torchrun in the current directory; return the names of variables not forwarded.
 
         Args:
-            offered: the launcher's variables, which are only set if this host has what they name.
-            variables: the variables that are set in any case.
-            restarts: how many starts have come before.
-            files: how the workers reach the agent of their folder, if the run has other hosts.
-            program: what `worker/program.py` needs, unless this is the launcher's host.
+            offered: environment variables that are set only if their values are valid on this host.
+            variables: environment variables that are always set.
+            restarts: the number of earlier starts.
+            files: the workers' file sync settings, or None if the run has no remote hosts.
+            program: the settings for `worker/program.py`, or None on the local host.
         """
         folder = self._folder = Path(tempfile.mkdtemp(prefix="arignote-"))
         if not control.is_own_folder(folder):
@@ -98,7 +98,7 @@ class Torchrun(protocol.Torchrun):
             files = dict(files)
             (folder / OUTSIDE).write_text(json.dumps(files.pop("outside", [])))
             (folder / SETUP).write_text(json.dumps(files))
-            # Inner names come first, so that we create nothing through the link of an outer one.
+            # Link nested paths first, so that nothing is created through a parent's symlink.
             for name, copy in sorted(files["redirects"].items(), reverse=True):
                 with suppress(FileExistsError):
                     (symlink := folder / ABOVE / name[1:]).parent.mkdir(parents=True, exist_ok=True)
@@ -147,7 +147,7 @@ class Torchrun(protocol.Torchrun):
         return lacking
 
     def signal(self, number: int) -> int:
-        """Send the workers a signal; return how many have got it."""
+        """Send a signal to this host's workers, and return the number of workers."""
         marks = list(self._folder.glob(f"{wrapper.PROCESS}*")) if self._folder else []
         for mark in marks:
             first = int(mark.name.removeprefix(wrapper.PROCESS))
@@ -156,23 +156,23 @@ class Torchrun(protocol.Torchrun):
                 if number != signal.SIGINT:
                     os.kill(training, number)
                     continue
-                # A terminal's Ctrl-C also reaches a worker's children. `timeout` begins a group.
+                # Like Ctrl-C, signal whole process groups. `timeout` starts a separate group.
                 for group in {first, os.getpgid(training)}:
                     os.killpg(group, number)
         return len(marks)
 
     def type(self, data: bytes) -> None:
-        """Give worker 0 what the user has typed."""
+        """Forward keyboard input to worker 0."""
         if self._streams is not None:
             self._streams.type(data)
 
     def resize(self, size: list[int]) -> None:
-        """Give worker 0's terminal these columns and lines."""
+        """Set the size of worker 0's terminal to `[columns, lines]`."""
         if self._streams is not None:
             self._streams.resize(size)
 
     def stop(self, patience_seconds: float) -> None:
-        """End all processes after this time, and send what the workers have printed last."""
+        """Kill any processes left after `patience_seconds`, flush their output and clean up."""
         end_descendants(patience_seconds)
         self._is_over.set()
         if self._watcher is not None:
@@ -182,7 +182,7 @@ class Torchrun(protocol.Torchrun):
         self.remove_folder()
 
     def remove_folder(self) -> None:
-        """Remove the control folder and the files that it claims; all processes have ended."""
+        """Remove the control directory and the workers' temporary files after the workers exit."""
         self._is_over.set()
         if (folder := self._folder) is not None:
             remove_claimed(folder)
@@ -197,7 +197,7 @@ class Torchrun(protocol.Torchrun):
                 raise
 
     def _pass_on(self, standby: Standby, folder: Path, streams: Streams) -> None:
-        """Send the launcher the workers' output, torchrun's log and the marks, until `stop`."""
+        """Forward worker output, torchrun's log and marker files to the launcher until `stop`."""
         told: set[Path] = set()
         is_last = has_ended = False
         rest = b""
@@ -205,7 +205,7 @@ class Torchrun(protocol.Torchrun):
             while not is_last:
                 is_last = self._is_over.is_set()
                 streams.wait(0 if is_last else _LOOK_SECONDS)
-                # We look first and tell last, so that a worker's last words precede its end.
+                # List the markers first but send them last, so that output precedes an exit.
                 code = standby.process.poll()
                 marks = set(folder.iterdir()) - told
                 # The user may delete the mirror, into which this link leads.
@@ -217,7 +217,7 @@ class Torchrun(protocol.Torchrun):
                     self._tell(Logged(data.decode(errors="replace")))
                 *lines, rest = (rest + reports.read()).split(b"\n")
                 for line in lines:
-                    # A full disk may have cut a line, and a command may run another release.
+                    # A full disk may truncate a line, or another Arignote version may write it.
                     with suppress(ValueError, KeyError, TypeError):
                         self._tell(build(*json.loads(line)))
                 told |= marks
@@ -237,7 +237,7 @@ class Torchrun(protocol.Torchrun):
 
 
 def _training_process(folder: Path) -> int | None:
-    """Return the id of the process that trains within a worker's command, if one is known."""
+    """Return the PID of the training process that a worker's command started, if it is known."""
     pids = [
         *wrapper.numbers(str(folder), wrapper.RUNNING),
         *wrapper.numbers(str(folder), wrapper.GROUP),
@@ -246,7 +246,7 @@ def _training_process(folder: Path) -> int | None:
 
 
 def _time_of(mark: Path) -> tuple[int, bool]:
-    """Return a mark's sort key. Within one tick of the kernel's clock, a worker's end is last."""
+    """Return a key that sorts marker files by time, placing exit markers last in a tie."""
     with suppress(OSError):
         return mark.lstat().st_mtime_ns, mark.name.startswith(wrapper.ENDED)
     return 0, False

@@ -1,6 +1,7 @@
-"""Link the usual names of a path of `--copy` to its copy, for as long as the agent lives.
+"""Create temporary symlinks from the original paths of `--copy` to their copies on a host.
 
-The workers' patches lead Python there in any case. The links serve shells and compiled code.
+Python code in the workers is redirected anyway, so the links are for shells and native libraries.
+The agent removes them when it exits.
 """
 
 from __future__ import annotations
@@ -19,13 +20,16 @@ _PREFIX = "links-"
 
 
 class UsualNames:
-    """A locked file lists all that we have made, so that the next agent cleans up after a kill."""
+    """Creates and removes the symlinks from the original paths of copied files to the copies.
+
+    They are listed in a locked file, so that the next agent can clean up if this agent is killed.
+    """
 
     def __init__(self) -> None:
         self._record: IO[str] | None = None
 
     def add(self, targets: dict[str, str]) -> None:
-        """Make those links that this user may make. No existing file is touched."""
+        """Link each path to its target where permissions allow, without replacing any file."""
         for name, target in targets.items():
             with suppress(OSError):
                 for folder in reversed(Path(name).parents):
@@ -35,7 +39,7 @@ class UsualNames:
                 self._symlink(Path(name), Path(target))
 
     def remove(self) -> None:
-        """Remove the links and folders of this agent, and those of agents that were killed."""
+        """Remove the symlinks and directories that this agent, or a killed agent, created."""
         if self._record is not None:
             self._record.close()
             self._record = None
@@ -57,7 +61,7 @@ class UsualNames:
         elif (
             name.is_dir() and target.is_dir() and not (name.samefile(target) or _is_in_mirror(name))
         ):
-            # A run that has failed for the lack of the files has often made their folder.
+            # An earlier run that failed without these files has often created their directory.
             with os.scandir(target) as entries:
                 own = set(os.listdir(name))  # noqa: PTH208
                 children = [one.name for one in entries if one.name not in own or one.is_dir()]
@@ -73,5 +77,5 @@ class UsualNames:
 
 
 def _is_in_mirror(name: Path) -> bool:
-    """Return whether a link of another run leads there."""
+    """Return whether `name` is a symlink into Arignote's cache of copied directories."""
     return name.is_symlink() and name.resolve().is_relative_to(mirrors_folder())
