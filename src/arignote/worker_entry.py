@@ -1,8 +1,8 @@
-"""Where every worker enters Arignote: `import torch` itself calls `register`.
+"""The entry point that installs Arignote in a worker when the script imports torch.
 
-pyproject.toml names it as an entry point of the group `torch.backends`. So it runs in each process
-that imports torch, and imports no other package than those that torch has imported already.
-`unchanged/__init__.py` follows a worker from here.
+pyproject.toml lists `register` in the `torch.backends` entry point group. It therefore runs in
+every process that imports torch, and must not import third-party packages that torch has not
+already loaded. See `unchanged/__init__.py` for what happens next in a worker.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ import os
 
 
 def register() -> None:
-    """Make the backend and `init_method="mpi://"` known to torch, and prepare for DDP scripts."""
+    """Register Arignote's backend and `mpi://` with torch, and install its patches in workers."""
     import torch
 
     from arignote.compat import torch_backend
     from arignote.session.alone import watch_if_launched
 
-    # Over MPI, the workers on other hosts only get the second variable.
+    # With MPI, remote workers get only ARIGNOTE_RELAY.
     if os.environ.keys() & {"ARIGNOTE_CONTROL", "ARIGNOTE_RELAY"}:
         from arignote.base.claims import claim_folders_of_multiprocessing
 
@@ -30,7 +30,7 @@ def register() -> None:
         detach_trackers()
         note_saves()
         worker.install()
-    # Within a command, `install` has only now made this process the worker.
+    # This must follow `worker.install`, which marks a process inside a command as the worker.
     watch_if_launched()
     if torch.distributed.is_available():
         torch_backend.add_to(torch.distributed)

@@ -1,7 +1,8 @@
-"""What both launchers need: that of `ssh/`, and that of `launch/` for MPI and Slurm.
+"""Code shared by the ssh launcher (`ssh/`) and the MPI and Slurm launcher (`launch/`).
 
-`hostfile.py` parses the hosts that the user has named, and `hosts.py` finds those of a scheduler.
-`placement.py` and `slots.py` give them their workers. `torchrun.py` and `script_rule.py` check the
-options of `arignote run`, and `variables.py` chooses what other hosts get of the environment.
-`recording.py` keeps a script's run folder, and `rule_effect.py` and `gpu_advice.py` judge its end.
+`hostfile.py` parses the hosts that the user specified, and `hosts.py` reads a scheduler's
+allocation. `placement.py` and `slots.py` assign workers to hosts. `torchrun.py` and
+`script_rule.py` validate the options of `arignote run`, and `variables.py` selects the environment
+variables to forward. `recording.py` manages a script's run directory, and `rule_effect.py` and
+`gpu_advice.py` produce warnings and hints at the end of a run.
 """

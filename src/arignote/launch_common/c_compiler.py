@@ -1,4 +1,4 @@
-"""Whether Triton has what it needs: it compiles a small C module before its first kernel."""
+"""Check for the C compiler and Python headers that Triton needs to build its helper module."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from pathlib import Path
 
 NONE_FOUND = "neither gcc nor clang is installed"
 PREBUILT = "arignote-prebuilt-cc"
-"""A `CC` of this name hands out the module that the launcher has compiled, and needs no headers."""
+"""The name of a fake `CC` that outputs a module prebuilt by the launcher and needs no headers."""
 
 
 def find(environment: Mapping[str, str]) -> str | None:
-    """Return the compiler that Triton would use with these variables."""
+    """Return the path of the C compiler that Triton would use in this environment, if any."""
     names = [environment["CC"]] if environment.get("CC") else ["gcc", "clang"]
     found = (shutil.which(name, path=environment.get("PATH", os.defpath)) for name in names)
     return next(filter(None, found), None)
 
 
 def problem(environment: Mapping[str, str]) -> str:
-    """Return what Triton would miss with these variables, or an empty text. It runs no program."""
+    """Return why Triton could not compile C code in this environment, or an empty string."""
     if (compiler := find(environment)) is None:
         return (
             f"CC={environment['CC']} is not an executable" if environment.get("CC") else NONE_FOUND
@@ -33,10 +33,10 @@ def problem(environment: Mapping[str, str]) -> str:
 
 
 def warning(host: str, why: str, *, runs_copy: bool = False) -> str:
-    """Return the line for a host with GPUs that has this `problem`."""
+    """Return the warning for a GPU host on which Triton has no usable C compiler."""
     advice = f"Run `sudo apt install gcc python3-dev` on {host} to fix this."
     if runs_copy:
-        # A copy of the launcher's Python has the launcher's headers.
+        # A copied Python environment gets its headers from the local host.
         here = "Run `sudo apt install python3-dev` on the local host to fix this."
         advice = (
             here

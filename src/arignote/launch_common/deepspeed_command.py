@@ -81,7 +81,7 @@ def _hostname(host: str) -> str:
 
 
 def _select_gpus(entries: Mapping[str, list[int]], names: set[str], *, is_include: bool) -> str:
-    """Apply the entries for the host with these names, or return why they cannot be applied."""
+    """Set this host's visible GPUs from `--include` or `--exclude`, or return why we cannot."""
     own = [name for name in entries if name in names]
     # A command that was written for one machine selects the same GPUs on every host that has them.
     chosen = own or ([_LOCALHOST] if is_include and _LOCALHOST in entries else [])

@@ -23,7 +23,7 @@ _NOTES = {
 
 
 def missing() -> list[str]:
-    """Return the compilers that DeepSpeed would not find, or nothing if it is not installed."""
+    """Return the compilers that DeepSpeed needs but cannot find; empty without DeepSpeed."""
     if find_spec("deepspeed") is None:
         return []
     # This follows the search order of torch.utils.cpp_extension.
@@ -36,5 +36,5 @@ def missing() -> list[str]:
 
 
 def notes(host: str, compilers: Iterable[str]) -> list[str]:
-    """Return doctor's note for each compiler that is missing on a host."""
+    """Return the `arignote doctor` message for each compiler that is missing on a host."""
     return [_NOTES[compiler].format(host=host) for compiler in compilers]

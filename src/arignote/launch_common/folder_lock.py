@@ -1,4 +1,4 @@
-"""Only one launcher writes into a run's folder: it finds a free name, and holds a lock."""
+"""Give each launcher exclusive use of its run directory, with a unique name and a file lock."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ _LOCK_FILE = ".lock"
 
 
 def claim_folder(wanted: Path) -> Path:
-    """Create `wanted`, or else the first of `wanted-2`, `wanted-3`, ... that is free; return it.
+    """Create and return the directory `wanted`, adding `-2`, `-3`, ... if the name is taken.
 
     Runs that start in the same second, as the tasks of a job array do, want the same name.
     """
     folder, number = wanted, 1
-    # `only_launcher` explains why a folder cannot be written.
+    # Ignore errors here, because `only_launcher` reports an unwritable directory.
     with suppress(OSError, UnicodeError):
         wanted.parent.mkdir(parents=True, exist_ok=True)
         while True:
@@ -34,10 +34,10 @@ def claim_folder(wanted: Path) -> Path:
 
 @contextmanager
 def only_launcher(run_folder: Path) -> Iterator[None]:
-    """Hold the run's lock, so that no other launcher writes into the same folder.
+    """Lock the run directory so that no other launcher can write to it.
 
     Raises:
-        UserError: another launcher holds it, or the folder cannot be written.
+        UserError: another launcher holds the lock, or the directory is not writable.
     """
     path = run_folder / _LOCK_FILE
     try:
@@ -58,14 +58,14 @@ def only_launcher(run_folder: Path) -> Iterator[None]:
         try:
             yield
         finally:
-            # A resume that fails must leave the folder as it was.
+            # A failed resume must leave the directory unchanged.
             if not existed:
                 with suppress(OSError):
                     path.unlink()
 
 
 def _take(lock: TextIO, path: Path) -> bool:
-    """Lock the open file `path`; return False if another launcher holds it, or held it just now."""
+    """Try to lock the open file, returning False if another launcher holds or just removed it."""
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         # A lock on a file that its last holder has removed would keep nobody out.
@@ -78,7 +78,7 @@ def _take(lock: TextIO, path: Path) -> bool:
 
 
 def has_launcher(run_folder: Path) -> bool:
-    """Whether a launcher holds the run's lock; True if the file system has no locks."""
+    """Return whether a launcher has locked the run directory, or True if we cannot tell."""
     try:
         with (run_folder / _LOCK_FILE).open("rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -1,4 +1,4 @@
-"""The last line for a script that has failed because of a host's GPUs."""
+"""Suggest a fix when a script fails because a GPU is missing or out of memory."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ def for_error(
     gpus: int = 0,
     full: Collection[str] = (),
 ) -> str:
-    """Return the advice for a worker's error, or an empty text.
+    """Return advice for a worker's GPU error, or an empty string if none applies.
 
     Args:
-        variables: those that the workers have got, with the rule and the shares.
+        variables: the workers' environment variables, which include the rule and `--shares`.
         traceback: the worker's traceback, if `error` is only its last line.
-        gpus: the number on that worker's host; 0 if it is unknown.
+        gpus: the number of GPUs on the worker's host, or 0 if unknown.
         full: the hosts on which a GPU is known to be out of memory.
     """
     names = [host.name for host in hosts for _ in range(host.slots)]
@@ -60,7 +60,7 @@ def for_error(
         )
     if not lacks_memory(error):
         return ""
-    # Only one worker of each host reports, so on several hosts it stands for its neighbors.
+    # Only one worker per host reports, so with several hosts, assume its whole host is full.
     are_full = [
         other in (name, *full) if len(hosts) > 1 else other_rank == rank
         for other_rank, other in enumerate(names)

@@ -1,4 +1,4 @@
-"""Hosts as users name them: on the command line, or in the hostfile of any common launcher."""
+"""Parse hosts from the command line or from an Open MPI, MPICH, PBS or Grid Engine hostfile."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _IPV6 = r"\[[0-9A-Fa-f:.]+(?:%\w+)?\]"
 _ACCOUNT = r"(?:\w[\w.@+\\-]*@)?"
 _NAME = rf"{_ACCOUNT}(?:\w[\w.+-]*|{_IPV6})"
 _ANY_HOST = re.compile(rf"(ssh://{_NAME}(?::[0-9]{{1,5}})?|{_NAME})(?::([0-9]{{1,9}}))?", re.ASCII)
-"""What only ssh accepts too: `ssh://me@name:port`, `[::1]`, and more characters."""
+"""Also matches forms that only ssh accepts, such as `ssh://me@name:port` and `[::1]`."""
 _COUNT = re.compile(r"[0-9]{1,9}")
 _COMMENT = re.compile(r"(?:#|//)[^\r\n]*|/\*.*?\*/", re.DOTALL)
 _GRID_ENGINE = re.compile(r"(\S+\s+[0-9]+)\s+[^\s=]+@[^\s=]+(?:\s+[^\s=]+)?")
@@ -45,31 +45,31 @@ _NOT_APPLIED = {
 
 @dataclass(frozen=True)
 class Host:
-    """A host and how many processes it takes. Its name may begin with `user@`, as for ssh."""
+    """A host name, optionally with `user@`, and the number of processes (slots) it can run."""
 
     name: str
     slots: int
     has_count: bool = field(default=True, compare=False)
-    """Whether the user has given the slots."""
+    """Whether the user specified the number of slots."""
 
     @property
     def text(self) -> str:
-        """What `parse_host` reads as this host."""
+        """The host as a string that `parse_host` accepts, such as `node1:4`."""
         has_no_port = self.name.startswith("ssh://") and not re.search(r":[0-9]+$", self.name)
         # In a URL, the first number is the port.
         return self.name if has_no_port and self.slots == 1 else f"{self.name}:{self.slots}"
 
     @property
     def suits_mpi(self) -> bool:
-        """Whether MPI's launchers accept its name."""
+        """Whether the host's name is in a format that MPI launchers accept."""
         return _HOST.fullmatch(self.name) is not None
 
 
 def parse_host(text: str) -> Host:
-    """`name` or `name:slots`.
+    """Parse a host of the form `name` or `name:slots`.
 
     Raises:
-        UserError: it is neither.
+        UserError: `text` is not in either form.
     """
     match = _ANY_HOST.fullmatch(text.strip())
     if match is None or not int(match[2] or 1):
@@ -80,7 +80,7 @@ def parse_host(text: str) -> Host:
 
 
 def merge_hosts(hosts: Iterable[Host]) -> list[Host]:
-    """Each host once, with all its slots."""
+    """Merge entries with the same host name by adding up their slots."""
     slots: Counter[str] = Counter()
     has_count: dict[str, bool] = {}
     for host in hosts:
@@ -90,7 +90,7 @@ def merge_hosts(hosts: Iterable[Host]) -> list[Host]:
 
 
 def read_hostfile(path: Path) -> list[Host]:
-    """Hosts in the format of Open MPI, MPICH, PBS or Grid Engine.
+    """Read the hosts from a hostfile in Open MPI, MPICH, PBS or Grid Engine format.
 
     The slots of a name in several lines are added, and `^name` removes a host.
 
@@ -98,7 +98,7 @@ def read_hostfile(path: Path) -> list[Host]:
         UserError: the file or a line cannot be read.
     """
     try:
-        # Comments may have any encoding, and other characters than ASCII are refused below.
+        # Comments may use any encoding. Non-ASCII characters elsewhere are rejected below.
         text = read_text(Path(user_path(str(path))), errors="replace")
     except OSError as error:
         raise UserError(f"cannot read the hostfile {str(path)!r}: {error}") from None
@@ -123,7 +123,7 @@ def read_hostfile(path: Path) -> list[Host]:
 
 
 def _parse_line(line: str) -> Host:
-    """Return the host of a line, or raise a ValueError that says what was expected."""
+    """Parse one hostfile line, raising a ValueError that describes the expected format."""
     invalid_line = "expected NAME slots=N or NAME:N, with at least 1 slot"
     if grid := _GRID_ENGINE.fullmatch(line):
         line = grid[1]

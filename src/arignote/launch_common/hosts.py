@@ -1,4 +1,4 @@
-"""The hosts of a run: named by the user, or given by a scheduler (Slurm, LSF, PBS)."""
+"""Find a run's hosts in the user's settings or in a Slurm, LSF or PBS allocation."""
 
 from __future__ import annotations
 
@@ -26,28 +26,28 @@ from arignote.launch_common.slurm_gpus import gpus_of_nodes
 
 @dataclass(frozen=True)
 class Allocation:
-    """The hosts that a scheduler has given this job."""
+    """The hosts, cores and GPUs that a scheduler has allocated to this job."""
 
     scheduler: str
     """`Slurm`, `LSF` or `PBS`."""
     job: str
     hosts: tuple[Host, ...]
-    """With one slot per task."""
+    """The allocated hosts, with one slot per task."""
     cores: tuple[int, ...] = ()
-    """By host; empty if the scheduler does not say."""
+    """The number of cores on each host, or empty if the scheduler does not report it."""
     tasks_given: bool = True
-    """Whether the user asked for a number of tasks; otherwise the scheduler has made one up."""
+    """Whether the user requested a number of tasks, as opposed to the scheduler's default."""
     gpus: tuple[int, ...] = ()
-    """By host; empty unless the scheduler says that each host has some."""
+    """The number of GPUs on each host, or empty unless every host has at least one."""
 
     @property
     def slots(self) -> int:
-        """For all hosts together."""
+        """The total number of task slots on all allocated hosts."""
         return sum(host.slots for host in self.hosts)
 
     @property
     def room(self) -> list[int]:
-        """The most processes that each host can take: one per task or per core.
+        """The maximum number of processes on each host: one per task or core, whichever is more.
 
         If the user did not ask for a number of tasks, there is also room for one per GPU.
         """
@@ -56,17 +56,17 @@ class Allocation:
         return [max(own) for own in zip(*limits, strict=True)]
 
     def for_devices(self, devices: object) -> Allocation:
-        """Return it without GPUs, unless these devices let a host's workers take them in turn."""
+        """Return the allocation, dropping its GPU counts unless GPUs are assigned automatically."""
         return self if devices in ([], [ACCELERATOR]) else replace(self, gpus=())
 
     def by_name(self, counts: Sequence[int]) -> dict[str, int]:
-        """Return `cores`, `gpus` or `room` by the names of the hosts."""
+        """Convert a per-host sequence, such as `cores` or `gpus`, to a dict keyed by host name."""
         return {host.name: count for host, count in zip(self.hosts, counts, strict=False)}
 
     def hosts_for(
         self, workers: int, servers: int = 0, *, spread: bool = False
     ) -> tuple[Host, ...]:
-        """The hosts for this many processes; see `distribute`.
+        """Distribute the workers and parameter servers over the allocated hosts.
 
         Raises:
             UserError: there is not enough room.
@@ -84,13 +84,13 @@ class Allocation:
         )
 
     def cores_per_process(self, hosts: Sequence[Host]) -> int | None:
-        """On the host with the fewest; 0 if processes share a core; None if unknown."""
+        """Return the minimum cores per process over `hosts`: 0 if shared, None if unknown."""
         cores = self.by_name(self.cores)
         return min(cores[host.name] // host.slots for host in hosts) if cores else None
 
 
 def find_allocation(environment: Mapping[str, str] = os.environ) -> Allocation | None:
-    """The scheduler's allocation that this process runs in, if any.
+    """Return the Slurm, LSF or PBS allocation that this process runs in, if any.
 
     Raises:
         UserError: the scheduler's variables cannot be parsed.
@@ -99,7 +99,7 @@ def find_allocation(environment: Mapping[str, str] = os.environ) -> Allocation |
 
 
 def refuse_inside_srun(environment: Mapping[str, str] = os.environ) -> None:
-    """Raise a UserError if srun or mpirun started several launchers: each would start a run."""
+    """Raise a UserError if srun or mpirun has started several copies of the launcher."""
     for name in ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE"):
         if int(environment.get(name, "1")) > 1 and "SLURM_STEP_NUM_TASKS" not in environment:
             raise UserError(
@@ -117,9 +117,9 @@ def refuse_inside_srun(environment: Mapping[str, str] = os.environ) -> None:
 
 
 def allocation_layer(asked: Sequence[dict[str, Any]], before: dict[str, Any]) -> dict[str, Any]:
-    """A layer of settings: in an allocation, one worker per slot unless the user says otherwise.
+    """Return default settings that start one worker per task slot of a scheduler allocation.
 
-    If the job has GPUs and the user did not ask for a number of tasks, it is one worker per GPU.
+    If the job has GPUs and the user did not request a number of tasks, start one worker per GPU.
 
     Args:
         asked: the layers of the configuration file and the command line.
@@ -135,7 +135,7 @@ def allocation_layer(asked: Sequence[dict[str, Any]], before: dict[str, Any]) ->
     if allocation is None:
         return {}
     launch = launch_section([before, *asked])
-    # Other types are refused when the layers are merged.
+    # Invalid types are rejected later, when the layers are merged.
     servers = launch["servers"] if isinstance(launch.get("servers"), int) else 0
     gpus = sum(allocation.for_devices(launch.get("devices", [])).gpus)
     if gpus and not allocation.tasks_given:
@@ -151,7 +151,7 @@ def allocation_layer(asked: Sequence[dict[str, Any]], before: dict[str, Any]) ->
 
 
 def launch_section(layers: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Return the unchecked values in [launch] of these layers of settings, the lowest first."""
+    """Merge the unvalidated `[launch]` sections of settings layers, with later layers winning."""
     return {key: value for layer in layers for key, value in section_of(layer, "launch").items()}
 
 
@@ -182,12 +182,12 @@ def _slurm(environment: Mapping[str, str]) -> Allocation | None:
     slots = counts("SLURM_TASKS_PER_NODE", f"1(x{len(names)})")
     cores = counts("SLURM_JOB_CPUS_PER_NODE")
     if environment.get("SLURM_CPUS_PER_TASK"):
-        # A node may have more that are not ours.
+        # The node may have more cores that do not belong to our tasks.
         cores = tuple(int(environment["SLURM_CPUS_PER_TASK"]) * count for count in slots)
     hosts = tuple(Host(name, count) for name, count in zip(names, slots, strict=True))
     tasks = environment.get("SLURM_NTASKS", "")
     if tasks.isdecimal() and 0 < int(tasks) < sum(slots) and "SLURM_NTASKS_PER_NODE" in environment:
-        # Beside --ntasks, --ntasks-per-node is only a limit, but Slurm reports it for each node.
+        # With --ntasks, --ntasks-per-node is only a limit, but Slurm reports it for each node.
         hosts = distribute(hosts, max(int(tasks), len(hosts)), spread=True)
     # `srun --pty bash` always has a task, which is the shell.
     is_shell = tasks == "1" and "SLURM_PTY_PORT" in environment
@@ -215,14 +215,14 @@ def _pbs(environment: Mapping[str, str]) -> Allocation | None:
     if not file:
         return None
     hosts = _read_nodefile(Path(file), "PBS_NODEFILE")
-    # Without mpiprocs PBS names a host once, whatever the number of its cores.
+    # Without mpiprocs, PBS lists each host once, regardless of its number of cores.
     cores = environment.get("NCPUS", "")
     each = (int(cores),) * len(hosts) if cores.isdecimal() else ()
     return Allocation("PBS", environment.get("PBS_JOBID", ""), hosts, each, tasks_given=not each)
 
 
 def _read_nodefile(file: Path, variable: str) -> tuple[Host, ...]:
-    """The hosts of a file that names each host once per slot."""
+    """Read a scheduler's node file, which lists each host once per slot."""
     try:
         names = read_text(file).split()
     except (OSError, UnicodeDecodeError) as error:
@@ -238,7 +238,7 @@ def _read_nodefile(file: Path, variable: str) -> tuple[Host, ...]:
 
 
 def expand_counts(text: str, variable: str, hosts: int) -> tuple[int, ...]:
-    """Slurm's short form of one number per host.
+    """Expand Slurm's compressed list of per-host counts.
 
     >>> expand_counts("2(x3),1", "SLURM_TASKS_PER_NODE", 4)
     (2, 2, 2, 1)
@@ -259,7 +259,7 @@ def expand_counts(text: str, variable: str, hosts: int) -> tuple[int, ...]:
 
 
 def expand_nodes(text: str) -> list[str]:
-    """Slurm's short form of host names.
+    """Expand a compressed Slurm node list into host names.
 
     >>> expand_nodes("n[08-10,12],gpu1")
     ['n08', 'n09', 'n10', 'n12', 'gpu1']
@@ -293,7 +293,7 @@ def expand_nodes(text: str) -> list[str]:
 
 
 def is_here(host: str) -> bool:
-    """Whether `host` is a name of this machine."""
+    """Return whether `host` refers to the local machine."""
     own, host = platform.node(), host.rpartition("@")[2]
     if host in ("localhost", own, own.partition(".")[0]):
         return True
@@ -308,7 +308,7 @@ def is_here(host: str) -> bool:
 
 
 def named_hosts(settings: Launch) -> list[Host]:
-    """The hosts that the user has named.
+    """Return the hosts that the user specified in `launch.hosts` or in a hostfile.
 
     Raises:
         UserError: one of them, or the hostfile, cannot be read.

@@ -1,4 +1,4 @@
-"""Find MPI's launcher on this host."""
+"""Find the `mpirun` or `mpiexec` executable on this host."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from arignote.config.settings import Launch
 
 
 def find_mpirun(settings: Launch) -> str | None:
-    """Return MPI's launcher; None if there is none."""
+    """Return the path of the MPI launcher, or None if none is installed."""
     named = settings.mpirun or os.environ.get("ARIGNOTE_MPIRUN", "")
     if named:
         found = shutil.which(named)

@@ -1,4 +1,4 @@
-"""Which host runs how many workers, with how many threads; all checked before anything starts."""
+"""Assign workers to hosts, choose their thread counts, and validate the result before launch."""
 
 from __future__ import annotations
 
@@ -28,26 +28,26 @@ from arignote.launch_common.hosts import Allocation, find_allocation, is_here, n
 from arignote.launch_common.slots import distribute, fill
 
 WORKER_GIB = 0.2
-"""Memory of a worker without data: Python, torch, MPI (measured: 0.21 GiB)."""
+"""The memory that a worker needs for Python, torch and MPI alone (measured: 0.21 GiB)."""
 
 
 @dataclass(frozen=True)
 class Placement:
-    """Where the processes of a run start."""
+    """The assignment of a run's workers and parameter servers to hosts and CPU cores."""
 
     workers: int
     hosts: tuple[Host, ...]
-    """Empty if all run on this machine."""
+    """The hosts and their slots, or empty if all processes run on this machine."""
     threads: int
-    """Per worker."""
+    """The number of threads per worker."""
     fits: bool
-    """Whether each process has cores of its own, as far as is known here."""
+    """Whether each process has dedicated cores, as far as the launcher can tell."""
     servers: int = 0
-    """Parameter servers; their ranks come after the workers'."""
+    """The number of parameter servers, whose ranks follow the workers' ranks."""
     can_bind: bool = False
     """Whether each process fits into one NUMA node. Open MPI refuses to bind it otherwise."""
     has_quota: bool = False
-    """Whether a quota of CPU time allows fewer cores than the processes may run on."""
+    """Whether a CPU quota allows fewer cores than the processes can be scheduled on."""
     gpus: tuple[int, ...] = ()
     """How many GPUs a scheduler has allocated on each of `hosts`; empty if unknown."""
     warning: str = ""
@@ -55,20 +55,20 @@ class Placement:
 
     @property
     def processes(self) -> int:
-        """Workers and servers."""
+        """The total number of workers and parameter servers."""
         return self.workers + self.servers
 
 
 def launch_layer(
     options: Mapping[str, Any], below: Mapping[str, Any] | None = None
 ) -> dict[str, Any]:
-    """The command line's options about placement, as a layer of settings.
+    """Convert command-line options such as `-n`, `--hosts` and `--devices` to launch settings.
 
-    Without -n the number of workers follows from the hosts, or from the devices, unless these are
-    one name without a number, which holds for every worker.
+    Without -n, the number of workers follows from the hosts or the devices. A single device name
+    without an index applies to every worker, so it does not determine their number.
 
     Args:
-        options: by name; those of `where_options` and `devices_option` count if they are there.
+        options: the values of any `where_options` and `devices_option` options, by name.
         below: the unchecked values in [launch] of the lower layers, which may name hosts.
 
     Raises:
@@ -90,7 +90,7 @@ def launch_layer(
         if not same_for_all(layer["devices"]):
             layer.setdefault("workers", len(layer["devices"]))
     named: list[Host] = []
-    # Either replaces both in lower layers.
+    # Either option overrides both `hosts` and `hostfile` in lower layers.
     if hosts is not None:
         named = [parse_host(host) for host in hosts.split(",")]
         layer |= {"hosts": [host.text for host in named], "hostfile": ""}
@@ -104,7 +104,7 @@ def launch_layer(
     slots = sum(host.slots for host in named) - layer.get("servers", 0)
     if named:
         layer.setdefault("workers", max(1, slots - spares))
-    # That of a stored run may be larger, since the run can go on with fewer workers.
+    # Check only this layer: a stored min_workers may validly exceed the number of workers.
     if "workers" in layer and layer.get("min_workers", 0) > layer["workers"]:
         raise UserError(
             f"min_workers={layer['min_workers']} is greater than workers={layer['workers']}. Use a "
@@ -138,7 +138,7 @@ def launch_layer(
 
 
 def _per_host_layer(count: int, named: Sequence[Host]) -> dict[str, Any]:
-    """Return the settings for `count` workers on each named host, or on each allocated one.
+    """Return the settings that start `count` workers on each specified or allocated host.
 
     If an allocated host has no room for them, the others take the rest.
     """
@@ -154,7 +154,7 @@ def _per_host_layer(count: int, named: Sequence[Host]) -> dict[str, Any]:
 
 
 def _hosts_in(launch: Mapping[str, Any]) -> list[Host]:
-    """Return the hosts that unchecked settings name. Wrong types are refused when they are used."""
+    """Return the hosts in unvalidated launch settings, leaving type errors for later checks."""
     try:
         settings = Launch(hosts=launch.get("hosts", []), hostfile=launch.get("hostfile", ""))
     except ValidationError:
@@ -163,12 +163,12 @@ def _hosts_in(launch: Mapping[str, Any]) -> list[Host]:
 
 
 def devices_here(settings: Launch) -> list[str]:
-    """The devices that workers on this machine will use; by default its GPUs, if it has any."""
+    """Return the configured devices, defaulting to this machine's GPUs if it has any."""
     return settings.devices or ([ACCELERATOR] if count_gpus() else [])
 
 
 def place(settings: Launch, *, has_servers: bool | None = None) -> Placement:
-    """Check that workers, servers, hosts and devices fit one another.
+    """Assign workers and parameter servers to hosts, and check that the resources suffice.
 
     Args:
         has_servers: whether the rule can use parameter servers; None if unknown.
@@ -213,7 +213,7 @@ def place(settings: Launch, *, has_servers: bool | None = None) -> Placement:
         _check_memory(local, servers, hosts)
         if not hosts:
             _check_gpus([parse_device(device) for device in devices])
-    # Other hosts are assumed to be like this one, but the quota of a login host is its own.
+    # Assume that other hosts match this one, except that a login node's quota is local.
     all_cores = sum(cores_per_node())
     is_limited = cores is None and count_cores() < all_cores
     has_quota = is_limited and _runs_here(hosts)
@@ -232,7 +232,7 @@ def place(settings: Launch, *, has_servers: bool | None = None) -> Placement:
 
 
 def _wasted_gpus(allocation: Allocation, used: Sequence[Host]) -> str:
-    """Return a line if workers share GPUs while others idle, or have a GPU but no core each.
+    """Return a warning if workers share GPUs while others are idle, or have to share cores.
 
     Args:
         used: the hosts with their numbers of workers.
@@ -266,7 +266,10 @@ def _same_host(one: str, other: str) -> bool:
 
 
 def _servers(settings: Launch, has_servers: bool | None, *, spare: bool) -> int:
-    """The number of parameter servers; by default one if several hosts have a slot to spare."""
+    """Return the number of parameter servers to start.
+
+    The default is one if the rule uses servers and a multi-host run has a spare slot.
+    """
     if settings.servers is None:
         return int(spare) if has_servers else 0
     if settings.servers and has_servers is False:
@@ -283,7 +286,7 @@ def _servers(settings: Launch, has_servers: bool | None, *, spare: bool) -> int:
 
 
 def _check_memory(processes: int, servers: int, hosts: Sequence[Host]) -> None:
-    """Refuse to start so many processes that this machine would swap, or its container be full."""
+    """Raise a UserError if this machine does not have enough free memory for the processes."""
     free_gib = free_memory_bytes() / 2**30
     needed_gib = processes * WORKER_GIB
     if needed_gib > free_gib and _runs_here(hosts):

@@ -1,4 +1,4 @@
-"""`arignote run --out FOLDER`: the launcher's part in recording a script's run."""
+"""Set up the run directory for `arignote run --out`, and print a summary when the script ends."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from arignote.recorder.summary import SUMMARY_FILE, phase_rows, read_summary
 
 
 def record(folder: Path, log: str, run: Callable[[list[int]], int]) -> int:
-    """Record a run in `folder`, and return its exit code.
+    """Call `run` while recording to the run directory `folder`, and return its exit code.
 
     Args:
         run: runs the script, and appends the signals that ask it to stop to its argument.
@@ -52,7 +52,7 @@ def record(folder: Path, log: str, run: Callable[[list[int]], int]) -> int:
 
 def _show_summary(folder: Path, status: str) -> None:
     if status == "failed":
-        # A script with one worker also writes it after an error.
+        # A single-worker script writes a summary even after an error.
         (folder / SUMMARY_FILE).unlink(missing_ok=True)
     if (summary := read_summary(folder)) is not None:
         if summary.status != status:

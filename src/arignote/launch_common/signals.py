@@ -1,4 +1,4 @@
-"""The signals that ask a launcher to stop, and those that kill a worker."""
+"""Handle the launcher's stop signals, and describe the signals that kill workers."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from contextlib import contextmanager
 
 @contextmanager
 def stop_signals(asked: list[int]) -> Iterator[None]:
-    """Append signals that ask this process to stop to `asked`, instead of ending it."""
+    """Catch stop signals such as SIGINT and SIGTERM, and append them to `asked` instead."""
     numbers: tuple[int, ...] = ()
     if threading.current_thread() is threading.main_thread():
         numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)
-        # nohup lets a command outlive its terminal by ignoring this one.
+        # Under nohup, SIGHUP is ignored and must stay that way.
         numbers += () if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN else (signal.SIGHUP,)
     handlers = {n: signal.signal(n, lambda number, _: asked.append(number)) for n in numbers}
     try:
@@ -30,12 +30,12 @@ def is_in_background(terminal: int) -> bool:
     try:
         return os.tcgetpgrp(terminal) != os.getpgrp()
     except OSError:
-        # After `setsid` or `su -c`, it is not our controlling terminal, and stops no reader.
+        # After `setsid` or `su -c`, it is not our controlling terminal, so reading is safe.
         return False
 
 
 def killed_by(number: int) -> str:
-    """Return the end of a sentence about a process that this signal has killed."""
+    """Return a phrase such as "was killed by SIGKILL" for a signal number."""
     if number == signal.SIGBUS:
         return (
             "was killed by SIGBUS, which can happen when /dev/shm is full (run `df /dev/shm` on "

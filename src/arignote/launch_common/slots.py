@@ -1,4 +1,4 @@
-"""How many of a run's processes each host takes."""
+"""Decide how many of a run's processes to start on each host."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from arignote.launch_common.hostfile import Host
 
 
 def fill(hosts: Sequence[Host], processes: int) -> tuple[Host, ...]:
-    """Fill the hosts one after the other, and return those in use with the slots that are taken."""
+    """Fill the hosts' slots in order, and return each used host with its number of processes."""
     used = []
     for host in hosts:
         if taken := min(processes, host.slots):
@@ -26,14 +26,14 @@ def distribute(
     gpus: Sequence[int] = (),
     spread: bool = False,
 ) -> tuple[Host, ...]:
-    """Return the hosts in use, each with its number of processes. All processes must have room.
+    """Distribute workers and servers over hosts, and return each used host with its count.
 
-    Workers fill one host after the other, as long as each gets a slot and a GPU of its own. Each
-    further worker goes to the host with the fewest workers per GPU, or per slot without GPUs.
+    Workers fill the hosts in order, as long as each gets its own slot and GPU. Each further worker
+    goes to the host with the fewest workers per GPU (or per slot). All processes must fit.
 
     Args:
         room: the most processes that each host can take; by default its slots.
-        gpus: how many each host has, if the workers use them.
+        gpus: the number of GPUs on each host, if the workers use them.
         spread: give all hosts the same number of workers instead, as far as they have room.
     """
     slots = [host.slots for host in hosts]

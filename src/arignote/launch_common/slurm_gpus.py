@@ -1,4 +1,4 @@
-"""The GPUs of a Slurm job: how many each node has, and whether Slurm binds tasks to them.
+"""Find out how many GPUs each node of a Slurm job has, and whether Slurm binds tasks to them.
 
 The fork server's stubs import this file, so it only imports what starts quickly.
 """
@@ -11,20 +11,20 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 
 _PER_TASK = ("SLURM_GPUS_PER_TASK", "SLURM_NTASKS_PER_GPU", "SLURM_NTASKS_PER_TRES")
-"""By these variables, srun repeats a job's `--gpus-per-task` or `--ntasks-per-gpu`."""
+"""The variables through which srun inherits a job's `--gpus-per-task` or `--ntasks-per-gpu`."""
 _LISTS = ("SLURM_TRES_PER_TASK", "SLURM_TRES_BIND", "SLURM_GPU_BIND")
-"""These repeat such a request, and its binding, in other forms."""
+"""The variables that hold the same request, and its GPU binding, in other formats."""
 _SECONDS = 20
 
 
 def gpus_of_nodes(environment: Mapping[str, str]) -> dict[str, int]:
-    """Return the job's number of GPUs per node, by groups of nodes such as `n[1-4]`."""
+    """Return the job's number of GPUs per node, keyed by node lists such as `n[1-4]`."""
     # No variable counts the GPUs of other nodes, and under salloc none reflects --gres at all.
     is_on_cluster = "SLURM_CLUSTER_NAME" in environment
     found = _ask_slurm(environment["SLURM_JOB_ID"]) if is_on_cluster else {}
     if found:
         return found
-    # A container may lack scontrol. Then all nodes are assumed to be like this one.
+    # scontrol may be missing in a container, so assume that all nodes are like this one.
     text = environment.get("SLURM_GPUS_ON_NODE") or environment.get("SLURM_GPUS_PER_NODE", "")
     count = text.rpartition(":")[2]
     return {environment["SLURM_JOB_NODELIST"]: int(count)} if count.isdecimal() else {}
@@ -65,7 +65,7 @@ def has_own_gpus(environment: Mapping[str, str]) -> bool:
 
 
 def binding_variables(environment: Mapping[str, str]) -> list[str]:
-    """Return the variables by which srun would bind tasks to GPUs, although nobody asked for it.
+    """Return the environment variables that would make srun bind tasks to GPUs implicitly.
 
     `--gpus-per-task` and `--ntasks-per-gpu` imply such a binding.
     """
@@ -79,10 +79,12 @@ def binding_variables(environment: Mapping[str, str]) -> list[str]:
 
 
 def for_daemons(environment: Mapping[str, str], gpus: Sequence[int]) -> dict[str, str]:
-    """Return the variables for mpirun, whose daemon on a node would get only one task's GPUs.
+    """Return an environment for mpirun in which its daemons get all of their node's GPUs.
+
+    With a per-task GPU binding, each daemon would otherwise get the GPUs of only one task.
 
     Args:
-        gpus: how many each node in use has. srun can only be told one number for all of them.
+        gpus: the GPU count of each node in use. srun accepts only one count for all nodes.
     """
     unset = binding_variables(environment)
     if not unset or len(set(gpus)) != 1:
@@ -93,7 +95,7 @@ def for_daemons(environment: Mapping[str, str], gpus: Sequence[int]) -> dict[str
 
 
 def _binding(environment: Mapping[str, str]) -> str:
-    """Return the binding to GPUs that a variable names; empty if there is none."""
+    """Return the GPU binding set in Slurm's environment variables, or an empty string."""
     # The tasks of Slurm 22.05 only get the second one.
     general = environment.get("SLURM_TRES_BIND") or environment.get("SLURMD_TRES_BIND", "")
     of_gpus = [part for part in general.split("+") if "gpu" in part]

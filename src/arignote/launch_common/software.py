@@ -1,4 +1,4 @@
-"""The versions of this host's software, found without importing it."""
+"""Look up package versions without importing the packages, and hash Arignote's source code."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def version_of(package: str) -> str:
 
 @cache
 def code_hash() -> str:
-    """Return the first digits of the SHA-256 of Arignote's Python files."""
+    """Return a short SHA-256 hash of Arignote's source files, which identifies the build."""
     folder, digest = Path(arignote.__file__).parent, hashlib.sha256()
     for path in sorted(folder.rglob("*.py")):
         digest.update(path.relative_to(folder).as_posix().encode() + path.read_bytes())

@@ -1,4 +1,4 @@
-"""What torchrun's options mean for `arignote run`."""
+"""Interpret torchrun options, such as `--nproc-per-node`, that are passed to `arignote run`."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ _USE_HOSTS = (
 
 
 def workers_per_host(text: str) -> int:
-    """Return the number that a value of --nproc-per-node stands for.
+    """Convert a value of `--nproc-per-node`, such as `4` or `gpu`, to a number of workers.
 
     Raises:
-        UserError: it is no such value, or the GPUs cannot be counted.
+        UserError: the value is invalid, or the GPUs cannot be counted.
     """
     if text not in COUNTED:
         try:
@@ -45,13 +45,13 @@ def workers_per_host(text: str) -> int:
 
 
 def check_nodes(text: str) -> None:
-    """Raise a UserError unless this value of --nnodes means one host."""
+    """Raise a UserError unless the value of `--nnodes` specifies a single host."""
     if text not in ("1", "1:1"):
         raise UserError(f"got --nnodes {text}, but only --nnodes 1 is supported. {_USE_HOSTS}")
 
 
 def require_one_host(option: str, settings: Launch, *, this_one: bool) -> None:
-    """Raise a UserError if the workers would run on other hosts than `option` allows."""
+    """Raise a UserError unless all workers run on one host (the local host if `this_one`)."""
     names = [host.name for host in place(settings).hosts]
     if len(names) > 1 or (this_one and not all(map(is_here, names))):
         raise UserError(

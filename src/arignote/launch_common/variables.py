@@ -1,4 +1,4 @@
-"""Which of the launcher's environment variables reach workers on other hosts."""
+"""Select the environment variables to forward to remote workers, leaving out secrets."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _NAMES = (
     *("USE_HUB_KERNELS", "DO_NOT_TRACK"),
 )
 _PREFIXES = ("ARIGNOTE_", "NCCL_", "UCX_", "FI_", "I_MPI_", "MPI4PY_")
-"""These always go."""
+"""Variables with these prefixes are always forwarded."""
 _LIBRARIES = (
     *("TORCH_", "PYTORCH_", "TORCHDYNAMO_", "TORCHINDUCTOR_", "TRITON_", "GLOO_"),
     *("CUBLAS_", "CUDNN_", "PL_", "LIGHTNING_", "AXOLOTL_", "YOLO_", "DS_", "DEEPSPEED_"),
@@ -27,9 +27,9 @@ _LIBRARIES = (
     *("DIFFUSERS_", "SENTENCE_TRANSFORMERS_", "ACCELERATE_", "TRL_", "PEFT_", "TIKTOKEN_"),
     *("WANDB_", "MLFLOW_", "COMET_", "NEPTUNE_", "CLEARML_", "TENSORBOARD_", "TQDM_"),
 )
-"""The prefixes of common libraries. Their variables go unless they are secret."""
+"""The prefixes of common libraries, whose variables are forwarded unless they are secrets."""
 _OF_THIS_HOST = ("WANDB_SERVICE", cuda_archs.VARIABLE)
-"""These describe a process or the GPUs on the launcher's host."""
+"""Variables that describe a process or the GPUs on the local host."""
 
 _SECRET = "token|key|secret|password|passwd|pwd|credentials?|auth|authorization|headers?|cookies?"
 _SECRET_NAME = re.compile(rf"({_SECRET}|_pass)(_|$)", re.IGNORECASE)
@@ -55,12 +55,12 @@ def is_secret(name: str, value: str) -> bool:
 
 
 def names_secret(name: str) -> bool:
-    """Return whether a variable's name speaks of a secret, or of the file that has one."""
+    """Return whether an environment variable's name suggests a secret or a path to one."""
     return _SECRET_NAME.search(name) is not None
 
 
 def for_other_hosts(environment: Mapping[str, str], asked: Collection[str]) -> dict[str, str]:
-    """Return the part of `environment` that goes to other hosts, with the names `asked` for.
+    """Return the environment variables to forward to remote hosts, including those in `asked`.
 
     >>> for_other_hosts({"USE_HUB_KERNELS": "NO", "AXOLOTL_DO_NOT_TRACK": "1", "MINE": "1"}, [])
     {'USE_HUB_KERNELS': 'NO', 'AXOLOTL_DO_NOT_TRACK': '1'}
@@ -76,13 +76,13 @@ def for_other_hosts(environment: Mapping[str, str], asked: Collection[str]) -> d
 
 
 def secrets_left(environment: Mapping[str, str], forwarded: Collection[str]) -> list[str]:
-    """Return the names of the secrets of common libraries that are not `forwarded`."""
+    """Return the names of library secrets, such as `HF_TOKEN`, that are set but not forwarded."""
     left = (name for name in environment if name.startswith(_LIBRARIES) and name not in forwarded)
     return sorted(name for name in left if is_secret(name, environment[name]))
 
 
 def about_secrets(left: Collection[str], asked: Collection[str]) -> str:
-    """Return the line that names the secrets that stay behind, and how to send them too."""
+    """Return a warning that lists the secrets that are not forwarded and how to forward them."""
     setting = shlex.quote(f"launch.environment={json.dumps([*asked, *left])}")
     return (
         "these environment variables look like secrets and are not forwarded to remote hosts: "
@@ -91,7 +91,7 @@ def about_secrets(left: Collection[str], asked: Collection[str]) -> str:
 
 
 def asked_variables(settings: Launch, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of `launch.environment`; raise a UserError if one is not set."""
+    """Return the environment variables in `launch.environment`, raising if one is not set."""
     for name in settings.environment:
         if name not in environment:
             raise UserError(
