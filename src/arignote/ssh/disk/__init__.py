@@ -1,1 +1,4 @@
-"""What is on one disk, and which of it may leave its host. Nothing here talks to another host."""
+"""Local file system utilities for file synchronization: scan, watch, filter and stage files.
+
+Nothing in this package communicates with another host.
+"""

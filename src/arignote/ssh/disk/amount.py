@@ -1,4 +1,4 @@
-"""How much a copy of some paths would carry."""
+"""File counts and sizes, which are checked against the `launch.copy_gb` limit before copying."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ FILES_PER_GB = 50_000
 
 
 class Amount(NamedTuple):
-    """The number of a place's files and their bytes; lower bounds unless it `is_whole`."""
+    """A file count and a total size in bytes. Both are lower bounds unless `is_whole` is true."""
 
     files: int
     size: int
@@ -19,20 +19,20 @@ class Amount(NamedTuple):
         return text if self.is_whole else f"more than {text}"
 
     def needs_gb(self) -> float:
-        """Return the least `launch.copy_gb` that lets so much be copied."""
+        """Return the smallest `launch.copy_gb` limit that allows copying this amount."""
         by_number = self.files / FILES_PER_GB
         return max(self.size / 1e9, by_number if by_number > 1 else 0)
 
     def enough_gb(self) -> float:
-        """Like `needs_gb`, but with room for what was not counted."""
+        """Return a `launch.copy_gb` limit to suggest, with a 10x margin if the count is partial."""
         return self.needs_gb() * (1 if self.is_whole else 10)
 
 
 class Listed(NamedTuple):
-    """What a host has, as far as it knows without reading. The keys name the folders with files."""
+    """A summary of a host's files at some paths, computed from file metadata only."""
 
     amount: Amount
     sizes: dict[str, str]
-    """A hash of each folder's names and sizes."""
+    """A hash of the file names and sizes in each directory that contains files."""
     identity: str
-    """It is only equal on two hosts if they share these files."""
+    """A hash of the `lstat` results, which only matches on hosts that share these files."""

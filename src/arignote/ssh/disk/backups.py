@@ -1,4 +1,4 @@
-"""Keep a file where it is in nobody's way, instead of deleting or overwriting it."""
+"""Back up files, usually to `.arignote/aside`, instead of deleting or overwriting them."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from arignote.ssh.disk.listing import OURS
 
 
 class Aside:
-    """A new folder in `parent`, which is created for the first file."""
+    """A backup directory inside `parent`, which is created when the first file is backed up."""
 
     def __init__(self, parent: Path) -> None:
         self._parent = parent
 
     @cached_property
     def folder(self) -> Path:
-        """It has the time as its name."""
+        """The backup directory, created on first access and named after the current time."""
         make_folder(self._parent)
         now = time.strftime("%Y%m%d-%H%M%S")
         for name in itertools.chain([now], (f"{now}-{n}" for n in itertools.count(2))):
@@ -33,12 +33,12 @@ class Aside:
         return self._parent / name
 
     def keep(self, source: Path, path: str) -> Path:
-        """Move `source` to this relative path in the folder; return where it is."""
+        """Move `source` to the relative `path` in the backup directory and return its new path."""
         *folders, name = path.split("/")
         target = self.folder
         for folder in folders:
             target /= folder
-            # A file or a link that we have kept may have had the name of this folder.
+            # An earlier backup of a file or symlink may already use this directory's name.
             while target.is_symlink() or target.is_file():
                 target = target.with_name(f"{target.name}~")
         names = itertools.chain([name], (f"{name}~{number}" for number in itertools.count(2)))
@@ -49,7 +49,7 @@ class Aside:
 
 
 def make_folder(folder: Path) -> None:
-    """Create a folder of ours, which the user may have deleted. Git ignores it in `.arignote`."""
+    """Create a directory and its parents, and make git ignore any `.arignote` among them."""
     folder.mkdir(parents=True, exist_ok=True)
     if ours := next((above for above in (folder, *folder.parents) if above.name == OURS), None):
         with suppress(FileExistsError), (ours / ".gitignore").open("x") as file:
@@ -57,7 +57,7 @@ def make_folder(folder: Path) -> None:
 
 
 def remove_empty_folders(folder: Path) -> None:
-    """Remove a folder of ours and those above it, up to `.arignote`, as far as they are empty."""
+    """Remove a directory and its parents, up to and including `.arignote`, if they are empty."""
     with suppress(OSError):
         for above in (folder, *folder.parents):
             if above.name == OURS and [file.name for file in above.iterdir()] == [".gitignore"]:
@@ -69,5 +69,5 @@ def remove_empty_folders(folder: Path) -> None:
 
 
 def label_of(host: str) -> str:
-    """Return the name of the folder for a host's files that are kept aside."""
+    """Return the name of the subdirectory that holds the backups of a host's files."""
     return host.removeprefix("ssh://").replace("/", "_")

@@ -1,4 +1,8 @@
-"""What the hosts tell each other about a path."""
+"""Records of file changes, which hosts exchange to synchronize files during a run.
+
+A *disk* is one copy of a synchronized directory: either the original on the local host, or a mirror
+(a remote host's cached copy).
+"""
 
 from __future__ import annotations
 
@@ -8,15 +12,15 @@ from typing import NamedTuple
 from arignote.ssh.disk.listing import Entry, Type
 
 HOME = 0
-"""The number of the user's folder among the disks. The mirrors follow."""
+"""The disk index of the original directory on the local host. Mirrors have higher indexes."""
 FOLDER = "folder"
-"""The content id of all folders."""
+"""The content ID that all directories share."""
 START = "start:"
-"""The content id of a file that was there when the workers started is this text and its path."""
+"""Followed by the path, the content ID of a file that existed when the workers started."""
 
 
 class Why(Enum):
-    """Why a disk has not taken a change, or has not given a version."""
+    """The reason why a host could not apply a file change or provide a version of a file."""
 
     OPEN = "the file is open for writing"
     LATER = "later"
@@ -29,56 +33,56 @@ class Why(Enum):
 
 
 Problem = Why | str
-"""A text is an error of that disk, and an empty one means success."""
+"""A `Why` or an error message from the host. An empty string means success."""
 
 
 class Change(NamedTuple):
-    """What a host has done to a path. If it was no removal, it is a *version* of that path."""
+    """A change that a host made to a path: either a deletion or a new *version* of the path."""
 
     path: str
     entry: Entry | None = None
-    """It is None for a removal."""
+    """The new metadata, or None for a deletion."""
     content_id: str = ""
-    """Names the contents, and so stays with a file that is renamed."""
+    """Identifies the contents, and therefore stays the same when a file is renamed."""
     base: str = ""
-    """The content id that the host had at this path before."""
+    """The content ID that the host had at this path before the change."""
     disk: int = HOME
     time: float = 0.0
-    """When it was made, by the user's clock."""
+    """When the change was made, according to the local host's clock."""
     placed_at: float = 0.0
-    """If it has come with a whole folder, when that was put into its place."""
+    """If the path arrived with a whole directory, when that directory was moved into place."""
     barriers: int = 0
-    """How many barriers all workers of the host had entered by then."""
+    """How many barriers all workers on the host had entered at the time of the change."""
     by_worker: bool = False
-    """Whether we know that the run has made it. Otherwise it may be the user's own work."""
+    """Whether the change is known to come from the run. If not, the user may have made it."""
     has_read_base: bool = False
     is_edit: bool = False
-    """Whether a worker has changed parts of the file in place."""
+    """Whether a worker modified parts of the file in place."""
     is_snapshot: bool = False
-    """Whether the file was still open, and travels as it is."""
+    """Whether the file was still open, so that its current contents are sent."""
     is_lazy: bool = False
     is_private: bool = False
-    """Whether it must not reach a mirror."""
+    """Whether the file must not be sent to a mirror."""
     is_unannounced: bool = False
-    """Whether it is a removal in a mirror that may be no part of the run; see `deletions.py`."""
+    """Whether this is a deletion in a mirror that may not come from the run; see `deletions.py`."""
     is_deferred: bool = False
-    """Whether it is only lazy because it seems to be no part of the run; see `unknown.py`."""
+    """Whether the file is lazy only because it seems unrelated to the run; see `unknown.py`."""
     may_be_append: bool = False
     """Whether a shell or a native library opened the file, so that we do not know the mode."""
 
     @property
     def is_file(self) -> bool:
-        """Whether it has contents that can be fetched."""
+        """Whether the new version is a regular file, whose contents can be fetched."""
         return self.entry is not None and self.entry.type == Type.FILE
 
     @property
     def size(self) -> int:
-        """The number of its bytes."""
+        """The file size in bytes, or 0 for a deletion."""
         return self.entry.size if self.entry else 0
 
 
 class Move(NamedTuple):
-    """A file or a folder has been renamed. Without a `target`, it has left the working folder."""
+    """A file or directory rename. An empty `target` means it was deleted or left the tree."""
 
     source: str
     target: str
@@ -87,23 +91,23 @@ class Move(NamedTuple):
 
 
 class Report(NamedTuple):
-    """What a disk has recorded since its last report."""
+    """The file changes that one copy of a synchronized directory recorded since its last report."""
 
     changes: list[Change]
     moves: list[Move]
     closed: list[str]
-    """The files that had kept out another host's version, and are closed now."""
+    """The files that blocked another host's version while they were open, and are now closed."""
     total: int
-    """The number of all its changes so far."""
+    """The total number of changes that this copy has recorded so far."""
 
 
 class Lines(NamedTuple):
-    """The bytes that have made `version` of a log, from `offset` on."""
+    """A chunk of new log data, starting at byte `offset`, that produced `version` of the log."""
 
     version: Change
     offset: int
     starts_anew: bool
-    """Whether the writer has emptied the file first."""
+    """Whether the writer truncated the file first."""
     data: bytes
     is_cut: bool = False
-    """Whether more lines were there than one message takes."""
+    """Whether there were more lines than fit into one message."""

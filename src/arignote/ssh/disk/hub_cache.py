@@ -1,11 +1,11 @@
-"""Find the models and data sets of the Hugging Face Hub that a command names, in this host's cache.
+"""Find the models and datasets that a command refers to in this host's Hugging Face cache.
 
     hub/models--OWNER--NAME/    or datasets--OWNER--NAME
         refs/main               the hash of a commit
-        snapshots/COMMIT/FILE   a link to a blob, which may lie outside this entry
-    datasets/OWNER___name/      the tables that `load_dataset` has made of a data set
+        snapshots/COMMIT/FILE   a symlink to a blob, which may be outside this entry
+    datasets/OWNER___name/      the Arrow tables that `load_dataset` built for a dataset
 
-The libraries also accept files in place of these links, so no blob needs to travel as such.
+The libraries also accept regular files in place of these symlinks, so `blobs/` is not copied.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from pathlib import Path
 _ID = re.compile(r"[\w./-]+")
 _BETWEEN_PATHS = re.compile(r"[=,:;\"'\[\]@]")
 _MOST_BYTES, _MOST_FILES = 1 << 20, 100
-"""A larger file is data, and neither a script nor a configuration."""
+"""Limits on the files searched for IDs. A larger file is data, not a script or a config file."""
 
 
 def folders(environment: Mapping[str, str]) -> dict[str, Path]:
-    """Return the paths that the libraries would use with these variables."""
+    """Return the Hugging Face home, cache and token paths for these environment variables."""
 
     def first(*names: str, default: str) -> str:
         value = next(filter(None, map(environment.get, names)), default)
@@ -47,7 +47,7 @@ def token_files() -> set[Path]:
 
 
 def ids_in(words: Sequence[str]) -> set[str]:
-    """Return all that could be an id, or a commit, in a command and in the files that it names."""
+    """Return all possible Hub IDs and commit hashes in a command and in its input files."""
     paths = [part for word in words for part in (word, word.partition("=")[2])]
     paths += [part for word in words for part in _BETWEEN_PATHS.split(word)]
     if words[0] == "-m":
@@ -59,7 +59,7 @@ def ids_in(words: Sequence[str]) -> set[str]:
 
 
 def entries(ids: set[str]) -> Iterator[tuple[str, list[tuple[str, str]]]]:
-    """Yield the title of each entry with one of these ids, and its folders as (cache, name)."""
+    """Yield a description and the cache directories of each cached model or dataset in `ids`."""
     names: list[str] = []
     with suppress(OSError):
         names = sorted(entry.name for entry in folders(os.environ)["hub"].iterdir())
@@ -74,13 +74,13 @@ def entries(ids: set[str]) -> Iterator[tuple[str, list[tuple[str, str]]]]:
 
 
 def refs_in(entry: Path) -> dict[str, str]:
-    """Return the commit of each branch of an entry."""
+    """Return the commit hash of each ref, such as `refs/main`, of a cached Hub repository."""
     refs = (ref for ref in (entry / "refs").rglob("*") if ref.is_file())
     return {str(ref.relative_to(entry)): _text_of(str(ref)).strip() for ref in refs}
 
 
 def is_needed(cache: str, path: str, commits: set[str]) -> bool:
-    """Return whether a file of an entry must travel; without `commits`, those of all do."""
+    """Return whether a cached Hub file must be uploaded. Empty `commits` selects all commits."""
     top, _, rest = path.partition("/")
     if cache == "datasets":
         # Each host repeats `map`, whose results may be larger than the data.

@@ -29,10 +29,10 @@ _MISREAD = {
 
 
 class Patterns:
-    """The lines of an ignore file. A line that cannot be used raises a UserError.
+    """The parsed patterns of an `.arignoteignore` file. An invalid pattern raises a UserError.
 
     pathspec translates each pattern to a regex, but we apply the regexes ourselves. Unlike git,
-    pathspec lets a `!` pattern include a file again whose directory is excluded.
+    pathspec lets a `!` pattern re-include a file whose directory is excluded.
     """
 
     def __init__(self, text: str) -> None:
@@ -56,7 +56,7 @@ class Patterns:
 
 
 def _parse(number: int, line: str) -> tuple[str, bool, bool] | None:
-    """Return a line's regex, whether it excludes, and whether it only matches directories."""
+    """Return a pattern's regex, whether it excludes, and whether it only matches directories."""
     from pathspec import GitIgnoreSpec
 
     pattern = re.sub(r"(?<!\\)[ \t]+$", "", line)
@@ -81,7 +81,7 @@ def _parse(number: int, line: str) -> tuple[str, bool, bool] | None:
 
 
 def _matcher(rules: list[tuple[str, bool, bool]]) -> Callable[[str], bool | None]:
-    """Return a function that gives the verdict of the first matching rule, or None."""
+    """Compile rules into a function that returns the first matching rule's verdict, or None."""
     # One regex for all rules is much faster for a dataset. The empty group identifies the rule.
     combined = re.compile("|".join(f"(?:{rule[0]})()" for rule in rules), re.DOTALL)
 
@@ -104,10 +104,12 @@ _environments: list[str] = []
 
 
 def load(root: Path, why_never: Callable[[Path], str]) -> None:
-    """Read the ignore file in `root`. Skipping an unusable file would leak, so that is an error.
+    """Load `.arignoteignore` from `root` if it exists, and raise a UserError if it is invalid.
+
+    Skipping an invalid ignore file would upload files that the user meant to exclude.
 
     Args:
-        why_never: returns why an outside path is never copied, so that its symlinks do not count.
+        why_never: returns why an outside path is never copied. Symlinks to such paths are skipped.
     """
     for loaded in (_patterns, _prefixes, _symlinks, _environments):
         loaded.clear()
@@ -161,13 +163,13 @@ def excludes_contents(folder: str | Path) -> bool:
 
 
 def excludes_target(path: str | Path) -> bool:
-    """Return whether the file or the directory that an absolute path leads to is excluded."""
+    """Return whether an absolute path, or the target that it resolves to, is excluded."""
     is_excluded = excludes(path) or excludes(os.path.realpath(path))
     return is_excluded or (os.path.isdir(path) and excludes_contents(path))  # noqa: PTH112
 
 
 def excluded_in(folder: str, names: Collection[str]) -> set[str]:
-    """Return the names in an absolute directory that are excluded."""
+    """Return the subset of `names` in the directory `folder` that `.arignoteignore` excludes."""
     found = set()
     for start, prefix in _relative_forms(folder):
         for name in names:
@@ -179,7 +181,7 @@ def excluded_in(folder: str, names: Collection[str]) -> set[str]:
 
 
 def excluded_symlinks() -> list[str]:
-    """Return the absolute paths of the symlinks whose directories are excluded."""
+    """Return the absolute paths of the symlinks whose target directories are excluded."""
     return [link for link in _symlinks if excludes_contents(link)]
 
 
@@ -197,7 +199,7 @@ def entries_below(top: str) -> Iterator[os.DirEntry[str]]:
 
 
 def _relative_forms(folder: str) -> Iterator[tuple[str, str]]:
-    """Yield a directory's absolute path with each path by which the patterns can refer to it.
+    """Yield (absolute path, relative path) for each way that patterns can refer to a directory.
 
     Both paths end with a slash, except that the relative path of the working directory is empty.
     """

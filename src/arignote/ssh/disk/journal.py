@@ -1,10 +1,11 @@
-"""A mirror's record of what has changed in it since the workers have started.
+"""An on-disk journal of the file changes in a remote host's mirror (cached directory copy).
 
-With it, the next start tells the only copy of a result from a cached file. A line is one of:
+The journal covers the time since the workers started. The next launch uses it to distinguish
+results that exist only in the mirror from cached copies. Each line is one of:
 
-    ["synced", path, the entry in the mirror, the entry in the user's folder]
-    ["closed", path, the entry in the mirror]       a process here has written the whole file
-    ["open", path]                                  a process here has begun to write it
+    ["synced", path, the entry in the mirror, the entry on the local host]
+    ["closed", path, the entry in the mirror]       a process on this host finished the file
+    ["open", path]                                  a process on this host started writing it
 """
 
 from __future__ import annotations
@@ -18,20 +19,22 @@ from typing import Any
 from arignote.ssh.disk.listing import Entry, Listing, Type
 
 UNKNOWN = Entry(Type.FILE, 0, size=-1)
-"""It equals no file."""
+"""A sentinel entry that does not match any real file."""
 ABSENT = Entry(Type.FILE, 0, size=-2)
-"""It stands for a path that has been removed."""
+"""A sentinel entry for a path that has been deleted."""
 _SPARE_LINES = 10_000
 
 
 class Journal:
-    """The lines of `file`, up to one that a crash has cut off.
+    """A log of which files were written or synchronized, stored as JSON lines in `file`.
+
+    Loading stops at the first line that was truncated by a crash.
 
     Attributes:
-        ours: the mirror's entries whose contents the launcher has dealt with.
-        theirs: what the user's folder then had at these paths.
-        written: the entry of each file that was closed since, and None for each open one.
-        earlier: under release 0.7.0, the versions that may have reached the user's folder.
+        ours: the mirror's entries whose contents the launcher has already handled.
+        theirs: the local host's entries for the same paths at that time.
+        written: the entry of each file that was closed since then, or None if it is still open.
+        earlier: in a release 0.7.0 journal, the versions that may have reached the local host.
     """
 
     def __init__(self, file: Path) -> None:
@@ -48,16 +51,20 @@ class Journal:
                 (self._take if isinstance(line[0], str) else self._take_old)(*line)
 
     def add(self, kind: str, path: str, *entries: Entry) -> None:
-        """Add a line, which `save` writes."""
+        """Record an event in memory. The next call to `save` writes it to disk."""
         self._take(kind, path, *entries)
         self._unsaved.append([kind, path, *entries])
 
     def save(self) -> None:
-        """Write the new lines. On a full disk, the next start puts more files aside."""
+        """Write the unsaved records to disk, ignoring errors such as a full disk.
+
+        If records are lost, the next launch backs up more files than necessary.
+        """
         lines, self._unsaved = self._unsaved, []
         if not lines:
             return
-        # The first lines must not follow a broken one, and a log adds lines without end.
+        # Rewrite the file on the first save, because it may end with a truncated line, and when it
+        # has grown too long, because a log file adds records indefinitely.
         starts_anew = (
             not 0 < self._count < 4 * len(self.ours) + 2 * len(self.written) + _SPARE_LINES
         )
@@ -81,13 +88,13 @@ class Journal:
             self.written[path] = ours and Entry(*ours)
 
     def _take_old(self, version: list[Any], entry: Any, is_own: bool) -> None:
-        """Take a line of release 0.7.0, whose large files only came back at the end."""
+        """Load a record in the format of release 0.7.0, which returned large files only at exit."""
         path, content_id, is_open = version[0], version[2], version[7]
         if is_own:
             self._own_contents.add(content_id)
         if entry:
             self.earlier[path] += [Entry(*version[1]), ABSENT]
-            # If another host has renamed our file, this is still its only copy.
+            # If another host renamed a file that we wrote, the mirror still has the only copy.
             if content_id in self._own_contents:
                 self.written[path] = None if is_open else Entry(*entry)
             else:

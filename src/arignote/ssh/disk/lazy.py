@@ -1,4 +1,4 @@
-"""Recognize the checkpoints, which reach a mirror only when a worker there asks for them.
+"""Detect *lazy* files: large checkpoints that remote hosts download only on demand.
 
 That is only safe for files whose readers we patch: `torch.load`, safetensors, and torch's
 distributed checkpoints.
@@ -15,10 +15,10 @@ from arignote.ssh.disk.listing import Entry, Listing
 
 LARGE_BYTES = 1 << 17
 _MOST_IN_FOLDER = 256
-"""More such files in one folder are samples, for which a loader must not wait."""
+"""A directory with more such files holds training samples, which a loader must not wait for."""
 SUFFIXES = (".pt", ".pth", ".ckpt", ".safetensors", ".distcp", ".pt.tar", ".pth.tar")
 _SNIFFED_BYTES = 8 << 20
-"""From this size on, we read the start of a file with any other name."""
+"""Files of at least this size are also recognized by their first bytes, whatever their name."""
 _START = re.compile(rb'PK\x03\x04.{26}[^/]*/data\.pkl|.{4}\0{4}\{"', re.DOTALL)
 
 
@@ -33,7 +33,7 @@ def is_lazy(root: Path, path: str, entry: Entry) -> bool:
 
 
 def lazy_in(root: Path, folder: str, packed: bytes) -> Listing:
-    """Return the lazy files of a packed folder."""
+    """Return the large checkpoints, which are downloaded on demand, in a directory listing."""
     if (largest := tree.largest(packed)) < LARGE_BYTES:
         return {}
     if largest < _SNIFFED_BYTES and not any(n.endswith(SUFFIXES) for n in tree.names_in(packed)):

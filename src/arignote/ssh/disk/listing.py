@@ -1,4 +1,4 @@
-"""What we know of one path without reading its contents."""
+"""File metadata (`Entry`) and the path helpers that file synchronization is built on."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from arignote.ssh.worker.placeholders import is_placeholder
 from arignote.ssh.worker.scope import Scope
 
 OURS = ".arignote"
-"""The folder in the working folder for what we keep aside."""
+"""Arignote's own subdirectory of the working directory, which holds backups and run state."""
 CACHES = frozenset(
     {OURS, ".git", ".hg", ".svn", ".tox", ".nox", ".pixi", "node_modules", ".cache"}
     | {"__pycache__", ".mypy_cache", ".pytest_cache", ".ruff_cache", ".ipynb_checkpoints"}
 )
-"""The names of folders that are never copied."""
+"""The names of directories that are never copied."""
 MARKS_OF_CACHES = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
-"""A folder that has one of these names is never copied either."""
+"""A directory that contains one of these names is never copied either."""
 _LOG = re.compile(r".*(\.log(\.\d+)?|/log(\.txt)?|/events\.out\.tfevents[^/]*)")
 _REDIRECTED = re.compile(r"(\.(out|err)|[/._-](logs?|std(out|err))(([/._-][^/]*)?\.txt)?)$")
 _OF_EACH_HOST = re.compile(
@@ -31,11 +31,11 @@ _OF_EACH_HOST = re.compile(
     r"|/[a-z2-7]{2}/(c[a-z2-7]{51}\.|\.\d+\.\d+\.tmp$)|/[A-Z2-7]{52}/"
 )
 _COARSE_CLOCK = 5
-"""CLOCK_REALTIME_COARSE, from which files get their times."""
+"""CLOCK_REALTIME_COARSE, the clock that the kernel uses for file timestamps."""
 
 
 class Type(IntEnum):
-    """What a path is. Sockets, pipes and devices are never listed."""
+    """The type of a file system entry. Sockets, pipes and devices are never listed."""
 
     FILE = 0
     FOLDER = 1
@@ -43,7 +43,7 @@ class Type(IntEnum):
 
 
 class Entry(NamedTuple):
-    """What we know of a path without reading it. A copy has the same first five fields."""
+    """The `lstat` metadata of a path. Copying a file preserves the first five fields."""
 
     type: Type
     mtime_ns: int
@@ -55,16 +55,16 @@ class Entry(NamedTuple):
 
 
 Listing = dict[str, Entry]
-"""The entries of a folder's files, by their relative paths."""
+"""The entries of a directory tree, keyed by relative path."""
 
 
 def listing_in(message: Mapping[str, Any]) -> Listing:
-    """Return the listing that a record has in JSON."""
+    """Convert a listing that was loaded from JSON back into `Entry` objects."""
     return {path: Entry(*fields) for path, fields in message.items()}
 
 
 def is_same(one: Entry | None, other: Entry | None) -> bool:
-    """Return whether a path has not changed. The time of a folder or a link does not count."""
+    """Return whether two entries match, ignoring the timestamps of directories and symlinks."""
     if one is None or other is None:
         return one is other
     if one.type == Type.FILE:
@@ -78,14 +78,14 @@ def changed(now: Listing, before: Listing) -> Listing:
 
 
 def parent_of(path: str) -> str:
-    """Return the folder that has a relative path. It ends with a slash, or is empty for the top."""
+    """Return a relative path's parent directory with a trailing slash, or "" at the top level."""
     return path[: path.rfind("/") + 1]
 
 
 def entry_of(
     mode: int, size: int, mtime_ns: int, ctime_ns: int, inode: int, target: str = ""
 ) -> Entry | None:
-    """Return the entry for these results of `lstat`; None if there is nothing that we can copy."""
+    """Build an `Entry` from `lstat` fields, or return None for a socket, pipe or device."""
     if stat.S_ISREG(mode):
         return Entry(Type.FILE, mtime_ns, size, mode & 0o777, "", ctime_ns, inode)
     if stat.S_ISDIR(mode) or stat.S_ISLNK(mode):
@@ -95,7 +95,7 @@ def entry_of(
 
 
 def entry_at(root: Path, path: str) -> Entry | None:
-    """Return the entry of a path; None if there is nothing that we can copy."""
+    """Return the metadata of `root/path`, or None if it is inaccessible or a special file."""
     with suppress(OSError):
         status = os.lstat(f"{root}/{path}")
         target = target_of(root, path) if stat.S_ISLNK(status.st_mode) else ""
@@ -114,7 +114,7 @@ def files_at(root: Path, path: str) -> Iterator[str]:
 
 
 def is_gone(path: Path) -> bool:
-    """Return whether a path does not exist. That we may not look does not count."""
+    """Return whether a path definitely does not exist. A permission error returns False."""
     try:
         path.lstat()
     except OSError as error:
@@ -123,12 +123,12 @@ def is_gone(path: Path) -> bool:
 
 
 def target_of(root: Path, path: str) -> str:
-    """Return a link's target, in a form that holds on other hosts if it lies in the folder."""
+    """Return a symlink's target, made relative if it is inside `root` so that it is portable."""
     symlink = root / path
     target = str(symlink.readlink())
     if is_placeholder(target) or stays_inside(path, target):
         return target
-    # The last name may be that of a placeholder, which we must not follow.
+    # The last component may be a placeholder symlink, which we must not follow.
     end = symlink.parent / target
     for resolved in (Path(os.path.realpath(end.parent), end.name), Path(os.path.realpath(end))):
         if resolved.name != ".." and resolved.is_relative_to(root):
@@ -137,7 +137,7 @@ def target_of(root: Path, path: str) -> str:
 
 
 def stays_inside(path: str, target: str) -> bool:
-    """Return whether a link at `path` leads into the folder, whatever other links it passes."""
+    """Return whether a symlink's relative `target` is sure to stay inside the directory tree."""
     parts = Path(target).parts
     upward = parts.count("..")
     is_plain = not target.startswith("/") and ".." not in parts[upward:]
@@ -145,12 +145,12 @@ def stays_inside(path: str, target: str) -> bool:
 
 
 def stays_in_scope(path: str, target: str, scope: Scope) -> bool:
-    """Return whether a link at `path` leads to what we copy anyway."""
+    """Return whether a symlink at `path` points inside `scope`, the set of paths being copied."""
     return stays_inside(path, target) and scope.has(os.path.normpath(parent_of(path) + target))
 
 
 def has_only_folders_above(root: Path, path: str) -> bool:
-    """Return whether no link or file lies on the way to a path. A link could lead outside."""
+    """Return whether all existing parents of `path` are real directories, not symlinks or files."""
     above = str(root)
     for name in path.split("/")[:-1]:
         above = f"{above}/{name}"
@@ -165,45 +165,45 @@ def has_only_folders_above(root: Path, path: str) -> bool:
 
 
 def is_plain(path: str) -> bool:
-    """Return whether a name from another host is that of a path which we would copy."""
+    """Return whether a path from another host is relative, normalized and outside any cache."""
     names = path.split("/")
     return "\0" not in path and CACHES.isdisjoint(names) and {"", ".", ".."}.isdisjoint(names)
 
 
 def is_cache(path: Path) -> bool:
-    """Return whether this is the folder of a version control, an environment or a cache."""
+    """Return whether `path` is a version control directory, a Python environment or a cache."""
     marks = (f"{path}/{mark}" for mark in MARKS_OF_CACHES)
     return path.name in CACHES or any(map(os.path.lexists, marks))
 
 
 def is_log(path: str) -> bool:
-    """Return whether a path names a log, to which several hosts may add lines."""
+    """Return whether a path is named like a log file, to which several hosts may append."""
     return _LOG.fullmatch(f"/{path}") is not None
 
 
 def is_console_output(path: str) -> bool:
-    """Return whether a path names a log, or a file to which shells often redirect their output."""
+    """Return whether a path is named like a log or like redirected output, such as `job.out`."""
     return is_log(path) or _REDIRECTED.search(f"/{path}") is not None
 
 
 def is_of_each_host(path: str) -> bool:
-    """Return whether Hydra, wandb or a compiler writes a path, so that a conflict needs no line."""
+    """Return whether a path is Hydra, wandb or compiler output, whose conflicts are harmless."""
     return _OF_EACH_HOST.search(f"/{path}") is not None
 
 
 def identity(entry: Entry | None) -> tuple[object, ...] | None:
-    """Return what stays the same if a file is renamed, and changes if it is written."""
+    """Return a key for a file that survives a rename but changes when the file is written."""
     if entry is None or entry.type != Type.FILE:
         return entry and (entry.type, entry.target)
     return (*entry[:5], entry.inode)
 
 
 def file_time_ns() -> int:
-    """Return the earliest time that a file can get if it is written now."""
+    """Return the current time of the coarse clock that the kernel uses for file timestamps."""
     return time.clock_gettime_ns(_COARSE_CLOCK)
 
 
 def ancestors(path: str) -> Iterator[str]:
-    """Yield the folders above a relative path, from the nearest, and without the top."""
+    """Yield the parent directories of a relative path, innermost first, excluding the root."""
     while path := path.rpartition("/")[0]:
         yield path

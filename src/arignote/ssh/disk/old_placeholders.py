@@ -1,6 +1,6 @@
-"""Undo the placeholders that a killed run of release 0.7.0 has left in the user's folder.
+"""Clean up the placeholder symlinks that a killed Arignote 0.7.0 run left on the local host.
 
-They are dead links into `.arignote/awaited-*`, and the versions before them are kept aside.
+These are dangling symlinks into `.arignote/awaited-*`. The files they replaced were backed up.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from arignote.ssh.disk.tree import Scan
 from arignote.ssh.worker.placeholders import is_placeholder
 
 _AWAITED = "awaited-"
-"""In the user's `.arignote`, the name of such a run's folder begins with this."""
+"""The name prefix of such a run's directory inside `.arignote`."""
 _OLD = ".old"
-"""A file beside a placeholder's target, with this suffix, says where the old version is."""
+"""The suffix of the file that records where a placeholder's previous version was backed up."""
 
 
 def _restore(root: Path, path: str) -> None:
-    """Replace the placeholder at `path` by the version before it, if there was one."""
+    """Replace the placeholder symlink at `path` with its target or the file's previous version."""
     with suppress(OSError):
         target = (root / path).readlink()
         if not is_placeholder(str(target)):
@@ -41,7 +41,7 @@ def _restore(root: Path, path: str) -> None:
 
 
 def repair(root: Path) -> None:
-    """Undo the placeholders that a killed agent or a power cut has left in the user's folder."""
+    """Undo the placeholder symlinks that a crashed Arignote 0.7.0 run left under `root`."""
     if not (left := list(filter(is_abandoned, (root / OURS).glob(f"{_AWAITED}*")))):
         return
     scan = Scan(root, is_filtered=True)

@@ -1,4 +1,7 @@
-"""A folder of the user that has mirrors: the working folder, or one with paths outside it."""
+"""Describe a directory on the local host that is synchronized with the remote hosts.
+
+This is either the working directory or a directory that contains paths outside of it.
+"""
 
 from __future__ import annotations
 
@@ -12,28 +15,31 @@ from arignote.ssh.worker.scope import Scope
 
 
 class Original(NamedTuple):
-    """The part `scope` of the folder `root`."""
+    """A local directory that is copied to remote hosts. Only the paths in `scope` are copied."""
 
     key: str
-    """It names the folder in all requests of a run."""
+    """Identifies the directory in all requests of a run."""
     root: Path
     scope: Scope
     working: Path
-    """The working folder, whose `.arignote` serves all others too."""
+    """The working directory, whose `.arignote` is also used for all other directories."""
 
     @classmethod
     def of_working(cls, root: Path) -> Original:
-        """Return the working folder."""
+        """Return the `Original` that represents the whole working directory `root`."""
         return cls(WORKING, root, Scope(), root)
 
     def covers(self, path: Path) -> bool:
-        """Return whether an absolute path is copied with this folder."""
+        """Return whether an absolute path is among the paths copied from this directory."""
         return path.is_relative_to(self.root) and self.scope.covers(
             str(path.relative_to(self.root))
         )
 
     def other_file_system(self) -> Path | None:
-        """Return a writable folder on our paths' file system, unless `working` is on it too."""
+        """Return a writable directory on the same file system as the synchronized paths.
+
+        Return None if there is none, or if the working directory is on that file system too.
+        """
         with suppress(OSError):
             named = self.root / self.scope.fields()[0][0]
             device = (named if named.is_dir() else self.root).stat().st_dev
@@ -44,5 +50,5 @@ class Original(NamedTuple):
 
     @property
     def prefix(self) -> str:
-        """What must precede a relative path to make it one that the user can open."""
+        """This directory's path with a trailing slash, or "" if it is the working directory."""
         return "" if self.scope.is_whole else str(self.root).rstrip("/") + "/"

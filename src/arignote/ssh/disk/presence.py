@@ -1,4 +1,4 @@
-"""What one host has at a path outside the working folder."""
+"""Inspect a path outside the working directory, so that it can be compared across hosts."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ _TEMPORARY = (".tmp", ".part", ".partial", ".incomplete", ".lock")
 
 
 class Presence(NamedTuple):
-    """A file or a folder. It is new if it has changed since the workers have started."""
+    """The state of a path on one host. `is_new` means that it changed after the workers started."""
 
     is_folder: bool
     is_new: bool
     version: str
-    """A checksum of a file's size and of some parts, which two downloads have in common."""
+    """A file's size and a checksum of sampled contents, which match for identical files."""
     names: dict[str, bool] | None
-    """Whether each name in it is new; None unless it was listed whole."""
+    """Whether each name in the directory is new, or None if it was not listed completely."""
 
 
 def examine(locations: list[str], since_ns: int, *, lists: bool) -> Presence | None:
-    """Return what the first of these places has that exists, preferring a new one."""
+    """Return the state of the first path that exists, preferring one changed since `since_ns`."""
     found = []
     for path in map(Path, locations):
         with suppress(OSError, ValueError):
@@ -44,7 +44,7 @@ def examine(locations: list[str], since_ns: int, *, lists: bool) -> Presence | N
 
 
 def counts(name: str) -> bool:
-    """Return whether a program that lists a folder would miss this name."""
+    """Return False for hidden, temporary, cache, log and secret file names, and True otherwise."""
     is_passing = name.startswith((".", "tmp")) or name.endswith(_TEMPORARY)
     return not (is_passing or name in CACHES or is_log(name) or is_secret(name))
 
@@ -66,7 +66,7 @@ def _names_in(folder: Path, since_ns: int) -> dict[str, bool] | None:
         name = entry.name
         if counts(name):
             with suppress(OSError):
-                # A placeholder is a link that leads nowhere, but the program finds its file.
+                # A placeholder is a dangling symlink, but its file is downloaded on demand.
                 is_lazy = entry.is_symlink() and is_placeholder(str(Path(entry).readlink()))
                 names[name] = not is_lazy and entry.stat().st_ctime_ns >= since_ns
     return names

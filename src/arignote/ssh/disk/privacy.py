@@ -1,7 +1,7 @@
-"""The one filter that decides what may leave this host.
+"""Decide which files may be sent to other hosts, so that secrets stay on the local host.
 
-`why_it_stays` judges each file whose bytes are about to be sent. `why_never` adds the reasons
-against copying a whole path outside the working folder.
+`why_it_stays` checks each file just before its contents are sent. `why_never` adds the checks for a
+whole path outside the working directory.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _SECRET = re.compile(
     r"|pip\.conf|credentials\.json|hf_token(\.txt)?"
 )
 _SECRET_PARTS = (*_SECRET_ENDS, "/.", "/#", "/id_", "/kaggle", "/pip.", "/credentials", "/hf_token")
-"""Each secret name has one of these texts, if a slash precedes it. They are quick to search for."""
+"""Every secret name, prefixed with a slash, contains one of these strings: a fast prefilter."""
 _BACKUP = re.compile(r"#(.+)#|(.+?)(?:\.~\d+~|~|\.(?:bak|orig|save|sw[a-p]|un~))")
 _MAY_BE_SECRET = re.compile(
     r"(?:^|/)(\.env[_-](?!(example|sample|template)$)[^/]*|\.(hf_token|secrets|s3cfg)"
@@ -34,7 +34,7 @@ _MAY_BE_SECRET = re.compile(
 _KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY.{0,200}?[A-Za-z0-9+/]{40}", re.DOTALL)
 """A private key. Without the Base64 text, the file may be a program that reads keys."""
 _DATA = (".jpg", ".jpeg", ".png", ".webp", ".wav", ".flac", ".mp3", ".npy", ".npz", ".pt")
-"""The ends of files that we do not search for keys, because a data set has too many of them."""
+"""File extensions that are not searched for keys, because datasets have too many such files."""
 _MOST_KEY_BYTES = 16384
 HOME, SYSTEM = "home directories are never copied", "system path"
 _SYSTEM = re.compile(
@@ -44,15 +44,15 @@ _SYSTEM = re.compile(
 _TOKEN = re.compile(
     r"(.*[\W_])?(token|secrets?|credentials?|password|(api_?)?key)(\.\w+)?", re.IGNORECASE
 )
-"""The name of a single file with a token. Within a data set, such a name means something else."""
+"""Matches the name of a token file. It is not applied to the files inside a directory."""
 _SECRET_FOLDER = re.compile(r"\.?(secrets?|credentials?)", re.IGNORECASE)
 _SETTINGS = ".config"
-"""Many programs keep their logins in this folder."""
+"""Many programs store their credentials in this directory."""
 _MOST_TOKEN_BYTES = 16384
 
 
 def is_secret(name: str) -> bool:
-    """Return whether a file or a folder with this name usually has passwords or keys."""
+    """Return whether a file or directory with this name usually contains passwords or keys."""
     if name.endswith(_SECRET_ENDS) or _SECRET.fullmatch(name):
         return True
     return any(is_secret(original) or may_be_secret(original) for original in _originals(name))
@@ -64,13 +64,13 @@ def may_be_secret(path: str) -> bool:
 
 
 def _originals(name: str) -> set[str]:
-    """Return the names of which `name` may be an editor's backup. Vim adds a leading dot."""
+    """Return the possible original names if `name` is an editor backup, such as `.env~`."""
     match = _BACKUP.fullmatch(name)
     return {stem := match[1] or match[2], stem.removeprefix(".")} if match else set()
 
 
 def secrets_in(folder: str, names: list[str]) -> set[str]:
-    """Return those names in an absolute folder that are secret, whatever their contents are."""
+    """Return the `names` in the directory `folder` that look secret by name or location."""
     folder = f"/{folder.strip('/')}"
     tokens = _tokens(*map(os.environ.get, ("HOME", "HF_HOME", "HF_TOKEN_PATH")))
     by_location = {name for parent, name in tokens if parent == folder}
@@ -86,12 +86,15 @@ def secrets_in(folder: str, names: list[str]) -> set[str]:
 
 @cache
 def _tokens(*_: str | None) -> list[tuple[str, str]]:
-    """Return the folder and the name of each file with a Hugging Face token."""
+    """Return the directory and name of each Hugging Face token file."""
     return [os.path.split(file) for file in hub_cache.token_files()]
 
 
 def why_it_stays(root: Path, path: str, entry: Entry) -> str:
-    """Return why a path must not reach another host, or an empty text. This reads small files."""
+    """Return why a file must not be sent to another host, or "" if it may be sent.
+
+    Small files are read to check for private keys.
+    """
     whole = f"{root}/{path}"
     folder, name = os.path.split(whole)
     if any(map(is_secret, path.split("/"))) or secrets_in(folder, [name]):
@@ -109,14 +112,14 @@ def why_it_stays(root: Path, path: str, entry: Entry) -> str:
 
 
 def why_never(path: Path) -> str:
-    """Return why a path outside the working folder is not copied at any size, or an empty text."""
+    """Return why a path outside the working directory must never be copied, or "" if it may be."""
     homes, caches, tokens = _known_paths(os.environ.get("HOME"), os.environ.get("HF_HOME"))
     real, mode = Path(os.path.realpath(path)), stat.S_IFREG
     if ignore.excludes(path) or ignore.excludes(real):
         return ignore.EXCLUDED
     with suppress(OSError):
         mode = real.stat().st_mode
-    # All users write into a sticky folder, such as /tmp.
+    # A sticky directory, such as /tmp, is shared by all users.
     is_plain = stat.S_ISREG(mode) or (stat.S_ISDIR(mode) and not mode & stat.S_ISVTX)
     if not is_plain or _SYSTEM.fullmatch(str(real)):
         return SYSTEM
@@ -139,7 +142,7 @@ def why_never(path: Path) -> str:
 
 @cache
 def _known_paths(*_: str | None) -> tuple[set[Path], set[Path], set[Path]]:
-    """Return the home folders with those above them, the caches, and the files with tokens."""
+    """Return three sets: home directories and their parents, caches, and credential paths."""
     homes = [Path.home().resolve(), Path("/home/any")]
     with suppress(KeyError):
         homes.append(Path(pwd.getpwuid(os.getuid()).pw_dir).resolve())

@@ -1,4 +1,4 @@
-"""Collect the pieces of arriving files out of sight, and put whole files into place at once."""
+"""Assemble incoming files in a hidden staging area, and move them into place atomically."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _AT_FDCWD, _NO_REPLACE, _EXCHANGE = -100, 1, 2
 
 
 class Piece(NamedTuple):
-    """A part of the file `key`, which has `total` bytes."""
+    """A byte range of the file identified by `key`, whose full size is `total` bytes."""
 
     key: str
     offset: int
@@ -37,14 +37,14 @@ class Piece(NamedTuple):
 
 
 class _Partial:
-    """A file whose pieces come in any order."""
+    """A partially received file whose pieces may arrive in any order."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self.file, self._end = file, 0
         self._ahead: list[tuple[int, int]] = []
 
     def write(self, offset: int, data: memoryview) -> int:
-        """Return how many bytes the file now has without a gap."""
+        """Write `data` at `offset`, and return the length of the file's contiguous prefix."""
         self.file.seek(offset)
         self.file.write(data)
         heapq.heappush(self._ahead, (offset, offset + len(data)))
@@ -54,13 +54,13 @@ class _Partial:
 
 
 class Staging:
-    """A folder in `parent` for files on their way. A file has no name there until it is whole.
+    """A temporary directory for incoming files, which remain unnamed until they are complete.
 
-    The user may delete the folder at any time. Its files then travel again.
+    The user may delete the directory at any time, in which case its files are sent again.
 
     Args:
-        near: a folder on the files' own file system, if `parent` is on another one. It may get no
-            folder of ours, so they get hidden names in it.
+        near: a directory on the destination file system, if `parent` is on a different one. We must
+            not create a subdirectory there, so staged files get hidden names instead.
     """
 
     def __init__(self, parent: Path, near: Path | None = None) -> None:
@@ -79,7 +79,7 @@ class Staging:
                     file.unlink()
 
     def new_path(self) -> Path:
-        """Return a free name in our folder."""
+        """Return an unused path for a new staged file."""
         with self._lock:
             if self._is_closed:
                 raise OSError(errno.EIO, "the workers of this run have already exited")
@@ -93,7 +93,7 @@ class Staging:
         return self._folder / uuid.uuid4().hex
 
     def write(self, pieces: Iterable[Piece], data: bytes) -> None:
-        """Store pieces, whose bytes follow each other in `data`."""
+        """Write pieces of incoming files. `data` is the concatenation of their contents."""
         rest = memoryview(data)
         for key, offset, size, total in pieces:
             with self._lock:
@@ -107,20 +107,20 @@ class Staging:
                 self.add(key, self._named(file, total))
 
     def add(self, key: str, path: Path) -> None:
-        """Take over a whole file at a `new_path`."""
+        """Register a complete file under `key`. Its `path` must come from `new_path`."""
         self.discard([key])
         self._whole[key] = path
 
     def has(self, key: str) -> bool:
-        """Return whether a file is whole."""
+        """Return whether the file `key` has been received completely."""
         return os.path.lexists(self._whole.get(key, ""))
 
     def take(self, key: str) -> Path | None:
-        """Return a whole file, which then is the caller's."""
+        """Hand a complete file over to the caller and return its path, or None if there is none."""
         return self._whole.pop(key, None) if self.has(key) else None
 
     def discard(self, keys: Iterable[str]) -> None:
-        """Forget these files, whole or not."""
+        """Delete these staged files, whether they are complete or partial."""
         with self._lock:
             for key in keys:
                 with suppress(KeyError, OSError):
@@ -129,7 +129,7 @@ class Staging:
                     self._whole.pop(key).unlink()
 
     def close(self) -> None:
-        """Remove the folder."""
+        """Delete all staged files and the staging directory."""
         with self._lock:
             self._is_closed = True
             self.discard(list(self._partial))
@@ -151,11 +151,11 @@ class Staging:
     def _named(self, file: IO[bytes], size: int) -> Path:
         file.flush()
         if size >= CHUNK_BYTES:
-            # Older checkpoints may be deleted next, so this one must outlast a power cut.
+            # Older checkpoints may be deleted next, so this file must survive a power failure.
             os.fdatasync(file)
         path = self.new_path()
         try:
-            # Python only follows this link if it is given some descriptor.
+            # Python only follows the /proc symlink if it is given a directory descriptor.
             os.link(f"/proc/self/fd/{file.fileno()}", path, src_dir_fd=file.fileno())
         except OSError:
             file.seek(0)
@@ -165,7 +165,7 @@ class Staging:
 
 
 def is_abandoned(folder: Path) -> bool:
-    """Return whether no living run has locked this folder."""
+    """Return whether no running process holds a lock on this file or directory."""
     try:
         handle = os.open(folder, os.O_RDONLY)
     except OSError:
@@ -180,7 +180,7 @@ def is_abandoned(folder: Path) -> bool:
 
 
 def digest_of(handle: int, size: int) -> str:
-    """Return a hash of a file's first bytes."""
+    """Return a hash of the first `size` bytes of an open file."""
     hashed = xxhash.xxh3_128()
     for offset in range(0, size, CHUNK_BYTES):
         hashed.update(os.pread(handle, min(CHUNK_BYTES, size - offset), offset))
@@ -188,14 +188,14 @@ def digest_of(handle: int, size: int) -> str:
 
 
 def digest_at(path: Path) -> str:
-    """Return a hash of a whole file; it is empty if the file cannot be read."""
+    """Return a hash of a file's contents, or an empty string if the file cannot be read."""
     with suppress(OSError), path.open("rb", 0) as file:
         return digest_of(file.fileno(), os.fstat(file.fileno()).st_size)
     return ""
 
 
 def hard_link_or_copy(source: Path, target: Path) -> None:
-    """Give a file a second name, or copy it where the file system cannot do that."""
+    """Hard-link `source` to `target`, or copy it if a hard link cannot be created."""
     try:
         os.link(source, target, follow_symlinks=False)
     except OSError:
@@ -204,7 +204,7 @@ def hard_link_or_copy(source: Path, target: Path) -> None:
 
 @contextmanager
 def beside(source: Path, target: Path) -> Iterator[Path]:
-    """Yield a hidden name next to `target`, which stands for `source` on another file system."""
+    """Temporarily move `source` to a hidden path on `target`'s file system, and yield that path."""
     near = target.with_name(f"{OURS}-{uuid.uuid4().hex}")
     try:
         if os.path.lexists(source):
@@ -216,7 +216,7 @@ def beside(source: Path, target: Path) -> Iterator[Path]:
 
 
 def move(source: Path, target: Path) -> None:
-    """Replace `target` at once, even if it lies on another file system."""
+    """Atomically replace `target` with `source`, even across file systems."""
     try:
         source.replace(target)
     except OSError as error:
@@ -227,7 +227,7 @@ def move(source: Path, target: Path) -> None:
 
 
 def swap(ours: Path, theirs: Path) -> None:
-    """Exchange two names at once, of which either may be free. No file is ever overwritten."""
+    """Swap two paths, atomically where supported. Either path may be missing."""
     if not os.path.lexists(ours):
         theirs.rename(ours)
         return
@@ -239,7 +239,7 @@ def swap(ours: Path, theirs: Path) -> None:
         number = ctypes.get_errno()
     if number not in (errno.ENOSYS, errno.EINVAL):
         raise OSError(number, os.strerror(number), str(theirs))
-    # Network file systems lack that call.
+    # Network file systems do not support renameat2.
     old = ours.with_name(f"{ours.name}.old")
     if flags == _EXCHANGE:
         hard_link_or_copy(theirs, old)
@@ -250,5 +250,5 @@ def swap(ours: Path, theirs: Path) -> None:
 
 @cache
 def _libc() -> ctypes.CDLL:
-    """Load it late, since a host without Linux must get as far as the line that says so."""
+    """Load libc lazily, so that a non-Linux host can still report that it is unsupported."""
     return ctypes.CDLL(None, use_errno=True)

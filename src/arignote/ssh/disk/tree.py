@@ -1,12 +1,12 @@
-"""The listing of a whole folder, packed so that a million files take little time and memory.
+"""Scan a directory tree into a compact binary listing that scales to millions of files.
 
-A tree has one string of bytes for each folder:
+A `Tree` has one *packed* byte string per directory, which consists of:
 
-    the names in the order of the file system, joined by slashes; a zero byte
-    the targets of the links, as JSON; a zero byte
-    for each name, five numbers of `lstat`
+    the names in file system order, joined by slashes; a zero byte
+    the symlink targets, as JSON; a zero byte
+    five `lstat` fields for each name
 
-Most folders are the same in every run. We compare those as bytes, and only unpack the others.
+Most directories do not change between runs, so we compare bytes and unpack only what differs.
 """
 
 from __future__ import annotations
@@ -30,33 +30,33 @@ from arignote.ssh.disk.listing import CACHES, Listing, entry_of
 from arignote.ssh.worker.placeholders import is_placeholder
 
 Tree = dict[str, bytes]
-"""The packed folders by their relative paths, which end with a slash. That of the top is empty."""
+"""Packed listings, keyed by relative directory path with a trailing slash ("" for the root)."""
 MOST_HARD_LINKED = 100
-"""Each barrier looks at about so many files with several names. More of them are a data set."""
+"""Roughly how many hard-linked files each barrier checks. Any more are likely a dataset."""
 _DATA_SET_FILES = 500
 _FIELDS = attrgetter("st_mode", "st_size", "st_mtime_ns", "st_ctime_ns", "st_ino")
 _ROW = struct.Struct("<qqqqQ")
 ROW_OF_SYMLINK = _ROW.pack(stat.S_IFLNK, 0, 0, 0, 0)
 _NO_FILE = re.compile(rb"[^\x80-\x8f]")
-"""The second byte of the mode of anything but a regular file."""
+"""Matches the second byte of `st_mode` for anything except a regular file."""
 
 
 class Scan:
-    """Lists the folders below `root`, which is a path without links. No link is followed.
+    """A recursive scan of the resolved directory `root` that does not follow symlinks.
 
     Args:
-        is_filtered: whether to leave out secret names, and links that lead outside. What only a
-            file's contents can show is left to `privacy.why_it_stays`.
-        keeps_symlinks: whether to list the links that lead outside all the same.
-        before_reading: is called with each folder, which lets a watch begin in time.
+        is_filtered: whether to skip secret names and symlinks that point outside `root`. Checks
+            that need a file's contents are left to `privacy.why_it_stays`.
+        keeps_symlinks: whether to list symlinks that point outside `root` despite the filter.
+        before_reading: called before each directory is read, so that it can be watched first.
 
     Attributes:
-        left_out: the paths that the filter has left out, each with the reason.
+        left_out: the paths that were filtered out, each with the reason.
         sensitive: the listed paths that may hold secrets.
-        caches: the paths of the caches, which no listing has.
-        symlinks: the targets of the links that lead outside, and were kept.
-        followed: the inodes of the links that are listed as their targets; see `OutsideScan`.
-        hard_linked: some of the files that have several names.
+        caches: the cache directories that were found. They are never listed.
+        symlinks: the targets of the listed symlinks that point outside `root`.
+        followed: the inodes of the symlinks that are listed as their targets; see `OutsideScan`.
+        hard_linked: some of the files that have multiple hard links.
         skips_excluded: whether to leave out the paths that `.arignoteignore` excludes.
     """
 
@@ -79,14 +79,14 @@ class Scan:
         self._before_reading = before_reading
 
     def folders(self) -> Iterator[tuple[str, bytes]]:
-        """Yield the items of the tree, each folder before those in it."""
+        """Yield (relative path, packed listing) for each directory, parents before children."""
         waiting = [""]
         while waiting:
             folder = waiting.pop()
             yield folder, self.pack(folder, waiting)
 
     def pack(self, folder: str, subfolders: list[str]) -> bytes:
-        """Return one folder, and append those in it to `subfolders`."""
+        """Return a directory's packed listing, and append its subdirectories to `subfolders`."""
         if self._before_reading:
             self._before_reading(folder)
         whole, targets = f"{self.root}/{folder}", {}
@@ -136,7 +136,7 @@ class Scan:
                     linked = [n for n, s in pairs if s.st_nlink > 1 and stat.S_ISREG(s.st_mode)]
                     self.hard_linked.update(folder + name for name in linked[:MOST_HARD_LINKED])
                 return names, list(starmap(pack, map(_FIELDS, found)))
-            # A file has vanished meanwhile.
+            # A file was deleted during the scan, so retry one file at a time.
             rows = {}
             for name in names:
                 with suppress(OSError):
@@ -146,7 +146,7 @@ class Scan:
             os.close(handle)
 
     def _target(self, path: str) -> str:
-        """Return a link's target; it is empty if the link is left out."""
+        """Return a symlink's target, or an empty string if the symlink is filtered out."""
         with suppress(OSError):
             target = listing.target_of(self.root, path)
             if not self._is_filtered or listing.stays_inside(path, target):
@@ -159,12 +159,12 @@ class Scan:
 
 
 def row_of(status: os.stat_result) -> bytes:
-    """Return the numbers that a packed folder has for one name."""
+    """Pack an `lstat` result into one row of a binary directory listing."""
     return _ROW.pack(*_FIELDS(status))
 
 
 def retargeted(tree: Tree, symlinks: Iterable[str], targets: Mapping[str, str]) -> Tree:
-    """Return a tree in which these links have these `targets`; those without one are left out."""
+    """Return a copy of `tree` with new symlink `targets`, dropping `symlinks` that have none."""
     by_folder: dict[str, list[str]] = {}
     for path in symlinks:
         by_folder.setdefault(listing.parent_of(path), []).append(path)
@@ -184,30 +184,30 @@ def retargeted(tree: Tree, symlinks: Iterable[str], targets: Mapping[str, str]) 
 
 
 def sizes_of_files(packed: bytes) -> list[int]:
-    """Return the sizes of a packed folder's files. That of a folder depends on the file system."""
+    """Return the sizes of the regular files in a packed directory listing."""
     rows = _ROW.iter_unpack(packed.split(b"\0", 2)[2])
     return [row[1] for row in rows if stat.S_ISREG(row[0])]
 
 
 def names_in(packed: bytes) -> list[str]:
-    """Return the names of a packed folder, in the order of the file system that was listed."""
+    """Return the names in a packed directory listing, in the original file system order."""
     joined = packed.partition(b"\0")[0]
     return os.fsdecode(joined).split("/") if joined else []
 
 
 def totals(packed: bytes) -> tuple[int, int, int]:
-    """Return the number of a packed folder's entries, their bytes, and their latest ctime."""
+    """Return the entry count, total size and latest ctime of a packed directory listing."""
     numbers = memoryview(packed.split(b"\0", 2)[2]).cast("q")
     return len(numbers) // 5, sum(numbers[1::5]), max(numbers[3::5], default=0)
 
 
 def largest(packed: bytes) -> int:
-    """Return the size of a packed folder's largest entry."""
+    """Return the size of the largest entry in a packed directory listing."""
     return max(memoryview(packed.split(b"\0", 2)[2]).cast("q")[1::5], default=0)
 
 
 def unpacked(tree: Mapping[str, bytes], folders: Iterable[str]) -> Listing:
-    """Return the entries of these folders, as far as the tree has them."""
+    """Unpack the given directories of `tree` into entries, skipping those that are not in it."""
     found: Listing = {}
     for folder in filter(tree.__contains__, folders):
         _, targets, rows = tree[folder].split(b"\0", 2)
@@ -219,12 +219,12 @@ def unpacked(tree: Mapping[str, bytes], folders: Iterable[str]) -> Listing:
 
 
 def digest(packed: bytes) -> str:
-    """Return a short text that differs for any other packed folder."""
+    """Return a short hash of a packed directory listing."""
     return xxhash.xxh3_64_hexdigest(packed)
 
 
 def write(tree: Tree, file: IO[bytes]) -> None:
-    """Write a tree: a line of JSON with the length of each folder, and then the folders."""
+    """Serialize a tree as a JSON line with each listing's length, followed by the listings."""
     file.write(
         json.dumps({folder: len(entries) for folder, entries in tree.items()}).encode() + b"\n"
     )
@@ -232,7 +232,7 @@ def write(tree: Tree, file: IO[bytes]) -> None:
 
 
 def read(file: IO[bytes]) -> Tree:
-    """Return the tree that `write` has written; raise a ValueError if it is not whole."""
+    """Read a tree that was serialized by `write`, and raise a ValueError if it is truncated."""
     sizes = json.loads(file.readline())
     tree = {folder: file.read(size) for folder, size in sizes.items()}
     if sum(map(len, tree.values())) != sum(sizes.values()):

@@ -1,4 +1,4 @@
-"""Linux's inotify tells us which paths are written, whatever the size of the folder."""
+"""Detect file changes with Linux's inotify, which avoids rescanning large directories."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ _MOVED_FROM, _MOVED_TO, _CREATE, _DELETE = 0x40, 0x80, 0x100, 0x200
 _MASK = _MODIFY | _ATTRIB | _CLOSE_WRITE | _MOVED_FROM | _MOVED_TO | _CREATE | _DELETE
 _OVERFLOW, _IGNORED, _IS_FOLDER = 0x4000, 0x8000, 0x40000000
 _OPTIONS = 0x1000000 | 0x2000000 | 0x4000000
-"""Watch only folders, follow no link, and ignore files that have been removed."""
+"""Watch only directories, do not follow symlinks, and ignore files that were unlinked."""
 _EVENT = struct.Struct("iIII")
 _BUFFER_BYTES = 1 << 18
 _PAUSE_SECONDS = 0.02
-"""Meanwhile, the kernel merges the events of a large file that is being written."""
+"""During this pause, the kernel coalesces the events of a large file that is being written."""
 _DYING_SECONDS = 2.0
 _FULL_BLOCKS = 16
 _OF_WINDOWS = ("9p", "drvfs")
 _NOT_OF_LINUX = "Use a directory on a native Linux file system instead of a Windows drive."
 MOUNTED = "other hosts mount it"
-"""The user can do nothing about this reason why inotify misses changes, so it gets no line."""
+"""A reason why inotify misses changes. The user cannot fix it, so no warning is printed."""
 
 
 class _Inotify:
-    """A queue of events, which a thread empties so that it does not overflow."""
+    """An inotify instance whose event queue is drained by a background thread to avoid overflow."""
 
     def __init__(self, root: Path) -> None:
         self.root, self._library = root, ctypes.CDLL(None, use_errno=True)
@@ -52,7 +52,7 @@ class _Inotify:
             threading.Thread(target=self._follow, daemon=True).start()
 
     def add(self, folder: str) -> bool:
-        """Watch a folder; return False if the system allows no more watches."""
+        """Watch a directory, and return False if the system's inotify limits have been reached."""
         with self._lock:
             if self._is_closed:
                 return False
@@ -62,7 +62,7 @@ class _Inotify:
             return watch >= 0 or ctypes.get_errno() not in (errno.ENOSPC, errno.ENOMEM)
 
     def close(self) -> None:
-        """Stop watching."""
+        """Stop watching for file changes."""
         with self._lock:
             self._is_closed = True
 
@@ -78,7 +78,7 @@ class _Inotify:
 
     def _drain(self) -> None:
         with suppress(BlockingIOError):
-            # A read that fails would allocate its buffer, and raise an exception.
+            # Poll first, because a failing read would allocate its buffer and raise an exception.
             while not self._is_closed and self._ready.poll(0):
                 for watch, mask, cookie, name in _parse(os.read(self._handle, _BUFFER_BYTES)):
                     if mask & _IGNORED:
@@ -90,7 +90,7 @@ class _Inotify:
                         self._note(mask, cookie, path)
 
     def _forget(self, folder: str) -> None:
-        """A watch follows its folder, whose later events must not appear under the old name."""
+        """Drop the watches under a renamed directory, so that events do not use its old path."""
         self._folders = {w: f for w, f in self._folders.items() if not f.startswith(folder)}
 
     def _note(self, mask: int, cookie: int, path: str) -> None:
@@ -98,17 +98,17 @@ class _Inotify:
 
 
 class Writes(_Inotify):
-    """The paths that may have changed.
+    """Tracks which paths under `root` may have changed, based on inotify events.
 
     Args:
-        may_probe: whether we may create a folder in `root` for a moment.
+        may_probe: whether we may create a temporary directory in `root` to test inotify.
 
     Attributes:
-        why_unwatched: why inotify misses changes, so that we must scan; empty if it misses none.
-        has_events: is set by each event.
-        unclosed: the files that were written and not closed since.
-        incomplete: the files that a process had open when it was killed (`worker/sentinels.py`),
-            or has closed on a full disk. We only look for them if `finds_incomplete` is set.
+        why_unwatched: why inotify misses changes, so that we must scan instead; otherwise empty.
+        has_events: a `threading.Event` that is set when something changes.
+        unclosed: the files that were written and have not been closed yet.
+        incomplete: the files that a process had open when it was killed (`worker/sentinels.py`), or
+            closed while the disk was full. Only tracked if `finds_incomplete` is set.
     """
 
     def __init__(self, root: Path, why_unwatched: str = "", *, may_probe: bool = True) -> None:
@@ -127,7 +127,10 @@ class Writes(_Inotify):
             self.why_unwatched = _NOT_OF_LINUX
 
     def follow(self, folder: str) -> None:
-        """Watch a folder. An absolute one has sentinels, or the targets of placeholders."""
+        """Start watching a directory, and set `why_unwatched` if an inotify limit is reached.
+
+        An absolute path is for a directory of worker sentinels or placeholder targets.
+        """
         if not (self.why_unwatched or self.add(folder)):
             self.why_unwatched = (
                 "Use sysctl to raise the limits fs.inotify.max_user_watches and "
@@ -135,7 +138,7 @@ class Writes(_Inotify):
             )
 
     def take(self) -> dict[str, bool]:
-        """Return the paths since the last call, each with whether its bytes were written.
+        """Return the paths changed since the last call, each with whether its data was modified.
 
         An empty path means that events were lost.
         """
@@ -152,26 +155,26 @@ class Writes(_Inotify):
             return not (self._paths or self._moves)
 
     def may_concern(self, path: str) -> bool:
-        """Return whether the next `take` may show a change of this path."""
+        """Return whether `path` may have changed since the last call to `take`."""
         with self._lock:
             self._drain()
             is_named = any(map(self._paths.__contains__, ("", path, *ancestors(path))))
         return is_named or bool(self.why_unwatched)
 
     def take_moves(self) -> list[Move]:
-        """Return the deletions and renames since the last call, with this host's times."""
+        """Return the deletions and renames since the last call, timed by this host's clock."""
         with self._lock:
             moves, self._moves = self._moves, {}
         return list(moves.values())
 
     def forget_moves(self, sources: Collection[str]) -> None:
-        """We have just replaced or removed these paths ourselves, which is no news."""
+        """Discard the pending renames and deletions of paths that Arignote itself just changed."""
         with self._lock:
             self._drain()
             self._moves = {key: m for key, m in self._moves.items() if m.source not in sources}
 
     def is_incomplete(self, path: str) -> bool:
-        """Return whether a file that is closed by now may lack its end."""
+        """Return whether a closed file may be truncated due to a killed writer or a full disk."""
         with self._lock:
             self._drain()
         return path in self.incomplete
@@ -184,7 +187,7 @@ class Writes(_Inotify):
         return max(self._dying.values(), default=0) > time.monotonic()
 
     def _probe(self) -> None:
-        """WSL2 accepts watches on the subfolders of /mnt/c, but never sends an event for them."""
+        """Test that inotify works: under /mnt/c, WSL2 accepts watches but never sends events."""
         with suppress(OSError), tempfile.TemporaryDirectory("", f"{OURS}-", self.root) as folder:
             self.follow(f"{Path(folder).name}/")
             Path(folder, "probe").touch()

@@ -12,21 +12,22 @@ from pathlib import Path
 
 READ_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
 _forked: dict[tuple[int, int], set[Path]] = {}
-"""By the device and inode of a file, the workers' descriptors of it that a child has inherited."""
+"""The workers' file descriptors that a child process inherited, keyed by (device, inode)."""
 
 
 @contextmanager
 def leased(path: Path) -> Iterator[bool | None]:
-    """Yield whether a file is open or mapped for writing; None if Linux does not tell us.
+    """Try to take a read lease on a file, and yield whether the file is open for writing.
 
-    Linux gives no lease on such a file. If it gives one, new writers wait until the block ends.
+    None means unknown. Linux denies the lease if the file is open or mapped for writing. While the
+    lease is held, new writers block.
     """
     with ExitStack() as stack:
         is_open: bool | None = None
         with suppress(OSError):
             handle = os.open(path, READ_FLAGS)
             stack.callback(os.close, handle)
-            # A new writer makes the kernel send us a signal. This one is ignored.
+            # The kernel signals us when a writer opens the file. SIGURG is ignored by default.
             fcntl.fcntl(handle, fcntl.F_SETSIG, signal.SIGURG)
             try:
                 fcntl.fcntl(handle, fcntl.F_SETLEASE, fcntl.F_RDLCK)
@@ -37,7 +38,10 @@ def leased(path: Path) -> Iterator[bool | None]:
 
 
 def is_being_written(path: Path) -> bool | None:
-    """Like `leased`, but a descriptor that a worker's child has only inherited does not count."""
+    """Return whether a file is open for writing, or None if that cannot be determined.
+
+    Descriptors that a worker's child process has merely inherited do not count.
+    """
     with leased(path) as is_open:
         pass
     if not (is_open and (file := _file_at(path)) in _forked):
@@ -49,7 +53,7 @@ def is_being_written(path: Path) -> bool | None:
 
 
 def note_fork(pid: int, descriptors: Iterable[int]) -> None:
-    """A worker forks, as for a loader, which would keep these files open after it closes them."""
+    """Record the file descriptors that a worker's child, such as a data loader, will inherit."""
     for descriptor in (Path(f"/proc/{pid}/fd/{number}") for number in descriptors):
         _forked.setdefault(_file_at(descriptor), set()).add(descriptor)
 
@@ -65,12 +69,12 @@ def is_locked(path: Path) -> bool:
 
 
 def has_writer_without_append(path: Path) -> bool:
-    """Return whether a process writes at its own position, and so over what others append."""
+    """Return whether a process has the file open for writing without `O_APPEND`."""
     return any(not flags & os.O_APPEND for _, flags in _writers_of(path))
 
 
 def type_of_device(device: int) -> str:
-    """Return a text that begins with the name of a file system's type."""
+    """Return a device's mount information, which starts with the file system type."""
     return _types_of_devices().get(device, "")
 
 
@@ -102,7 +106,7 @@ def _file_at(path: Path) -> tuple[int, int]:
 
 
 def _is_remote(handle: int) -> bool:
-    """NFS and other network file systems refuse leases, also on files that nobody writes."""
+    """Return whether a file is on NFS or SMB, which deny leases even if there is no writer."""
     return type_of_device(os.fstat(handle).st_dev).startswith(("nfs", "cifs", "smb"))
 
 
