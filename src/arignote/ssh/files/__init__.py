@@ -1,9 +1,10 @@
-"""Before the workers start, give each host that does not share the working folder a copy of it.
+"""Copy the user's files to the remote hosts before the workers start.
 
-Such a host works in a *mirror*, which is a folder in our cache. Both sides list their files, and
-`mirror_set.py` and `mirror.py` find what differs. rsync or tar only carries the bytes. From then
-on, `ssh/sync/` keeps the copies alike.
+A host that does not share the working directory runs in a *mirror*, a copy of the directory in
+Arignote's cache. Both sides list their files, `mirror_set.py` and `mirror.py` compute the
+differences, and rsync or tar only transfers the data. During the run, `ssh/sync/` keeps the copies
+synchronized.
 
-`hub_copies.py` sends models and data sets from the Hugging Face cache. `run_notes.py` remembers a
-run's mirrors until their files have come back.
+`hub_copies.py` uploads models and datasets from the Hugging Face cache. `run_notes.py` records a
+run's mirrors until their files have been copied back.
 """

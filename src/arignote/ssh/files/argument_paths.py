@@ -1,4 +1,4 @@
-"""Find the paths in a script's arguments: alone, after `key=`, in lists, and in JSON."""
+"""Find paths in a script's arguments, including after `key=` and inside lists and JSON."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 _END = r"[,:;\"'\])}]|\s+(?=[-/~.])|$"
-"""A space only ends a path if another path or an option follows."""
+"""Whitespace only ends a path if another path or an option follows."""
 _START = re.compile(
     rf"(?:^|(?<=[=,:;\s\"'\[({{@])|(?<=file://))(?=/(?!/)|~/|(?:\./)?\.\.(?:/|{_END}))"
 )
@@ -22,10 +22,10 @@ _MOST_CHARACTERS = 4096
 
 
 class Named(NamedTuple):
-    """The characters from `start` to `end` of an argument name `path`, which may not exist.
+    """A path in a command-line argument, at characters `start` to `end`. It may not exist.
 
     Attributes:
-        matches: if a pattern such as `/*.tar` follows, the paths that it matches.
+        matches: if a glob pattern such as `/*.tar` follows, the paths that it matches.
     """
 
     start: int
@@ -35,10 +35,10 @@ class Named(NamedTuple):
 
 
 def paths_in(word: str, root: Path) -> Iterator[Named]:
-    """Yield the paths that would mean something else in a copy of the working folder `root`.
+    """Yield the paths in an argument that start with `/`, `~/` or `..` and may need rewriting.
 
-    Of a path that leads into that folder, only the part up to there is yielded. So we follow no
-    link in it, which another host may have made.
+    For a path inside the working directory `root`, only the prefix that leads there is yielded.
+    This avoids following symlinks in `root`, which another host may have created.
     """
     done = 0
     for start in (found.start() for found in _START.finditer(word)):
@@ -49,7 +49,7 @@ def paths_in(word: str, root: Path) -> Iterator[Named]:
 
 
 def speaks_of_output(before: str) -> bool:
-    """Return whether the option that this text ends with names an output or a save.
+    """Return whether `before` ends with an option that suggests an output path, like `--save`.
 
     >>> list(map(speaks_of_output, ["--output_dir ", "a saveTo=", "-o ", "--timeout ", "--out a "]))
     [True, True, True, False, False]
@@ -58,7 +58,7 @@ def speaks_of_output(before: str) -> bool:
 
 
 def rewritten(word: str, named: list[Named], location: Callable[[Named], str | None]) -> str:
-    """Return an argument in which each path is replaced by its `location`, if it has one."""
+    """Return the argument `word` with each path replaced by `location(path)`, if that is set."""
     for argument in reversed(named):
         if new := location(argument):
             word = word[: argument.start] + new + word[argument.end :]
@@ -66,7 +66,7 @@ def rewritten(word: str, named: list[Named], location: Callable[[Named], str | N
 
 
 def real_path(text: str | Path, root: Path) -> Path:
-    """Return a path without links. A file keeps its name, by which scripts know its format."""
+    """Resolve a path's symlinks, but keep a file's name, because scripts rely on its extension."""
     path = root / os.path.expanduser(text)  # noqa: PTH111
     if os.path.isfile(path):  # noqa: PTH113
         return Path(os.path.realpath(path.parent), path.name)
@@ -74,19 +74,19 @@ def real_path(text: str | Path, root: Path) -> Path:
 
 
 def is_folder(path: Path) -> bool:
-    """Like `Path.is_dir`, but without an error for a path that only another host may read."""
+    """Return whether `path` is a directory. Unlike `Path.is_dir`, ignore permission errors."""
     return os.path.isdir(path)  # noqa: PTH112
 
 
 def _is_no_path(word: str, start: int) -> bool:
-    """Two dots within a text mean no folder, and `host:/data` lies on another machine."""
+    """Return whether a match is not a local path, such as `..` within text or `host:/data`."""
     if word[start:].startswith("..") and not word[start:].startswith("../"):
         return not (word[:start][-1:] in "=" and word[start:] == "..")
     return _REMOTE.fullmatch(word, 0, start) is not None
 
 
 def _path_at(text: str, root: Path) -> Named:
-    """Return the longest path that exists at the beginning of `text`, or else the shortest."""
+    """Return the longest existing path at the start of `text`, or else the shortest candidate."""
     ends = [found.start() for found in _ENDS.finditer(text, 1)]
     existing = [end for end in ends if os.path.lexists(root / os.path.expanduser(text[:end]))]  # noqa: PTH111
     end = len(text[: existing[-1] if existing else ends[0]].rstrip("/")) or 1

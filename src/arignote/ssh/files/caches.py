@@ -1,7 +1,7 @@
-"""Find what a mirror's caches have kept, although the user has deleted or rebuilt it.
+"""Find stale cache files on a remote host that the user has deleted or rebuilt locally.
 
-Caches are not copied, so each host fills its own. A user who deletes one expects that the next run
-prepares the data anew, and must not train with an old version on another host.
+Caches are not copied, so each host fills its own. A user who deletes a cache expects the next run
+to prepare the data again, so remote hosts must not keep training on the old version.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _SELF_CHECKING = "__pycache__"
 
 
 def describe(root: Path, caches: Iterable[str], record: Path) -> tuple[list[str], float]:
-    """On the mirror's host: return the upper paths of its caches, and the time since their use."""
+    """Return the paths in a remote host's cache directories, and the seconds since last use."""
     waiting = deque(path for path in caches if Path(path).name != _SELF_CHECKING)
     paths = list(waiting)
     while waiting and len(paths) < _MOST_PATHS:
@@ -34,7 +34,7 @@ def describe(root: Path, caches: Iterable[str], record: Path) -> tuple[list[str]
 
 
 def outdated(root: Path, paths: Sequence[str], idle_seconds: float) -> list[str]:
-    """On the launcher's host: return the paths that are missing here, or were written since."""
+    """Return the remote cache paths that are missing locally or were modified since last use."""
     used_at = time.time() - idle_seconds
 
     def is_outdated(path: Path) -> bool:

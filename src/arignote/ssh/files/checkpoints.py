@@ -1,7 +1,7 @@
-"""Find what the Hugging Face Trainer has left half written.
+"""Find the checkpoints that the Hugging Face Trainer did not finish writing.
 
-Worker 0 writes the weights and the optimizer, then `trainer_state.json`, and then deletes older
-checkpoints. Meanwhile, each worker writes its random state, for which nobody waits.
+Rank 0 writes the weights and the optimizer state, then `trainer_state.json`, and then deletes older
+checkpoints. Meanwhile, each worker writes its RNG state without any synchronization.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from pathlib import Path
 
 
 def half_written(begun: Collection[Path], workers: int, since: float) -> Iterator[Path]:
-    """Yield what must go, so that `get_last_checkpoint` finds a checkpoint that loads.
+    """Yield the paths to move away so that `get_last_checkpoint` finds a loadable checkpoint.
 
     Args:
-        begun: the checkpoints that the Trainer has begun to write since the workers' start.
-        workers: how many random states a whole one has here; 0 if some may be on other disks.
-        since: the time of that start.
+        begun: the checkpoints that the Trainer began to write since the workers started.
+        workers: the expected number of RNG state files, or 0 if some may be on other hosts.
+        since: the time at which the workers started.
     """
     for folder in sorted(
         checkpoint for checkpoint in begun if checkpoint.is_dir() and _step(checkpoint) is not None
@@ -28,7 +28,7 @@ def half_written(begun: Collection[Path], workers: int, since: float) -> Iterato
         if is_worse or not _has_state(folder) or _has_old_state(folder, since):
             yield folder
         else:
-            # The Trainer can do without a random state, but not load a part of one.
+            # The Trainer tolerates a missing RNG state file, but fails on a truncated one.
             yield from (file for file in _random_states(folder) if not zipfile.is_zipfile(file))
 
 
@@ -49,7 +49,8 @@ def _has_old_state(folder: Path, since: float) -> bool:
     """Return whether the Trainer was overwriting an earlier checkpoint of the same step."""
     state = (folder / "trainer_state.json").stat()
     weights = [*folder.glob("*.safetensors"), *folder.glob("*.bin"), *folder.glob("optimizer.pt")]
-    # Either sign alone may deceive: callbacks add weights later, and a file server has its clock.
+    # Neither sign is reliable alone: callbacks add weights later, and a file server's clock may
+    # differ from ours.
     return state.st_ctime < since and any(
         file.lstat().st_mtime_ns > state.st_mtime_ns for file in weights
     )
@@ -66,7 +67,7 @@ def _has_random_states(folder: Path, workers: int) -> bool:
 
 
 def _can_be_spared(folder: Path, workers: int) -> bool:
-    """Return whether it is the newest checkpoint, and the one before it is whole."""
+    """Return whether `folder` is the newest checkpoint and the previous checkpoint is complete."""
     steps = {
         step: sibling for sibling in folder.parent.iterdir() if (step := _step(sibling)) is not None
     }

@@ -1,7 +1,7 @@
-"""Give a mirror's newest files the order of ctimes that the originals have.
+"""Make the newest files on a remote host have the same ctime order as their local originals.
 
-Scripts resume from `max(checkpoints, key=os.path.getctime)`. A ctime cannot be set, but each change
-of a file's metadata renews it. The kernel's clock may only tick every 4 ms, so we order few files.
+Scripts resume from `max(checkpoints, key=os.path.getctime)`. A ctime cannot be set, but any
+metadata change updates it. The kernel's clock may only tick every 4 ms, so we order few files.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from arignote.ssh.disk.tree import Tree, totals, unpacked
 
 _MOST_LOOKED_AT = 20_000
 _MOST_ORDERED = 100
-"""We order so many of the newest files, and so many that are the newest of their kind."""
+"""How many of the newest files are ordered, and how many that are the newest of their kind."""
 _MOST_TICK_SECONDS = 0.02
 _DIGITS = re.compile(r"\d+")
 
 
 def put_in_order(root: Path, original: Tree) -> list[str]:
-    """Renew the ctimes in the mirror at `root` as far as needed; return the paths that changed."""
+    """Touch files under `root` to match the ctime order in `original`; return the touched paths."""
     entries = _of_newest_folders(original)
     paths = sorted(entries, key=lambda path: entries[path].ctime_ns)
     kinds: dict[tuple[str, ...], list[str]] = {}
@@ -52,7 +52,7 @@ def _of_newest_folders(tree: Tree) -> Listing:
     sums = {folder: totals(packed) for folder, packed in tree.items()}
     folders, room = [], _MOST_LOOKED_AT
     for folder in sorted(sums, key=lambda path: -sums[path][2]):
-        # The large folders of a data set leave room for the small ones.
+        # Skip large dataset directories, so that they do not use up the budget.
         if sums[folder][0] <= room / 10:
             folders.append(folder)
             room -= sums[folder][0]
@@ -63,6 +63,6 @@ def _of_newest_folders(tree: Tree) -> Listing:
 
 def _ctime(path: Path) -> int:
     with suppress(OSError):
-        # A placeholder leads nowhere, and so has none.
+        # A placeholder is a dangling symlink, so `stat` fails for it.
         return path.stat().st_ctime_ns
     return 0

@@ -1,8 +1,9 @@
-"""Sum up a host's files at some paths, so that two hosts can find one that differs.
+"""Hash the files at given paths, so that two hosts can find out which files differ.
 
-Each host keeps the hashes in `~/.cache/arignote/hashes`, and reads a file again only if `lstat` has
-changed. Above the limit, it reads the same share of each large file. Of too many files, it reads
-those with the rarest suffixes, which are the labels and the indexes.
+Each host caches the hashes in `~/.cache/arignote/hashes`, and rereads a file only if its `lstat`
+result has changed. Above the size limit, it samples the same number of bytes from each large file.
+If there are too many files, it reads those with the rarest extensions, which are usually labels and
+indexes.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ class _Folder(NamedTuple):
 
 
 class Fingerprint:
-    """A folder's key is the index of one of the `paths`, a slash, and its path below that."""
+    """Per-directory hashes of the files at `paths`, for comparison with another host.
+
+    A directory's key is the index of its entry in `paths`, a slash, and its relative path.
+    """
 
     def __init__(self, paths: Sequence[str], most_gb: float) -> None:
         self._paths, self._most_bytes = paths, 1e9 * most_gb
@@ -54,7 +58,7 @@ class Fingerprint:
         self._records: dict[str, dict[str, Any]] = {}
 
     def listed(self) -> Listed:
-        """List the paths. Call this first."""
+        """Scan the paths and summarize their metadata. Call this before the other methods."""
         deadline = time.monotonic() + COUNT_SECONDS
         for key, folder in _folders_at(self._paths):
             if len(self._sizes) > self._most_files and time.monotonic() > deadline:
@@ -73,7 +77,7 @@ class Fingerprint:
         return Listed(Amount(len(self._sizes), sum(self._sizes), is_whole=True), hashes, identity)
 
     def contents(self) -> dict[str, str]:
-        """Return a hash of each folder's contents. Hosts with equal sizes read the same parts."""
+        """Hash each directory's contents. Hosts with equal file sizes sample the same bytes."""
         plan, has_changed = self._plan(), False
         for key, record in self._records.items():
             if record["plan"] != plan:
@@ -84,23 +88,23 @@ class Fingerprint:
                     for name, entry in folder.files().items()
                     if plan[1] is None or Path(name).suffix in plan[1]
                 }
-                # As a text, they cost the next start almost no time.
+                # Store the hashes as one string, which is much faster to load next time.
                 record |= {"plan": plan, "files": json.dumps(files)}
                 record["contents"] = _hash(sorted(self.contents_in(key).items()))
         self._save(has_changed)
         return {key: record["contents"] for key, record in self._records.items()}
 
     def sizes_in(self, key: str) -> dict[str, int]:
-        """Return the size of each file in a folder."""
+        """Return the size of each file in the directory `key`."""
         files = self._folders[key].files() if key in self._folders else {}
         return {name: entry.size for name, entry in files.items()}
 
     def contents_in(self, key: str) -> dict[str, str]:
-        """Return the hash of each file in a folder that `contents` has read."""
+        """Return the file hashes that `contents` computed for the directory `key`."""
         return {name: pair[1] for name, pair in json.loads(self._records[key]["files"]).items()}
 
     def _plan(self) -> list[Any]:
-        """Return how many bytes we read of a file at most, and the suffixes; None means all."""
+        """Return the per-file byte limit and the file extensions to hash. None means no limit."""
         sizes, suffixes = self._sizes, None
         if len(sizes) > self._most_files:
             folders = map(self.sizes_in, self._folders)
@@ -118,7 +122,7 @@ class Fingerprint:
         return {}
 
     def _save(self, has_changed: bool) -> None:
-        # Without room, or with a read-only home, the next start reads the files again.
+        # If the disk is full or read-only, the next launch simply hashes the files again.
         with suppress(OSError):
             if has_changed:
                 self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -133,14 +137,14 @@ class Fingerprint:
 
 
 def has_files(paths: Sequence[str]) -> bool:
-    """Return whether any file lies at these paths."""
+    """Return whether there is any regular file at or below these paths."""
     return any(tree.sizes_of_files(folder.packed) for _, folder in _folders_at(paths))
 
 
 def share_of(sizes: Sequence[int], most_bytes: float) -> int | None:
-    """Return how much of each file we may read; None if all fit.
+    """Return the per-file read limit that keeps the total within `most_bytes`, or None if all fit.
 
-    It is a power of two, so that a new file seldom changes it.
+    The limit is a power of two, so that adding a file rarely changes it.
 
     >>> share_of([10, 20], 30), share_of([10, 1000, 5000], 300)
     (None, 128)
@@ -162,7 +166,7 @@ def _folders_at(paths: Sequence[str]) -> Iterator[tuple[str, _Folder]]:
 
 
 def _hashed(file: Path, entry: Entry, most_bytes: int | None, old: list[str] | None) -> list[str]:
-    """Return a hash of what `lstat` says and how much we read, and one of the bytes."""
+    """Return a file's metadata hash and content hash, reusing `old` if the metadata is the same."""
     size = entry.size if most_bytes is None else min(entry.size, most_bytes)
     if (known := _hash([*entry, size])) == (old and old[0]):
         return old or []

@@ -1,6 +1,6 @@
-"""Add the models and data sets that a command names to the other hosts' Hugging Face caches.
+"""Upload the models and datasets that a command uses to the remote Hugging Face caches.
 
-They go where a download would put them, so a gated model loads there without a token.
+The files are stored where a download would put them, so a gated model loads without a token.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from arignote.ssh.hosts import Hosts
 
 
 class HubCopies:
-    """The entries that these `words` name.
+    """Uploads the locally cached Hub models and datasets that the command `words` refers to.
 
     Args:
-        variables: for a host's name, the arguments of `Torchrun.warm_up`; they say where its
-            caches are.
+        variables: returns a host's arguments for `Torchrun.warm_up`, whose environment variables
+            determine where its caches are.
     """
 
     def __init__(
@@ -44,12 +44,12 @@ class HubCopies:
         self._ids: set[str] | None = None
         self._said: set[str] = set()
         self.unsent: dict[str, dict[str, Amount]] = defaultdict(dict)
-        """For each host, the entries that it lacks, and that exceed the limit."""
+        """For each host, the missing models and datasets that exceed the size limit."""
 
     def send(self, names: Sequence[str]) -> None:
-        """Give these hosts the files that they lack."""
+        """Upload the model and dataset files that are missing on the hosts in `names`."""
         if self._ids is None:
-            # Before a restart, another host may have written the files that the command names.
+            # Search only once, because by a restart another host may have modified these files.
             self._ids = hub_cache.ids_in(self._words)
         for title, folders in hub_cache.entries(self._ids):
             for cache, entry in folders:
@@ -73,7 +73,7 @@ class HubCopies:
             ),
         }
         listed = dict(OutsideRoot([root], root).scan().folders())
-        # A link that has stayed one leads to a blob of this entry.
+        # Any symlink that the scan did not follow points to a blob of this cache entry.
         sizes = {
             path: (root / path).stat().st_size
             for path, entry in tree.unpacked(listed, listed).items()

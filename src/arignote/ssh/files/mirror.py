@@ -1,18 +1,18 @@
-"""An agent's mirror of a folder of the launcher's host.
+"""Manage a mirror, a remote host's cached copy of a local directory, on the remote side.
 
     ~/.cache/arignote/mirrors/NAME-1/
-        lock            the agent of a run holds it
-        unfinished      exists from the workers' start until all their files have come back
-        trees           the launcher's listing and the mirror's, as of the last transfer
-        record.json     the paths that have changed on both sides since, and those under way
-        journal         what has changed during the last start of the workers; see `disk/journal.py`
-        awaited/        files on their way, the placeholders' targets, and the workers' sentinels
-        held/TIME/      versions that have lost a conflict, until the launcher has fetched them
+        lock            held by the agent (the helper process) of the run that uses the mirror
+        unfinished      exists from the workers' start until all their files are copied back
+        trees           the local and the remote listing, as of the last transfer
+        record.json     the paths that changed on both sides since then, and those in transit
+        journal         what changed since the workers last started; see `disk/journal.py`
+        awaited/        incoming files, the placeholders' targets, and the workers' sentinels
+        held/TIME/      the losing versions of conflicts, until the launcher fetches them
         saves/          the checkpoints that the Trainer has begun; see `host/saves.py`
         work/FOLDER/    the mirror
-        aside/TIME/     what we cannot bring back, since no record says where it belongs
+        aside/TIME/     backups of files that cannot be copied back, because they have no record
 
-We only delete below that folder, and never through a link.
+We only delete files below this directory, and never through a symlink.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ _LONG_NAME_BYTES = 200
 
 
 class _UnderWay:
-    """Has the paths of an interrupted transfer, and rsync's temporary files for them."""
+    """The set of paths in an interrupted transfer, including rsync's temporary files for them."""
 
     def __init__(self, paths: Iterable[str]) -> None:
         self.paths = set(paths)
@@ -73,15 +73,17 @@ class _UnderWay:
 
 
 class Mirror:
-    """For each transfer to this host, the launcher calls `scan`, `compare`, `prepare` and `commit`.
+    """A remote host's cached copy of a local directory, with the records for incremental updates.
+
+    For each transfer to this host, the launcher calls `scan`, `compare`, `prepare` and `commit`.
 
     Args:
-        root: the folder with our records, which this process has locked.
-        run: tells this run from others.
-        lock: the descriptor that holds that lock.
+        root: the directory that holds the records, which this process has locked.
+        run: the unique ID of this run.
+        lock: the file descriptor that holds the lock.
 
     Attributes:
-        work: the mirror itself.
+        work: the directory that holds the copied files.
         lazy: the paths that got a placeholder in the last transfer.
         theirs: the launcher's tree at the last transfer.
         ours: the mirror's tree after that transfer.
@@ -118,33 +120,33 @@ class Mirror:
 
     @property
     def is_of_this_run(self) -> bool:
-        """Whether this run has begun to fill the mirror."""
+        """Whether the current run was the last one to update this cached copy."""
         return self._last_run == self._run
 
     @property
     def has_record(self) -> bool:
-        """Whether we know which of the mirror's files are copies."""
+        """Whether there is a record of which files in the cached copy came from the local host."""
         return bool(self._last_run)
 
     def unlock(self) -> None:
-        """Leave the mirror to others."""
+        """Release the lock, so that other runs can use this cached copy."""
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
 
     def is_intact(self) -> bool:
-        """Return whether the mirror and its records are still there while the workers run."""
+        """Return whether the cached copy and its records still exist while the workers run."""
         return all(path.exists() for path in (self.work, self.targets, self.root / RECORD))
 
     def scan(self) -> Scanned:
-        """List the mirror."""
+        """Scan the cached copy, and report its caches and whether it has unfetched results."""
         scan = Scan(self.work, is_filtered=False)
         self._now = dict(scan.folders())
         paths, idle_seconds = caches.describe(self.work, scan.caches, self.root / RECORD)
         return Scanned(bool(self.leftovers() or self.held_files()), paths, idle_seconds)
 
     def leftovers(self) -> dict[str, Leftover]:
-        """Return the files that only this mirror had at the last `scan`."""
+        """Return the files that were written on this host but not copied back, as of `scan`."""
         folders = [f for f, packed in self._now.items() if packed != self.ours.get(f)]
         if not (folders and self.has_record):
             return {}
@@ -156,7 +158,7 @@ class Mirror:
             written = journal.written.get(path, UNKNOWN)
             state = WriteState.UNKNOWN if written else WriteState.OPEN
             state = WriteState.CLOSED if is_same(written, entry) else state
-            # Earlier releases noted a file only at a barrier. Otherwise the agent has missed it.
+            # Earlier releases recorded a file only at a barrier. Otherwise, the agent missed it.
             is_long = entry.size > _ONE_WRITE_BYTES
             if state is WriteState.UNKNOWN and is_long and self.unfinished.exists():
                 state = WriteState.OPEN
@@ -170,17 +172,17 @@ class Mirror:
         return found
 
     def held_files(self) -> dict[Path, str]:
-        """Return the files in `held`, each with its path in the folder."""
+        """Map each file that lost a write conflict to its original relative path."""
         files = (file for file in self.held.glob("*/*/**/*") if not file.is_symlink())
         return {f: "/".join(f.relative_to(self.held).parts[2:]) for f in files if f.is_file()}
 
     def note_use(self) -> None:
-        """Note that the workers have used the mirror and its caches until now."""
+        """Update the timestamp that records when the cached copy was last used."""
         with suppress(OSError):
             os.utime(self.root / RECORD)
 
     def compare(self, digests: dict[str, str]) -> list[str]:
-        """Return the folders that have changed on either side, given the launcher's digests."""
+        """Return the directories that changed on either host, given the launcher's hashes."""
         old = {folder: tree.digest(packed) for folder, packed in self.theirs.items()}
         self._differing = {
             folder
@@ -192,12 +194,12 @@ class Mirror:
         return list(self._differing)
 
     def prepare(self, folders: Tree, outdated: list[str], lazy: Collection[str]) -> Prepared:
-        """Make the mirror equal to the launcher's folder, except for the files that must be sent.
+        """Make the cached copy match the local directory, except for files that must be uploaded.
 
         Args:
-            folders: those of `compare` that the launcher has.
-            outdated: the paths in caches that must go.
-            lazy: the files for which a placeholder will do.
+            folders: the launcher's listings of the directories that `compare` returned.
+            outdated: the stale cache paths to delete.
+            lazy: the files that only need a placeholder, because they are downloaded on demand.
         """
         self._wanted = folders
         wanted, now = unpacked(self._wanted, folders), unpacked(self._now, self._differing)
@@ -227,12 +229,12 @@ class Mirror:
             symlink.unlink()
         for path in filter(now.__contains__, self._pending):
             new, old = wanted.get(path), now[path]
-            # rsync sends only the differences from an old file.
+            # Keep an old regular file, because rsync then sends only the differences.
             if new is None or new.type != old.type or old.type == Type.SYMLINK or path in self.lazy:
                 _remove(self.work, path)
         files = sorted(p for p in needed.keys() - self.lazy if needed[p].type == Type.FILE)
         self._check_room(sum(needed[p].size - (now[p].size if p in now else 0) for p in files))
-        # A folder comes before its contents, so no link is left on the way to a path.
+        # Directories sort before their contents, so no parent of a path is still a symlink.
         for path in filter(needed.__contains__, self._pending):
             if needed[path].type == Type.FOLDER:
                 (self.work / path).mkdir(exist_ok=True)
@@ -246,7 +248,7 @@ class Mirror:
         return Prepared(files, digests, kept, str(aside.folder) if kept else "")
 
     def commit(self, withheld: list[str]) -> None:
-        """Note that the files have arrived, except for those that the launcher has `withheld`."""
+        """Record that the upload is complete, and delete the files that the launcher `withheld`."""
         self.lazy.difference_update(withheld)
         for path in withheld:
             _remove(self.work, path)
@@ -265,21 +267,21 @@ class Mirror:
                 for folder in self.theirs
             }
         if self._pending:
-            # After a power cut, a file that was not on the disk yet would count as the run's work.
+            # After a power failure, an unflushed file would be mistaken for the run's output.
             handle = os.open(self.work, os.O_RDONLY)
             ctypes.CDLL(None).syncfs(handle)
             os.close(handle)
         self.journal.unlink(missing_ok=True)
         if self._differing:
             self._save_trees()
-        # The launcher looks at the withheld files again at its next start.
+        # The launcher checks the withheld files again at the next launch.
         self._their_changes = dict.fromkeys(withheld, UNKNOWN)
         self._our_changes = dict(self._their_changes)
         self._pending, self._now, self._wanted = [], {}, {}
         self._save()
 
     def take_over(self, other: Mirror) -> None:
-        """Let this empty mirror of a folder get another one, which has one folder in that."""
+        """Move the files and records of `other` into a subdirectory of this empty cached copy."""
         top = f"{other.work.name}/"
 
         def below(some: Mapping[str, T]) -> dict[str, T]:
@@ -290,26 +292,26 @@ class Mirror:
             below, (other._their_changes, other._our_changes)
         )
         self._pending = [top + path for path in other._pending]
-        # Files without a record would count as the work of a run.
+        # Save the records first, because unrecorded files would count as a run's output.
         self._save_trees()
         self._save()
         other.work.rename(self.work / top)
         other.forget()
 
     def forget(self) -> None:
-        """Remove the records of a mirror whose files are gone."""
+        """Delete the records of a cached copy whose files have been removed."""
         for name in (RECORD, _TREES, self.journal.name):
             (self.root / name).unlink(missing_ok=True)
 
     def _records(self, folders: Collection[str], journal: Journal) -> tuple[Listing, Listing]:
-        """Return what the mirror and the launcher's folder had when they last agreed."""
+        """Return the remote and the local entries as of the last time that they were in sync."""
         return (
             unpacked(self.ours, folders) | self._our_changes | journal.ours,
             unpacked(self.theirs, folders) | self._their_changes | journal.theirs,
         )
 
     def _set_times_of_folders(self, folders: Iterable[str]) -> None:
-        """The Trainer deletes the checkpoint whose folder is the oldest, so these times matter."""
+        """Copy the directories' mtimes, which the Trainer uses to find the oldest checkpoint."""
         paths = {folder[:-1] for folder in folders if folder in self.theirs}
         entries = unpacked(self.theirs, set(map(parent_of, paths)))
         paths |= {path for path, entry in entries.items() if entry.type == Type.FOLDER}
@@ -327,12 +329,12 @@ class Mirror:
             )
 
     def _load(self) -> None:
-        # Without a record, all files count as written by an earlier run, and so are kept.
+        # Without a record, all files count as an earlier run's output, and are backed up.
         with suppress(OSError, ValueError, TypeError, AttributeError):
             run, theirs, ours, pending = json.loads((self.root / RECORD).read_bytes())
             self._their_changes, self._our_changes = listing_in(theirs), listing_in(ours)
             self._last_run, self._pending = run, pending
-            # Release 0.6.0 has written no trees, and had all paths in the record.
+            # Release 0.6.0 wrote no trees, and stored all paths in the record.
             with (self.root / _TREES).open("rb") as file:
                 self.theirs, self.ours = tree.read(file), tree.read(file)
 

@@ -1,4 +1,4 @@
-"""The launcher's side of the mirrors of one folder: open them, and send what has changed."""
+"""Update a directory's mirrors (its cached copies on remote hosts) from the launcher."""
 
 from __future__ import annotations
 
@@ -25,25 +25,25 @@ from arignote.ssh.protocol.agent import MirrorName
 
 NEW = "new"
 Retarget = Callable[[Mapping[str, str]], Mapping[str, Mapping[str, str]]]
-"""Given the targets of the links that lead outside, returns those that each host gets."""
+"""Maps the targets of symlinks that point outside the directory to each host's targets."""
 
 
 class MirrorSet:
-    """The mirrors of a folder on the hosts with these `names`.
+    """The mirrors (cached copies) of one local directory on the remote hosts in `names`.
 
     Args:
-        title: tells these mirrors from those of other paths in that folder, across runs. All paths
-            that do not exist yet share `NEW`.
-        former: the path in it whose mirrors of release 0.8.0 or earlier we take over.
+        title: distinguishes these mirrors from those of other paths in the same directory, across
+            runs. All paths that do not exist yet share `NEW`.
+        former: a path in the directory whose mirrors from release 0.8.0 or earlier are reused.
 
     Attributes:
-        paths: where each of these hosts has its mirror.
-        tree: the listing of the folder at the last `compare`.
-        left_out: the paths that must not travel, each with the reason.
-        lazy: the checkpoints in that listing that only travel if a worker asks for them.
-        is_mounted: whether another host writes into the folder itself, which inotify misses.
-        listed: the scan that has made that listing.
-        watch: has the changes since that listing has begun.
+        paths: the path of the mirror on each host.
+        tree: the listing of the directory at the last `compare`.
+        left_out: the paths that must not be sent, each with the reason.
+        lazy: the checkpoints in the listing that are only downloaded on demand.
+        is_mounted: whether another host writes to the directory directly, which inotify misses.
+        listed: the scan that produced the listing.
+        watch: tracks the changes since that scan began.
     """
 
     listed: Scan
@@ -78,7 +78,7 @@ class MirrorSet:
         self._withheld: dict[str, list[str]] = {}
 
     def open(self, connection: AgentConnection) -> None:
-        """Let a new agent lock its mirror."""
+        """Ask a newly connected host to lock its cached copy, and remember the copy's path."""
         name = connection.name
         former = name_for(self._former, name) if self._former else None
         self._numbers[name], self.paths[name] = connection.agent.mirrors.open(
@@ -90,11 +90,11 @@ class MirrorSet:
         )
 
     def paths_on(self, names: Collection[str]) -> dict[str, str]:
-        """Return where these hosts have their mirrors."""
+        """Return the path of the cached copy on each of these hosts."""
         return {name: self.paths[name] for name in names}
 
     def watch_anew(self) -> Writes:
-        """Begin to note the changes. Each folder must be watched before it is listed."""
+        """Start a new file watcher. Each directory must be added to it before it is scanned."""
         self.close()
         self.watch = Writes(
             self.root, MOUNTED if self.is_mounted else "", may_probe=self.original.scope.is_whole
@@ -102,12 +102,12 @@ class MirrorSet:
         return self.watch
 
     def close(self) -> None:
-        """Stop watching."""
+        """Stop watching the directory for changes."""
         if self.watch is not None:
             self.watch.close()
 
     def scan(self, listed: Callable[[], Tree]) -> list[str]:
-        """List the folder and its mirrors; return the hosts on which a run has left files.
+        """Scan the local directory and its remote copies; return the hosts with unfetched files.
 
         Args:
             listed: returns the tree of `self.listed`, or raises a UserError if it is too large.
@@ -126,11 +126,11 @@ class MirrorSet:
         retarget: Retarget | None = None,
         lazy: Collection[str] = (),
     ) -> None:
-        """Find out what the mirrors lack, and remove from them what the folder no longer has.
+        """Find the files that each remote copy needs, and remove those that were deleted locally.
 
         Args:
-            has_own_caches: whether workers use the folder itself, and so fill its caches.
-            lazy: the files that only travel if a worker asks for them.
+            has_own_caches: whether workers run in the original directory and fill its caches.
+            lazy: the files that are only downloaded on demand.
         """
         used, whole, found = self.listed, self.tree, self._found
         targets = retarget(used.symlinks) if retarget else dict.fromkeys(self.names, used.symlinks)
@@ -159,8 +159,8 @@ class MirrorSet:
             self._console.say(line)
 
     def send(self, outside: str = "") -> None:
-        """Send the files that `compare` has found; see `send_files` for `outside`."""
-        # The hosts answer in any order, and the line about the copy must not follow that.
+        """Upload the files that `compare` selected. See `send_files` for `outside`."""
+        # Iterate over `names`, so that the message does not depend on which host answered first.
         if files := {name: some for name in self.names if (some := self._files.get(name))}:
             send_files(self._hosts, self._console, self.root, files, self.paths, outside)
         self._hosts.each(
@@ -172,7 +172,7 @@ class MirrorSet:
         self._files.clear()
 
     def _choose_files(self, name: str, asked: Sequence[str], doubtful: Mapping[str, str]) -> None:
-        """A host only gets files of the tree. Only now do we read them, to look for keys."""
+        """Select the requested files to upload, skipping unlisted, secret and unchanged files."""
         asked = [*asked, *doubtful]
         entries = tree.unpacked(self.tree, set(map(parent_of, asked)))
         self._files[name], self._withheld[name] = {}, []
@@ -185,8 +185,8 @@ class MirrorSet:
 
 
 def name_for(folder: Path, host: str, title: str = "") -> MirrorName:
-    """Return the name of a folder's mirrors on a host; see `MirrorSet` for the `title`."""
-    # Hosts that share a home folder, and launchers on several machines, get their own.
+    """Return the name of a directory's cached copy on `host`. See `MirrorSet` for `title`."""
+    # Hosts that share a home directory, and launchers on different machines, get separate mirrors.
     words = [platform.node(), str(folder), host, *filter(None, [title])]
     digest = hashlib.sha256(ascii(words).encode()).hexdigest()[:10]
     return MirrorName(digest, folder.name or "top", is_pooled=title == NEW)
@@ -200,10 +200,10 @@ def send_files(
     folders: Mapping[str, str],
     outside: str,
 ) -> None:
-    """Send each host its `files` of `root`, which are given with their sizes, into its folder.
+    """Upload files from `root` to each host's directory in `folders`, and show the progress.
 
     Args:
-        outside: the name of what we send, unless it is the working folder.
+        outside: a description of what is sent, or an empty string for the working directory.
     """
     sizes = {name: sum(some.values()) for name, some in files.items()}
     count = quantity(len({path for some in files.values() for path in some}), "file")

@@ -1,4 +1,4 @@
-"""The mirrors in a host's cache: lock one for a run, and remove those that nobody uses."""
+"""Lock, reopen and clean up the mirrors (cached directory copies) stored on a remote host."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from arignote.ssh.files.mirror import RECORD, UNFINISHED, Mirror
 from arignote.ssh.protocol.agent import Reopened
 
 _LOCK_SECONDS = 60.0
-"""The launcher has ended the agents that it knows to be deserted. Others may be about to end."""
+"""The launcher stops the agents that it knows to be orphaned, but others may still be exiting."""
 _UNUSED_SECONDS = 30 * 86400
 
 
 def mirrors_folder() -> Path:
-    """Return the folder that has this host's mirrors."""
+    """Return the directory in which this host caches its copies of the user's directories."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     return (cache / "arignote" / "mirrors").resolve()
 
@@ -28,18 +28,18 @@ def mirrors_folder() -> Path:
 def open_mirror(
     name: str, folder: str, run: str, number: int | None, *, is_pooled: bool = False
 ) -> tuple[int, Mirror]:
-    """Lock a mirror until this process ends, and return it with its number.
+    """Lock a cached directory copy for this process, and return its number and its `Mirror`.
 
     Args:
-        name: tells the mirrored folder from others.
-        number: that of this run's mirror, if it has one; otherwise we take the first free one.
+        name: identifies the original directory.
+        number: the number of this run's mirror, or None to take the first unlocked mirror.
         is_pooled: see `MirrorName`.
     """
     mirrors = mirrors_folder()
     mirrors.mkdir(mode=0o700, parents=True, exist_ok=True)
     lock: int | None
     if number is None:
-        # A mirror in which a run was interrupted comes first, so that its files come back.
+        # Prefer the mirror of an interrupted run, so that its files are copied back.
         marks = mirrors.glob(f"{name}-*[0-9]/{UNFINISHED}")
         first = sorted(int(mark.parent.name.rpartition("-")[2]) for mark in marks)
         others = (n for n in itertools.count(1) if n not in first)
@@ -55,7 +55,7 @@ def open_mirror(
 
 
 def reopen_mirror(path: Path, run: str) -> tuple[Reopened, Mirror | None]:
-    """Lock the mirror that a run has had at this path, if it is still as that run has left it."""
+    """Lock the cached copy that an interrupted run used, unless a later run has reused it."""
     root = mirrors_folder() / path.parent.parent.name
     if not ((root / "work" / path.name).is_dir() and (root / RECORD).exists()):
         return Reopened.ABSENT, None
@@ -74,26 +74,26 @@ def reopen_mirror(path: Path, run: str) -> tuple[Reopened, Mirror | None]:
 
 
 def adopt(mirror: Mirror, name: str, folder: str) -> None:
-    """Give a new mirror the copy that a release up to 0.8.0 has made of a folder in it."""
+    """Migrate a directory copy cached by release 0.8.0 or earlier into the empty `mirror`."""
     for root in sorted(mirror.root.parent.glob(f"{name}-*[0-9]")):
         if mirror.has_record or any(mirror.work.iterdir()):
             return
         if (root / "work" / folder).is_dir() and (lock := _lock(root, 0)) is not None:
             other = Mirror(root, folder, "", lock)
-            # With these files, the folder has been a working folder.
+            # A journal or an `unfinished` marker means that the copy was a working directory.
             if other.has_record and not (other.journal.exists() or other.unfinished.exists()):
                 mirror.take_over(other)
             other.unlock()
 
 
 def prune(mirrors: Path) -> None:
-    """Empty the mirrors that no run has used for 30 days, unless they may have an only copy."""
+    """Delete the cached copies unused for 30 days, unless they may hold unfetched results."""
     for root in mirrors.iterdir():
         with suppress(OSError, UserError), (root / "lock").open("r+") as lock:
             if time.time() - (root / RECORD).stat().st_mtime < _UNUSED_SECONDS:
                 continue
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # A script may have written a result beside its working folder.
+            # A script may have written a result next to its working directory.
             if len(folders := list((root / "work").iterdir())) != 1:
                 continue
             mirror = Mirror(root, folders[0].name, "")
@@ -103,7 +103,7 @@ def prune(mirrors: Path) -> None:
 
 
 def _lock(root: Path, seconds: float) -> int | None:
-    """Return a descriptor that locks a mirror; None if another process keeps it for so long."""
+    """Lock a cached copy and return the lock's file descriptor, or None after `seconds`."""
     root.mkdir(exist_ok=True)
     handle = os.open(root / "lock", os.O_RDWR | os.O_CREAT, 0o600)
     deadline = time.monotonic() + seconds

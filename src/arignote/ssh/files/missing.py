@@ -1,4 +1,4 @@
-"""Tell the user how a host gets an outside path that it lacks, and that we have not copied."""
+"""Build the messages that explain how to get a missing file onto a remote host."""
 
 from __future__ import annotations
 
@@ -34,9 +34,10 @@ _NO_TOKEN = re.compile(r"401 (Client Error|Unauthorized)|GatedRepoError|private 
 def about_arguments(
     hosts: Hosts, names: Sequence[str], root: Path, words: Sequence[str]
 ) -> list[str]:
-    """Return a line for each path in the arguments that one of these hosts without mirrors lacks.
+    """Return warnings for path arguments outside the working directory that a host is missing.
 
-    That is no error, because worker 0 may be the only one that needs the path.
+    This applies to hosts without mirrors. It is not an error, because only rank 0 may need the
+    path.
     """
     lines = []
     named = {
@@ -61,7 +62,10 @@ def _exists(path: str, connection: AgentConnection) -> bool:
 
 
 def about_siblings(host: str, paths: Sequence[Path], what: str) -> str:
-    """Return the advice for files whose names extend a named path; `what` says what happened."""
+    """Return a message that suggests `--copy` for files next to a path that the user passed.
+
+    Their names start with that path, such as `run_best.pt` for `run`. `what` says what happened.
+    """
     shown, more = paths[:_MOST_SIBLINGS], len(paths) - _MOST_SIBLINGS
     return (
         f"{shorten([with_tilde(path) for path in paths])} {what}. Files next to a path that you "
@@ -72,7 +76,7 @@ def about_siblings(host: str, paths: Sequence[Path], what: str) -> str:
 
 
 def about_git(host: str, error: str, root: Path) -> str:
-    """Return the advice if a worker in a mirror has failed because it lacks `.git`."""
+    """Return advice if a remote worker failed because `.git` is not copied, or else ""."""
     if not (_has_git(root) and _NO_GIT.search(error)):
         return ""
     return (
@@ -82,7 +86,7 @@ def about_git(host: str, error: str, root: Path) -> str:
 
 
 def about_search_for_git(host: str, root: Path) -> str:
-    """Return the advice if a worker in a mirror has looked for `.git`, and has failed later."""
+    """Return advice for a remote worker that looked for the `.git` directory and later failed."""
     if not _has_git(root):
         return ""
     return (
@@ -97,12 +101,15 @@ def _has_git(root: Path) -> bool:
 
 
 def is_of_download(error: str) -> bool:
-    """Return whether a worker may have failed to get something from the Hugging Face Hub."""
+    """Return whether an error message suggests a failed download from the Hugging Face Hub."""
     return _NO_DOWNLOAD.search(error) is not None
 
 
 def about_token(host: str, error: str) -> str:
-    """Return the advice if the hub has refused a worker, which it does even for a cached model."""
+    """Return advice if the Hugging Face Hub denied a remote worker access, or else "".
+
+    This can happen even if the model is already cached.
+    """
     if not (_NO_TOKEN.search(error) and "huggingface" in error):
         return ""
     return (
@@ -112,13 +119,13 @@ def about_token(host: str, error: str) -> str:
 
 
 def about_datasets(host: str, error: str, names: PathNames) -> str:
-    """Return the advice if a worker has failed to map a table in the cache of `datasets`."""
+    """Return advice if a worker is missing an Arrow file in the `datasets` cache, or else ""."""
     caches = hub_cache.folders(os.environ)
     for text in _NO_TABLE.findall(error):
         table = Path(os.path.realpath(names.here(text)))
         if table.is_relative_to(caches["datasets"]):
             name = table.relative_to(caches["datasets"]).parts[0]
-            # The folder for local data is named after its path, which differs between the hosts.
+            # A local dataset's cache is named after its path, which differs between hosts.
             is_of_hub = "___" in name or (caches["hub"] / f"datasets--{name}").exists()
             missing_cache = f"{host} is missing {table.name} in its `datasets` cache."
             if is_of_hub and not table.is_relative_to(Path.cwd()):
@@ -134,7 +141,7 @@ def about_datasets(host: str, error: str, names: PathNames) -> str:
 
 
 def about_kernels(host: str, error: str) -> str:
-    """Return the advice if a worker lacks the kernels that Transformers downloads on a GPU."""
+    """Return advice if Transformers failed to load its GPU kernels from the Hub, or else ""."""
     if not re.search(r'transformers/integrations/hub_kernels\.py", line \d+, in kernelize', error):
         return ""
     return (
@@ -144,13 +151,13 @@ def about_kernels(host: str, error: str) -> str:
 
 
 def how_to_copy(path: Path, connection: AgentConnection, there: Path | None = None) -> str:
-    """Return the commands that copy a path to the same one on a host, or to `there`."""
+    """Return the rsync command that copies `path` to the same path on a host, or to `there`."""
     there, home = there or path, Path(os.path.expanduser("~"))  # noqa: PTH111
     command = refusals.rsync_command(path, connection.name, str(there))
     is_its_own = there.is_relative_to(connection.facts.home) or connection.facts.home == "/root"
     if is_its_own or not there.is_relative_to(home):
         return command
-    # Under another user name, only root can create our home's path.
+    # With a different remote user name, only root can create the local home directory's path.
     folder = shlex.quote(str(there if path.is_dir() else there.parent))
     return (
         f'{command} (after running `sudo mkdir -p {folder} && sudo chown "$USER" {folder}` on '

@@ -1,4 +1,8 @@
-"""An outside root is a folder outside the working folder, or some of its files."""
+"""Group and scan the user's paths that are outside the working directory.
+
+An *outside root* is a directory that contains such paths and is copied to remote hosts as a unit. A
+*sibling* is a file whose name starts with one of the paths, such as `run_best.pt` for `run`.
+"""
 
 from __future__ import annotations
 
@@ -22,18 +26,18 @@ from arignote.ssh.worker.scope import Scope, upward
 
 _MOST_ROOTS, _MOST_NAMED = 16, 1000
 COUNT_SECONDS = 10.0
-"""A listing that serves no copy ends after this time."""
+"""The time limit for a scan that only counts or compares files, and does not lead to a copy."""
 
 
 class OutsideRoot:
-    """The files and folders at these `paths`, and the folder `root` that has them all.
+    """A group of `paths` outside the working directory, with a directory `root` containing them.
 
-    A root that gets mirrors lies above its paths, so that the run may create or replace those.
+    A root that is mirrored is a parent of its paths, so that the run can create or replace them.
 
     Args:
         is_new: whether the paths do not exist yet.
-        stems: the paths to which a script may add a suffix.
-        others: the named paths that are none of this root's siblings, whatever they are called.
+        stems: the paths to which a script may append a suffix.
+        others: other paths that the user passed, which never count as siblings of these paths.
     """
 
     def __init__(
@@ -51,7 +55,7 @@ class OutsideRoot:
         sibling_of = Scope(named, extended).sibling_of
         below = (self.relative(p) for p in (others if extended else ()) if p.is_relative_to(root))
         excluded = list(filter(sibling_of, below))
-        # The working folder has a cycle of its own.
+        # The working directory is synchronized separately.
         if any(map(self.paths.__contains__, working.parents)):
             excluded.append(self.relative(working))
         elif working.is_relative_to(root):
@@ -65,24 +69,24 @@ class OutsideRoot:
 
     @property
     def whole(self) -> Path:
-        """The only path, or else the root."""
+        """The path itself if the group has only one path, and otherwise the root directory."""
         return next(iter(self.paths)) if len(self.paths) == 1 else self.root
 
     def relative(self, path: Path) -> str:
-        """Return a path below the root as the scope has it."""
+        """Return `path` relative to the root directory, or "" for the root itself."""
         return "/".join(path.relative_to(self.root).parts)
 
     def covers(self, path: Path) -> bool:
-        """Return whether a path is one of ours, or lies in one."""
+        """Return whether `path` is one of this group's paths or is inside one of them."""
         return path.is_relative_to(self.root) and self.scope.covers(self.relative(path))
 
     def scan(self, before_reading: Callable[[str], None] | None = None) -> OutsideScan:
-        """Return a new listing, which has no sibling."""
+        """Return a new scan of exactly these paths, without similarly named files next to them."""
         return OutsideScan(self.root, self.scope.without_siblings(), before_reading)
 
 
 def one_root(paths: Sequence[Path]) -> OutsideRoot:
-    """Return the smallest root with these paths, none of which lies in another."""
+    """Group non-nested `paths` under the deepest directory that contains all of them."""
     is_whole = len(paths) == 1 and paths[0].is_dir()
     return OutsideRoot(
         paths, Path(os.path.commonpath([p if is_whole else p.parent for p in paths]))
@@ -92,7 +96,10 @@ def one_root(paths: Sequence[Path]) -> OutsideRoot:
 def roots_for(
     paths: Collection[Path], stems: Collection[Path], others: Collection[Path]
 ) -> list[OutsideRoot]:
-    """Return one root for each folder, and one for the files of a folder; outer ones first."""
+    """Group paths into roots: one per directory, and one for the files that share a parent.
+
+    Outer roots come first. If there would be too many roots, they are merged into one.
+    """
     folders = {path for path in paths if path.is_dir()}
     files = defaultdict(list)
     for path in paths:
@@ -101,7 +108,7 @@ def roots_for(
     groups = [([path], path.parent) for path in folders]
     groups += [(some, parent) for parent, some in files.items()]
     if len(groups) > _MOST_ROOTS:
-        # Each root costs several round trips, and a subset of a data set may be many links.
+        # Each root costs several round trips, and a dataset subset may consist of many symlinks.
         outer = [path for path in paths if folders.isdisjoint(path.parents)]
         root = Path(os.path.commonpath([path.parent for path in outer]))
         return [OutsideRoot(outer, root, stems, others)]
@@ -112,7 +119,7 @@ def roots_for(
 def roots_for_new(
     paths: Collection[Path], stems: Collection[Path], others: Collection[Path]
 ) -> list[OutsideRoot]:
-    """Return one root for the missing paths that have the same nearest folder."""
+    """Group paths that do not exist yet by their nearest existing parent directory."""
     groups = defaultdict(list)
     for path in paths:
         groups[nearest_folder(path)].append(path)
@@ -120,19 +127,19 @@ def roots_for_new(
 
 
 def siblings_in(root: Path, scope: Scope) -> list[str]:
-    """Return the existing paths whose names extend a named path, and that `--copy` would accept."""
+    """Return the copyable files named after a user-specified path, like `run.log` for `run`."""
     folders = {parent_of(stem) for stem in scope.fields()[1]}
     paths = (folder + name for folder in folders for name in scope.names_in(root, folder))
     return sorted(p for p in filter(scope.sibling_of, paths) if not privacy.why_never(root / p))
 
 
 def nearest_folder(path: Path) -> Path:
-    """Return the first folder above a path that exists."""
+    """Return the nearest existing parent directory of `path`."""
     return next(filter(is_folder, path.parents))
 
 
 class OutsideScan(Scan):
-    """Lists a root through the filter. A symlink that leaves it stands for its target."""
+    """Scans paths outside the working directory, following symlinks that lead out of them."""
 
     def __init__(
         self, root: Path, scope: Scope, before_reading: Callable[[str], None] | None = None
@@ -141,7 +148,7 @@ class OutsideScan(Scan):
         self._scope = scope
 
     def is_behind_symlink(self, path: str) -> bool:
-        """Return whether the listing has a path only because it has followed a link."""
+        """Return whether the scan reached `path` by following a symlink."""
         return bool(self.followed) and any(map(self.followed.__contains__, upward(path)))
 
     def _read(self, folder: str) -> tuple[list[str], list[bytes]]:
@@ -150,7 +157,7 @@ class OutsideScan(Scan):
             rows = dict(zip(*super()._read(folder), strict=True))
             for name in scope.excluded_in(folder):
                 if rows.pop(name, None) and self.root / folder / name == Path.cwd():
-                    # Each host gets a link to its own working folder.
+                    # Each host gets a symlink to its own working directory.
                     self.symlinks[folder + name] = str(Path.cwd())
                     rows[name] = tree.ROW_OF_SYMLINK
         else:
@@ -168,7 +175,7 @@ class OutsideScan(Scan):
                 if real.is_relative_to(mirrors_folder()) and not self.root.is_relative_to(
                     mirrors_folder()
                 ):
-                    # It serves another run's `--copy`, and goes when that run ends.
+                    # Another run created this symlink for `--copy`, and removes it when it ends.
                     del rows[name]
                 elif why := privacy.why_never(real):
                     self.left_out[folder + name] = why
@@ -190,7 +197,7 @@ class OutsideScan(Scan):
         above = [self.root / folder for folder in upward(parent_of(path)[:-1])]
         resolved = [folder.resolve() for folder in above]
         if resolved[0].is_relative_to(Path.cwd()) and not self.root.is_relative_to(Path.cwd()):
-            return False  # In the working folder, another host may have made the link.
+            return False  # Another host may have created a symlink in the working directory.
         if any(folder.is_relative_to(real) for folder in resolved):
             return False  # The listing would never end.
         if resolved != above or not real.is_relative_to(self.root):
@@ -199,13 +206,13 @@ class OutsideScan(Scan):
 
 
 class Measured(NamedTuple):
-    """What an outside root has."""
+    """The size and listing of a group of paths outside the working directory."""
 
     amount: Amount
     tree: Tree | None
-    """It is None if too much would have to be copied."""
+    """The listing, or None if the paths are too large to copy."""
     lazy: Listing
-    """The checkpoints, if they take the root above the limit."""
+    """The checkpoints to download on demand, if the paths would otherwise exceed the limit."""
 
 
 def measure(
@@ -216,11 +223,12 @@ def measure(
     refuses: bool = True,
     seconds: float = COUNT_SECONDS,
 ) -> Measured:
-    """List an outside root.
+    """Run `scan`, add up the file sizes, and check the total against the `most_gb` limit.
 
     Args:
-        refuses: whether the tree may be too large. Otherwise the limit only decides what is lazy.
-        seconds: how long we may go on counting one that is too large.
+        refuses: whether to drop the tree above the limit. If not, the limit only selects lazy
+            files.
+        seconds: the time limit for counting a tree that is too large.
     """
     amount, deadline = Amount(0, 0, is_whole=True), time.monotonic() + seconds
     found: Tree | None = {} if most_gb else None
@@ -237,7 +245,8 @@ def measure(
         unexamined.append(folder)
         while allows_lazy and unexamined and amount.needs_gb() > most_gb:
             some = lazy_in(scan.root, other := unexamined.pop(), found[other])
-            # During the run, we read nothing through a link.
+            # Files behind a symlink cannot be lazy, because symlinks are not followed during the
+            # run.
             lazy |= (some := {p: e for p, e in some.items() if not scan.is_behind_symlink(p)})
             lazy_bytes += sum(entry.size for entry in some.values())
         if refuses and amount._replace(size=amount.size - lazy_bytes).needs_gb() > most_gb:
@@ -246,17 +255,20 @@ def measure(
 
 
 def own_path(path: str) -> str:
-    """Return a path without links; it is empty if this host lacks the path."""
+    """Return the resolved form of `path`, or an empty string if it does not exist on this host."""
     whole = os.path.expanduser(path)  # noqa: PTH111
     is_there = os.path.lexists(whole) and os.access(whole, os.F_OK)
-    # A link into a mirror serves another run's `--copy`, and goes when that run ends.
+    # Ignore a symlink into a mirror, which another run created temporarily for `--copy`.
     is_borrowed = Path(os.path.realpath(whole)).is_relative_to(mirrors_folder())
     is_borrowed &= not Path(os.path.abspath(whole)).is_relative_to(mirrors_folder())  # noqa: PTH100
     return str(real_path(whole, Path.cwd())) if is_there and not is_borrowed else ""
 
 
 def written_at(paths: list[str], since_ns: int) -> dict[str, Listing]:
-    """Return the files at these paths that have changed since then; a file's own name is empty."""
+    """List the files under each path that changed since `since_ns`, by relative path.
+
+    If a path is itself a file, its relative path is an empty string.
+    """
     deadline, found = time.monotonic() + COUNT_SECONDS, {}
     for path in filter(own_path, paths):
         real = Path(own_path(path))

@@ -1,4 +1,4 @@
-"""The names that one path of the user's host has on another host."""
+"""Translate file paths between the local host and a remote host."""
 
 from __future__ import annotations
 
@@ -6,17 +6,20 @@ from collections.abc import Mapping
 from pathlib import Path
 
 _MOST_LEVELS = 3
-"""So many folders above a mirror are ours, and stand for those above the working folder."""
+"""How many of a mirror's parent directories correspond to the working directory's parents."""
 
 
 class PathNames:
-    """A program reaches a path from its working folder, from its home, or by the absolute name.
+    """Translates paths between the local host and one remote host.
+
+    A script can refer to a path relative to its working directory, relative to its home directory,
+    or by its absolute name.
 
     Args:
-        root: the user's working folder.
-        folder: that of the host.
-        home: the host's home folder.
-        copies: the host's folders that stand for other ones of the user, each with that one.
+        root: the working directory on the local host.
+        folder: the working directory on the remote host.
+        home: the home directory on the remote host.
+        copies: maps each copied directory on the remote host to its local original.
     """
 
     def __init__(self, root: Path, folder: str, home: str, copies: Mapping[str, str]) -> None:
@@ -27,7 +30,7 @@ class PathNames:
         self._anchors.append((Path(home), Path.home()))
 
     def here(self, path: str) -> Path:
-        """Return what the program would have named on the user's host."""
+        """Translate a path on the remote host to the corresponding path on the local host."""
         beside = [(there.parent, here.parent) for there, here in self._copies if _is_mirror(there)]
         pairs = [*self._copies, *self._anchors, *beside]
         for there, here in sorted(pairs, key=lambda pair: -len(pair[0].parts)):
@@ -36,16 +39,16 @@ class PathNames:
         return Path(path)
 
     def there(self, path: Path) -> list[str]:
-        """Return all places at which the host may have a path of the user."""
+        """Return all locations at which the remote host may have the local `path`."""
         return [*_moved(path, self._copies), *self.usual(path)]
 
     def usual(self, path: Path) -> list[str]:
-        """Return the names by which the program may ask for a path of the user."""
+        """Return the remote paths that a script may use to refer to the local `path`."""
         names = *self.from_folder(path), *_moved(path, self._anchors[-1:]), str(path)
         return list(dict.fromkeys(names))
 
     def from_folder(self, path: Path) -> list[str]:
-        """Return where a relative name of a path leads from the mirror, if that is in our cache."""
+        """Map a local path in or near the working directory to its location in the remote cache."""
         return _moved(path, self._anchors[:-1])[:1]
 
 
@@ -54,7 +57,7 @@ def _is_mirror(folder: Path) -> bool:
 
 
 def is_in_mirror(path: str) -> bool:
-    """Return whether another host's path lies in one of its copies of the user's folders."""
+    """Return whether a remote path is inside one of Arignote's cached directory copies."""
     return any(map(_is_mirror, Path(path).parents))
 
 

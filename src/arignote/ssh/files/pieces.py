@@ -1,8 +1,8 @@
-"""Carry files between the launcher and an agent in pieces, which give way to the gradients.
+"""Transfer files in chunks during training, at a lower priority than the gradient traffic.
 
-A few pieces are under way at once. Their size shrinks while they wait in the link's queue, and
-grows otherwise, as LEDBAT's window does (RFC 6817). So they fill an idle link, and take little of
-one that other connections keep full.
+A few requests are in flight at a time. Their size shrinks when queuing delay builds up and grows
+otherwise, like LEDBAT's congestion window (RFC 6817). Transfers therefore fill an idle network, but
+use little bandwidth while other connections keep it busy.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ _REQUESTS = 4
 _LEAST_BYTES, _FIRST_BYTES, _MOST_BYTES = 1 << 12, 1 << 16, 1 << 21
 _MOST_PIECES = 256
 _QUEUE_SECONDS = 0.02
-"""A request may take this much longer than the fastest one."""
+"""How much longer than the fastest request a request may take before the size is reduced."""
 _URGENT_SECONDS = 0.2
-"""It may take this much longer if a worker waits for files."""
+"""The same tolerance while a worker is waiting for files."""
 
 
 class Carrier:
-    """Reads files from one disk with `read`, and stores them on another with `stage`.
+    """Copies files between hosts in adaptively sized chunks, using `read` and `stage` callbacks.
 
     Args:
-        count: is called with the number of bytes of each request.
-        is_urgent: returns whether somebody waits for files.
+        count: called with the number of bytes in each request.
+        is_urgent: returns whether anything is waiting for files.
     """
 
     def __init__(
@@ -47,12 +47,12 @@ class Carrier:
         self._size, self._fastest = _FIRST_BYTES, math.inf
         self._lock = threading.Lock()
         self.under_way: list[int] = []
-        """The bytes of each `carry` that has not returned."""
+        """The size in bytes of each `carry` call in progress."""
 
     def carry(
         self, parts: Iterable[Piece], is_wanted: Callable[[str], bool] = lambda _: True
     ) -> dict[str, Problem]:
-        """Carry one part of each file; return the problem of each key that has not arrived."""
+        """Transfer one byte range per file, and return the errors of the files that failed."""
         waiting, problems = deque(parts), dict[str, Problem]()
 
         def work() -> None:

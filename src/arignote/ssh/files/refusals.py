@@ -1,4 +1,4 @@
-"""The limits of a copy, and what the user can do instead."""
+"""Enforce the limits on copying the working directory, and suggest alternatives to the user."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NO_COPY = (
 
 
 def check_folder(root: Path, host: str) -> None:
-    """Raise a UserError if the working folder is a home folder, or lies above one."""
+    """Raise a UserError if the working directory is the home directory or one of its parents."""
     if Path(os.path.realpath(os.path.expanduser("~"))).is_relative_to(root):  # noqa: PTH111
         raise UserError(
             f"the working directory {root} is not shared with {host}, and {HOME}. Move your script "
@@ -32,12 +32,12 @@ def check_folder(root: Path, host: str) -> None:
 
 
 def allow(gb: float) -> str:
-    """Return the advice that lets so many gigabytes be copied."""
+    """Return a message that tells the user how to raise the copy limit to `gb` gigabytes."""
     return f"Add {Remedy(copy_gb=gb)}"
 
 
 def rsync_command(path: Path, host: str, there: str = "", *, is_back: bool = False) -> str:
-    """Return the command, in backticks, that copies a path to the same one, or to `there`."""
+    """Return an rsync command, in backticks, that copies `path` to or from `host`."""
     options, end = ["-aLs", "--mkpath"], "/" if is_folder(path) else ""
     if host.startswith("ssh://"):
         address = urlsplit(host)
@@ -45,14 +45,17 @@ def rsync_command(path: Path, host: str, there: str = "", *, is_back: bool = Fal
         options += ["-e", f"ssh -p {address.port}"] if address.port else []
     ends = [f"{path}{end}", f"{host}:{there or path}{end}"]
     if is_back:
-        # The files join those here, and what they replace is kept.
+        # Merge into the local files, and back up any that are replaced.
         options[:1] = "-as", "--backup"
         ends = [ends[1], f"{path}{end}"] if end else [ends[1], f"{path.parent}/"]
     return f"`{shlex.join(['rsync', *options, *ends])}`"
 
 
 def list_within(scan: Scan, most_gb: float, host: str) -> tuple[Tree, Listing]:
-    """Return a folder's tree and its lazy files; raise a UserError if the rest is too large."""
+    """Scan the working directory, and return its listing and its on-demand checkpoints.
+
+    Raise a UserError if the other files exceed `most_gb`, or if there are too many files.
+    """
     lazy: Listing = {}
     found, count, size, most_files = {}, 0, 0, max(1.0, most_gb) * FILES_PER_GB
     for folder, packed in scan.folders():

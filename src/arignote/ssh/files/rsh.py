@@ -1,8 +1,9 @@
-"""What rsync starts in place of ssh: it hands its pipes and its command to the launcher.
+"""A replacement for ssh in `rsync -e`, which passes rsync's pipes and command to the launcher.
 
     python rsh.py SOCKET HOST COMMAND...
 
-So rsync needs no login of its own, never sees the text of a login script, and ends with the agent.
+This way, rsync needs no separate login, never sees the output of login scripts, and exits together
+with the agent.
 """
 
 import json

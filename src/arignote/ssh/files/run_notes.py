@@ -1,8 +1,8 @@
-"""While its workers run, a run keeps a note of its mirrors in `.arignote/runs/`.
+"""Record a run's remote directory copies in `.arignote/runs/`, to recover from interruptions.
 
-It holds a lock on the note, and removes it when all files have come back. So a note without a lock
-leads the next start to what an interrupted run has left, whatever the folder and the hosts are
-called by then (`sync/interrupted.py`).
+The run holds a lock on this record (its *note*), and deletes it once all files have been copied
+back. An unlocked note therefore tells the next launch where an interrupted run left its files, even
+if the directory or the hosts have been renamed since (see `sync/interrupted.py`).
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ _FOLDER = f"{OURS}/runs"
 
 
 class Noted(NamedTuple):
-    """One mirror of a run."""
+    """The record of one directory copy that a run uses on a remote host."""
 
     host: str
     path: str
     root: str
-    """The folder that it copies; it is empty for the working folder."""
+    """The original directory, or an empty string for the working directory."""
     scope: list[list[str]]
     ranks: list[int]
 
 
 class RunNote:
-    """The note of the run with this name, in the working folder `root`.
+    """A locked file in `.arignote/runs/` that lists the remote directory copies of one run.
 
     Attributes:
-        working, inode: the path and the inode of the working folder during that run.
+        working, inode: the path and inode of the working directory during that run.
         begun_ns: when its workers were last started.
-        workers: their number.
+        workers: the number of workers.
     """
 
     def __init__(self, root: Path, run: str) -> None:
@@ -49,9 +49,9 @@ class RunNote:
         self._file: IO[str] | None = None
 
     def save(self, mirrors: Sequence[Noted]) -> None:
-        """Write the note and keep it locked; without any mirrors, remove it."""
+        """Write the record and keep it locked, or delete it if `mirrors` is empty."""
         self.mirrors, new = mirrors, self.path.with_suffix(".new")
-        # A shared working folder may be read-only, and a full disk must not stop the start.
+        # A shared working directory may be read-only, and a full disk must not stop the launch.
         with suppress(OSError):
             if mirrors:
                 make_folder(new.parent)
@@ -72,14 +72,14 @@ class RunNote:
         remove_empty_folders(self.path.parent)
 
     def close(self) -> None:
-        """Give up the lock."""
+        """Release the lock on the record file."""
         if self._file is not None:
             with suppress(OSError):
                 self._file.close()
             self._file = None
 
     def take(self) -> bool:
-        """Lock and read an earlier run's note; return False if that run is alive."""
+        """Lock and load an earlier run's record. Return False if it is in use or unreadable."""
         with suppress(OSError, ValueError, TypeError):
             self._file = self.path.open("r+")
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -89,7 +89,7 @@ class RunNote:
         return False
 
     def twin(self) -> Path | None:
-        """If this folder is a copy of that run's working folder, return where its note would be."""
+        """Return the original record's path if the user copied the working directory, or None."""
         root = self.path.parents[2]
         with suppress(OSError):
             if self.working.stat().st_ino == self.inode and not self.working.samefile(root):
@@ -98,7 +98,7 @@ class RunNote:
 
 
 def interrupted_runs(root: Path) -> Iterator[RunNote]:
-    """Yield the notes of the runs that have not ended cleanly, each while we hold its lock."""
+    """Yield the record of each run that did not finish cleanly, holding its lock meanwhile."""
     for path in sorted((root / _FOLDER).glob("*.json")):
         with closing(RunNote(root, path.stem)) as note:
             if not note.take():
@@ -107,5 +107,5 @@ def interrupted_runs(root: Path) -> Iterator[RunNote]:
             if twin is None or (twin.exists() and is_abandoned(twin)):
                 yield note
             else:
-                # The folder was copied while that run was alive.
+                # The directory was copied while that run was active.
                 note.save(())

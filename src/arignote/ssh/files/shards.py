@@ -1,8 +1,8 @@
-"""Keep a script from resuming with shards of two different saves.
+"""Prevent a script from resuming from a checkpoint whose shards come from different saves.
 
-That could happen if the workers overwrite their shards in place, and one host's newest shard never
-arrives whole. On one disk that shard would be damaged, and loading it would fail. Here its older
-version is intact, so we note it in `.arignote/lagging.json`, and refuse to start while it is there.
+This can happen if the workers overwrite their shards in place and one host's newest shard never
+fully arrives. On a single disk, that shard would be corrupt and fail to load. Here, its older
+version is intact, so we record it in `.arignote/lagging.json` and do not start while it exists.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ _NUMBER = re.compile(
     r"(?:step|epoch|iter|iteration|version|fold|seed)[-_=]?\d+|checkpoint-\d+/|(?P<rank>\d+)",
     re.IGNORECASE,
 )
-"""Only in its group may a number be a rank. The others tell checkpoints apart."""
+"""Only a number in the `rank` group may be a rank. The other numbers identify the checkpoint."""
 _SHARD = re.compile(
     r"(rank|shard|worker|proc|states?)[-_]?\d|\.(pth?|ckpt|safetensors|distcp|bin|pkl|pth?\.tar)$"
 )
 _MOST_IN_FOLDER = 2048
-"""A larger folder has samples."""
+"""A directory with more entries than this is assumed to hold training samples."""
 _TEXTS = (".log", ".txt", ".csv", ".tsv", ".jsonl", ".out")
 
 
 def _pattern(path: str) -> str:
-    """Return what the paths of all shards of a checkpoint have in common."""
+    """Return a glob pattern that matches all shards of the checkpoint that `path` belongs to."""
     return _NUMBER.sub(lambda number: "*" if number["rank"] else number[0], glob.escape(path))
 
 
@@ -54,28 +54,28 @@ def in_tree(tree: Tree) -> dict[str, Entry]:
 
 
 def may_be_shard(path: str) -> bool:
-    """Return whether a file is named like one worker's part of a checkpoint."""
+    """Return whether a file is named like one worker's shard of a checkpoint."""
     has_rank = any(number["rank"] for number in _NUMBER.finditer(path))
     return has_rank and _SHARD.search(path) is not None and not path.endswith(_TEXTS)
 
 
 def of_other_ranks(path: str, own: Collection[int], others: Collection[int]) -> Iterator[str]:
-    """Yield the paths in which one of the `others` stands for one of the `own` ranks."""
+    """Yield variants of a shard's `path` with a rank in `own` replaced by each rank in `others`."""
     for number in _NUMBER.finditer(path):
         for rank in others if number["rank"] and int(number[0]) in own else ():
             yield f"{path[: number.start()]}{rank:0{len(number[0])}}{path[number.end() :]}"
 
 
 def is_nearer(time_ns: int, first_ns: int, second_ns: int) -> bool:
-    """Return whether a file with this time belongs to the first of two saves."""
+    """Return whether `time_ns` is closer to `first_ns` than to `second_ns`."""
     return abs(time_ns - first_ns) < abs(time_ns - second_ns)
 
 
 def note(original: Original, lagging: Mapping[str, tuple[str, int]]) -> None:
-    """Record those files beside which another shard is newer.
+    """Record the outdated shards for which another shard of the same checkpoint is newer.
 
     Args:
-        lagging: for each path, the host and the time of the version that has not arrived.
+        lagging: for each path, the host and the mtime of the version that did not arrive.
     """
     root, prefix, found = original.root, original.prefix, {}
     for path, (host, new_ns) in lagging.items():
@@ -92,7 +92,7 @@ def note(original: Original, lagging: Mapping[str, tuple[str, int]]) -> None:
 
 
 def lagging_in(root: Path) -> Iterator[tuple[str, str, str]]:
-    """Yield each recorded file that is still in its place, its host, and the newer shard."""
+    """Yield (path, host, newer shard) for each recorded outdated shard that still exists."""
     for path, (time_ns, host, other) in _read(root).items():
         entry = entry_at((root / path).parent, Path(path).name)
         if entry and entry.mtime_ns == time_ns and os.path.lexists(root / other):
@@ -100,7 +100,7 @@ def lagging_in(root: Path) -> Iterator[tuple[str, str, str]]:
 
 
 def check(root: Path) -> None:
-    """Raise a UserError if a recorded file is still in its place."""
+    """Raise a UserError if a checkpoint is known to mix shards from different saves."""
     for path, host, other in lagging_in(root):
         raise UserError(
             f"the checkpoint shard {path} is from an earlier save than {other}, because the run "

@@ -1,4 +1,4 @@
-"""The checkpoints that the Trainer has begun in a run. Those that it has not finished go aside."""
+"""Track the Hugging Face Trainer's checkpoints, and move unfinished ones to `.arignote/aside`."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from arignote.ssh.worker.protocol import WORKING
 
 
 class TrainerSaves:
-    """The saves of a run whose working folder has the mirrors `working`.
+    """Tracks the checkpoints that the Hugging Face Trainer starts to write during a run.
 
     Attributes:
-        begun: the user's paths of the checkpoints.
+        begun: the paths of those checkpoints on the local host.
     """
 
     def __init__(self, hosts: Hosts, console: Console, working: MirrorSet) -> None:
@@ -29,17 +29,17 @@ class TrainerSaves:
         self._started_at = 0.0
 
     def clear(self) -> None:
-        """The workers are about to start."""
+        """Reset the tracked checkpoints. Call this just before the workers start."""
         self.begun.clear()
         self._started_at = time.time()
 
     def note(
         self, host: str, path: Path, mirrors: Sequence[MirrorSet], sharing: Collection[str]
     ) -> None:
-        """Take note of a checkpoint by its path on a host.
+        """Record that the Trainer started to write a checkpoint at `path` on `host`.
 
         Args:
-            sharing: the hosts that use the working folder itself.
+            sharing: the hosts that use the original working directory instead of a copy.
         """
         for copies in mirrors:
             if host in copies.names and path.is_relative_to(copies.paths[host]):
@@ -52,7 +52,7 @@ class TrainerSaves:
             self.begun.add(path)
 
     def ask(self, names: Collection[str]) -> dict[str, list[str]]:
-        """Return the checkpoints of which these hosts' mirrors have a note."""
+        """Ask these hosts which checkpoints were started in their copy of the working directory."""
         return self._hosts.each(lambda one: one.agent.mirrors.begun_saves(WORKING), names)
 
     def move_half_written(
@@ -62,22 +62,22 @@ class TrainerSaves:
         sharing: Collection[str],
         unreturned: Collection[tuple[str, str]],
     ) -> None:
-        """Move the unfinished checkpoints out of the script's sight.
+        """Move unfinished checkpoints to `.arignote/aside`, so that they are not resumed from.
 
         Args:
-            unreturned: the key and the host of each mirror whose files have not come back.
+            unreturned: the key and host of each mirror whose files have not been copied back.
         """
         root, hosts = self._working.root, set(self._hosts.by_name)
         for save in sorted(self.begun):
             is_inside = save.is_relative_to(root)
-            # The parts of the other hosts have not come here.
+            # Find the hosts whose parts of the checkpoint are available on the local host.
             here = set(sharing) if is_inside else hosts.difference(self._hosts.remote)
             copied = [copies for copies in mirrors if copies.original.covers(save)]
             for copies in copied:
                 here |= {n for n in copies.names if (copies.original.key, n) not in unreturned}
             parts = 0 if hosts - here else workers
             for path in checkpoints.half_written([save], parts, self._started_at):
-                # We create no folder of ours in an outside folder that we copy.
+                # Never create `.arignote` inside an outside directory that is being copied.
                 top = root if is_inside or copied or self._working.names else path.parent
                 within = path.relative_to(top if path.is_relative_to(top) else path.anchor)
                 kept = Aside(top / OURS / "aside").keep(path, str(within))

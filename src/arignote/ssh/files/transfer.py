@@ -1,4 +1,4 @@
-"""Send files to an agent, with rsync or tar at each end of the channel."""
+"""Upload files to a remote host by running rsync or tar over the existing ssh connection."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ if TYPE_CHECKING:
     from arignote.ssh.connection import AgentConnection
 
 _RSYNC = ["rsync", "--perms", "--times", "--ignore-times", "--from0", "--ignore-missing-args"]
-# Only the POSIX format has the fractions of a second.
+# Only the POSIX format preserves sub-second timestamps.
 _PACK = ["tar", "-c", "-f-", "--format=posix", "--hard-dereference", "--ignore-failed-read"]
 _PACK += ["--no-recursion", "--null", "-T-"]
 _UNPACK = ["tar", "-x", "-f-", "-p", "--no-same-owner", "--warning=no-timestamp"]
 _HARMLESS = {"rsync": (0, 24), "tar": (0, 1)}
-"""The exit codes for success, and for a file that has vanished or changed meanwhile."""
+"""The exit codes for success, and for a file that vanished or changed during the transfer."""
 _START_SECONDS = _END_SECONDS = 60.0
 
 
 class Receiver(Transfer):
-    """The program that receives the files on the agent's host."""
+    """Runs the rsync or tar process that receives uploaded files on the remote host."""
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
@@ -41,7 +41,7 @@ class Receiver(Transfer):
         self._wait: Callable[[], str] = str
 
     def begin(self, command: list[str], folder: str) -> None:
-        """Start the program in this folder."""
+        """Start the receiving rsync or tar `command` in the directory `folder`."""
         process, errors = _start(command, Path(folder), subprocess.PIPE, subprocess.PIPE)
         self._input, output = process.stdin, cast("IO[bytes]", process.stdout)
 
@@ -53,11 +53,11 @@ class Receiver(Transfer):
         self._wait = wait
 
     def end(self) -> str:
-        """Send what the program prints until it ends; return what went wrong, if anything."""
+        """Forward the process's output until it exits, and return its error message or ""."""
         return self._wait()
 
     def receive(self, data: bytes) -> None:
-        """Give the program a frame."""
+        """Write data from the launcher to the process's stdin. Empty data closes stdin."""
         if self._input is not None:
             _deliver(self._input, data)
 
@@ -72,14 +72,14 @@ def upload(
     *,
     follows_symlinks: bool = False,
 ) -> None:
-    """Send these files of `folder` into the host's folder `there`.
+    """Upload `paths` from the local directory `folder` to the remote directory `there`.
 
     Args:
-        count: is called with the number of bytes that have travelled.
-        follows_symlinks: whether a link stands for the file that it leads to.
+        count: called with the number of bytes in each transferred chunk.
+        follows_symlinks: whether to send a symlink's target instead of the symlink.
 
     Raises:
-        UserError: one of the two programs has failed.
+        UserError: rsync or tar failed on either host.
     """
     with ExitStack() as stack:
         names = stack.enter_context(open(memory_file("names"), "w+b", 0))  # noqa: PTH123
@@ -124,13 +124,13 @@ def upload(
 def _start_rsync(
     names: IO[bytes], folder: Path, follows_symlinks: bool
 ) -> tuple[subprocess.Popen[bytes], IO[bytes], list[str], IO[bytes], IO[bytes]]:
-    """Return the process, its errors, the command for the far end, and the pipes from and to it."""
+    """Start rsync, and return its process, its stderr, the remote command and its two pipes."""
     ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with ours, theirs:
         words = [sys.executable, "-SI", rsh.__file__, str(theirs.fileno())]
-        # rsync has its own rule for quotes.
+        # rsync has its own quoting rules.
         shell = " ".join("'" + word.replace("'", "''") + "'" for word in words)
-        # The mirror has its folders already, and must not get their permissions.
+        # The mirror's directories already exist, and rsync must not change their permissions.
         ends = [*(["--copy-links"] if follows_symlinks else []), "--no-implied-dirs", ".", "h:."]
         command = [*_RSYNC, "--files-from=-", "-e", shell, *ends]
         process, errors = _start(command, folder, names, subprocess.DEVNULL, theirs.fileno())
@@ -150,7 +150,7 @@ def _start_rsync(
 def _start(
     command: list[str], folder: Path, stdin: IO[bytes] | int, stdout: int, *passed: int
 ) -> tuple[subprocess.Popen[bytes], IO[bytes]]:
-    # A full disk must not swallow the message about it.
+    # Keep stderr in memory, so that a "disk full" error is not lost.
     errors = open(memory_file("errors"), "w+b")  # noqa: PTH123, SIM115
     process = subprocess.Popen(
         command,
@@ -167,7 +167,7 @@ def _start(
 
 
 def _problem(process: subprocess.Popen[bytes], errors: IO[bytes]) -> str:
-    """Wait for a program's end; return its first complaint if it has failed."""
+    """Wait for a process to exit, and return the first line of its stderr if it failed."""
     with errors:
         try:
             code = process.wait(_END_SECONDS)
@@ -188,7 +188,7 @@ def _send_all(source: IO[bytes], send: Callable[[bytes], None]) -> None:
 
 
 def _deliver(target: IO[bytes], data: bytes) -> None:
-    # If the program has ended, its exit code says why.
+    # If the process has exited, `_problem` reports the reason.
     with suppress(OSError, ValueError):
         if data:
             write_all(target, data)

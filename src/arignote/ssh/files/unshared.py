@@ -1,7 +1,8 @@
-"""Name a path outside the working folder that a worker needs, and that only another host has.
+"""Detect paths outside the working directory that a worker needs but only another host has.
 
-The workers report what they miss, list, read and write there (`worker/outside_uses.py`). We then
-ask all hosts what they have at that path. Nothing is ever copied because a host has asked for it.
+Workers report the outside paths that they fail to find, list, read or write (see
+`worker/outside_uses.py`). The launcher then asks all hosts what they have at those paths. This only
+leads to warnings: a host's report never causes anything to be copied.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ from arignote.ssh.worker.outside_uses import LISTS, MISSES, READS, WRITES
 
 HERE = "the local host"
 _GRACE_SECONDS = 2.0
-"""A worker gets so long to create a path itself, and a network disk to show it."""
+"""The time allowed for a worker to create a path, or for a network file system to show it."""
 _POLLS = 5
-"""A worker that misses a path so often is not about to create it."""
+"""A worker that fails to find a path this many times is not about to create it."""
 _MOST_AT_ONCE, _MOST_REMEMBERED = 500, 50_000
 
 
 class Use(NamedTuple):
-    """A worker's report, with the path as its host names it, and the inode of the folder."""
+    """A worker's report that it accessed, or failed to find, a path on its host."""
 
     host: str
     how: str
@@ -41,23 +42,23 @@ class Use(NamedTuple):
 
 
 class MissingPath(NamedTuple):
-    """The `owner` has a path, in the user's spelling, that a `use` has not found."""
+    """A path that a worker needed and did not have, but that exists on the host `owner`."""
 
     use: Use
     path: Path
     owner: str
     is_new: bool
     version: str = ""
-    """If given, the worker has gone without this version even if it has another one by now."""
+    """If set, the owner's version, which the worker missed even if it now has another one."""
 
 
 class Unshared:
-    """Judges the reports of one start of the workers in a thread, until `close`.
+    """Checks workers' file accesses in a background thread to find paths missing on their host.
 
     Args:
-        agents: those of the other hosts. The user's host is `HERE`, even if no worker runs there.
-        names: the names of paths on all hosts.
-        tell: is called for each lack.
+        agents: the agents of the remote hosts. The local host is `HERE`, even if it has no workers.
+        names: the path translator for each host.
+        tell: called for each missing path.
     """
 
     def __init__(
@@ -71,18 +72,18 @@ class Unshared:
         self._uses: queue.SimpleQueue[Use] = queue.SimpleQueue()
         self._misses: Counter[tuple[str, Path]] = Counter()
         self._writes: dict[Path, dict[Use, None]] = defaultdict(dict)
-        """By their folders, in the user's spelling."""
+        """The reported writes, keyed by the directory's path on the local host."""
         self._suspected: dict[MissingPath, float] = {}
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
     def note(self, use: Use) -> None:
-        """Take a worker's report."""
+        """Queue a worker's file access report for checking."""
         self._uses.put(use)
 
     def close(self) -> list[Use]:
-        """Judge the last reports; return the writes to other hosts' files that still exist."""
+        """Process the remaining reports, and return the remote writes whose files still exist."""
         self._is_over.set()
         self._thread.join()
         writes = [use for uses in self._writes.values() for use in uses if use.host != HERE]
@@ -95,7 +96,7 @@ class Unshared:
         while not is_last:
             is_last = self._is_over.wait(0.1)
             uses = [self._uses.get() for _ in range(self._uses.qsize())]
-            # A lost host ends the workers, and has a line of its own.
+            # Losing a host stops the workers and is reported elsewhere.
             with suppress(OSError):
                 self._suspect(uses[-_MOST_AT_ONCE:])
                 self._confirm(is_last=is_last)
@@ -110,7 +111,7 @@ class Unshared:
                 self._writes[paths.pop(use).parent][use] = None
             elif use.how == MISSES:
                 self._misses[use.host, path] += 1
-        # We ask a worker's own host last, so that a shared disk has all that the others have seen.
+        # Ask a worker's own host last, so that a shared disk shows all that the other hosts saw.
         others = {
             host: self._ask(host, {u: names.there(p) for u, p in paths.items() if u.host != host})
             for host, names in self._names.items()
@@ -129,16 +130,16 @@ class Unshared:
         if theirs is None or (own and own.version == theirs.version) or self._is_broad(path):
             return []
         if use.how == READS:
-            # Of two old files, the user's is the right one. Each host has its own dotfiles.
+            # If both files predate the run, the local one is correct. Dotfiles may differ by host.
             is_users = owner == HERE and theirs.version and not path.name.startswith(".")
             is_stale = own and (theirs.is_new or is_users) and not (own.is_new or own.is_folder)
             missed = MissingPath(use, path, owner, theirs.is_new, theirs.version)
             return [missed] if is_stale else []
-        # One worker may have resumed from an old file, while the other has begun anew.
+        # One worker may have resumed from an old file while another started from scratch.
         is_old_file = not (theirs.is_new or theirs.is_folder or path.suffix == ".lock")
         is_new = theirs.is_new
         if theirs.is_folder and is_new and owner == HERE:
-            # An index beside a data set renews its folder.
+            # Adding an index file to an old dataset also updates the directory's ctime.
             listed = examine([str(path)], self._since_ns, lists=True)
             is_new = bool(listed and listed.names is not None and all(listed.names.values()))
         return [
@@ -153,14 +154,14 @@ class Unshared:
         if own and own.names is None:
             return []
         names = dict(theirs.names or {}) if theirs and own and not self._is_broad(path) else {}
-        # The workers may have deleted their parts by now. A shared folder has one inode.
+        # The workers may have deleted their files by now. A shared directory has the same inode.
         writes = self._writes.get(path, {})
         names |= {
             Path(w.path).name: True for w in writes if w.host == owner and w.inode != use.inode
         }
         known = {Path(write.path).name for write in writes if write.host == use.host}
         lacking = sorted(names.keys() - known - set((own and own.names) or ()))
-        # One old and one new name stand for the others.
+        # Report only one old and one new name as examples.
         firsts = {names[name]: name for name in reversed(lacking) if counts(name)}
         return [
             MissingPath(use._replace(path=f"{use.path}/{name}"), path / name, owner, is_new)
@@ -168,7 +169,7 @@ class Unshared:
         ]
 
     def _is_broad(self, path: Path) -> bool:
-        """Return whether this is a folder like /tmp or a home, which differs on any two hosts."""
+        """Return whether `path` is a directory like `/tmp` or `~` that always differs by host."""
         if self._names[HERE].folder.is_relative_to(path):
             return True
         return os.path.lexists(path) and privacy.why_never(path) in (privacy.HOME, privacy.SYSTEM)
