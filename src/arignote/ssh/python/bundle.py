@@ -1,4 +1,4 @@
-"""Turn the listing of this environment into all that a host needs to run it at another path."""
+"""Make the local Python environment relocatable, so that a copy can run on a remote host."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ _LOADED = "; print(*(getattr(m, '__file__', '') for m in sys.modules.values()), 
 
 
 class Bundle:
-    """A copy as `receiver.py` builds it. Its paths are relative to the copy's folder.
+    """A relocatable copy of the local Python environment, ready to be uploaded to a remote host.
 
     Attributes:
-        files: for each file of the copy, its path here and its version.
-        starter: the same for a bare interpreter, which can run the receiver.
+        files: the local path and version of each file, keyed by its relative path in the copy.
+        starter: the same mapping for a minimal interpreter that can run `receiver.py`.
         glibc: the version of glibc that the copy needs, and a file that needs it.
         order: the message that tells the receiver what to build.
     """
@@ -81,7 +81,7 @@ class Bundle:
             if why := privacy.why_it_stays(Path(path).parent, Path(path).name, entry):
                 self.left_out[path] = why
                 self.files.pop(ROOT + path, None)
-        # The system's packages have a few files that only root may read.
+        # System packages contain a few files that only root can read.
         self.files = {
             path: file for path, file in self.files.items() if os.access(file[0], os.R_OK)
         }
@@ -113,14 +113,14 @@ class Bundle:
         return found | {f"{LIBRARIES}/{name}": _source(path) for name, path in named.items()}
 
     def _add_headers(self) -> None:
-        """Debian's pyconfig.h includes another one, from a folder that compilers know."""
+        """Add the architecture-specific `pyconfig.h` that Debian's `pyconfig.h` includes."""
         headers = Path(os.path.realpath(sysconfig.get_path("include")))
         name = f"{sysconfig.get_config_var('MULTIARCH')}/{headers.name}/pyconfig.h"
         if (headers.parent / name).is_file():
             self.files[f"{ROOT}{headers}/{name}"] = _source(str(headers.parent / name))
 
     def _rewrite(self, path: str) -> None:
-        """If a file tells Python or the kernel where something is, let it point into the copy."""
+        """Rewrite the absolute paths in a shebang, `.pth` file or similar to use the copy."""
         folder, _, name = path.rpartition("/")
         if name == "pyvenv.cfg":
             change = _moved_configuration
@@ -150,7 +150,7 @@ class Bundle:
     def _moved_command(self, text: bytes) -> bytes:
         if not text.startswith(b"#!"):
             return text
-        # For a long path, pip names the interpreter in the second line.
+        # If the interpreter's path is long, pip puts it on the second line.
         found = re.match(rb"#!/bin/sh\n'''exec' ['\"]?(/.*?)['\"]? \"\$0\"|#! ?(/\S+)", text)
         if found is None:
             return text
@@ -164,7 +164,10 @@ class Bundle:
         return text[: found.start(group)] + new + text[found.end(group) :]
 
     def _free_interpreter(self) -> None:
-        """Let pyenv's interpreter find libpython even if a script replaces LD_LIBRARY_PATH."""
+        """Make the interpreter's RPATH relative, so pyenv's Python always finds libpython.
+
+        Without this, it would fail in a script that replaces LD_LIBRARY_PATH.
+        """
         program = interpreter()
         header = header_of(program)
         old = header.search_path.partition(":")[0]
@@ -199,7 +202,7 @@ class Bundle:
         paths = ssl.get_default_verify_paths()
         for path in filter(None, (paths.cafile, *_CERTIFICATES)):
             with suppress(OSError):
-                # A bundle that the user has named may also have a client's key.
+                # A user-specified CA bundle may also contain a client's private key.
                 if b"PRIVATE KEY" not in Path(path).read_bytes():
                     self.files["certificates.pem"] = _source(path)
                     lines.append(
@@ -211,7 +214,7 @@ class Bundle:
 
 
 def receiver_source() -> str:
-    """Return the program that a starter runs."""
+    """Return the source code of `receiver.py`, which is run on the remote host."""
     return Path(receiver.__file__).read_text()
 
 

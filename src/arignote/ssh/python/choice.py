@@ -1,4 +1,4 @@
-"""Start each host's agent with the right Python, and bring a copy of ours where one is needed."""
+"""Choose the Python environment for each host, and upload the local environment if needed."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ _MOST_TRIES = 3
 
 
 class Pythons:
-    """Which Python each host runs. A host keeps its kind of Python until the run ends.
+    """Chooses the Python environment for each host, and keeps that choice for the whole run.
 
     Attributes:
-        copied: the hosts that run a copy, or wait for one.
+        copied: the hosts that use a copy of the local environment, or are waiting for one.
     """
 
     def __init__(self, settings: Launch, console: Console) -> None:
@@ -39,7 +39,7 @@ class Pythons:
         self._warnings: set[str] = set()
 
     def start_agent(self, connection: AgentConnection) -> bool:
-        """Log in and try to start the agent; return False if the host needs `bring` first."""
+        """Log in and start the host's helper process. Return False if `bring` is needed first."""
         named = self._settings.python
         connection.log_in()
         if not connection.is_remote:
@@ -48,7 +48,7 @@ class Pythons:
         if named != login.COPY and connection.name not in self.copied:
             code = code_hash() if self._settings.check_hosts else ""
             is_found = connection.start_agent(login.search_script(named, code))
-            # After a reboot, Python's disk may come later than sshd.
+            # After a reboot, the disk with Python may be mounted after sshd starts.
             if is_found or named or connection.name in self._own:
                 self._own.add(connection.name)
                 return True
@@ -56,8 +56,8 @@ class Pythons:
         return connection.start_agent(login.copy_script(self._listed().name))
 
     def bring(self, hosts: Hosts, names: Sequence[str]) -> None:
-        """Give these hosts the copy; raise an ArignoteError if one cannot have it."""
-        # Most runs need none of these modules.
+        """Upload the local Python environment to these hosts, or raise an ArignoteError."""
+        # Import lazily, because most runs do not need the upload modules.
         from arignote.ssh.python.upload import ChangedError
 
         for tries_left in reversed(range(_MOST_TRIES)):
@@ -75,13 +75,13 @@ class Pythons:
                 self.close()
 
     def warn_of_gpus(self, line: str) -> None:
-        """Print a line once, although a host's `sh` and its agent may both give cause for it."""
+        """Print a GPU-related warning at most once, unless the run only uses CPUs."""
         if line not in self._warnings and self._settings.devices != ["cpu"]:
             self._warnings.add(line)
             self._console.remark(line)
 
     def close(self) -> None:
-        """End all deliveries."""
+        """Close the connections of all Python environment uploads."""
         for delivery in self._deliveries.values():
             delivery.close()
 
@@ -99,7 +99,7 @@ class Pythons:
         deliveries = {name: Upload(name, bundle, self._settings, hosts.events) for name in names}
         self._deliveries = deliveries
         hosts.each(lambda connection: deliveries[connection.name].prepare(), names)
-        # The user can install a compiler while the copy travels.
+        # Warn early, so that the user can install a compiler during the upload.
         for name in (name for name in names if deliveries[name].lacks_compiler):
             self.warn_of_gpus(c_compiler.warning(name, c_compiler.NONE_FOUND, runs_copy=True))
         if left_out := [f"{path} ({why})" for path, why in sorted(bundle.left_out.items())]:
@@ -107,7 +107,7 @@ class Pythons:
                 "these paths are excluded from the copy of the Python environment: "
                 f"{shorten(left_out)}"
             )
-        # The hosts may share this one's uplink, so their trials begin together.
+        # The hosts may share the local uplink, so measure their bandwidth at the same time.
         forecasts = hosts.each(lambda connection: deliveries[connection.name].measure(), names)
         size = sum(forecast.size for forecast in forecasts.values())
         self._console.flush_remarks()

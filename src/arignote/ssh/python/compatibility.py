@@ -1,4 +1,7 @@
-"""Whether a copy of this environment can run on a host, as far as that host's `sh` can tell."""
+"""Check whether a copy of the local Python environment can run on a remote host.
+
+The checks only use the output of shell commands, because the host may not have Python yet.
+"""
 
 from __future__ import annotations
 
@@ -32,14 +35,17 @@ _OTHER_SYSTEM = (
 
 
 class Obstacle(NamedTuple):
-    """Why a host is unfit, and what helps. Without advice, it needs an environment of its own."""
+    """The reason why a host cannot run the copied Python environment, with optional advice.
+
+    Without advice, the user is told to set up a separate environment on that host.
+    """
 
     why: str
     advice: str = ""
 
 
 class Machine(NamedTuple):
-    """What a host has answered. A command that has failed leaves an empty text."""
+    """A remote host's output for each system check command. A failed command yields ""."""
 
     system: str
     libc: str
@@ -50,19 +56,22 @@ class Machine(NamedTuple):
 
     @property
     def has_gpu(self) -> bool:
-        """Whether the host has a driver for the GPUs that our torch is built for."""
+        """Whether the host has an NVIDIA driver and the local torch is built for CUDA."""
         return bool(self.driver and _cuda_of_torch())
 
     @property
     def free_bytes(self) -> float:
-        """The room on the disk of our cache; it is infinite if we do not know it."""
+        """The free space on the disk that holds Arignote's cache, or infinity if unknown."""
         found = re.search(r" (\d+) +\d+% ", self.disk)
         return 1024 * int(found[1]) if found else float("inf")
 
     def why_unfit(
         self, glibc: tuple[tuple[int, ...], str], *, may_use_gpus: bool
     ) -> Obstacle | None:
-        """Return why a copy cannot run here; `glibc` is the version that a named file needs."""
+        """Return why the copied environment cannot run on this host, or None if it can.
+
+        `glibc` is the required glibc version and the file that requires it.
+        """
         ours = f"{platform.system()} {platform.machine()}"
         if self.system and self.system != ours:
             advice = (
@@ -84,13 +93,13 @@ class Machine(NamedTuple):
 
 
 def glibc_in(text: str) -> tuple[int, ...]:
-    """Return the version of glibc that a text names, or an empty tuple."""
+    """Parse the glibc version from `text`, or return an empty tuple if there is none."""
     found = re.search(r"(?i)(?:glibc|GNU libc)\D.*?(\d+)\.(\d+)", text)
     return tuple(map(int, found.groups())) if found else ()
 
 
 def old_driver(driver: str, cuda: str) -> Obstacle | None:
-    """Return the obstacle if the driver that a text names is too old for this version of CUDA."""
+    """Return an `Obstacle` if the NVIDIA driver is too old for this CUDA version, or else None."""
     found, major = re.search(r"(?:^| )(\d{3,})\.\d+", driver), cuda.partition(".")[0]
     if not found or int(found[1]) >= (least := _LEAST_DRIVERS.get(major, 0)):
         return None
@@ -102,7 +111,7 @@ def old_driver(driver: str, cuda: str) -> Obstacle | None:
 
 
 def unfit(host: str, why: str, advice: str = "") -> UserError:
-    """Return the error for a host with this `Obstacle`."""
+    """Return the error to raise when the copied Python environment cannot run on `host`."""
     return UserError(
         f"a copy of the local Python environment cannot run on {host} ({why}). "
         f"{advice or _own_environment()}"
@@ -123,7 +132,7 @@ def _for_older_glibc(file: str) -> str:
 
 
 def _own_environment() -> str:
-    """Advise our version of Python, because the host's own may be too old for our packages."""
+    """Return instructions for installing an environment with the local Python version on a host."""
     torch = version_of("torch").partition("+")[0]
     packages = "." if torch == NOT_INSTALLED else f". torch=={torch}"
     return (
@@ -135,7 +144,7 @@ def _own_environment() -> str:
 
 
 def too_full(host: str, free: float, size: float) -> UserError:
-    """Return the error for a disk that has no room for the copy."""
+    """Return the error for a host that has too little disk space for the Python environment."""
     return UserError(
         f"not enough disk space on {host} to copy the Python environment ({size / 1e6:,.1f} MB "
         f"needed, {free / 1e6:,.1f} MB free). Free up space, or make ~/.cache/arignote a symlink "

@@ -1,4 +1,7 @@
-"""The files of this Python and its packages. Each start with a copy lists them, so it is quick."""
+"""List the files of the local Python environment that are copied to remote hosts.
+
+Every launch that uses a copy repeats this listing, so it must be fast.
+"""
 
 from __future__ import annotations
 
@@ -22,28 +25,29 @@ from arignote.ssh.python.installed import in_working_folder, is_in_site, names_i
 
 _MODULES = tuple(all_suffixes())
 _NEVER = frozenset({"__pycache__", "direct_url.json", "pip.conf", ".git"})
-"""Each host compiles for itself, and the others may have a URL with a password."""
+"""Each host compiles its own bytecode, and the others may contain a URL with a password."""
 _OF_VENV = ("bin", "include", "lib", "lib64")
-"""The rest of a virtual environment's folder may be the user's project."""
+"""The rest of a virtual environment's directory may be the user's project."""
 _NOT_OF_CONDA = ("envs", "pkgs", "conda-meta", "conda-bld", "etc/conda")
 _ACTIVATION = re.compile(r"(pre|post)?(de)?activate(\..*|_this\.py)?", re.IGNORECASE)
 """Users export their tokens in these scripts."""
 _ROW = struct.Struct("qq?Q")
 _NAMESPACE_DEPTH, _MOST_NAMES = 2, 1000
-"""How far we search a folder without `__init__.py` for modules, since it may be a data set."""
+"""Limits on searching a directory without `__init__.py` for modules, as it may be a dataset."""
 
 
 File = tuple[int, int, bool, int]
-"""What tells one version of a file from another: size, mtime_ns, whether it may run, and inode."""
+"""Identifies a version of a file: size, mtime_ns, whether it is executable, and inode."""
 
 
 def version_in(status: os.stat_result) -> File:
-    """Return the version of a file for a result of `stat`."""
+    """Return the tuple that identifies a version of a file, given its `stat` result."""
     return _version(status.st_size, status.st_mtime_ns, status.st_mode, status.st_ino)
 
 
 def _version(size: int, mtime_ns: int, mode: int, inode: int) -> File:
-    # The inode only counts with a time in whole seconds, which an archive may give all versions.
+    # Use the inode only if the mtime is in whole seconds, because an archive may give all versions
+    # of a file the same mtime.
     return size, mtime_ns, mode & stat.S_IXUSR > 0, 0 if mtime_ns % 10**9 else inode
 
 
@@ -52,7 +56,7 @@ def _is_plain_folder(entry: os.DirEntry[str]) -> bool:
 
 
 def interpreter() -> str:
-    """Return the real path of the program on which this environment is built."""
+    """Return the resolved path of the base Python interpreter of this environment."""
     real = Path(os.path.realpath(sys.executable))
     base = Path(sys.base_prefix, "bin", f"python{sysconfig.get_python_version()}")
     is_copied = sys.prefix != sys.base_prefix and real.is_relative_to(os.path.realpath(sys.prefix))
@@ -60,13 +64,13 @@ def interpreter() -> str:
 
 
 class Contents:
-    """All that a copy gets from this host, by absolute paths.
+    """The files, directories and symlinks of the local Python environment, by absolute path.
 
     Attributes:
-        symlinks: the links that stay links, each with its target, which the copy has too.
-        unread: the files of the user's own packages, which may still turn out to hold a key.
-        left_out: the paths in those packages that the filter has left out, each with the reason.
-        name: a digest that changes with any of the files.
+        symlinks: the symlinks that are preserved, each with its target, which is also copied.
+        unread: the files of the user's own packages, which must still be checked for private keys.
+        left_out: the paths in those packages that were filtered out, each with the reason.
+        name: a hash that changes when any of the files changes.
     """
 
     def __init__(self) -> None:
@@ -79,7 +83,7 @@ class Contents:
         self._reached = {"/": "/", "//": "/", "": "/"}
         self._met_symlinks: list[str] = []
         self._followed: dict[str, str] = {}
-        """For each folder that we have only reached through a link, the path of that link."""
+        """For each directory that was only reached through a symlink, the path of that symlink."""
         path = installed.search_path()
         self._add_interpreter()
         for folder in path:
@@ -100,7 +104,7 @@ class Contents:
         self.name = digest.hexdigest()
 
     def reach(self, path: str) -> str:
-        """Return the real form of a path, and note the links that lead there."""
+        """Resolve `path`, and record the symlinks along the way so that they are copied too."""
         if path not in self._reached:
             folder, name = os.path.split(path)
             step = os.path.normpath(Path(self.reach(folder), name))
@@ -123,7 +127,7 @@ class Contents:
         self._add_prefix(sys.prefix)
 
     def _add_prefix(self, prefix: str) -> None:
-        """Add the programs and libraries of a virtual environment or of one of conda."""
+        """Add the executables and libraries of a virtual environment or conda environment."""
         prefix = self.reach(prefix)
         names: list[str] = []
         if Path(prefix, "conda-meta").is_dir():
@@ -139,7 +143,7 @@ class Contents:
                 self._add(path)
 
     def _add_entry(self, entry: str) -> None:
-        """Add what Python can import from an entry of `sys.path`."""
+        """Add the modules and packages that are importable from an entry of `sys.path`."""
         real = self.reach(entry)
         if in_working_folder(entry):
             return
@@ -159,7 +163,7 @@ class Contents:
                         self._add(f"{self.reach(folder)}/{last}")
         if not is_whole and real not in self.files:
             self.folders.add(real)
-            # Each folder of a home would count as a namespace package.
+            # In a home directory, every subdirectory would count as a namespace package.
             is_home = Path.home().resolve().is_relative_to(real)
             self._add_importable(real, 0 if is_home else _NAMESPACE_DEPTH)
 
@@ -175,7 +179,7 @@ class Contents:
                     self._add_importable(path, depth - 1)
 
     def _add_own(self, path: str) -> None:
-        """Add a module or a package of the user's, through the filter of the working folder."""
+        """Add one of the user's own modules or packages, filtering out secrets and caches."""
         if path in self.folders or path in self.files or self._leaves_out(path):
             return
         if not Path(path).is_dir():
@@ -199,14 +203,14 @@ class Contents:
                 )
                 self.unread.append(f"{path}/{name}")
         for name, why in scan.left_out.items():
-            # A strict editable installation consists of links to modules.
+            # A strict editable installation consists of symlinks to modules.
             if why == privacy.LEADS_OUTSIDE and name.endswith(_MODULES):
                 self._add_own(f"{path}/{name}")
             else:
                 self.left_out[f"{path}/{name}"] = why
 
     def _add(self, path: str, name: str = "", folder: int | None = None) -> None:
-        """Add an installed file or folder. It is found sooner by its name in an open folder."""
+        """Add an installed file or directory. Passing `name` and its parent's fd is faster."""
         try:
             status = os.lstat(name or path, dir_fd=folder)
         except OSError:
@@ -222,7 +226,7 @@ class Contents:
         if folder in self.folders:
             return
         self.folders.add(folder)
-        # In site-packages, a name such as cacert.pem is no secret.
+        # In site-packages, a file such as cacert.pem is not a secret.
         is_trusted = is_in_site(folder)
         try:
             handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
@@ -239,7 +243,7 @@ class Contents:
             os.close(handle)
 
     def _settle_symlinks(self) -> None:
-        """Keep each link whose target the copy has, and replace the others by their targets."""
+        """Keep the symlinks whose targets are copied, and replace the others with their targets."""
         while self._met_symlinks:
             symlinks, self._met_symlinks = sorted(set(self._met_symlinks)), []
             for path in symlinks:
@@ -257,14 +261,14 @@ class Contents:
                     (self._walk if is_in_site(real) else self._add_own)(path)
 
     def _leaves_out(self, path: str) -> bool:
-        """Return whether a path leads to one of the user's excluded files, and record that."""
+        """Return whether `.arignoteignore` excludes the target of `path`, and record it if so."""
         real = os.path.realpath(path)
         if is_excluded := not is_in_site(real) and ignore.excludes_target(real):
             self.left_out[path] = ignore.EXCLUDED
         return is_excluded
 
     def _location_of(self, real: str) -> str:
-        """Return where the copy has a file or a folder, or an empty text."""
+        """Return the path under which a resolved path is copied, or "" if it is not copied."""
         above = next(filter(self._followed.__contains__, map(str, Path(real, "_").parents)), "")
         locations = real, self._followed.get(above, "") + real.removeprefix(above)
         return next(

@@ -1,4 +1,4 @@
-"""How the packages of a host's own environment differ from those here."""
+"""Report how the packages in a remote host's Python environment differ from the local ones."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from arignote.ssh.protocol.events import Logged, Mark, Printed
 from arignote.ssh.python import installed
 
 _IGNORED = frozenset({"pip", "setuptools", "wheel", "uv", "arignote"})
-"""These only install others, and Arignote has a check of its own."""
+"""Packaging tools do not affect training, and Arignote's version is checked separately."""
 _OF_TORCH = re.compile(
     rf"torch(vision|audio|codec)?|(pytorch-)?triton.*|(nvidia|{ACCELERATOR})-(?!ml-py).*"
 )
-"""These packages follow the build of torch."""
+"""The packages whose versions depend on the torch build."""
 _FAILED_IMPORT = re.compile("ModuleNotFoundError|ImportError")
 
 
 class Differences:
-    """The lines about the hosts whose packages differ, for the start and for a failure."""
+    """Collects package differences between hosts, to report at startup and after import errors."""
 
     def __init__(self) -> None:
         self._found: dict[str, str] = {}
         self._failed: set[str] = set()
 
     def compare(self, host: str, theirs: Mapping[str, str], *, with_torch: bool = True) -> None:
-        """Take note of a host's packages and their versions; `with_torch` if a worker uses ours."""
+        """Compare a host's package versions with the local ones, optionally including torch."""
         ours = {
             name: (installed.exact_version(name, version, metadata), metadata)
             for name, (version, metadata) in installed.distributions().items()
@@ -39,7 +39,7 @@ class Differences:
             if with_torch or not _OF_TORCH.fullmatch(name)
         }
         differing = [name for name, (version, _) in ours.items() if theirs.get(name) != version]
-        # The user knows the packages that were asked for better than what those depend on.
+        # List explicitly installed packages first, because the user will recognize them.
         differing.sort(key=lambda name: (not (ours[name][1] / "REQUESTED").exists(), name))
         lacking = [name for name in differing if name not in theirs]
         others = [f"{n} {theirs[n]} (local: {ours[n][0]})" for n in differing if n in theirs]
@@ -49,20 +49,20 @@ class Differences:
             self._found[host] = ", and ".join(parts)
 
     def lines(self) -> list[str]:
-        """Return one line for each group of hosts that differ in the same way."""
+        """Return one warning for each group of hosts with the same package differences."""
         groups: dict[str, list[str]] = {}
         for host, text in sorted(self._found.items()):
             groups.setdefault(text, []).append(host)
         return [_line(shorten(hosts), text) for text, hosts in groups.items()]
 
     def hear(self, event: Event) -> None:
-        """Notice a worker that prints or reports that an import has failed."""
+        """Check a host's output for import errors, and remember the hosts on which they occur."""
         text = event.news.text if isinstance(event.news, Printed | Logged | Mark) else ""
         if event.host in self._found and _FAILED_IMPORT.search(text):
             self._failed.add(event.host)
 
     def explain(self, host: str) -> str:
-        """Return the host's line again if an import has failed there; otherwise an empty text."""
+        """Return the warning about a host's packages if an import failed there, or else ""."""
         return _line(host, self._found[host]) if host in self._failed else ""
 
 
@@ -71,6 +71,6 @@ def _line(hosts: str, text: str) -> str:
 
 
 def _travels(metadata: Path) -> bool:
-    """Return whether this package is the project in the working folder."""
+    """Return whether a package's source is in the working directory, and so is copied with it."""
     source = unquote(urlsplit(installed.editable_source(metadata)).path)
     return bool(installed.in_working_folder(source or str(metadata)))

@@ -1,4 +1,4 @@
-"""Whether compression shortens a copy, how long the copy takes, and the line that says so."""
+"""Estimate how long uploading the Python environment takes, and choose a compression level."""
 
 from __future__ import annotations
 
@@ -17,24 +17,27 @@ from arignote.ssh.console import duration
 _LEVELS = 1, 6
 _SAMPLES, _SAMPLE_BYTES = 64, 1 << 16
 _SHORT_SECONDS, _LONG_SECONDS = 2.0, 300.0
-"""A short copy is not worth the samples, and a long one gets advice."""
+"""A shorter upload is not worth sampling for compression, and a longer one gets advice."""
 _LEAST_GAIN = 1.05
 
 
 class Forecast(NamedTuple):
-    """What a host lacks, and how that will travel."""
+    """The size, estimated duration and compression level of an upload to one host."""
 
     files: int
     size: int
     seconds: float
     mbit: float
-    """The rate of the link, or 0 if it is unknown."""
+    """The network bandwidth in Mbit/s, or 0 if it is unknown."""
     level: int
-    """That of zlib, or 0 if the bytes travel as they are."""
+    """The zlib compression level, or 0 for no compression."""
 
 
 def forecast(missing: Sequence[tuple[str, range]], plain_seconds: float) -> Forecast:
-    """Choose the quickest way for these bytes of files, for which the link alone needs so long."""
+    """Choose the compression level that minimizes upload time, and estimate that time.
+
+    `missing` lists the byte ranges to send, which take `plain_seconds` without compression.
+    """
     size = sum(len(part) for _, part in missing)
     mbit = 8e-6 * size / plain_seconds if plain_seconds else 0.0
     best = Forecast(len(missing), size, plain_seconds, mbit, 0)
@@ -42,7 +45,7 @@ def forecast(missing: Sequence[tuple[str, range]], plain_seconds: float) -> Fore
         return best
     for level in _LEVELS:
         begun = time.thread_time()
-        # Each sample stands for as many bytes of the copy, however short its file is.
+        # Each sample represents the same number of bytes, however short its file is.
         ratio = sum(len(zlib.compress(data, level)) / len(data) for data in samples) / len(samples)
         computing = (time.thread_time() - begun) * size / sum(map(len, samples))
         # ssh sends one chunk while we compress the next.
@@ -67,7 +70,7 @@ def _samples(missing: Sequence[tuple[str, range]]) -> list[bytes]:
 
 
 def title(by_host: Mapping[str, Forecast]) -> str:
-    """Return the line for copies that travel side by side, as their trials did."""
+    """Return the status message for parallel uploads, based on the slowest host's estimate."""
     slowest = max(by_host.values(), key=lambda found: (found.seconds, found.files))
     what, end = f"{quantity(slowest.files, 'file')} from the Python environment", ""
     if mbit := slowest.mbit:

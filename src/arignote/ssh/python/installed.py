@@ -1,4 +1,4 @@
-"""What this Python can import, and from where. Nothing is imported to find that out."""
+"""Find the packages and modules that this interpreter can import, without importing them."""
 
 from __future__ import annotations
 
@@ -20,33 +20,33 @@ _METADATA = re.compile(r"([^-]+)-([^-]+?)(?:-py.*)?\.(?:dist|egg)-info")
 
 
 def search_path() -> list[str]:
-    """Return the existing entries of `sys.path`, without the one for the running program."""
+    """Return the existing entries of `sys.path`, excluding the running script's directory."""
     has_own = not (sys.flags.isolated or getattr(sys.flags, "safe_path", False))
     entries = map(os.path.abspath, sys.path[1:] if has_own else sys.path)
     return list(dict.fromkeys(filter(os.path.exists, entries)))
 
 
 def is_in_site(path: str) -> bool:
-    """Return whether a path is a folder for installed packages, or lies in one."""
+    """Return whether a path is in a `site-packages` or `dist-packages` directory."""
     return not _SITES.isdisjoint(path.split("/"))
 
 
 def names_in(folder: str | Path) -> list[str]:
-    """Return the sorted names in a folder; none if it cannot be listed."""
+    """Return the sorted names in a directory, or an empty list if it cannot be read."""
     with suppress(OSError):
         return sorted(os.listdir(folder))  # noqa: PTH208
     return []
 
 
 def text_of(path: Path) -> str:
-    """Return a file's text; it is empty if the file cannot be read."""
+    """Return a file's text, or an empty string if the file cannot be read."""
     with suppress(OSError):
         return os.fsdecode(path.read_bytes())
     return ""
 
 
 def distributions(folders: Sequence[str] = ()) -> dict[str, tuple[str, Path]]:
-    """Return the version and the metadata folder of each package, by default of this Python."""
+    """Return the version and metadata directory of each package in `folders` or on `sys.path`."""
     found: dict[str, tuple[str, Path]] = {}
     for folder in folders or search_path():
         for match in filter(None, map(_METADATA.fullmatch, names_in(folder))):
@@ -56,19 +56,19 @@ def distributions(folders: Sequence[str] = ()) -> dict[str, tuple[str, Path]]:
 
 
 def editable_source(metadata: Path) -> str:
-    """Return the URL of the project that an editable package runs; otherwise an empty text."""
+    """Return the source URL of an editable package, or an empty string for other packages."""
     text = text_of(metadata / "direct_url.json")
     url = re.search(r'"url":\s*"(.*?)"', text)
     return url[1] if url and re.search(r'"editable":\s*true', text) else ""
 
 
 def exact_version(name: str, version: str, metadata: Path) -> str:
-    """Return a package's version. That of an editable one also tells its present source."""
+    """Return a package's version, followed by a source checksum for an editable package."""
     if name == "arignote" or not (url := editable_source(metadata)):
         return version
     source, hashed = Path(unquote(urlsplit(url).path)), 0
     for count, (folder, subfolders, names) in enumerate(os.walk(source)):
-        # A clone may also have data sets and results, which differ between the hosts.
+        # A clone may also contain datasets and results, which differ between hosts.
         is_code = folder == str(source) or Path(folder).name == "src" or "__init__.py" in names
         subfolders[:] = sorted(subfolders) if is_code and count < _MOST_FOLDERS else []
         for file in sorted(name for name in names if is_code and name.endswith(".py")):
@@ -77,7 +77,7 @@ def exact_version(name: str, version: str, metadata: Path) -> str:
 
 
 def editable_modules() -> dict[str, list[str]]:
-    """Return the places of the modules that editable packages may provide through import hooks."""
+    """Return the paths of the modules that editable packages may provide through import hooks."""
     names = set()
     for name, (_, metadata) in distributions().items():
         if editable_source(metadata):
@@ -92,7 +92,7 @@ def editable_modules() -> dict[str, list[str]]:
 
 
 def in_working_folder(path: str) -> str:
-    """Return the relative form of a path that travels with the working folder, or an empty text."""
+    """Return the relative form of `path` if it is copied with the working directory, or ""."""
     real, root = Path(os.path.realpath(path)), Path.cwd()
     if not real.is_relative_to(root) or is_in_site(str(real)):
         return ""
@@ -104,7 +104,7 @@ def in_working_folder(path: str) -> str:
 
 
 def working_modules() -> dict[str, list[str]]:
-    """Return the modules that this host imports from the working folder, with relative places."""
+    """Return the modules that are importable from the working directory, with relative paths."""
     names: set[str] = set()
     for folder in search_path():
         if in_working_folder(folder):
@@ -113,14 +113,14 @@ def working_modules() -> dict[str, list[str]]:
             symlinks = (path for path in Path(folder).glob("*") if path.is_symlink())
             names |= {symlink.stem for symlink in symlinks if in_working_folder(str(symlink))}
     found = editable_modules() | _locations_of(names)
-    # Arignote runs before there is a working folder.
+    # The agent imports Arignote before the working directory has been copied.
     found.pop("arignote", None)
     inside = {name: list(filter(None, map(in_working_folder, found[name]))) for name in found}
     return {name: locations for name, locations in inside.items() if locations}
 
 
 def _locations_of(names: set[str]) -> dict[str, list[str]]:
-    """Return for each module that exists its file, or the folders of its package."""
+    """Map each importable module in `names` to its file or to its package directories."""
     locations, path = {}, search_path()
     for name in sorted(filter(str.isidentifier, names)):
         if spec := next(_specs(name, path), None):
@@ -134,7 +134,7 @@ def _locations_of(names: set[str]) -> dict[str, list[str]]:
 
 def _specs(name: str, path: list[str]) -> Iterator[ModuleSpec]:
     for finder in sys.meta_path:
-        # Any package may have added a finder, and none of them must keep a run from starting.
+        # Any package can add a finder, and a broken finder must not stop the launch.
         with suppress(Exception):
             if spec := finder.find_spec(name, path if finder is PathFinder else None):
                 yield spec

@@ -1,4 +1,4 @@
-"""The shared libraries that compiled files need, as their ELF headers name them."""
+"""Find the shared libraries that compiled files depend on by parsing their ELF headers."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from arignote.ssh.python.receiver import system_libraries
 _OF_EACH_HOST = re.compile(
     r"(ld-linux.*|ld64|lib(c|m|mvec|dl|rt|pthread|util|resolv|anl|cuda|nvidia-.*|nvcuvid))\.so.*"
 )
-"""The parts of glibc and of the GPU's driver, which only work on their own host."""
+"""The glibc and GPU driver libraries, which only work on the host where they are installed."""
 _SECTION = struct.Struct("<4xI16xQQII16x")
 _DYNAMIC, _VERSIONS_NEEDED = 6, 0x6FFFFFFE
 _NEEDED, _RPATH, _RUNPATH = 1, 15, 29
 
 
 class Header(NamedTuple):
-    """What the loader must find for one file."""
+    """An ELF file's required shared libraries, library search path and minimum glibc version."""
 
     needed: list[str]
     search_path: str
@@ -32,7 +32,7 @@ class Header(NamedTuple):
 
 
 def header_of(path: str) -> Header:
-    """Return the needs of a 64-bit ELF file; any other file has none."""
+    """Read the dependencies of a 64-bit ELF file. Any other file yields an empty `Header`."""
     with (
         suppress(OSError, ValueError, IndexError, struct.error),
         Path(path).open("rb") as file,
@@ -75,16 +75,16 @@ def _parse(data: mmap.mmap) -> Header:
 
 
 class Needs:
-    """The libraries that some files need, directly or through other libraries.
+    """The direct and transitive shared library dependencies of a set of compiled files.
 
     Args:
-        of_packages: the names of the libraries that packages bring and load themselves.
+        of_packages: the names of the libraries that packages bundle and load themselves.
 
     Attributes:
-        beside: the paths of those that are found relative to a file, and so also in a copy.
-        private: the paths of those that are found through an absolute path, by their names.
-        of_system: the paths of those that the loader finds by itself, by their names.
-        glibc: the version of glibc that the files need, and one of those that need it.
+        beside: the paths of the libraries found through `$ORIGIN`, which also works in a copy.
+        private: the paths of the libraries found through an absolute search path, by name.
+        of_system: the paths of the libraries that the loader finds by default, by name.
+        glibc: the glibc version that the files need, and one file that needs it.
     """
 
     def __init__(self, paths: Iterable[str], of_packages: Collection[str] = ()) -> None:
@@ -122,7 +122,7 @@ class Needs:
 
 
 def _search(name: str, folders: Iterable[str], origin: str) -> tuple[str, bool]:
-    """Return a library's path or an empty text, and whether it is found relative to `origin`."""
+    """Search `folders` for a library, and return its path (or "") and whether it used `$ORIGIN`."""
     for folder in folders:
         whole = folder.replace("${ORIGIN}", origin).replace("$ORIGIN", origin)
         if whole.startswith("/") and os.access(

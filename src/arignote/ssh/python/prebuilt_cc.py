@@ -1,4 +1,7 @@
-"""The program that Triton calls in the place of a C compiler. It only has Python's own modules."""
+"""A C compiler replacement that gives Triton a prebuilt module on hosts that cannot compile.
+
+It runs as a standalone script, so it may only import the standard library.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,12 @@ from pathlib import Path
 
 
 def digest(source: str) -> str:
-    """Return the name of the folder with the modules that were compiled from this file."""
+    """Return a hash of a C source file, used as the directory name for its prebuilt modules."""
     return hashlib.sha256(Path(source).read_bytes()).hexdigest()[:32]
 
 
 def main(folder: str, compiler: str, *words: str) -> None:
-    """Hand out the module for this source and this Python; leave all else to `compiler`, if any."""
+    """Copy the matching prebuilt module to the `-o` path, or else fall back to `compiler`."""
     with suppress(OSError, ValueError, IndexError):
         (source,) = (word for word in words if word.endswith(".c"))
         target = Path(words[words.index("-o") + 1])

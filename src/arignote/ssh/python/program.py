@@ -1,4 +1,7 @@
-"""What the program on another host must know of this one; `worker/program.py` acts on it."""
+"""Collect the local module paths and environment variable names that remote workers check.
+
+`worker/program.py` uses this information inside each remote worker.
+"""
 
 from __future__ import annotations
 
@@ -25,20 +28,20 @@ _OF_EACH_HOST = re.compile(
     r"|(WAYLAND_)?DISPLAY|TMUX.*|DESKTOP_.*|SESSION_MANAGER"
     r"|(LC|SSH|SUDO|XDG|DBUS|GPG|GTK|GDK|QT|GNOME|KDE|WSL|WT|VTE|KITTY|BASH|ZSH|SYSTEMD)_.*"
     r"|XAUTHORITY|(VSCODE|PYCHARM|PYDEVD|DEBUGPY|JPY|JUPYTER|PYTEST|COVERAGE|GIT|GITHUB)_.*"
-    # Where this host has its software and its certificates, and how it reaches the internet.
+    # Software and certificate locations, and proxy settings.
     r"|PYTHON.*|(CONDA|MAMBA|PIXI|PYENV|VIRTUAL|PIP|UV|POETRY|SETUPTOOLS|LD|NIX|LMOD)_.*"
     r"|(C|MAN|INFO|MODULE|LIBRARY_|PKG_CONFIG_|CMAKE_PREFIX_|C_INCLUDE_|CPLUS_INCLUDE_)PATH"
     r"|CC|CXX|(C|CXX|CPP|LD)FLAGS|(CUDA|ROCM|HIP|JAVA)_(HOME|PATH|ROOT|VERSION)|MPLBACKEND"
     r"|SSL_CERT_.*|.*_CA_BUNDLE|(?i:.*_proxy)"
-    # Its devices and its threads, and what a scheduler or we set for each host.
+    # Devices, threads, and variables that a scheduler or Arignote sets for each host.
     r"|.*_VISIBLE_DEVICES|CUDA_(DEVICE_ORDER|MODULE_LOADING)|.*_THREADS|(NVIDIA|NV|KMP|OMP)_.*"
     r"|(SLURM|PBS|LSB|KUBERNETES)_.*|THP_MEM_ALLOC_ENABLE|WANDB_SERVICE|TORCH_CUDA_ARCH_LIST"
 )
-"""Python and libraries read these variables, which are meant to differ between hosts."""
+"""Environment variables that Python and libraries read, and that should differ between hosts."""
 
 
 class Misses:
-    """Says once for each variable that the program has looked for it in vain on another host."""
+    """Warns when a remote worker reads an environment variable that is only set locally."""
 
     def __init__(self, settings: Launch, console: Console) -> None:
         self._console, self._names = console, list(settings.environment)
@@ -46,7 +49,7 @@ class Misses:
         self.by_host: dict[str, dict[str, None]] = defaultdict(dict)
 
     def hear(self, event: Event) -> None:
-        """Print the line if a worker has left the mark for a variable."""
+        """Warn once if `event` reports that a worker read an unforwarded environment variable."""
         if not isinstance(event.news, Mark):
             return
         _, is_miss, name = event.news.name.partition(UNSET)
@@ -59,19 +62,19 @@ class Misses:
                 f"your script reads the environment variable {name}, which is set locally but not "
                 f"on {event.host}. Add {Remedy(environment=[*self._offered, name])} to forward it."
             )
-            # Whoever pastes the advice for a later variable must not send a secret with it.
+            # Keep secrets out of later suggestions, which the user may paste without checking.
             if not (is_secret(name, os.environ[name]) or names_secret(name)):
                 self._offered.append(name)
 
 
 @cache
 def setup() -> dict[str, Any]:
-    """Return the modules of the working folder, and the names of the variables that stay here."""
+    """Return the working directory's modules and the names of unforwarded environment variables."""
     return {"modules": working_modules(), "variables": staying(dict(os.environ))}
 
 
 def staying(environment: dict[str, str]) -> list[str]:
-    """Return the variables that a program may miss on other hosts, and that no line names yet."""
+    """Return the unforwarded environment variables to warn about if a remote worker reads them."""
     known = {*for_other_hosts(environment, ()), *secrets_left(environment, ())}
     return [
         name

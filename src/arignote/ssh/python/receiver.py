@@ -1,18 +1,21 @@
-"""The program that builds a copy on another host. It only has Python's own modules.
+"""Receive a copy of the launcher's Python environment and install it on a remote host.
+
+This script runs in a minimal interpreter, so it may only import the standard library.
 
     ~/.cache/arignote/pythons/
-        lock            a receiver holds it while it changes anything
-        starter-STAMP/  a bare interpreter, which runs this program
-        files/STAMP     each version of a file, once; `STAMP.part` has not arrived completely
-        NAME/           a copy, whose files are hard links to those
+        lock            held by a receiver while it changes anything
+        starter-STAMP/  the minimal interpreter that runs this script
+        files/STAMP     each version of a file, stored once; `STAMP.part` is a partial upload
+        NAME/           a copy of an environment, whose files are hard links into `files/`
             root/       the launcher's files, at their absolute paths
-            libraries/  the shared libraries that this host lacks
+            libraries/  the shared libraries that this host does not have
             start       runs the copy's Python; it is written last, and removed first
-            used        its time is that of the last start, and each agent holds a shared lock on it
+            used        touched at each start; each agent holds a shared lock on it
 
-The launcher sends an order, and we answer which files are missing. It may then time the link. After
-one more byte, we take the lock, and ask for the files that are still missing. They come one after
-the other without any frames, as they are or as one stream of zlib.
+The launcher sends a manifest (the *order*), and the receiver replies with the missing files. The
+launcher may then measure the bandwidth. After it sends one more byte, the receiver takes the lock
+and requests the files that are still missing. They arrive back to back without framing, either
+uncompressed or as a single zlib stream.
 """
 
 from __future__ import annotations
@@ -37,26 +40,26 @@ from typing import Any
 
 ROOT, LIBRARIES, START, USED = "root", "libraries", "start", "used"
 HERE = "\0the root of the copy\0"
-"""In the texts of an order, this stands for the path of the folder `ROOT`."""
+"""In the order's text files, this marker is replaced with the path of the `ROOT` directory."""
 TRIAL, PLAIN, COMPRESSED = b"t", b"p", b"z"
-"""The launcher's byte before a trial of the link, or before the files."""
+"""The byte that the launcher sends before a bandwidth test, or before the files."""
 _KEPT_COPIES = 2
-"""So many unused copies stay beside a new one, unless the disk is too full."""
+"""How many unused copies are kept next to a new one, unless the disk is too full."""
 _DAY = 86400.0
 _KEPT_SECONDS, _STARTING_SECONDS = 30 * _DAY, 60.0
 _SILENT_SECONDS, _IDLE_SECONDS = 25.0, 600.0
 _CHUNK_BYTES, _BLOCK_BYTES = 1 << 20, 4096
 _MOST_FIRST_LINE = 127
-"""Kernels before 5.1 cut off a longer line that names a script's interpreter."""
+"""Kernels before 5.1 truncate a shebang line that is longer than this."""
 _CHECK = "import arignote.ssh.host.agent"
 
 
 class RefusedError(Exception):
-    """The copy cannot be built. The arguments are the launcher's answer."""
+    """Raised when the environment cannot be installed. Its arguments are sent to the launcher."""
 
 
 def system_libraries() -> dict[str, str]:
-    """Return the paths of the 64-bit libraries that this host's loader finds, by their names."""
+    """Map the name of each 64-bit shared library in this host's `ldconfig` cache to its path."""
     text = ""
     with suppress(OSError, subprocess.SubprocessError):
         text = os.fsdecode(subprocess.check_output(["/sbin/ldconfig", "-p"], timeout=60))
@@ -65,7 +68,7 @@ def system_libraries() -> dict[str, str]:
 
 
 class Receiver:
-    """One delivery into the folder `cache`; `tell` sends the launcher an answer."""
+    """Installs one uploaded Python environment in `cache`, replying to the launcher via `tell`."""
 
     def __init__(self, cache: Path, order: dict[str, Any], tell: Callable[..., None]) -> None:
         self._cache, self._order, self._tell = cache, order, tell
@@ -75,7 +78,7 @@ class Receiver:
         self._files = {n: file for n, file in enumerate(order["files"]) if file[0] not in own}
 
     def run(self) -> None:
-        """Build the copy, unless another receiver has done so."""
+        """Receive and install the environment, unless another process has already installed it."""
         self._store.mkdir(exist_ok=True)
         self._ask_for(self._missing())
         while (way := _read(1, _IDLE_SECONDS)) == TRIAL:
@@ -106,14 +109,14 @@ class Receiver:
             raise
 
     def _ask_for(self, missing: dict[int, int]) -> None:
-        # The launcher reads an answer byte by byte, so the long list follows it.
+        # The launcher reads a reply one byte at a time, so the long list is sent separately.
         text = json.dumps(list(missing.items()))
         self._tell("send", len(text))
         sys.stdout.write(text)
         sys.stdout.flush()
 
     def _missing(self) -> dict[int, int]:
-        """Return the numbers of the files that must come, each with the bytes that we have."""
+        """Map the index of each file that must be uploaded to the number of bytes already here."""
         present, missing, seen = set(os.listdir(self._store)), {}, set()  # noqa: PTH208
         for number, (_, stamp, size, mtime_ns, _) in self._files.items():
             if stamp in seen:
@@ -122,7 +125,7 @@ class Receiver:
             missing[number] = 0
             with suppress(FileNotFoundError):
                 if stamp in present:
-                    # A program may have written to the file within a copy.
+                    # A program may have modified the file through its hard link in a copy.
                     status = (self._store / stamp).stat()
                     if status.st_size == size and abs(status.st_mtime_ns - mtime_ns) < 2e9:
                         del missing[number]
@@ -134,7 +137,7 @@ class Receiver:
         return sum(self._files[number][2] - have for number, have in missing.items())
 
     def _copies(self) -> list[tuple[float, Path]]:
-        """Return the other copies with the seconds since their last use, the latest first."""
+        """Return (idle seconds, path) for the other cached environments, least idle first."""
         found = []
         for path in self._cache.iterdir():
             if re.fullmatch("[0-9a-f]{16}", path.name) and path != self._copy:
@@ -161,7 +164,7 @@ class Receiver:
         raise RefusedError("full", free, size)
 
     def _drop_files(self, wanted: set[str]) -> None:
-        """Remove the files that no copy has, unless they are wanted."""
+        """Delete the stored files that no cached environment uses, except for those in `wanted`."""
         for name in os.listdir(self._store):  # noqa: PTH208
             if name.partition(".")[0] not in wanted and (self._store / name).stat().st_nlink == 1:
                 (self._store / name).unlink()
@@ -191,7 +194,7 @@ class Receiver:
         draft.rename(copy / START)
 
     def _take_bytecode(self, other: Path, folders: set[str]) -> None:
-        """Keep what Python has compiled in another copy, since torch alone takes many seconds."""
+        """Reuse the bytecode from another cached environment, because compiling torch is slow."""
         for folder in folders:
             old, new = other / folder, self._copy / folder
             for path in old.glob("__pycache__/*"):
@@ -202,7 +205,7 @@ class Receiver:
                         os.link(path, new / "__pycache__" / path.name)
 
     def _keep_flushing(self) -> None:
-        """Let the disk write while the files arrive, so that little is left for the end."""
+        """Flush to disk every second during the upload, so that the final flush is fast."""
         while True:
             time.sleep(1.0)
             _flush(self._cache)
@@ -222,7 +225,7 @@ def _read_all(size: int) -> bytes:
 
 
 def _decompressing() -> Callable[[int], bytes]:
-    """Return what takes the place of `_read` for a compressed stream."""
+    """Return a replacement for `_read` that decompresses a zlib stream from stdin."""
     stream = zlib.decompressobj()
 
     def read(most: int) -> bytes:
@@ -257,7 +260,7 @@ def _hard_link(source: str, target: str) -> None:
 
 
 def _filled(text: bytes, root: Path) -> bytes:
-    """Return a file's text with the path of the copy in it."""
+    """Insert the install path `root` into a text file, and use `env` if a shebang would break."""
     here = HERE.encode()
     if found := re.match(rb"#! ?%s(\S*/(\S+))(.*)" % re.escape(here), text):
         line = b"#!" + bytes(root) + found[1]
@@ -286,7 +289,7 @@ def _take(handle: int) -> bool:
 
 
 def _remove(copy: Path) -> bool:
-    """Remove a copy, unless an agent uses it; return whether it is gone."""
+    """Delete a cached environment unless it is in use, and return whether it is gone."""
     with suppress(FileNotFoundError), (copy / USED).open("r+b") as used:
         if not _take(used.fileno()):
             return False
@@ -296,7 +299,7 @@ def _remove(copy: Path) -> bool:
 
 
 def _problem_of(start: Path) -> str:
-    """Return why a copy cannot run the agent, or an empty text."""
+    """Test that a copied environment can import Arignote, and return the error message or ""."""
     done = subprocess.run(
         [start, "-c", _CHECK], cwd=start.parent, input=b"", capture_output=True, check=False
     )
@@ -305,9 +308,9 @@ def _problem_of(start: Path) -> str:
 
 
 def main() -> None:
-    """Serve the launcher; the arguments are the cache and the prefix of our answers."""
+    """Receive an environment over stdin. The arguments are the cache path and a reply prefix."""
     cache, prefix = sys.argv[1:]
-    # The first folder has the starter's libraries.
+    # Drop the first entry, which is the directory with the starter's libraries.
     os.environ["LD_LIBRARY_PATH"] = os.environ["LD_LIBRARY_PATH"].partition(":")[2]
 
     def tell(*answer: object) -> None:

@@ -1,4 +1,4 @@
-"""What an agent does differently if it runs in a copy of the launcher's Python."""
+"""Helpers for a process that runs in a copy of the local Python environment on a remote host."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ _PREFIXES = ("VIRTUAL_ENV", "CONDA_PREFIX")
 
 @cache
 def hold() -> None:
-    """Keep receivers from removing the copy until this process ends."""
+    """Lock the copied Python environment, so that it is not deleted while this process runs."""
     if _FOUND:
         fcntl.flock(os.open(f"{_FOUND[1]}/used", os.O_RDONLY), fcntl.LOCK_SH)
 
 
 def pointed_at_copy(offered: Mapping[str, str]) -> dict[str, str]:
-    """Return the launcher's variables, with the copy's folders ahead of this host's own."""
+    """Return the environment variables with `PATH` and similar pointing into the copied Python."""
     variables = dict(offered)
     if not _FOUND:
         return variables
@@ -31,7 +31,7 @@ def pointed_at_copy(offered: Mapping[str, str]) -> dict[str, str]:
         for folder in variables[name].split(os.pathsep):
             moved = f"{_FOUND[1]}/root{folder}"
             is_copied = folder.startswith("/") and os.access(moved, os.F_OK)
-            # The copy only has a few files of a folder such as /usr/bin.
+            # The copy has only a few of the files in a directory such as /usr/bin.
             is_replaced = is_copied and name in ("PYTHONPATH", *_PREFIXES)
             if is_copied:
                 folders.append(moved)

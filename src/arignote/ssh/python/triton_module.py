@@ -1,9 +1,9 @@
-"""Bring Triton's C module to a host that cannot compile it.
+"""Provide a prebuilt copy of Triton's C module to remote hosts that cannot compile it.
 
-A recent Triton calls the C compiler only for `driver.c`, through which it loads and launches all
-kernels. The launcher compiles that file, and the host keeps the result in its cache. There, `CC`
-names `prebuilt_cc.py`, which hands it out. A copy of Triton's own cache would not do, because its
-keys have the paths of a host's libraries.
+Recent Triton versions call the C compiler only for `driver.c`, through which they load and launch
+all kernels. The launcher compiles that file, and the remote host caches the result. There, `CC`
+points to `prebuilt_cc.py`, which returns the cached module. Copying Triton's own cache would not
+work, because its keys include the paths of a host's libraries.
 """
 
 from __future__ import annotations
@@ -33,20 +33,23 @@ if TYPE_CHECKING:
     from arignote.ssh.connection import AgentConnection
 
 _NAME = f"cuda_utils{EXTENSION_SUFFIXES[0]}"
-"""It tells the version of Python and the kind of processor."""
+"""The file name encodes the Python version and the CPU architecture."""
 _COMPILE_SECONDS = 120
 _building = threading.Lock()
 
 
 class Module(NamedTuple):
-    """The compiled file, and the version of glibc that it needs."""
+    """The compiled Triton C module and the glibc version that it requires."""
 
     data: bytes
     glibc: tuple[int, ...]
 
 
 def key_of(search_path: Sequence[str]) -> str:
-    """Return what two hosts must share to use one module; it is empty if one module is too few."""
+    """Return the key that two hosts must share to use the same Triton C module.
+
+    The key is empty if Triton is not installed, or is too old to work with a single module.
+    """
     source = _source_in(search_path)
     return f"{prebuilt_cc.digest(str(source))}/{_NAME}" if source else ""
 
@@ -55,19 +58,19 @@ def _source_in(search_path: Sequence[str]) -> Path | None:
     for folder in search_path:
         source = Path(folder, "triton/backends/nvidia/driver.c")
         if text := installed.text_of(source):
-            # An older Triton lacks this function, and compiles a launcher for each kernel.
+            # Older Triton versions do not have this function, and compile a launcher per kernel.
             return source if '{"launch",' in text else None
     return None
 
 
 def will_fit(libc: str) -> bool:
-    """Return whether a copy of this Python can use our module on a host with this C library."""
+    """Return whether the locally built Triton module works with the C library version `libc`."""
     module = _built()
     return module is not None and module.glibc <= glibc_in(libc)
 
 
 def bring(connection: AgentConnection) -> bool:
-    """Let the host's workers use the module if it fits there; return whether they do."""
+    """Install the prebuilt Triton module on a host if compatible, and return whether it worked."""
     key = connection.facts.triton_key
     if not key or key != key_of(installed.search_path()):
         return False
@@ -92,7 +95,7 @@ def _compile() -> Module | None:
         driver, module = f"{folder}/libcuda.so.1", f"{folder}/{_NAME}"
         headers = f"-I{source.with_name('include')}", f"-I{sysconfig.get_path('include')}"
         for words in (
-            # This host may have no GPU, and the linker only needs the name of the driver.
+            # This host may have no GPU, so link against an empty stub with the driver's name.
             ["-xc", os.devnull, "-Wl,-soname,libcuda.so.1", "-o", driver],
             [str(source), "-O3", *headers, "-Wl,--no-as-needed", driver, "-o", module],
         ):
@@ -103,7 +106,10 @@ def _compile() -> Module | None:
 
 
 def use(key: str, data: bytes = b"") -> bool:
-    """Set this agent's `CC` if the module fits; without `data`, take that of an earlier run."""
+    """Point `CC` at a wrapper for the prebuilt Triton module, and return whether that worked.
+
+    Without `data`, use the module that an earlier run cached.
+    """
     home = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     folder = home.absolute() / "arignote/triton"
     other = c_compiler.find(os.environ) or ""

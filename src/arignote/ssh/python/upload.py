@@ -1,4 +1,4 @@
-"""The launcher's side of `receiver.py`: send one host what it lacks of a copy."""
+"""Upload the missing parts of the local Python environment to `receiver.py` on a remote host."""
 
 from __future__ import annotations
 
@@ -30,36 +30,36 @@ from arignote.ssh.python.receiver import COMPRESSED, LIBRARIES, PLAIN, ROOT, TRI
 _CHUNK_BYTES = 1 << 20
 _RETRY_SECONDS = 2.0
 _WORK_SECONDS = 600.0
-"""How long a host may neither answer nor take a byte, as when its disk hangs."""
+"""How long a host may go without replying or accepting data, for example if its disk hangs."""
 
 
 class ChangedError(Exception):
-    """A file has changed since it was listed. The argument is its path."""
+    """Raised with a file's path when the file changes between being listed and uploaded."""
 
 
 class Upload:
-    """The way of one bundle to one host: `prepare`, `measure` and `send`; `close` at any time."""
+    """Uploads the Python environment to one host. Call `prepare`, `measure` and `send` in order."""
 
     def __init__(self, name: str, bundle: Bundle, settings: Launch, events: Events) -> None:
         self._name, self._bundle, self._settings, self._events = name, bundle, settings, events
         self._connection = AgentConnection(name, events)
         self.lacks_compiler = False
-        """Whether `prepare` has found that Triton will fail there for want of a compiler."""
+        """Whether `prepare` found that Triton will fail because the host has no C compiler."""
         self._missing: list[tuple[str, File, int]] = []
         self._level = 0
         self._is_closed = False
         self._moved_at = time.monotonic()
 
     def prepare(self) -> None:
-        """Start the receiver, and learn what the host lacks.
+        """Start the receiver script on the remote host, and find out which files are missing.
 
         Raises:
-            UserError: the host cannot take or run the copy.
+            UserError: the host cannot store or run the copy.
         """
         self._persist(self._start_receiver)
 
     def measure(self) -> Forecast:
-        """Time the link unless the user has named its rate, and choose how to send."""
+        """Measure the bandwidth unless it is configured, and choose a compression level."""
         parts = [(path, range(have, file[0])) for path, file, have in self._missing]
         size = sum(len(part) for _, part in parts)
         if mbit := self._settings.link_mbit:
@@ -71,17 +71,17 @@ class Upload:
         return found
 
     def send(self, count: Callable[[int], None]) -> None:
-        """Complete the copy, and call `count` with the numbers of bytes that have left."""
+        """Upload the missing files, and call `count` with the number of bytes in each chunk."""
         self._moved_at = time.monotonic()
         self._persist(lambda: self._send(count), self._start_receiver)
 
     def close(self) -> None:
-        """End the connection, and with it the receiver."""
+        """Close the connection, which also stops the remote receiver. Safe to call at any time."""
         self._is_closed = True
         self._connection.close()
 
     def _persist(self, step: Callable[[], Any], mend: Callable[[], Any] = lambda: None) -> Any:
-        """Repeat a step after each broken connection, unless nothing has moved for too long."""
+        """Run `step`, and retry after lost connections unless the upload stalls for too long."""
         broken_at = None
         while True:
             try:
@@ -135,7 +135,7 @@ class Upload:
         self._read_missing(self._answer()[1])
 
     def _read_missing(self, length: int) -> None:
-        """Note the files that the receiver asks for, each with the bytes that it has."""
+        """Read the list of files that the receiver needs, each with the offset to resume from."""
         files = list(self._bundle.files.values())
         asked = json.loads(self._connection.read(length, _WORK_SECONDS))
         self._missing = [(*files[number], have) for number, have in asked]
@@ -147,7 +147,7 @@ class Upload:
         self._answer()
 
     def _examine(self) -> bool:
-        """Raise a UserError if the host is unfit; return whether it has the starter."""
+        """Check the host's compatibility, and return whether it has the minimal interpreter."""
         questions = [
             f"$({{ {question}; }} 2>&1 || echo FAILED) '|'" for question in compatibility.QUESTIONS
         ]
@@ -156,7 +156,7 @@ class Upload:
             """run -c 'import ctypes' </dev/null >/dev/null 2>&1 || rm -rf "$starter" """,
             f'echo {login.GREETING} {" ".join(questions)} $([ -d "$starter" ] && echo yes)',
         ).split("|")
-        # musl's ldd fails after it has said its name.
+        # musl's ldd prints its name and then fails.
         answers = [
             "" if "FAILED" in answer and "musl" not in answer else answer.strip()
             for answer in answers
@@ -168,7 +168,7 @@ class Upload:
         may_use_gpus = is_strict and self._settings.devices != ["cpu"]
         if obstacle := machine.why_unfit(glibc, may_use_gpus=may_use_gpus):
             raise compatibility.unfit(self._name, *obstacle)
-        # An environment of conda may bring its own.
+        # A conda environment may include its own compiler.
         brings_one = any(
             path.endswith(("/bin/gcc", "-gcc", "/bin/clang")) for path in self._bundle.files
         )
@@ -181,14 +181,14 @@ class Upload:
         return bool(has_starter)
 
     def _send_starter(self) -> None:
-        """Unpack the starter under another name first. tar reads until the connection ends."""
+        """Upload the minimal interpreter with tar, and rename it into place once it is complete."""
         archive = io.BytesIO()
         with tarfile.open(fileobj=archive, mode="w", format=tarfile.GNU_FORMAT) as tar:
             for path, (source, file) in self._bundle.starter.items():
                 member = tarfile.TarInfo(path)
                 member.size, member.mode = file[0], 0o755
                 tar.addfile(member, io.BytesIO(b"".join(_chunks(source, file, 0))))
-            # Python knows its prefix by this folder.
+            # Python finds its prefix by looking for this directory.
             library = os.path.realpath(Path(os.__file__).parent)
             tar.addfile(tarfile.TarInfo(f"{ROOT}{library}/lib-dynload/empty"))
             tar.addfile(tarfile.TarInfo("whole"))
@@ -245,7 +245,7 @@ class Upload:
         return self._checked(self._connection.answer(_WORK_SECONDS))
 
     def _checked(self, text: str) -> list[Any]:
-        """Decode an answer of the receiver; any other text is the last words of its Python."""
+        """Decode a reply from the receiver script, and raise a UserError if the script failed."""
         if not text.startswith('["'):
             raise compatibility.unfit(self._name, text[-200:] or "Python was killed")
         kind, *fields = answer = json.loads(text)
@@ -272,7 +272,7 @@ class Upload:
 
 
 def _chunks(path: str, file: File, start: int) -> Iterator[bytes]:
-    """Yield a file's bytes from `start` on; raise a ChangedError if it is not the listed one."""
+    """Yield a file's bytes from offset `start`, or raise a ChangedError if the file changed."""
     try:
         with open(path, "rb", 0) as source:  # noqa: PTH123
             source.seek(start)
