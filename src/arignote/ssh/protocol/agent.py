@@ -1,8 +1,8 @@
-"""What the launcher asks the agent of a host.
+"""The RPC interface through which the launcher controls the agent (helper process) on a host.
 
-A request `in_turn` raises a UserError if the agent cannot fulfill it, and a LostHostError if the
-connection has ended. The others raise an OSError in both cases. `key` is always that of an
-`Original` which has a mirror on that host.
+An `in_turn` request raises a UserError if the agent cannot fulfill it, and a LostHostError if the
+connection is closed. Other requests raise an OSError in both cases. In `Mirrors`, `key` identifies
+an `Original` that has a mirror (a cached copy) on that host.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from arignote.ssh.rpc.interfaces import in_turn
 
 
 class Facts(NamedTuple):
-    """What an agent reports about its host's software, GPUs and addresses."""
+    """Information about a host's software, GPUs and network addresses."""
 
     code: str
     """A hash of Arignote's source. It is empty on the launcher's own host."""
@@ -35,140 +35,140 @@ class Facts(NamedTuple):
     ssh_addresses: list[str]
     """The addresses of the client and of the server in the ssh connection to this host."""
     programs: list[str]
-    """The installed programs that can carry files, the best first."""
+    """The installed file transfer programs, in order of preference."""
     home: str
-    """The home folder of the account."""
+    """The user's home directory."""
     cuda: str
     """The version of CUDA that torch is built for, if any."""
     driver: str
     """The version of NVIDIA's driver, if `cuda` is not empty and the host has one."""
     compiler_problem: str
-    """What Triton misses, if this is another host than the launcher's and it has GPUs."""
+    """What Triton is missing in order to compile, if this is a remote host with GPUs."""
     visible_gpus: int
-    """The number of GPUs that torch will see. For AMD's, it may be 1 although there are more."""
+    """The number of GPUs that torch will see. For AMD GPUs, it may be 1 even if there are more."""
     gpu_names: list[str]
     """The models of all GPUs, including those that the user has hidden."""
     gpu_problem: str
     """Why torch will see no GPU although the host has one, and what to do."""
     triton_key: str = ""
-    """With such a problem, what a module from another host must fit (`triton_module.py`)."""
+    """With a compiler problem, the key that a prebuilt module must match (`triton_module.py`)."""
 
 
 class Reached(NamedTuple):
-    """A trial connection to the master port."""
+    """The result of a successful test connection to the master port."""
 
     address: str
-    """The first host's address that has answered."""
+    """The address at which the first host responded."""
     source: str
-    """The address from which the first host has seen it come. Behind NAT, it is the router's."""
+    """The source address that the first host saw. Behind NAT, this is the router's address."""
 
 
 class MirrorName(NamedTuple):
-    """A mirror lies at `DIGEST-N/work/FOLDER`."""
+    """The name of a cached directory copy on a remote host, stored at `DIGEST-N/work/FOLDER`."""
 
     digest: str
     folder: str
     is_pooled: bool = False
-    """Whether runs with other paths use it too, and so must leave an unfinished one alone."""
+    """Whether runs with other paths share the name, and so must not take an unfinished mirror."""
 
 
 class Reopened(Enum):
-    """What has become of the mirror of an interrupted run."""
+    """The state in which an interrupted run's cached directory copy was found on a remote host."""
 
     ABSENT = auto()
     TAKEN = auto()
-    """A later run has used it, and so has fetched its files."""
+    """A later run has used the mirror, and has therefore fetched its files."""
     CLEAN = auto()
     HAS_LEFTOVERS = auto()
-    """In these two cases it is locked now."""
+    """With `CLEAN` and `HAS_LEFTOVERS`, the mirror is now locked."""
 
 
 class Scanned(NamedTuple):
-    """What a mirror has before a transfer."""
+    """The result of scanning a remote host's cached directory copy before an upload."""
 
     has_leftovers: bool
     cache_paths: list[str]
     idle_seconds: float
-    """These two are the arguments of `caches.outdated`."""
+    """`cache_paths` and `idle_seconds` are the arguments of `caches.outdated`."""
 
 
 class Prepared(NamedTuple):
-    """What a mirror needs in a transfer."""
+    """A remote host's reply that lists the files it needs to update its copy of a directory."""
 
     files: list[str]
     doubtful: dict[str, str]
-    """The hashes of files whose originals have the old size and time, but a new ctime or inode."""
+    """Hashes of files whose originals have the same size and mtime but a new ctime or inode."""
     kept: int
     aside: str
-    """How many files of an earlier run have gone aside, and where."""
+    """Where an earlier run's files were backed up. `kept` is their number."""
 
 
 class WriteState(Enum):
-    """How far a run has got with a file."""
+    """Whether a run finished writing a file, left it open, or ended without recording it."""
 
     CLOSED = auto()
     OPEN = auto()
     UNKNOWN = auto()
-    """The agent has ended before it saw the file."""
+    """The agent exited before it noticed the file."""
 
 
 class Leftover(NamedTuple):
-    """A file that a run has written in a mirror, and that has not come back."""
+    """A file that a run wrote on a remote host and that was never copied back."""
 
     entry: Entry
     state: WriteState
     bases: list[Entry]
-    """What the launcher's folder has at its path, unless the user has changed that."""
+    """The entries that the local host may have at this path, unless the user has changed it."""
     folder: str
-    """The nearest folder above it that the launcher's folder had."""
+    """The nearest parent directory that existed on the local host."""
 
 
 class Host(Protocol):
-    """The host itself. `host/machine.py` answers."""
+    """RPC requests for general host information and setup, implemented in `host/machine.py`."""
 
     @in_turn
     def facts(self, *, counts_gpus: bool, is_remote: bool, offered: dict[str, str]) -> Facts:
-        """Return the facts of this host, whose workers get the `offered` variables."""
+        """Describe this host's software and GPUs, given the `offered` environment variables."""
 
     @in_turn
     def use_triton_module(self, key: str, data: bytes = b"") -> bool:
-        """Use Triton's module if it fits; without `data`, take that of an earlier run."""
+        """Use a prebuilt Triton C module if compatible. Without `data`, use a cached module."""
 
     @in_turn
     def clock(self) -> float:
-        """Return the time of day."""
+        """Return the host's wall-clock time."""
 
     @in_turn
     def exists(self, path: str) -> bool:
-        """Return whether anything has this path."""
+        """Return whether `path` exists on this host."""
 
     @in_turn
     def enter(self, path: str) -> None:
-        """Make this the agent's current folder."""
+        """Change the working directory of the agent (this host's helper process) to `path`."""
 
     @in_turn
     def inode(self) -> int:
-        """Return the inode of the current folder."""
+        """Return the inode number of the current working directory."""
 
     @in_turn
     def add_usual_names(self, targets: dict[str, str], *, only_existing: bool) -> None:
-        """Let these names lead to their targets, for as long as the agent lives.
+        """Create symlinks from original paths to their copies, which last until the agent exits.
 
         Args:
-            only_existing: for a shell script, whose `mkdir` fails at a link that leads nowhere.
+            only_existing: skip missing targets, because a shell's `mkdir` fails on a dangling link.
         """
 
 
 class Port(Protocol):
-    """The host's master port. `host/ports.py` answers."""
+    """RPC requests to reserve and test the master port, implemented in `host/ports.py`."""
 
     @in_turn
     def reserve(self, port: int) -> int:
-        """Reserve `port`, or any free one for 0; return its number."""
+        """Reserve `port`, or any free port if it is 0, and return the port number."""
 
     @in_turn
     def listen(self, word: str, *, everywhere: bool) -> None:
-        """Send `word` to whoever connects to the reserved port, and then that peer's address."""
+        """Listen on the reserved port, and send each client `word` and the client's own address."""
 
     @in_turn
     def stop_listening(self) -> None:
@@ -176,59 +176,59 @@ class Port(Protocol):
 
     @in_turn
     def dial(self, addresses: list[str], port: int, word: str, seconds: float) -> Reached | None:
-        """Return a connection that is answered with `word` in time, if possible the first one."""
+        """Test which of `addresses` replies with `word` on `port`, preferring the first address."""
 
     @in_turn
     def is_exposed(self, port: int) -> bool:
-        """Return whether something listens on this port outside loopback."""
+        """Return whether a process is listening on `port` on a non-loopback address."""
 
 
 class Transfer(Protocol):
-    """The rsync or tar that receives files before a start. `files/transfer.py` answers."""
+    """RPC requests that run rsync or tar to receive files, implemented in `files/transfer.py`."""
 
     @in_turn
     def begin(self, command: list[str], folder: str) -> None:
-        """Start the program in this folder."""
+        """Start the receiving rsync or tar `command` in the directory `folder`."""
 
     @in_turn
     def end(self) -> str:
-        """Send what the program prints until it ends; return what went wrong, if anything."""
+        """Forward the process's output until it exits, and return its error message or ""."""
 
 
 class Mirrors(Protocol):
-    """The host's mirrors. `host/files.py` answers, mostly through `files/mirror.py`."""
+    """RPC requests for a host's mirrors (cached directory copies), handled by `host/files.py`."""
 
     @in_turn
     def open(
         self, key: str, name: MirrorName, run: str, number: int | None, former: MirrorName | None
     ) -> tuple[int, str]:
-        """Lock a mirror; return its number and its path. A new one takes a `former` one's files."""
+        """Lock a cached copy and return its number and path. A new copy reuses `former`."""
 
     @in_turn
     def reopen(self, key: str, path: str, run: str) -> Reopened:
-        """Lock the mirror that an interrupted run has had at this path, if this host has it."""
+        """Lock the cached copy that an interrupted run used at `path`, if this host has it."""
 
     @in_turn
     def release(self, key: str) -> None:
-        """Unlock a mirror."""
+        """Release the lock on a cached directory copy."""
 
     @in_turn
     def scan(self, key: str) -> Scanned:
-        """List a mirror. Each transfer makes this request and the next three."""
+        """Scan a cached copy. An upload then continues with `compare`, `prepare` and `commit`."""
 
     @in_turn
     def compare(self, key: str, digests: dict[str, str]) -> list[str]:
-        """Return the folders that have changed on either side, given the launcher's digests."""
+        """Return the directories that changed on either host, given the launcher's hashes."""
 
     @in_turn
     def prepare(
         self, key: str, folders: dict[str, bytes], outdated: list[str], lazy: Collection[str]
     ) -> Prepared:
-        """Make a mirror equal to its original, except for the files that must be sent."""
+        """Make a cached copy match the local directory, except for files that must be uploaded."""
 
     @in_turn
     def commit(self, key: str, withheld: list[str]) -> None:
-        """The files have arrived, except for those that the launcher has `withheld`."""
+        """Record that the upload is complete, except for the files that the launcher `withheld`."""
 
     @in_turn
     def follow(
@@ -238,43 +238,45 @@ class Mirrors(Protocol):
         ranks: Sequence[int],
         aliases: dict[str, int],
     ) -> tuple[str, str]:
-        """Serve the workers; return the address of their socket, and their sentinels' folder.
+        """Start the file sync services that the workers on this host connect to.
+
+        Return the address of their socket and the directory for the workers' sentinel files.
 
         Args:
-            disks: for the key of each mirror here, its number among that folder's disks, and
-                the arguments of that folder's `Scope`.
+            disks: for the key of each mirror on this host, its disk index and the arguments of the
+                directory's `Scope`.
         """
 
     @in_turn
     def recover(self, key: str, disk: int, ahead: float) -> list[tuple[Change, Leftover]]:
-        """Start a service that only offers a mirror's leftovers, and return those."""
+        """List the files that an earlier run did not copy back, and start serving them."""
 
     @in_turn
     def placeholders(self) -> list[str]:
-        """Return the paths that the services have not fetched."""
+        """Return the paths of the on-demand files that this host has not downloaded."""
 
     @in_turn
     def begun_saves(self, key: str) -> list[str]:
-        """Return the checkpoints that the Trainer has begun in a mirror."""
+        """Return the checkpoints that the Trainer started to write in a cached directory copy."""
 
     @in_turn
     def end_services(self) -> None:
-        """Stop following the mirrors, and remove what was on its way."""
+        """Stop synchronizing files, and delete any partially transferred data."""
 
     def note_transfer(self) -> None:
-        """Let the workers know that files fill the link."""
+        """Notify the workers that a file transfer is using the network."""
 
 
 class Outside(Protocol):
-    """The paths outside the working folder. `host/outside_paths.py` answers."""
+    """RPC requests for paths outside the working directory; see `host/outside_paths.py`."""
 
     @in_turn
     def file_time(self) -> int:
-        """Return the earliest time that a file can get if it is written now."""
+        """Return the current time of the clock that this host uses for file timestamps."""
 
     @in_turn
     def real_paths(self, paths: list[str]) -> list[str]:
-        """Return the paths without symlinks; one that this host lacks is empty."""
+        """Resolve the symlinks in each path, and return "" for paths that do not exist."""
 
     @in_turn
     def has_files(self, paths: list[str]) -> bool:
@@ -282,29 +284,29 @@ class Outside(Protocol):
 
     @in_turn
     def listed(self, paths: list[str], most_gb: float) -> Listed:
-        """Begin a `Fingerprint` of these paths. It answers this request and the next three."""
+        """Scan `paths` and summarize their metadata. The next three methods use this scan."""
 
     @in_turn
     def contents(self) -> dict[str, str]:
-        """Return a hash of each folder's contents."""
+        """Return a content hash for each directory found by the last call to `listed`."""
 
     @in_turn
     def sizes_in(self, key: str) -> dict[str, int]:
-        """Return the size of each file in a folder."""
+        """Return the size of each file in the directory `key`."""
 
     @in_turn
     def contents_in(self, key: str) -> dict[str, str]:
-        """Return the hash of each file in a folder."""
+        """Return the content hash of each file in the directory `key`."""
 
     @in_turn
     def written_at(self, paths: list[str], since_ns: int) -> dict[str, Listing]:
-        """Return the files at these paths that have changed since; a file's own name is empty."""
+        """List the files under each path that changed since `since_ns`, by relative path."""
 
     def has_old_files(self, paths: list[str]) -> bool:
-        """Return whether one of these folders has a file from before the workers' start."""
+        """Return whether any of these directories has a file from before the workers started."""
 
     def examine(self, asked: Sequence[tuple[list[str], bool]]) -> list[Presence | None]:
-        """Return `presence.examine` for each list of paths, and whether to list them."""
+        """Inspect several paths on this host in one request; see `presence.examine`."""
 
     @in_turn
     def lacks_in_hub(
@@ -316,27 +318,27 @@ class Outside(Protocol):
         offered: dict[str, str],
         variables: dict[str, str],
     ) -> list[str] | None:
-        """Return the files that a Hugging Face cache's entry lacks; None at another commit."""
+        """Return the files missing from a cached Hub repo, or None if it is at another commit."""
 
     @in_turn
     def stage_for_hub(self, paths: list[str]) -> str:
-        """Return a folder for these files of that entry."""
+        """Return a staging directory for uploading these files of a Hugging Face repository."""
 
     @in_turn
     def add_to_hub(self) -> None:
-        """Move the files from that folder into the entry."""
+        """Move the uploaded files from the staging directory into the Hugging Face cache."""
 
 
 class Torchrun(Protocol):
-    """The host's workers. `host/torchrun.py` answers."""
+    """RPC requests to start and stop a host's workers, implemented in `host/torchrun.py`."""
 
     @in_turn
     def warm_up(self, offered: dict[str, str], variables: dict[str, str]) -> None:
-        """Begin to import torch, with the variables that `start` will probably get."""
+        """Start importing torch early, with the environment that `start` is expected to get."""
 
     @in_turn
     def can_start(self, words: Sequence[str], offered: dict[str, str]) -> bool:
-        """Return whether this host has the script or the program that the words begin with."""
+        """Return whether the command's script or executable exists on this host."""
 
     @in_turn
     def start(
@@ -351,23 +353,23 @@ class Torchrun(Protocol):
         files: Mapping[str, Any] | None,
         program: dict[str, Any] | None,
     ) -> list[str]:
-        """Start torchrun in the current folder; return the offered variables that were left out."""
+        """Start torchrun, and return the `offered` environment variables that were not applied."""
 
     @in_turn
     def signal(self, number: int) -> int:
-        """Send the workers a signal; return how many have got it."""
+        """Send a signal to the workers, and return how many of them received it."""
 
     @in_turn
     def resize(self, size: list[int]) -> None:
-        """Give worker 0's terminal these columns and lines."""
+        """Resize rank 0's terminal to the given number of columns and lines."""
 
     @in_turn
     def stop(self, patience_seconds: float) -> None:
-        """End all processes after this time, and send what the workers have printed last."""
+        """Stop all processes after a grace period, and forward the workers' remaining output."""
 
 
 class Agent(Protocol):
-    """All requests of the launcher. `host/agent.py` has the parts."""
+    """The full RPC interface of the helper process on each host; see `host/agent.py`."""
 
     @property
     def host(self) -> Host: ...

@@ -1,4 +1,8 @@
-"""What the launcher and the service of each disk ask each other. Any request may raise OSError."""
+"""The RPC interfaces that synchronize files between the launcher and the hosts during a run.
+
+A *disk* is one copy of a synchronized directory: the original on the local host, or a mirror (a
+remote host's cached copy). Any request may raise an OSError.
+"""
 
 from __future__ import annotations
 
@@ -14,130 +18,133 @@ from arignote.ssh.worker.protocol import Access
 
 
 class Claim(Enum):
-    """Whether a worker's write lets a sibling count as named; see `sync/siblings.py`."""
+    """Whether a worker's write to a file next to a user-specified path starts syncing that file.
+
+    Such a file, like `run.log` for `run`, is called a sibling; see `sync/siblings.py`.
+    """
 
     WRITES = auto()
     IF_NEW = auto()
-    """It may only read a file that exists."""
+    """Only if the file is new, because the worker might just read an existing file."""
     NONE = auto()
-    """It only gives the user's files another name."""
+    """Never, because the worker is only renaming the user's files."""
 
 
 class Offer(NamedTuple):
-    """What a disk has of a version that it is to get."""
+    """A host's reply to a file offer: how much of the file it has, and whether it can accept it."""
 
     has_all: bool = False
     is_open: bool = False
-    """Whether it could not take the version now."""
+    """Whether the file is open, so that the version cannot be applied now."""
     old_id: str = ""
     old_size: int = 0
-    """These two describe an earlier file, which may be the version's beginning."""
+    """`old_id` and `old_size` describe an older file, which may be a prefix of the new version."""
     has_room: bool = True
 
 
 class Read(NamedTuple):
-    """The problems of some pieces by their keys, and the bytes of all others."""
+    """The result of reading file chunks: errors by key, and the data of all successful reads."""
 
     problems: dict[str, Problem]
     data: bytes
 
 
 class Remains(NamedTuple):
-    """What a mirror has not published when its workers have ended."""
+    """The files that a remote host has not yet reported when its workers exit."""
 
     incomplete: list[Change]
     outside: list[tuple[str, str]]
-    """The alias and the path of each file that was written outside the mirror."""
+    """The alias and path of each file that was written outside the mirror."""
 
 
 class Disk(Protocol):
-    """The launcher's requests to one copy of a folder. `sync/service.py` answers."""
+    """RPC requests to one host's copy of a synchronized directory; see `sync/service.py`."""
 
     def offer(self, versions: Sequence[Change]) -> list[Offer]:
-        """Return what this disk has of each version."""
+        """Announce new file versions, and return how much of each version this host already has."""
 
     def digest(self, content_id: str, size: int) -> str:
-        """Return a hash of a version's first bytes; it is empty if this disk lacks them."""
+        """Hash the first `size` bytes of a file version, or return "" if they are unavailable."""
 
     def reuse(self, old: str, new: str, total: int) -> bool:
-        """Stage the version `old` as the beginning of `new`; return False if it has changed."""
+        """Stage file version `old` as a prefix of `new`, or return False if `old` has changed."""
 
     def read(self, pieces: Sequence[Piece]) -> Read:
-        """Return pieces of versions, whose keys are content ids."""
+        """Read byte ranges of file versions. Each piece's key is a content ID."""
 
     def stage(self, pieces: Sequence[Piece], data: bytes) -> None:
-        """Store these pieces out of sight."""
+        """Write incoming file chunks to the staging area, where workers cannot see them."""
 
     def unstage(self, keys: Collection[str]) -> None:
-        """Forget these staged files."""
+        """Discard these files from the staging area."""
 
     def apply(
         self, changes: Sequence[Change], seen: int, kept: Collection[str]
     ) -> dict[str, Problem]:
-        """Make these changes; return why some paths have not taken theirs."""
+        """Apply file changes on this host, and return the reason for each path that failed."""
 
     def deliver(self, version: Change, seen: int) -> Problem:
-        """Replace a placeholder by its staged file."""
+        """Replace the placeholder of an on-demand file with its downloaded contents."""
 
     def note_arrivals(self, arrivals: Sequence[tuple[Change, Entry | None]]) -> None:
-        """These versions of a mirror have reached the user's folder, which has these entries."""
+        """Record that these file versions reached the local host, with their metadata there."""
 
     def look(self, path: str, reads: bool) -> bool:
-        """Publish, since a worker needs a path; return whether this disk has anything there."""
+        """Report pending changes because a worker needs `path`; return whether it exists here."""
 
     def is_locked(self, path: str) -> bool:
-        """Return whether a process holds the lock of this disk's copy of a file."""
+        """Return whether a process holds a lock on this host's copy of a file."""
 
     def clock(self) -> float:
-        """Return the time of day on this disk's host."""
+        """Return the host's wall-clock time."""
 
     def set_clock(self, ahead_seconds: float) -> None:
-        """Take note of how far that clock is ahead of the user's."""
+        """Record how many seconds this host's clock is ahead of the local host's clock."""
 
     def finish(self, has_succeeded: bool) -> Remains:
-        """Publish a mirror's last changes."""
+        """Report a remote host's final file changes after its workers have exited."""
 
     def settle(self, lacking: Collection[str]) -> None:
-        """All of a mirror's versions have been dealt with, except for these content ids."""
+        """Mark this host's file versions as synchronized, except the content IDs in `lacking`."""
 
 
 class Launcher(Protocol):
-    """The requests of one disk's service to the launcher. `sync/requests.py` answers."""
+    """RPC requests from a host's file sync service to the launcher; see `sync/requests.py`."""
 
     @quick
     def publish(self, report: Report | None, count: int, lines: Sequence[Lines]) -> list[str]:
-        """Take a mirror's changes and its logs' new lines; return the logs whose lines wait."""
+        """Submit a host's file changes and log lines; return the logs with lines still queued."""
 
     @quick
     def try_barrier(self, why_unwatched: str) -> float | None:
-        """Like `barrier`, but return None if it may have to wait, and so needs a thread."""
+        """Run `barrier` if that is possible without blocking, and otherwise return None."""
 
     def barrier(self) -> float:
-        """Wait until all folders' disks have all changes so far; return the `backlog_seconds`."""
+        """Wait until every host has all file changes so far, and return `backlog_seconds()`."""
 
     def backlog_seconds(self) -> float:
-        """Return how long a worker may have to wait for files."""
+        """Return an estimate of how many seconds a worker may have to wait for file transfers."""
 
     def catch_up(self, path: str, access: Access) -> bool:
-        """Wait for what the others have done to a path; return whether there was anything."""
+        """Wait for other hosts' changes to `path`, and return whether there were any."""
 
     def claim(self, path: str, claim: Claim) -> list[str]:
-        """A worker is about to write in a sibling; return the paths that count as named by that."""
+        """Report a write next to a user-specified path; return the paths that are now synced."""
 
     def flush(self, path: str | None) -> None:
-        """Wait until all disks agree on a path; without one, until all files are at home."""
+        """Wait until all hosts agree on `path`. With None, wait until all files are copied back."""
 
     def fetch(self, path: str, waits: bool) -> str:
-        """Replace a placeholder by the file in the user's folder; return the error, if any."""
+        """Download an on-demand file from the local host, and return an error message or ""."""
 
     def excluded(self, paths: list[str]) -> list[str]:
         """Return the paths that `.arignoteignore` excludes."""
 
     def is_under_way(self, content_id: str) -> bool:
-        """Return whether a version of this mirror is travelling to the user's folder."""
+        """Return whether a file version is currently being transferred to the local host."""
 
     def lock(self, path: str) -> bool:
-        """A worker has locked its copy of a file; return False if another host holds that lock."""
+        """Extend a worker's file lock to all hosts, or return False if another host holds it."""
 
     def order(self, original: str, folder: str, names: list[str]) -> list[str]:
-        """Return a folder's names in the order in which the launcher's host lists them."""
+        """Sort a directory's file names in the order in which the local host lists them."""

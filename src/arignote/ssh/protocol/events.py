@@ -1,4 +1,4 @@
-"""What an agent says without being asked. An event gets no answer."""
+"""One-way events that each host's agent (helper process) sends to the launcher."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from arignote.ssh.worker.reports import Command, Joining, Program, Used
 
 
 class Printed(NamedTuple):
-    """A worker has printed something."""
+    """An event that carries a worker's stdout or stderr output."""
 
     rank: int
     descriptor: int
@@ -19,27 +19,27 @@ class Printed(NamedTuple):
 
 
 class Logged(NamedTuple):
-    """torchrun or its relay has printed something."""
+    """An event that carries output from torchrun or Arignote's relay process."""
 
     text: str
 
 
 class Mark(NamedTuple):
-    """A file with this name has appeared in the control folder."""
+    """An event reporting that a marker file was created in the run's control directory."""
 
     name: str
     text: str = ""
-    """The file's contents, if it is the report of a failure."""
+    """The file's contents, if it is a failure report."""
 
 
 class Saving(NamedTuple):
-    """The Trainer has begun a checkpoint."""
+    """An event reporting that the Hugging Face Trainer has started to save a checkpoint."""
 
     path: str
 
 
 class Said(NamedTuple):
-    """A line for the user. The launcher's own threads send this event too."""
+    """An event with a message for the user. The launcher's own threads also send it."""
 
     line: str
 
@@ -49,15 +49,15 @@ _KINDS: dict[str, type[News]] = {kind.__name__.lower(): kind for kind in get_arg
 
 
 def build(name: str, fields: dict[str, Any]) -> News:
-    """Return the event with this name in lower case, as a worker's report has it."""
+    """Construct an event from its lowercase class name and its fields."""
     return _KINDS[name](**fields)
 
 
 def encode(news: News) -> bytes:
-    """Return the frame for an event."""
+    """Serialize an event as compressed JSON."""
     return zlib.compress(json.dumps([type(news).__name__.lower(), news._asdict()]).encode(), 1)
 
 
 def decode(frame: bytes) -> News:
-    """Return the event in a frame."""
+    """Deserialize an event that was serialized by `encode`."""
     return build(*json.loads(zlib.decompress(frame)))

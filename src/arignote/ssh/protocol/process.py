@@ -1,4 +1,4 @@
-"""What the launcher asks about an agent's own process, and about the other agents of its host."""
+"""The RPC interface for managing the agents (Arignote's helper processes) on a host."""
 
 from __future__ import annotations
 
@@ -8,27 +8,27 @@ from arignote.ssh.rpc.interfaces import in_turn
 
 
 class Identity(NamedTuple):
-    """By this a new login recognizes an agent; `start` is that of `tags.start_of`."""
+    """A PID and a start time (see `tags.start_of`) that identify an agent after a reconnect."""
 
     pid: int
     start: str
 
 
 class Process(Protocol):
-    """`host/process.py` answers."""
+    """RPC requests that manage a host's helper processes, implemented in `host/process.py`."""
 
     @in_turn
     def allow_open_files(self, count: int) -> None:
-        """Raise the limit of open files toward `count`, as far as this account may."""
+        """Raise the limit on open files to `count`, or as far as the user's privileges allow."""
 
     @in_turn
     def outlast(self, seconds: float) -> Identity:
-        """From now on, wait so long for a silent launcher."""
+        """Set how long this process waits for an unresponsive launcher, and return its identity."""
 
     @in_turn
     def other_tags(self) -> list[str]:
-        """Return the tags of this account's other agents."""
+        """Return the tags that identify this user's other Arignote agents on the host."""
 
     @in_turn
     def end_others(self, tags: list[str]) -> None:
-        """Return when the agents with these tags have ended, with all their processes."""
+        """Stop the agents with these tags and all their processes, and wait for them to exit."""
