@@ -1,7 +1,7 @@
-"""Requests in both directions between the launcher and an agent, from any number of threads.
+"""Thread-safe, bidirectional RPC between the launcher and a host's agent (helper process).
 
-A request is `[number, name, arguments, keyword arguments, key]`. Its answer is `[number, result]`,
-or `[number, None, error]`. The key tells the servers of one interface apart.
+A request is `[number, name, arguments, keyword arguments, key]`. Its response is `[number, result]`
+or `[number, None, error]`. The key selects one of several servers with the same interface.
 """
 
 from __future__ import annotations
@@ -22,39 +22,39 @@ from arignote.ssh.rpc.interfaces import Request, Scheduling, Server, text_of
 from arignote.ssh.rpc.values import encode, parse
 
 _ANSWER_SECONDS = 3600.0
-"""Heartbeats show a lost host. This deadline is for a disk that hangs."""
+"""Heartbeats detect a lost host, so this timeout only has to catch a hung disk."""
 _IDLE_SECONDS = 600.0
-"""How long a request in turn may take while no byte moves."""
+"""How long an `in_turn` request may take while no data is transferred."""
 _LOOK_SECONDS = 0.1
 _JSON = ord("[")
-"""A message begins with this byte, and a compressed one does not."""
+"""The first byte of an uncompressed message. A compressed message never starts with it."""
 
 
 class RemoteError(OSError):
-    """The other end has raised this error."""
+    """Raised when a request fails in the remote process."""
 
 
 class ClosedError(OSError):
-    """The other end is gone."""
+    """Raised when the connection to the remote process is closed."""
 
 
 class StalledError(OSError):
-    """The other end is alive, but has not answered in time."""
+    """Raised when the remote process is still connected but does not respond in time."""
 
 
 class Calls:
-    """One end of a channel.
+    """One endpoint of an RPC connection, which both sends requests and handles incoming ones.
 
     Args:
         send: sends a frame to the other end.
         peer: the name of the other end.
 
     Attributes:
-        servers: answer the other end's requests, by their keys.
-        refusal: the error that a request gets without a server.
-        turns: the requests that the main thread must run, by calling them.
-        active_at: when a byte has last moved, apart from heartbeats and events.
-        outage_seconds: how long the link may be away, by which the deadlines grow.
+        servers: the servers that handle incoming requests, by key.
+        refusal: the error message for a request that has no server.
+        turns: the queued requests, as callables that the main thread must run.
+        active_at: when data was last transferred, not counting heartbeats and events.
+        outage_seconds: the longest tolerated network outage, which is added to the timeouts.
     """
 
     def __init__(self, send: Callable[[bytes], None], peer: str) -> None:
@@ -71,7 +71,7 @@ class Calls:
     def call(
         self, request: Request, arguments: tuple[Any, ...], options: dict[str, Any], key: str = ""
     ) -> Any:
-        """Return the other end's result; raise one of this file's errors if there is none."""
+        """Send a request and return its result, or raise an OSError subclass if it fails."""
         number = next(self._numbers)
         self._waiting[number] = queue.SimpleQueue()
         try:
@@ -89,7 +89,7 @@ class Calls:
         return request.result(result, data)
 
     def receive(self, frame: bytes) -> None:
-        """Take a frame of the other end."""
+        """Handle an incoming frame, which is either a response or a new request."""
         self.active_at = time.monotonic()
         (number, *fields), data = parse(frame if frame[0] == _JSON else zlib.decompress(frame))
         if len(fields) < 3:
@@ -108,14 +108,14 @@ class Calls:
             threading.Thread(target=serve, daemon=True).start()
 
     def close(self, why: str) -> None:
-        """End all waits with this error, since the other end is gone."""
+        """Make all pending and future calls raise a ClosedError with the message `why`."""
         self.why_closed = why
         for answers in list(self._waiting.values()):
             answers.put(None)
 
     def _transmit(self, message: list[Any], scheduling: Scheduling) -> None:
         frame = encode(message)
-        # Requests in turn carry the listings of whole folders, and the others the files' contents.
+        # Compress `in_turn` requests, which carry directory listings. The others carry file data.
         self._send(zlib.compress(frame, 1) if scheduling is Scheduling.IN_TURN else frame)
 
     def _answer_to(self, number: int, scheduling: Scheduling) -> tuple[Any, memoryview] | None:
@@ -153,7 +153,7 @@ class Calls:
         except UserError as error:
             answer = [number, None, str(error)]
         except Exception:
-            # A crash of its main thread ends an agent, whose traceback the launcher then shows.
+            # A crash in the main thread ends the agent, and the launcher then shows the traceback.
             if not is_in_turn:
                 problem = f"Arignote crashed while handling the request {name}"
                 self._transmit([number, None, problem], scheduling)

@@ -1,4 +1,7 @@
-"""Stubs and servers. An interface's methods are requests, and its properties are its parts."""
+"""Build RPC client stubs and servers from `Protocol` classes.
+
+The methods of such an interface are requests, and its properties are nested interfaces.
+"""
 
 from __future__ import annotations
 
@@ -17,44 +20,44 @@ F = TypeVar("F", bound=Callable[..., object])
 
 
 class Scheduling(Enum):
-    """Where the receiver runs a request."""
+    """The thread in which the receiver runs an RPC request."""
 
     THREAD = auto()
-    """In a thread of its own. This is the default."""
+    """In a new thread. This is the default."""
     QUICK = auto()
-    """In the thread that reads the channel, so the request must never wait."""
+    """In the thread that reads the channel, so the request must never block."""
     IN_TURN = auto()
-    """In the agent's main thread, after the earlier ones. Its errors are for the user."""
+    """In the agent's main thread, in order of arrival. Errors are shown to the user."""
 
 
 def quick(method: F) -> F:
-    """Mark a request as `Scheduling.QUICK`."""
+    """Mark an RPC method as non-blocking, so that it runs in the connection's reader thread."""
     vars(method)["scheduling"] = Scheduling.QUICK
     return method
 
 
 def in_turn(method: F) -> F:
-    """Mark a request as `Scheduling.IN_TURN`."""
+    """Mark an RPC method to run in the receiver's main thread, in order of arrival."""
     vars(method)["scheduling"] = Scheduling.IN_TURN
     return method
 
 
 class Request(NamedTuple):
-    """A method of an interface."""
+    """The description of one RPC method: its name, its scheduling and its decoders."""
 
     name: str
-    """Its path from the interface's name, as in `Agent.torchrun.start`."""
+    """The dotted name, starting with the interface, such as `Agent.torchrun.start`."""
     scheduling: Scheduling
     parameters: dict[str, Decoder]
     result: Decoder
     method: Callable[[Any], Any]
-    """Finds it in an object with the interface."""
+    """Looks up the method on an object that implements the interface."""
     is_plain: bool
-    """Whether JSON keeps all its arguments as they are."""
+    """Whether all arguments survive JSON unchanged, and so need no decoding."""
 
 
 Send = Callable[[Request, tuple[Any, ...], dict[str, Any]], Any]
-"""Makes a request with these arguments, and returns its decoded result."""
+"""Sends a request with these arguments, and returns its decoded result."""
 
 
 def _requests(interface: Any, prefix: str) -> Iterator[Request]:
@@ -76,12 +79,12 @@ def _requests(interface: Any, prefix: str) -> Iterator[Request]:
 
 @cache
 def requests_of(interface: Any) -> dict[str, Request]:
-    """Return all requests of an interface and of its parts, by their names."""
+    """Return all RPC methods of an interface and its nested interfaces, keyed by dotted name."""
     return {request.name: request for request in _requests(interface, interface.__name__)}
 
 
 def stub(interface: Callable[..., T], send: Send) -> T:
-    """Return an object with this interface, whose methods call `send`."""
+    """Return a client proxy for `interface` whose methods forward their calls to `send`."""
 
     def method(request: Request, /, *arguments: Any, **options: Any) -> Any:
         return send(request, arguments, options)
@@ -97,7 +100,7 @@ def stub(interface: Callable[..., T], send: Send) -> T:
 
 
 class Server(Generic[T]):
-    """Lets the other end call those methods of `target` that the interface has, and no others."""
+    """Dispatches RPC requests to `target`, exposing only the methods declared in `interface`."""
 
     def __init__(self, interface: Callable[..., T], target: T) -> None:
         self.requests, self._target = requests_of(interface), target
@@ -105,7 +108,7 @@ class Server(Generic[T]):
     def run(
         self, name: str, arguments: list[Any], options: dict[str, Any], data: memoryview
     ) -> object:
-        """Return the result of a request as `values.parse` has read it."""
+        """Decode a request's arguments, call the target's method, and return its result."""
         if (request := self.requests.get(name)) is None:
             raise OSError(errno.EINVAL, f"this process does not support the request {name}")
         if request.is_plain:
@@ -119,5 +122,5 @@ class Server(Generic[T]):
 
 
 def text_of(error: OSError) -> str:
-    """Return an error's text for another process, which will add its own number."""
+    """Return an OSError's message to send to another process, which adds its own errno prefix."""
     return error.strerror if error.strerror and error.filename is None else str(error)

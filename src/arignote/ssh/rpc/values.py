@@ -1,6 +1,6 @@
-"""A message is a line of JSON, followed by the contents of its `bytes` values.
+"""Serialize RPC values as one line of JSON, followed by the raw data of any `bytes` values.
 
-Nothing is unpickled. The receiver only builds the types that its own annotations name.
+Nothing is unpickled. The receiver only constructs the types in its own annotations.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from types import UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
 Decoder = Callable[[Any, memoryview], Any]
-"""Builds a value from its JSON and the bytes of its message."""
+"""Builds a value from its JSON form and the binary payload of its message."""
 _PLAIN = (Any, None, type(None), bool, int, float, str)
 _AS_JSON, _FROM_JSON = json.JSONEncoder(check_circular=False).encode, json.JSONDecoder().raw_decode
 
 
 def encode(value: object) -> bytes:
-    """Return the message for a value."""
+    """Serialize a value as an RPC message."""
     try:
-        # Most messages, such as those of each barrier, need no encoder of their own.
+        # Fast path: most messages, such as those for barriers, are plain JSON.
         return f"{_AS_JSON(value)}\n".encode()
     except TypeError:
         return _encode_with_bytes(value)
@@ -37,7 +37,7 @@ def _encode_with_bytes(value: object) -> bytes:
             size += len(part)
             return size - len(part), size
         if isinstance(part, Enum):
-            # The brackets tell it from a text in the same place.
+            # The list distinguishes an enum member from a string in the same position.
             return [part.name]
         return dict(part) if isinstance(part, Mapping) else list(part)
 
@@ -46,19 +46,19 @@ def _encode_with_bytes(value: object) -> bytes:
 
 
 def parse(message: bytes) -> tuple[Any, memoryview]:
-    """Return the JSON and the bytes of a message."""
+    """Split an RPC message into its parsed JSON and its binary payload."""
     end = message.index(b"\n")
     return _FROM_JSON(message[:end].decode())[0], memoryview(message)[end + 1 :]
 
 
 def unchanged(value: Any, _: memoryview) -> Any:
-    """Decode a value that JSON has kept as it was."""
+    """Return `value` as is. This is the decoder for types that JSON represents directly."""
     return value
 
 
 @cache
 def decoder_for(hint: Any) -> Decoder:
-    """Return the decoder for an annotation; raise a TypeError if no message can have that type."""
+    """Return the decoder for a type annotation, or raise a TypeError if it is unsupported."""
     origin, arguments = get_origin(hint), get_args(hint)
     if hint in _PLAIN:
         return unchanged
