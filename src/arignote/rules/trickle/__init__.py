@@ -1,4 +1,4 @@
-"""Trickle: every worker steps alone, and sends as much of its steps as the link carries meanwhile.
+"""The `trickle` synchronization rule: local optimizer steps with sparse, asynchronous updates.
 
 In step t, the optimizer of worker i adds d_i - w(t) x_i to its weights, and the script adds e_i.
 With means over the workers j, the rule then computes
@@ -11,7 +11,7 @@ With means over the workers j, the rule then computes
     x_i     <- z + u_i + q_i(t - D + 1) + ... + q_i(t)
 
     x_i  a worker's weights                                           replica.parameters
-    z    the common weights, bitwise identical on all workers
+    z    the common (global) weights, bitwise identical on all workers
     u_i  the residual of the error feedback; it is not stored, because x_i and z give it
     w    the rate of weight decay, for each tensor (`weight_decay.py`); z uses the workers' mean
     Q    top-1 of every G elements, quantized (`code.py`)             options.one_in
@@ -28,39 +28,43 @@ With means over the workers j, the rule then computes
 
 These s and k are for optimizers like Adam and Muon; SGD has s = 1 and k = 0.
 
-A step reaches the others late, but Adam's momentum already knows the next steps. So a message
-carries l of them ahead. The residual takes them back, so only its decay lets them move the mean
-of the x_i. The consensus lies a little ahead of that mean if the messages are dense. An element
-with large steps is sent at once, and so hardly lags. Its residual is small, so the clip shortens
-its look-ahead. Without that, the weights swung at a high learning rate.
+An update reaches the other workers late, but Adam's momentum predicts the next updates, so a
+message includes l predicted steps. They are subtracted from the residual, so they affect the mean
+of the x_i only through the residual decay. With dense messages, the consensus is slightly ahead of
+that mean. An element with large updates is sent immediately and hardly lags. Its residual is small,
+so the clip shortens its look-ahead. Without the clip, the weights oscillated at a high learning
+rate.
 
-The steps of Adam have about the same length for any batch. The mean of the workers' steps is
-shorter, by up to sqrt(n) if they are all noise, and s gives it that length back. Each tensor has
-its own r and s, since the workers may agree on an embedding and on nothing else. r is estimated
-from a few elements in the messages up to step t - D (`coefficients.py`). Adam divides by the size
-of the gradients, whose noise its momentum has mostly taken out of the steps. So s follows g.
-But with a long delay or more workers, long steps make the workers swing, so g falls back to r.
+The size of an Adam update hardly depends on the batch size. The mean of the workers' updates is
+smaller, by up to sqrt(n) if they are pure noise, and s scales it back up. Each tensor has its own r
+and s, since the workers may agree on an embedding and on nothing else. r is estimated from a few
+sampled elements in the messages up to step t - D (`coefficients.py`). Adam divides by the magnitude
+of the gradients, which includes noise that momentum has mostly removed from the updates, so s is
+computed from g. With a long delay or more workers, large updates cause oscillations, so g falls
+back to r.
 
-If the steps disagree, what stays unsent for long is mostly one worker's noise. It decays, which
-keeps the workers close to z with any learning rate. That also takes away some work, so nothing
-decays with SGD, or with dense messages and a small U. What the workers agree on is kept:
+If the workers' updates disagree, a residual that stays unsent for long is mostly noise. Decaying it
+keeps the workers close to z at any learning rate. The decay also discards some progress, so it is
+off with SGD, and with dense messages and a small U. Updates that all workers share are kept:
 
 - With equal steps, s = 1 and k = 0, so each x_i moves exactly as it would in one process.
 - An element that only the script sets has d_i = 0, so it is not stretched and does not decay.
 - Weight decay shrinks z as well as x_i, so it does not collect in u_i.
 
-The mean weighs the workers alike, unless they have shares. The first steps are timed in order to
-choose G and D; they have G = 127, D = 1, l = 0 and k = 0. That is so with fixed options too.
-Later, G and D follow the link and the steps (`follower.py`), unless they are fixed. At a change,
-all messages in flight are added at once. Many senders compress the mean too (`slices.py`).
+All workers have equal weight in the mean, unless their batch sizes differ. The first steps (the
+*trial*) are timed in order to choose G and D, which together are called the *amount*. Trial steps
+use G = 127, D = 1, l = 0 and k = 0, even with fixed options. Unless they are fixed, G and D then
+adapt to the bandwidth and the step time (`follower.py`). When they change, all in-flight messages
+are applied at once. With many senders, the mean is compressed too (`slices.py`).
 
-In a DDP script, a worker may skip a step. There t counts the rounds of `rules/slots.py`, and the
-collectives lie in its meetings. A step without a round counts as a part of e_i.
+In a DDP script, a worker may skip a step. There, t counts communication *rounds*, and collectives
+run only in *meetings* at the end of a backward pass (`rules/slots.py`). A step without a round
+counts as part of e_i.
 
-`step.py` has the step, and this file what surrounds it: the start, the state and the end.
+`step.py` implements the step. This file handles startup, checkpoints and shutdown.
 
-The error feedback follows Stich et al., arXiv 1809.07599, and its decay SparseLoCo (arXiv
-2508.15706). The late mean is that of Overlap-Local-SGD (Wang et al., arXiv 2002.09539).
+The error feedback follows Stich et al., arXiv 1809.07599, and its decay follows SparseLoCo (arXiv
+2508.15706). The delayed averaging follows Overlap-Local-SGD (Wang et al., arXiv 2002.09539).
 """
 
 from __future__ import annotations
@@ -127,7 +131,7 @@ def _refuse_codec(name: str) -> None:
 
 
 class Trickle(Lockstep):
-    """The workers send the largest parts of their steps in every step, and use them later."""
+    """Local steps with sparse updates that are sent in the background and applied later."""
 
     options_type = TrickleOptions
     options: TrickleOptions
@@ -147,7 +151,7 @@ class Trickle(Lockstep):
         return "compressed steps"
 
     def start(self, replica: Replica) -> None:
-        """See `Rule.start`.
+        """Allocate the rule's state and set up communication before training starts.
 
         Raises:
             UserError: the exchange has a lossy codec.
@@ -169,13 +173,13 @@ class Trickle(Lockstep):
         given = Amount(self.options.one_in, self.options.delay)
         self._state = State(self._weights, given, self.options.slices, self._clock)
         self._consensus_weights: Sequence[torch.Tensor] = ()
-        """The replica's weights within `consensus`, and empty outside of it."""
+        """The replica's weights while a `consensus` block is active, and empty otherwise."""
         self._is_step_prepared = False
         self._is_finished = False
         self._advise_two_levels()
 
     def _advise_two_levels(self) -> None:
-        """Say once if several workers of a host each send their own messages over its link."""
+        """Warn once if several workers on a host each send separate network messages."""
         comm = self.comm
         shares_link = 1 < comm.host_count < self._transport.senders
         if shares_link and comm.rank == 0 and not self._has_advised:
@@ -188,7 +192,7 @@ class Trickle(Lockstep):
 
     @property
     def link_load(self) -> tuple[GatherCost, int] | None:
-        """The link, if this worker knows it, and the bytes of a message."""
+        """The network's cost model and the message size in bytes, or None if not measured."""
         return self._state.choice.load
 
     def exchanged(self, replica: Replica) -> tuple[torch.Tensor, ...]:
@@ -258,7 +262,7 @@ class Trickle(Lockstep):
             skips.even_out(self, self._slots, self._state, replica)
 
     def _synchronize(self) -> None:
-        """Wait for the messages in flight, between two steps; collective."""
+        """Wait for all in-flight messages. All ranks must call this between two steps."""
         what = f"step {self.steps + 1}"
         # The trial steps have an all-reduce, which keeps the workers at the same step.
         if self._state.choice.amount is not None and not self._is_finished:
@@ -267,7 +271,7 @@ class Trickle(Lockstep):
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
-        """See `Rule.consensus`: z with the messages in flight, for which nothing more is sent."""
+        """Temporarily set the weights to the global weights plus all in-flight updates."""
         enclosing = self._consensus_weights
         self._even_out(replica)
         self._synchronize()
@@ -294,7 +298,7 @@ class Trickle(Lockstep):
             replica.free_copies()
 
     def finish(self, replica: Replica) -> None:
-        """See `Rule.finish`; the messages in flight stay, for `consensus`."""
+        """End training, but keep the received messages so that `consensus` can apply them."""
         self._even_out(None)  # The script may have dropped its module.
         self._synchronize()
         self._is_finished = True
@@ -316,7 +320,7 @@ class Trickle(Lockstep):
         return self._consensus_weights or self._weights.common
 
     def state_dict(self) -> dict[str, Any]:
-        """See `Rule.state_dict`; waits for the messages in flight, and includes them."""
+        """Wait for in-flight messages, then return the rule's state including them."""
         self._synchronize()
         is_consensus = bool(self._consensus_weights)
         return {
@@ -368,7 +372,7 @@ class Trickle(Lockstep):
         self._state.use_amount(self, self._state.choice.amount)
 
     def merge_state_dicts(self, states: Sequence[dict[str, Any]]) -> None:
-        """See `Rule.merge_state_dicts`; other workers need another amount, and start from z."""
+        """Resume with a different number of workers: keep the step count and tune again."""
         self.steps = int(states[0]["steps"])
         self._drop_messages()
         self._state.begin_trial()

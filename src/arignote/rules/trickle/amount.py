@@ -1,4 +1,8 @@
-"""The compression ratio and the delay of `trickle`: the least harmful ones that fit the link."""
+"""Measure the network, and choose a sustainable compression ratio and delay for `trickle`.
+
+The pair of settings is called an *amount*. The chosen amount is the one that is expected to
+increase the training loss the least (`harm`).
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ LADDER = (
     *(3, 5, 7, 10, 15, 21, 31, 42, 63, 90, 127),
     *(180, 254, 381, 508, 762, 1016, 1524, 2032, 2921, 4064, 5715, 8128),
 )
-"""The values of `one_in` that are chosen; each sends about 0.7 of the bytes of the one before."""
+"""The candidate values of `one_in`. Each sends about 0.7 times the bytes of the previous value."""
 SPARSEST = 127
 """The largest measured `one_in` that kept most of a second worker's gain in the loss.
 
@@ -26,49 +30,49 @@ DENSE = 15
 _STEEP_FROM = 63
 _STEEPNESS = 2.0
 _DELAY_HARM = 1.05
-"""It is a little more than that of half of the elements, so that no two amounts are as harmful."""
+"""Slightly more than the harm of doubling `one_in`, so that no two amounts tie."""
 _SLICES_HARM = 2.5
-"""What a slice's owner has not sent yet is in no worker's weights, so the mean arrives late. With a
-simulated GPT, eight senders did as well with direct messages of one in 31 as with slices of one in
-10."""
+"""The penalty for slices, which delay the mean: what a slice's owner has not sent yet is in no
+worker's weights. With a simulated GPT and eight senders, direct messages with `one_in=31` did as
+well as slices with `one_in=10`."""
 # No recorded measurement set the following. `test_amount.py` checks the amounts that result.
 _SLICED_SENDERS = 4
 _CPU_BYTES_PER_SECOND = 25e6
 _GPU_BYTES_PER_SECOND = 250e6
-"""A worker has time for so many bytes of dense messages. With a GPU, the host only moves them."""
+"""The message throughput that a worker can process. With a GPU, the host only copies messages."""
 LONGEST_DELAY = 8
-"""With a still longer latency, the workers rather wait."""
+"""If the latency needs a longer delay than this, the workers wait instead."""
 _LOAD = 0.8
-"""The part of a step during which the link is busy. The rest is left for steps that are faster."""
+"""The target network utilization. The headroom is for steps that are faster than usual."""
 _SLACK = 0.5
-"""Steps that a message may be late: for its encoding, and because the workers' steps vary."""
+"""Extra delay in steps, which allows for encoding time and for variation in step times."""
 _LEAST_BYTES = 1 << 14
 _MOST_BYTES = 1 << 24
 _ENOUGH_SECONDS = 0.1
 _ENOUGH_LATENCIES = 4
 _OUTAGE_SECONDS = 1.0
-"""The sizes grow slowly, so a gather that takes this long has probably lost its link."""
+"""Probe sizes grow slowly, so an all-gather that takes this long suggests a network outage."""
 BURST_BYTES = 1 << 18
-"""We assume that a shaper may let so many bytes pass at once after a pause."""
+"""The largest burst that we assume a traffic shaper lets through after an idle period."""
 _WHAT = "trickle's network measurement"
 
 
 class GatherCost(NamedTuple):
-    """What an all-gather takes: `latency_seconds`, and the time for the bytes of one message."""
+    """A cost model for an all-gather: a fixed latency plus the message size over the bandwidth."""
 
     latency_seconds: float
     bytes_per_second: float
     hops: int = 1
-    """With slices, the bytes are those of two hops, and each hop has the latency."""
+    """2 with slices, where the message size covers both hops and each hop adds the latency."""
     densest: int = DENSE
-    """The least `one_in` that is worth sending."""
+    """The smallest `one_in` that is worth using."""
     burst_bytes: float = 0.0
-    """So many bytes of a message arrive at once. That shortens its delay, but the link carries no
-    more in a step."""
+    """The bytes of a message that arrive in an initial burst. A burst shortens the delay, but does
+    not increase the data that the network can carry per step."""
 
 
 class Senders(NamedTuple):
-    """What the first choice needs to know of the senders; `slices` is the option of that name."""
+    """The number of senders, whether all use GPUs, and the value of the `slices` option."""
 
     number: int
     are_on_gpus: bool
@@ -76,27 +80,30 @@ class Senders(NamedTuple):
 
 
 class Amount(NamedTuple):
-    """The options of the same names, once they are known."""
+    """A compression ratio (send one in `one_in` elements) and a message delay in steps."""
 
     one_in: int
     delay: int
 
 
 def measure(gathers: Gathers, most_bytes: int) -> GatherCost:
-    """Time all-gathers of growing messages, not much beyond `most_bytes`; collective."""
+    """Measure latency and bandwidth by timing all-gathers. All senders must call this.
+
+    The probe messages grow, but not far beyond `most_bytes`.
+    """
     return link_from(partial(_time_two_gathers, gathers), most_bytes)
 
 
 def link_from(time_two: Callable[[int], tuple[float, float]], most_bytes: int) -> GatherCost:
-    """Return the link that `time_two` shows, which acts like `_time_two_gathers`."""
+    """Estimate latency and bandwidth with `time_two`, which times two concurrent all-gathers."""
     latency = min(time_two(1)[0] for _ in range(2))
     start_seconds = _ENOUGH_LATENCIES * latency
     enough = _ENOUGH_SECONDS + start_seconds
 
     def seconds_of_one(size: int) -> float:
         first, both = time_two(size)
-        # The first one takes the latency and TCP's slow start. But the second one may overlap with
-        # it, and then adds too little.
+        # The first all-gather includes the latency and TCP slow start. The second may overlap with
+        # the first, so the difference alone can underestimate the time.
         return max(both - first, (both - start_seconds) / 2, both / 8)
 
     def seconds_for(size: int) -> float:
@@ -113,7 +120,7 @@ def link_from(time_two: Callable[[int], tuple[float, float]], most_bytes: int) -
 
 
 def _time_two_gathers(gathers: Gathers, size: int) -> tuple[float, float]:
-    """Start two all-gathers at once, and return the seconds until each has ended; collective."""
+    """Start two all-gathers and return the seconds until each ends. All senders must call this."""
     comm = gathers.comm
     buffers = torch.zeros(2, comm.size, size, dtype=torch.uint8, device="cpu")
     plans = [gathers.plan(buffer) for buffer in buffers]
@@ -131,7 +138,10 @@ def _time_two_gathers(gathers: Gathers, size: int) -> tuple[float, float]:
 
 @cache
 def harm(amount: Amount) -> float:
-    """Return what an amount costs in loss, in units of what half of the elements cost."""
+    """Score how much a compression ratio and delay hurt the loss; lower is better.
+
+    The unit is the effect of doubling a low compression ratio.
+    """
     halvings = math.log2(amount.one_in)
     steep_halvings = max(halvings - math.log2(_STEEP_FROM), 0.0)
     return halvings + _STEEPNESS * steep_halvings + _DELAY_HARM * amount.delay
@@ -140,7 +150,7 @@ def harm(amount: Amount) -> float:
 def densest(
     senders: int, step_seconds: float, bytes_for: Callable[[int], int], *, is_on_gpus: bool
 ) -> int:
-    """Return the least `one_in` that lowers the loss, and for which the workers have time."""
+    """Return the lowest compression ratio that helps the loss and is fast enough to process."""
     rate = _GPU_BYTES_PER_SECOND if is_on_gpus else _CPU_BYTES_PER_SECOND
     helpful = (one_in for one_in in LADDER if 2 * DENSE // senders <= one_in < DENSE)
     in_time = (one_in for one_in in helpful if senders * bytes_for(one_in) <= rate * step_seconds)
@@ -150,11 +160,11 @@ def densest(
 def fitting(
     link: GatherCost, step_seconds: float, bytes_for: Callable[[int], int], fixed: Amount
 ) -> list[Amount]:
-    """Return the amounts whose messages need less than a step, each with the delay that it needs.
+    """Return the compression ratios that the network can sustain, each with its required delay.
 
     Args:
         bytes_for: returns the size of a message for a value of `one_in`.
-        fixed: the user's options; 0 leaves one open.
+        fixed: the user's options, where 0 means automatic.
     """
     # If the latency is more than the longest delay can hide, waiting makes the steps longer.
     step_seconds = max(step_seconds, link.latency_seconds / (LONGEST_DELAY / link.hops - 1))
@@ -169,7 +179,7 @@ def fitting(
 
 
 def _delay(link: GatherCost, step_seconds: float, message_bytes: int) -> int:
-    """Return the steps until a message is there."""
+    """Return the number of steps that a message needs to arrive, at most `LONGEST_DELAY`."""
     transfer_seconds = message_bytes / link.bytes_per_second
     # If even that message takes longer than a step, the link sets the pace.
     pace_seconds = max(step_seconds, transfer_seconds)
@@ -186,7 +196,7 @@ def _delay(link: GatherCost, step_seconds: float, message_bytes: int) -> int:
 def choose(
     link: GatherCost, step_seconds: float, bytes_for: Callable[[int], int], fixed: Amount
 ) -> Amount:
-    """Return the least harmful of the amounts that are `fitting`."""
+    """Return the sustainable compression ratio and delay that hurt the loss the least."""
     return min(fitting(link, step_seconds, bytes_for, fixed), key=harm)
 
 
@@ -197,10 +207,12 @@ def plan(
     fixed: Amount,
     senders: Senders,
 ) -> tuple[Amount, GatherCost]:
-    """Choose the first amount; return it, and the link with its `hops` and `densest`.
+    """Choose the initial compression ratio and delay, and whether to use a reduce-scatter.
+
+    Also return `link` with its `hops` and `densest` fields filled in.
 
     Args:
-        bytes_for: returns the bytes for each other sender, for `one_in` and whether it is sliced.
+        bytes_for: maps `one_in` and `is_sliced` to the bytes sent to each other sender.
     """
 
     def best(*, is_sliced: bool) -> tuple[Amount, GatherCost]:

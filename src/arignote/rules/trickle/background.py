@@ -1,4 +1,4 @@
-"""Work that must wait for a GPU, and therefore runs beside the thread that trains."""
+"""A background thread for `trickle` jobs that wait for the GPU, so training does not block."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from arignote.base.lazy import torch
 
 
 class Background:
-    """Runs jobs in their order: at once, or after `start` in a thread."""
+    """Runs jobs in order: inline by default, or in a background thread after `start`."""
 
     def __init__(self) -> None:
         self._executor: ThreadPoolExecutor | None = None
         self._jobs: deque[Future[None]] = deque()
 
     def start(self, device: torch.device) -> None:
-        """Run later jobs in a thread that uses this GPU."""
+        """Run all later jobs in a background thread whose current device is `device`."""
         self._executor = ThreadPoolExecutor(1, "trickle", accelerator.use, (device,))
 
     def run(self, job: Callable[..., None], *arguments: object) -> None:
@@ -28,17 +28,17 @@ class Background:
                 self._jobs.append(self._executor.submit(job, *arguments))
                 return
             except RuntimeError:
-                # An executor takes no job in an exit handler, where a script's run ends.
+                # Executors reject new jobs in exit handlers, which is where a script's run ends.
                 self.wait()
         job(*arguments)
 
     def wait(self) -> None:
-        """Wait for all jobs, and raise the error of one that has failed."""
+        """Wait for all submitted jobs, and re-raise the exception if a job failed."""
         while self._jobs:
             self._jobs.popleft().result()
 
     def close(self) -> None:
-        """End the thread."""
+        """Wait for all jobs and shut down the thread."""
         self.wait()
         if self._executor is not None:
             self._executor.shutdown()

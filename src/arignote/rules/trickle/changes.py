@@ -1,4 +1,4 @@
-"""A change of the amount of `trickle`, at which all messages in flight are added at once."""
+"""Change `trickle`'s compression ratio or delay mid-run, after applying all in-flight messages."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 def advance(
     rule: Rule, state: State, replica: Replica, coefficients: Coefficients
 ) -> tuple[bool, AllGather]:
-    """Make the pass of a step with all messages, and encode the new one with the chosen amount.
+    """Apply all in-flight messages, then encode this step's message with the new settings.
 
     Returns:
         Whether a worker has asked to stop, and the all-gather with the new message.
@@ -26,10 +26,10 @@ def advance(
     held = rule._replaced_weights
     transport.wait_for_all(f"step {rule.steps}")
     rule.recorder.end("comm")
-    # A worker with replaced weights says so again in its next message.
+    # A worker with replaced weights sets that flag again in its next message.
     stops = any(gather.stop.any() for gather in transport.in_flight)
-    # Only the first pass finds a step d. What a pass encodes stays in the residual, unless it
-    # is sent.
+    # Only the first pass sees the optimizer's update d. The message that it encodes is never sent,
+    # so its content stays in the residual.
     first = weights.advance(replica, coefficients, held, is_due=bool(transport.in_flight))
     transport.background.wait()
     samples = first.samples[transport.sender].clone()
@@ -41,7 +41,10 @@ def advance(
 
 
 def switch(rule: Rule, state: State, replica: Replica | None) -> None:
-    """Add all messages in flight, which must have arrived, and use the chosen amount."""
+    """Apply all pending messages and switch to the newly chosen compression ratio and delay.
+
+    The messages must have arrived. Without `replica`, they are discarded instead.
+    """
     assert state.choice.amount is not None
     while replica is not None and state.transport.in_flight:
         state.weights.advance(replica, PLAIN, rule._replaced_weights, is_due=True)

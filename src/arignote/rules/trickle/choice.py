@@ -1,4 +1,4 @@
-"""How the workers of `trickle` come to the same amount, and what they say about it."""
+"""Agree on `trickle`'s compression ratio and delay across workers, and report them to the user."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ if TYPE_CHECKING:
 
 _MOST_REPEATS = 10
 _PRINTED_CHANGES = 10
-"""After so many lines, a change is printed only if the run has doubled its steps since the last."""
+"""After this many messages, a change is reported only once the step count has doubled."""
 _FEWER_LINES = "Further changes will be reported less often."
 
 
 class Choice:
-    """The amount of a run, which is unknown during the trial steps.
+    """Selects and tracks a run's compression ratio and delay, based on timed initial steps.
 
     Args:
-        given: the user's options; 0 leaves one open.
-        slices: the option of that name.
-        bytes_for: returns the bytes for each other sender, for `one_in` and `is_sliced`.
+        given: the user's options, where 0 means automatic.
+        slices: the value of the `slices` option.
+        bytes_for: maps `one_in` and `is_sliced` to the bytes sent to each other sender.
     """
 
     def __init__(
@@ -44,12 +44,12 @@ class Choice:
         self._slices = slices
         self._bytes_for_layout = bytes_for
         self.is_sliced = slices == "on"
-        """This is decided once, with the first amount."""
+        """Whether the senders average in slices. This is decided once, with the first amount."""
         self.amount: Amount | None = None
         self.announcement: dict[str, Any] = {}
-        """What is to be said about the amount, as `Exchange.announcement`."""
+        """The status message about the amount, in the format of `Exchange.announcement`."""
         self.load: tuple[amount.GatherCost, int] | None = None
-        """The link, if it was measured, and the bytes of a message."""
+        """The network's cost model and the message size in bytes, if the network was measured."""
         self._repeats = 0
         self.trial_steps = 0
         self._fastest_seconds = math.inf
@@ -73,12 +73,12 @@ class Choice:
 
     @property
     def lags_leader(self) -> bool:
-        """Whether the worker that chooses for this host has settled on another amount."""
+        """Whether this worker's settings differ from those chosen by its host's first worker."""
         link = self._transport.shared_link
         return link is not None and not link.leads and link.amount != self.amount
 
     def settle(self) -> None:
-        """In a meeting, pass the amount on to the host's other workers, or take the leader's."""
+        """Publish the compression settings on a host's first worker; adopt them on the others."""
         link = self._transport.shared_link
         if link is not None and link.leads:
             link.amount = self.amount
@@ -93,24 +93,25 @@ class Choice:
 
     @property
     def follows_link(self) -> bool:
-        """Whether the amount may still change."""
+        """Whether the compression ratio or delay may still adapt to the network."""
         return self._follower is not None or self._is_led
 
     def note_trial_step(self, seconds: float) -> None:
-        """Count a trial step; it takes infinitely long if its beginning was not seen."""
+        """Record the duration of an initial tuning step (infinity if it was not timed)."""
         self._fastest_seconds = min(self._fastest_seconds, seconds)
         self.trial_steps += 1
 
     @property
     def can_choose(self) -> bool:
-        """Whether a step was timed, if one is needed. A process may resume after each step."""
+        """Whether this worker has the timing it needs to choose the compression settings."""
         return (math.isfinite(self._fastest_seconds) or all(self._given)) and not self._is_led
 
     def choose(self, comm: Communicator) -> Amount | None:
-        """Fill in the options that the user has left open, alike on all workers; collective.
+        """Choose the compression settings that the user left unset. All ranks must call this.
 
-        While files fill the link, it cannot be measured. Then the trial begins anew, but only a few
-        times, because its sparse messages cost loss. The follower corrects a wrong choice.
+        The network cannot be measured during a file transfer. In that case, return None and restart
+        the trial, but only a few times, because its sparse messages hurt the loss. `Follower`
+        corrects a wrong choice later.
         """
         transport = self._transport
         given = self._given
@@ -142,7 +143,7 @@ class Choice:
         return self._use(chosen, reason, warns=self._warns_of(chosen))
 
     def follow(self, timing: Timing | None, step: int) -> Amount | None:
-        """Note the timing that all workers have received; return the amount if it changes."""
+        """Record a step's timing, and return the new compression settings if they change."""
         if self._follower is None or timing is None:
             return None
         found = self._follower.observe(timing)
@@ -172,7 +173,7 @@ class Choice:
         return f"{mbit:,.0f} Mbit/s" if mbit >= 1 else f"{mbit:.1g} Mbit/s"
 
     def _warns_of(self, chosen: Amount) -> bool:
-        """Return whether this is the first amount that is too little."""
+        """Return True the first time that the tuned compression ratio is too high."""
         if self._has_warned or self._given.one_in or chosen.one_in <= amount.SPARSEST:
             return False
         self._has_warned = True
@@ -190,7 +191,7 @@ class Choice:
         return chosen
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this part of the rule's state."""
+        """Return the compression settings and tuning progress for a checkpoint."""
         trial_seconds = 0.0
         if self.amount is None and math.isfinite(self._fastest_seconds):
             trial_seconds = self._fastest_seconds
@@ -209,7 +210,7 @@ class Choice:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue with the stored amount, as far as the user's options leave it open."""
+        """Restore the compression settings from a checkpoint; explicit options override them."""
         self.trial_steps = int(state["trial_steps"])
         self._fastest_seconds = float(state.get("trial_seconds") or math.inf)
         if not state["amount"]:
@@ -219,7 +220,7 @@ class Choice:
         stored = Amount(*state["amount"])
         wanted = Amount(self._given.one_in or stored.one_in, self._given.delay or stored.delay)
         self._use(wanted, "restored from the checkpoint" if wanted == stored else "as configured")
-        # A run of 0.3.0 has no timings, nor has one with fixed options. It keeps its amount.
+        # Checkpoints from 0.3.0 or with fixed options have no timings, and keep their amount.
         if state.get("timings") and not all(self._given):
             latency_seconds, *seconds = state["timings"]
             densest = int(state.get("densest", amount.DENSE))

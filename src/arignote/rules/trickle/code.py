@@ -1,4 +1,4 @@
-"""How `trickle` compresses a step: top-k sparsification by columns, and quantization to a byte.
+"""The codec for `trickle`'s updates: top-1 sparsification per column, then one-byte quantization.
 
 A vector is cut into blocks of G rows and 64 columns. Of each column, the element with the largest
 magnitude is sent, as a whole multiple of the block's scale:
@@ -6,11 +6,11 @@ magnitude is sent, as a whole multiple of the block's scale:
     code = 0                                         nothing
     code = 1 + 2 (row L + |multiple| - 1) + sign     with 1 <= |multiple| <= L = 127 // G
 
-So a small G leaves more bits for the value. The scale is fitted by least squares, so subtracting a
-message never makes a block longer. Zeros stay zeros.
+A small G therefore leaves more bits for the value. The scale is fitted by least squares, so
+subtracting a message never increases a block's norm. Zeros stay zeros.
 
-A byte can name at most 127 rows. A higher block is cut into equal *bands* of rows, and only the
-band with the block's largest element is sent. The lowest bits of the scale say which band that is.
+A byte can address at most 127 rows. A taller block is split into equal *bands* of rows, and only
+the band with the block's largest element is sent. The scale's lowest bits hold the band index.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from arignote.base.lazy import torch
 
 COLUMNS = 64
 MOST_HEIGHT = 8191
-"""While the largest element of a column is sought, its row takes the low 13 bits of its key."""
+"""The largest G. The search for a column's maximum packs the row into 13 bits of a sort key."""
 _MOST_ROWS = 127
 _BAND_BITS = 127
 """These bits of a scale hold the band, if there are several. They change it by 0.002 % at most."""
@@ -41,27 +41,27 @@ _Integers: TypeAlias = npt.NDArray[Any]
 
 
 class Rows(NamedTuple):
-    """The messages of a step, as rows of the buffer."""
+    """The row indices in the message buffer that one step reads and writes."""
 
     own: list[int]
-    """This worker's messages that the common weights lack, from the oldest to the newest."""
+    """This worker's messages that are not yet applied to the common weights, oldest first."""
     arrived: list[int]
-    """The messages of all senders from the step of the oldest one, or none."""
+    """All senders' messages from the oldest in-flight step, or empty if none are due."""
     new: int
     """Where this step's message is to be written."""
 
 
 class Shape(NamedTuple):
-    """What the compiled loops need to know of a `Code`."""
+    """The codec's dimensions and lookup tables, in a form that Numba kernels accept."""
 
     height: int
     rows: int
     band_bits: int
     levels: int
     offsets: _Integers
-    """For each code, where its row begins in a band."""
+    """For each code, the offset of its row within a band."""
     multiples: Floats
-    """For each code, the multiple that it stands for."""
+    """For each code, the signed multiple of the scale that it represents."""
 
 
 def divide_up(dividend: int, divisor: int) -> int:
@@ -70,12 +70,12 @@ def divide_up(dividend: int, divisor: int) -> int:
 
 
 class Code:
-    """The code that sends one in `height` elements of some vectors.
+    """A sparse codec that keeps one in every `height` elements of a list of vectors.
 
     A message has `header_bytes` for the caller, the scales of all blocks, and then their codes.
 
     Args:
-        lengths: the elements of each vector. Each vector begins a new block.
+        lengths: the number of elements in each vector. Each vector starts a new block.
         has_bands: False only for reading stored messages. Up to 0.4.0, a high block had codes of
             two bytes instead.
     """
@@ -109,7 +109,7 @@ class Code:
 
     @cached_property
     def shape(self) -> Shape:
-        """The sizes and the tables of this code."""
+        """The dimensions and decoding tables that the Numba kernels need."""
         rest, sign = np.divmod(np.arange(2 * self.rows * self.levels), 2)
         rows, level = np.divmod(rest, self.levels)
         # The code 0 comes first. It adds 0 to the first row.
@@ -120,7 +120,7 @@ class Code:
     def _parts(
         self, message: torch.Tensor, number: int, part: slice
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the scales (blocks,) and the codes (blocks, 64) for a part of vector `number`."""
+        """Return views of a message's scales and codes for a slice of vector `number`."""
         first = divide_up(part.start, self._block_elements)
         stop = divide_up(part.stop, self._block_elements)
         scales_at, codes_at = self.starts[number]
@@ -129,7 +129,7 @@ class Code:
         return scales, codes.view(-1, COLUMNS)
 
     def bytes_of(self, number: int, length: int) -> list[slice]:
-        """Return where a message has the scales and the codes of a vector of this length."""
+        """Return the byte ranges of vector `number`'s scales and codes within a message."""
         blocks = divide_up(length, self._block_elements)
         scales_at, codes_at = self.starts[number]
         size = self.dtype.itemsize
@@ -139,7 +139,7 @@ class Code:
     def decode(
         self, scales: torch.Tensor, codes: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the index and the multiple that each code of shape (..., blocks, 64) sends."""
+        """Decode codes of shape (..., blocks, 64) into element indices and quantized values."""
         device = codes.device
         if device not in self._tables_on:
             tables = self.shape.offsets, self.shape.multiples
@@ -155,17 +155,17 @@ class Code:
     def add_(
         self, values: torch.Tensor, number: int, message: torch.Tensor, share: float, start: int = 0
     ) -> None:
-        """Add `share` times a message to `values`, which are vector `number` from `start` on."""
+        """Add `share` times a message's vector `number`, from offset `start`, to `values`."""
         scales, codes = self._parts(message, number, slice(start, start + len(values)))
         scales = scales.to(values.device)
         places, multiples = self.decode(scales, codes.to(values.device))
         changes = multiples * (scales * share)[:, None]
-        # The columns behind the end of a vector only have zeros, which may be added anywhere.
+        # Padding columns past the end of a vector hold only zeros, so clamping them is safe.
         places.clamp_(max=len(values) - 1)
         values.index_add_(0, places.flatten(), changes.flatten().to(values.dtype))
 
     def _encode(self, values: torch.Tensor, scales: torch.Tensor, codes: torch.Tensor) -> None:
-        """Write `scales` and `codes`, as `_encode_block` does for each block."""
+        """Encode `values` into `scales` and `codes`; the PyTorch version of `_encode_block`."""
         padding = -len(values) % self._block_elements
         padded = torch.nn.functional.pad(values.float(), (0, padding))
         blocks = padded.view(-1, self.height, COLUMNS)
@@ -188,24 +188,24 @@ class Code:
             scales.view(torch.int32).bitwise_and_(~self.band_bits).bitwise_or_(bands)
 
 
-# The loops below use unsigned indexes, with which Numba leaves out its test for negative ones.
+# The loops below use unsigned indices, for which Numba omits its check for negative indices.
 
 
 @jit
 def _band_start(scale: Any, shape: Shape) -> Any:
-    """Return the element of a block at which the band begins that was sent with this scale."""
+    """Return the offset within a block of the row group whose index is packed into `scale`."""
     band = np.float32(scale).view(np.int32) & shape.band_bits
     return band * shape.rows * COLUMNS
 
 
 @jit
 def _add(values: _Values, codes: _Integers, at: int, scale: Any, share: Any, shape: Shape) -> None:
-    """Add `share` times the block whose codes begin at `at` to `values`."""
+    """Decode the block starting at `codes[at]`, and add it times `share` to `values`."""
     offsets = shape.offsets
     multiples = shape.multiples
     start = _band_start(scale, shape)
     factor = scale * np.float32(share)
-    # There is no test for the code 0, which the processor could not predict.
+    # Code 0 is not special-cased, because the CPU could not predict that branch.
     for column in range(min(COLUMNS, len(values) - start)):
         code = np.uint16(codes[np.uint64(at + column)])
         values[np.uint64(start + offsets[code] + column)] += multiples[code] * factor
@@ -213,7 +213,7 @@ def _add(values: _Values, codes: _Integers, at: int, scale: Any, share: Any, sha
 
 @jit
 def _find_keys(values: _Values, keys: _Integers) -> None:
-    """Write the key of the largest element of each column."""
+    """Find each column's largest magnitude, and write it to `keys` packed with its row index."""
     # A key has the magnitude in its high bits and the row in its low ones. So one maximum of
     # integers finds both, and that loop vectorizes.
     keys[:] = 0
@@ -229,7 +229,7 @@ def _find_keys(values: _Values, keys: _Integers) -> None:
 def _encode_block(
     values: _Values, shape: Shape, keys: _Integers, picked: Floats, codes: _Integers
 ) -> Any:
-    """Write the codes of a whole block, and return its scale; `keys` and `picked` are scratch."""
+    """Encode a full block into `codes` and return its scale; `keys` and `picked` are scratch."""
     levels = shape.levels
     _find_keys(values, keys)
     band = 0

@@ -1,4 +1,8 @@
-"""The coefficients s, k and l of the formula in `__init__.py`, and what they are estimated from."""
+"""Estimate `trickle`'s update scaling, residual decay and look-ahead from sampled updates.
+
+These are the coefficients s, k and l in the formulas of `rules/trickle/__init__.py`, which also
+defines the other symbols used here.
+"""
 
 from __future__ import annotations
 
@@ -12,23 +16,28 @@ import numpy.typing as npt
 
 _Doubles: TypeAlias = npt.NDArray[np.float64]
 
-# No measurement set these bounds. In a large model, they add at most an eighth to one in 127.
+# These bounds were not tuned. In a large model, samples add at most 1/8 at `one_in=127`.
 _LEAST_SAMPLES = 16
 _MOST_SAMPLES = 128
 _LEAST_IN_ALL = 1024
 _ELEMENTS_PER_SAMPLE = 2000
 _SMOOTHING = 0.8
-"""The sums of a step fade by this factor. Adam's momentum makes neighboring steps alike anyway."""
+"""The decay of the running sums per step. Adam's momentum makes adjacent steps similar anyway."""
 _FADED = 1e-200
-"""The sums of a tensor that no longer trains would fade into subnormal numbers."""
+"""Smaller sums are ignored, since those of a tensor that stops training become subnormal."""
 _UNDAMPED = 15
 """Up to this product of `one_in` and the delay, two workers stay close without a decay."""
 _ELEMENTS_PER_STEP_AHEAD = 6
-"""An element waits for its turn. With 4.4, eight workers of a tiny GPT suffered at a high rate."""
+"""An element waits about `one_in` / 6 steps to be sent. With 4.4 instead of 6, eight workers
+trained a tiny GPT worse at a high learning rate."""
 
 
 class Coefficients(NamedTuple):
-    """s, k and l s. The first and the last have a value for each tensor, or one for all."""
+    """One step's factors for scaling the update, decaying the residual and predicting ahead.
+
+    These are s, k and l s in the formulas. `stretch` and `ahead` are either scalars or arrays with
+    one value per tensor.
+    """
 
     stretch: float | _Doubles
     residual_decay: float
@@ -36,7 +45,7 @@ class Coefficients(NamedTuple):
     """A message carries at most this multiple of the optimizer's step beyond the residual."""
 
     def of_each(self, count: int, tensors: slice = slice(None)) -> Coefficients:
-        """Return the coefficients with a value for each of these of `count` tensors."""
+        """Broadcast the coefficients to `count` tensors, and return the slice `tensors`."""
         both = np.empty((2, count))
         both[0], both[1] = self.stretch, self.ahead
         return Coefficients(both[0, tensors], self.residual_decay, both[1, tensors])
@@ -46,14 +55,14 @@ PLAIN = Coefficients(stretch=1.0, residual_decay=0.0, ahead=0.0)
 
 
 def residual_decay_for(one_in: int, disagreement: float, caution: float) -> float:
-    """Return k for steps like Adam's. A search with a small GPT set the constants."""
-    # The decay takes work away, which acts like a lower learning rate than the script's.
+    """Return the residual decay rate (k) for Adam-like optimizers, as tuned on a small GPT."""
+    # The decay discards progress, which acts like a lower learning rate than the script's.
     needed = max(0.0, 1 - _UNDAMPED / (one_in * caution))
     return 0.4 / math.sqrt(one_in) * needed * min(1.0, 2 * disagreement) ** 2
 
 
 def look_ahead_for(noise_left: Any, lag: int, one_in: int) -> Any:
-    """Return l for each 1 - b: the steps that the momentum will make until a message counts."""
+    """Return how many future updates to predict from momentum; `noise_left` is 1 - beta1."""
     # To look further than an element lags drives the workers apart. SGD would then diverge on a
     # steep loss, and neither SGD nor Muon gained from a look-ahead in simulations.
     return np.minimum(1 / noise_left - 1, lag + one_in / _ELEMENTS_PER_STEP_AHEAD)
@@ -61,29 +70,32 @@ def look_ahead_for(noise_left: Any, lag: int, one_in: int) -> Any:
 
 @lru_cache(maxsize=8)
 def caution_for(senders: int, delay: int) -> float:
-    """Return U; infinity leaves the stretch at r, and the decay whole."""
-    # With U = D and a high learning rate, four and eight workers swung, and ended a tiny GPT 14 to
-    # 18 % higher.
+    """Return how conservatively to scale updates (U): `delay` for two senders, else infinity."""
+    # With U = D and a high learning rate, four and eight workers oscillated, and the final loss of
+    # a tiny GPT was 14 to 18% higher.
     return delay if senders == 2 else math.inf
 
 
 def before_momentum(ratios: Any, noise_left: Any, shares: Sequence[float], caution: float) -> Any:
-    """Return g for each r, if the steps have `noise_left` of the gradients' variance."""
+    """Estimate how noisy the gradients are across workers (g) from the updates' noise (r).
+
+    `noise_left` is the fraction of the gradients' variance that remains in the updates.
+    """
     most = _ratio_of_noise(*shares)
     signal, noise = noise_left ** (1 / caution) * (most - ratios), ratios - 1
     return (signal + most * noise) / (signal + noise)
 
 
 def stretch_for(ratios: Any, delay: int) -> Any:
-    """Return s for each g, if the optimizer normalizes its steps."""
-    # Long steps with a late mean make the workers swing. With the whole stretch and a delay of 6,
-    # four simulated workers ended a small GPT 12 % above DDP instead of 5 %.
+    """Return the factor (s) by which to scale up Adam-like updates, given how noisy they are."""
+    # Large updates with delayed averaging cause oscillations. With full scaling and a delay of 6,
+    # the loss of a small GPT on four simulated workers ended 12% above DDP's instead of 5%.
     return ratios ** min(0.5, 8 / delay**2)
 
 
 def disagreement_for(ratio: float, shares: Sequence[float]) -> float:
-    """Return a for the r of the whole model: 0 for equal steps, and 1 for pure noise."""
-    # With each tensor's own a, 40 steps of distilgpt2 lost more, and a small GPT gained nothing.
+    """Return how much the workers' updates disagree (a), from 0 (identical) to 1 (pure noise)."""
+    # A per-tensor value hurt distilgpt2 over 40 steps, and did not help a small GPT.
     return (ratio - 1) / (_ratio_of_noise(*shares) - 1)
 
 
@@ -99,7 +111,7 @@ def _ratio(mean_squares: Any, squares_of_mean: Any, shares: Sequence[float]) -> 
 
 
 def sampled_elements(lengths: Sequence[int]) -> list[range]:
-    """Return the elements of each tensor whose steps travel with every message."""
+    """Return the indices in each tensor at which every message samples the optimizer's update."""
     left = max(_LEAST_IN_ALL, sum(lengths) // _ELEMENTS_PER_SAMPLE)
     sampled = [range(0)] * len(lengths)
     # If there are too many tensors, the smallest ones get no samples.
@@ -114,24 +126,26 @@ def sampled_elements(lengths: Sequence[int]) -> list[range]:
 
 
 class Ratios:
-    """Estimates r for each tensor, from the samples of the steps in all senders' messages.
+    """Estimates how noisy each tensor's updates are across workers, from sampled elements.
+
+    The *noise ratio* r is the mean squared norm of the updates over the squared norm of their mean.
 
     Args:
-        sampled: the elements of each tensor that are its samples.
+        sampled: the sampled indices of each tensor.
     """
 
     def __init__(self, sampled: Sequence[range]) -> None:
         counts = [len(elements) for elements in sampled]
         self._tensor_of = np.repeat(np.arange(len(counts)), counts)
         self._strides = np.array([elements.step for elements in sampled], np.float64)
-        """A sample stands for so many elements."""
+        """The number of elements that each sample represents."""
         self._sums = np.zeros((2, len(counts)))
         """The numerator and the denominator of each r."""
         self.typical = 1.0
-        """The median r. It stands in for that of a tensor without samples that have moved."""
+        """The median r, which is used for tensors that have no nonzero samples."""
 
     def note(self, steps: npt.NDArray[Any], shares: Sequence[float]) -> None:
-        """Add the samples of one step, of shape (senders, samples)."""
+        """Add one step's sampled updates, of shape (senders, samples), to the running sums."""
         values = steps.astype(np.float64)
         weights = np.array(shares)[:, None]
         tensors = self._sums.shape[1]
@@ -146,7 +160,7 @@ class Ratios:
         self._sums = _SMOOTHING * self._sums + sums
 
     def estimate(self, shares: Sequence[float]) -> _Doubles:
-        """Return r for each tensor."""
+        """Return each tensor's noise ratio: 1 if all workers' updates agree, higher if not."""
         mean_squares, squares_of_mean = self._sums
         has_moved = mean_squares > _FADED
         found = _ratio(mean_squares[has_moved], squares_of_mean[has_moved], shares)
@@ -157,7 +171,7 @@ class Ratios:
         return ratios
 
     def of_model(self, shares: Sequence[float]) -> float:
-        """Return r for all tensors together."""
+        """Return the whole model's noise ratio: 1 if all workers' updates agree, else higher."""
         # A matrix product could round differently on another processor.
         mean_square, square_of_mean = map(math.fsum, (self._sums * self._strides).tolist())
         if mean_square <= _FADED:
@@ -165,10 +179,10 @@ class Ratios:
         return float(_ratio(mean_square, square_of_mean, shares))
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this part of the rule's state."""
+        """Return the running statistics for a checkpoint."""
         return {"stretch": math.sqrt(self.typical), "squares": self._sums.tolist()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore what `state_dict` returned. Up to 0.4.0, all tensors had the same stretch."""
+        """Restore the running statistics. Checkpoints up to 0.4.0 hold only one scale factor."""
         self.typical = float(state["stretch"]) ** 2
         self._sums[:] = state.get("squares", 0.0)

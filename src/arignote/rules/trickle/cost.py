@@ -1,4 +1,4 @@
-"""Measure how long the update pass of `trickle` would take, before the rule has started."""
+"""Estimate the time of `trickle`'s per-step pass over the weights, before switching to the rule."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _REPEATS = 2
 
 
 def pass_seconds(weights: Sequence[Tensor], state: str) -> float:
-    """Time the pass on a synthetic sample, and scale the result to the size of `weights`.
+    """Estimate the time of `trickle`'s update pass over `weights` by timing a synthetic sample.
 
     Args:
         state: "gpu" or "host", as in the rule's option.
@@ -61,7 +61,7 @@ def pass_seconds(weights: Sequence[Tensor], state: str) -> float:
 def time_sample(
     count: int, dtype: torch.dtype, device: torch.device, state: str = "gpu", one_in: int = DENSE
 ) -> float:
-    """Return the time of a pass after a step of Adam, with two senders and a delay of 2.
+    """Time one update pass over `count` synthetic weights with Adam, two senders and delay 2.
 
     Dense messages are the default because they cost the most, and the pass matters most on networks
     that are fast enough for them.
@@ -85,7 +85,7 @@ def time_sample(
 
 
 def shortest_seconds(work: Callable[[], object], device: torch.device) -> float:
-    """Time `work`. Call it once beforehand, since its first call compiles code and allocates."""
+    """Return the fastest of several timed calls to `work`, which the caller must warm up first."""
     accelerator.Mark(device).wait()
     times = []
     for _ in range(_REPEATS):

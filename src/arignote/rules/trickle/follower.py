@@ -1,14 +1,14 @@
-"""When `trickle` changes its amount. This module reads no clock, and sends nothing.
+"""Adapt `trickle`'s compression ratio and delay when the bandwidth or the step time changes.
 
-The header of each message says how long its sender's last step took, without the wait for messages,
-and how long the last message that it received was arriving. All workers read the same headers in
-the same step, so they decide alike.
+This module neither reads a clock nor communicates. Each message header holds the sender's last step
+time (excluding the wait for messages) and the transfer time of the last message that it received.
+All workers read the same headers in the same step, so they make the same decision.
 
-A message is arriving from its header to its last byte. That time does not depend on when its
-sender began, or on a backlog before it, and it shows the link's rate even if the link is mostly
-idle. But it can be too short: a shaper lets a burst pass at once, and a worker that is behind the
-sender misses the beginning. So we keep the rate that we know as long as a burst explains the time,
-and only rarely doubt it. A larger message may still fail, and is then not tried again soon.
+The transfer time runs from the arrival of the header to the last byte. It does not depend on when
+the sender started or on a backlog, and it reveals the bandwidth even on a mostly idle network. But
+it can be too short: a traffic shaper lets bursts through, and a worker that lags behind the sender
+misses the start. We therefore keep the known bandwidth as long as a burst explains the time, and
+only rarely probe for more (a *guess*). A guess that fails is not repeated soon.
 """
 
 from __future__ import annotations
@@ -33,54 +33,54 @@ from arignote.rules.trickle.amount import (
 # No recorded measurement set these thresholds. On the simulated links of `test_follower.py`, they
 # must follow a change within 30 steps, and ignore noise, bursts and a few odd steps.
 WINDOW = 12
-"""The steps that a decision looks at."""
+"""The number of recent steps that a decision is based on."""
 _STEPS_APART = 3
-"""A decision in every step would slow short steps. This number divides the window."""
+"""Steps between decisions, since deciding every step would slow short steps. Divides `WINDOW`."""
 _VOTES = 9
-"""So many steps of the window must ask for a change, which a few slow ones cannot do."""
+"""The steps in the window that must favor a change, so that a few slow steps cannot cause one."""
 _MARGIN = 0.2
-"""An amount stays if it would be right for steps that are longer or shorter by this part."""
+"""The amount is kept if it would be right for a step time within this relative margin."""
 _CLEAR_FACTOR = 1.5
 """A time that has changed by this factor shows that the link or the steps have changed."""
 _CLEAR_PART = 0.1
-"""The transfer must also have changed by this part of a step, because short ones are inexact."""
+"""The transfer time must also change by this fraction of a step, since short timings are noisy."""
 _CAREFUL_GROWTH = 2.1
-"""Without such a change, a message grows by at most two values of the ladder."""
+"""Without a clear change, a message grows by at most two entries of `LADDER`."""
 _SAME_RATE_FACTOR = 1.25
 """Two measurements of the link's rate agree if they differ by less than this factor."""
 _FAILURE_STEPS = 100
-"""A guess that is taken back within so many steps has failed."""
+"""A guess that is reverted within this many steps counts as a failure."""
 _PATIENCE_STEPS = (100, 400, 1600, 3200)
 """The steps until the next guess, after one, two, three, and more failures in a row."""
 _TRUSTED_STEPS = 1000
-"""A burst may also hide that the link has become faster, which only a guess can show. One that
-fails costs about a window of steps, which is 1 % of this many."""
+"""The steps after which the known bandwidth is discarded, because bursts can hide that the network
+became faster. A failed guess costs about one window, which is 1% of this interval."""
 _COLLAPSE_FACTOR = 2.0
 """A link whose rate has fallen by this factor may soon recover, so we do not keep that rate."""
 
 
 class Timing(NamedTuple):
-    """The seconds of a step on the slowest worker, and those of the slowest transfer."""
+    """The longest step time and the longest message transfer time over all workers."""
 
     step_seconds: float
     transfer_seconds: float
 
 
 class Baseline(NamedTuple):
-    """The timing just after an amount was chosen."""
+    """The reference step and transfer times, taken when the compression settings were chosen."""
 
     step_seconds: float
     transfer_seconds: float = 0.0
     blocked_seconds: float = 0.0
-    """The part of the step that is taken for waiting behind our message; see `work_seconds`."""
+    """The estimated time per step spent waiting behind our message; see `work_seconds`."""
 
 
 def work_seconds(timing: Timing, baseline: Baseline) -> float:
-    """Return how long a step would take without our messages.
+    """Estimate how long a step would take without `trickle`'s network traffic.
 
-    A collective of the script waits behind our message. If that counted as work, a larger message
-    would make a longer step, which would allow a still larger message. So as far as the step and
-    the transfer have changed together, the change counts as waiting.
+    The script's collectives queue behind our message. If that wait counted as computation, a larger
+    message would lengthen the step, which would allow an even larger message. Any change that the
+    step time and the transfer time have in common therefore counts as waiting.
     """
     step_change = timing.step_seconds - baseline.step_seconds
     transfer_change = timing.transfer_seconds - baseline.transfer_seconds
@@ -93,7 +93,7 @@ def work_seconds(timing: Timing, baseline: Baseline) -> float:
 
 
 def has_more_room(timing: Timing, baseline: Baseline) -> bool:
-    """Return whether the steps have clearly become slower, or the link clearly faster."""
+    """Return whether steps are clearly slower, or the network clearly faster, than the baseline."""
     is_slower = timing.step_seconds > _CLEAR_FACTOR * baseline.step_seconds
     return is_slower or _is_link_faster(timing, baseline)
 
@@ -105,7 +105,7 @@ def _is_link_faster(timing: Timing, baseline: Baseline) -> bool:
 
 
 def explain(known: GatherCost, message_bytes: int, transfer_seconds: float) -> GatherCost:
-    """Return the link that explains a transfer with a burst, and changes its rate the least."""
+    """Fit a burst size to an observed transfer time, adjusting the bandwidth only if needed."""
     least_rate = (message_bytes - BURST_BYTES) / transfer_seconds
     rate = min(max(known.bytes_per_second, least_rate), message_bytes / transfer_seconds)
     burst_bytes = message_bytes - rate * transfer_seconds
@@ -119,7 +119,7 @@ def reconsider(
     bytes_for: Callable[[int], int],
     fixed: Amount,
 ) -> Amount:
-    """Return what `choose` does, or `current` if that is nearly right."""
+    """Return the best compression settings, or keep `current` if they are close enough."""
     in_longer_steps = fitting(link, (1 + _MARGIN) * step_seconds, bytes_for, fixed)
     fits = any(
         one.one_in == current.one_in and one.delay <= current.delay for one in in_longer_steps
@@ -130,12 +130,12 @@ def reconsider(
 
 
 class Follower:
-    """Lets an amount follow the timings of the steps.
+    """Retunes the compression ratio and delay from recent step and transfer times.
 
     Args:
-        fixed: the user's options; 0 leaves one open.
+        fixed: the user's options, where 0 means automatic.
         bytes_for: returns the size of a message for a value of `one_in`.
-        link: only its rate and its burst are measured again. An infinite rate is unknown.
+        link: the cost model. Only its bandwidth (infinite if unknown) and burst are updated.
     """
 
     def __init__(
@@ -158,13 +158,13 @@ class Follower:
         self._has_grown = False
         """Whether the last change has asked for more bytes or a shorter delay."""
         self._has_guessed = False
-        """Whether it did so although the room for that was not certain."""
+        """Whether that change was made without clear evidence of spare bandwidth."""
         self._failures = 0
         self._earlier_rate = 0.0
         """The bytes per second that the last change was chosen for."""
 
     def observe(self, timing: Timing) -> tuple[GatherCost, float] | None:
-        """Note a step. If `amount` changes, return the link and the step that it is chosen for."""
+        """Record a timing. If the settings change, return the new cost model and step time."""
         self._timings.append(timing)
         self._steps += 1
         if self._steps < WINDOW or self._steps % _STEPS_APART:
@@ -190,7 +190,7 @@ class Follower:
         self._earlier_rate = link.bytes_per_second
         known_rate = self.link.bytes_per_second
         has_collapsed = _COLLAPSE_FACTOR * link.bytes_per_second < known_rate < math.inf
-        # While the messages grow, none has shown yet where the link ends.
+        # While messages are still growing, none has revealed the bandwidth limit yet.
         is_recovering = direction > 0 and math.isinf(known_rate)
         self.link = link
         if is_recovering or (has_collapsed and not self._has_guessed):
@@ -214,7 +214,7 @@ class Follower:
     def _link(self, timing: Timing) -> GatherCost:
         link = explain(self.link, self._bytes_for(self.amount.one_in), timing.transfer_seconds)
         never_rests = timing.transfer_seconds >= work_seconds(timing, self.baseline)
-        # A burst shows only on a link that rests, and only beside a known rate.
+        # A burst can only be detected if the network is sometimes idle and its rate is known.
         if never_rests or math.isinf(self.link.bytes_per_second):
             return link._replace(burst_bytes=self.link.burst_bytes)
         return link
@@ -224,7 +224,7 @@ class Follower:
         return reconsider(self.amount, self._link(timing), seconds, self._bytes_for, self._fixed)
 
     def _direction(self, other: Amount) -> int:
-        """Return 1 if `other` is less harmful than the amount, -1 if it is more so, or 0."""
+        """Return 1 if `other` hurts the loss less than the current settings, -1 if more, or 0."""
         return (harm(other) < harm(self.amount)) - (harm(other) > harm(self.amount))
 
     def _patience_steps(self, timing: Timing) -> int:
@@ -241,7 +241,7 @@ class Follower:
             return wanted
         one_in = next(one_in for one_in in LADDER if self._bytes_for(one_in) <= most_bytes)
         careful = wanted._replace(one_in=one_in)
-        # The longer delay may be worth only the whole growth.
+        # The longer delay may only pay off with the full increase in message size.
         return careful if self._direction(careful) > 0 else self.amount._replace(one_in=one_in)
 
     def _change(self, chosen: Amount, *, is_guess: bool) -> None:

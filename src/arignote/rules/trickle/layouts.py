@@ -1,4 +1,4 @@
-"""Where and how tensors lie in memory, which a script may change at any time."""
+"""Track the addresses and strides of `trickle`'s tensors, which a script may change at any time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Column = Sequence[Tensor | None]
 
 
 class Layouts:
-    """Describes `tensors` without keeping them, or their memory, alive."""
+    """A snapshot of the memory layouts of `tensors` that does not keep the tensors alive."""
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._addresses = list(map(Tensor.data_ptr, tensors))
@@ -30,10 +30,14 @@ class Layouts:
         self._strides = list(map(Tensor.stride, tensors))
         self.devices = [tensor.device for tensor in tensors]
         self._fitting: dict[str, tuple[list[int], list[Any], list[int]]] = {}
-        """For a column's name, the ids, weak references and addresses that have last fitted."""
+        """For each name passed to `fit`, the ids, weak references and addresses that last
+        matched."""
 
     def describe(self, tensors: Sequence[Tensor]) -> bool:
-        """Return whether nothing has moved. An address alone may have gone to a smaller tensor."""
+        """Return whether `tensors` still have the recorded addresses, sizes and strides.
+
+        The address alone is not enough, because it may have been reused for a smaller tensor.
+        """
         return (
             list(map(Tensor.data_ptr, tensors)) == self._addresses
             and list(map(_size_of, tensors)) == self._sizes
@@ -41,10 +45,12 @@ class Layouts:
         )
 
     def fit(self, tensors: Sequence[Tensor], column: Column, name: str = "") -> Column:
-        """Give `column` the layouts of `tensors`, since a pass reads both at the same offsets.
+        """Return the tensors in `column`, copied where needed to match the layouts of `tensors`.
+
+        The update pass reads both at the same offsets.
 
         Args:
-            name: the next step will probably bring the same tensors under this name.
+            name: a cache key, which skips the check if the next step passes the same tensors.
         """
         places = list(map(id, column))
         present = list(compress(column, map(is_not, column, repeat(None))))

@@ -1,6 +1,7 @@
-"""Weights that the script has replaced (`rules/replaced.py`), from which z starts anew.
+"""Reset `trickle`'s global weights when a script overwrites weights, such as from a checkpoint.
 
-A sender sets a flag in its messages. When such a message is due, all workers know of it and agree.
+`rules/replaced.py` detects the change, and the sender sets a flag in its messages. When a flagged
+message is due, all workers see the flag and agree on the new weights.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def agree_in_step(rule: Rule, replica: Replica) -> bool:
-    """A message with the flag has arrived; return whether the step may go on with its round."""
+    """Sync weights that the script overwrote, or return False if that must wait until later."""
     if rule._slots is not None:
         return False  # A peer may skip this step, so the workers ask for a meeting.
     rule._agree_on_replaced(replica)
@@ -23,7 +24,10 @@ def agree_in_step(rule: Rule, replica: Replica) -> bool:
 
 
 def is_due(state: State) -> bool:
-    """Return whether the oldest messages have the flag; before they arrive, only our own counts."""
+    """Return whether the messages due in this step report overwritten weights.
+
+    Until they have arrived, only this sender's flag is checked.
+    """
     transport = state.transport
     if len(transport.in_flight) < state.weights.amount.delay:
         return False
@@ -33,7 +37,10 @@ def is_due(state: State) -> bool:
 
 
 def agree_in_meeting(rule: Rule, state: State, replica: Replica, *, is_first: bool) -> bool:
-    """Return whether the weights may have changed; collective. The messages must have arrived."""
+    """Sync any weights that the script overwrote, and return whether weights may have changed.
+
+    All ranks must call this, after the in-flight messages have arrived.
+    """
     if is_first:
         return rule._any_has_replaced() and rule._agree_on_replaced(replica)
     if not is_due(state):
@@ -44,13 +51,13 @@ def agree_in_meeting(rule: Rule, state: State, replica: Replica, *, is_first: bo
 
 
 def after_restart(state: State) -> None:
-    """The first step after such a meeting counts as a change by the script."""
+    """Treat the first optimizer step after a reset of the global weights as a manual edit."""
     state.has_restarted = False
     state.weights.forget_step()
 
 
 def step_of_one_sender(rule: Rule, replica: Replica, step_input: StepInput) -> StepResult:
-    """There is nothing to send, but a host's workers must stop and load together; collective."""
+    """Run a step with a single sender, exchanging only control flags. All ranks must call this."""
     checks = [bool(rule._replaced_weights)]
     own = StepInput(step_input.samples, step_input.loss, step_input.stop, checks=checks)
     result = rule._send_signals(own).wait(f"step {rule.steps}")

@@ -1,10 +1,10 @@
 """The layout of the messages of `trickle`, in the rows of a ring buffer.
 
-A message has a header with control flags, the encoded step (`code.py`), and a tail. That has the
-rate of weight decay of each tensor, and samples of the step (`coefficients.py`). While the amount
-follows the link, the sender's timing travels in front of the header (`follower.py`).
+A message consists of a header with control flags, the encoded update (`code.py`), and a tail with
+each tensor's weight decay rate and samples of the update (`coefficients.py`). While compression
+adapts to the network, the sender's timings precede the header (`follower.py`).
 
-Each sender has a row in each step. With slices, their mean has one more (`slices.py`).
+Each step uses one row per sender. With slices, an extra row holds their mean (`slices.py`).
 """
 
 from __future__ import annotations
@@ -29,39 +29,39 @@ class Flags(NamedTuple):
     stop: bool = False
     has_replaced: bool = False
     leaving: bool = False
-    """It makes no step now, but validates, saves or ends, and so sends only a header."""
+    """Whether the sender is validating, saving or exiting, and therefore sends only a header."""
 
 
 class Tail(NamedTuple):
-    """The numbers of the rates, which are float32, and of the samples, which are bfloat16."""
+    """The number of weight decay rates (float32) and update samples (bfloat16) in a message."""
 
     rates: int = 0
     samples: int = 0
 
     @property
     def size(self) -> int:
-        """The bytes, with those that align the next message."""
+        """The size of the message tail in bytes, including alignment padding."""
         return 4 * self.rates + 4 * divide_up(self.samples, 2)
 
 
 class Transfers(NamedTuple):
-    """How the messages of one place in the ring cross the network."""
+    """The planned network transfers for one entry of the message ring buffer."""
 
     headers: Plan
-    """They travel apart from the rest, because a sender that leaves sends no more."""
+    """Headers are sent separately, because a sender that leaves the training loop sends no body."""
     bodies: Plan
     means: Plan | None
     """With slices, the second hop."""
     header_bytes: int
     body_bytes: int
-    """What this worker sends, in both hops."""
+    """The bytes that this worker sends after the headers, over both hops."""
 
 
 class AllGather:
-    """One place in the ring: the messages of all senders from one step, and views of their parts.
+    """One entry of the ring buffer: all senders' messages for a step, with views of the fields.
 
     Args:
-        with_mean: its rows of the buffer, from `first_row` on.
+        with_mean: the entry's rows of the buffer, starting at `first_row`.
     """
 
     def __init__(self, with_mean: torch.Tensor, first_row: int, senders: int, tail: Tail) -> None:
@@ -86,7 +86,7 @@ class AllGather:
         self.reset()
 
     def reset(self) -> None:
-        """Forget the transfers of the step that had this place before."""
+        """Clear the transfer state so that this ring buffer entry can be reused."""
         self.parts: list[Gather] = []
         """The transfers of the headers and of the bodies, once they have been started."""
         self.is_reduced = False

@@ -1,4 +1,4 @@
-"""The copy of the messages on a GPU. Each message crosses once, on a stream of its own."""
+"""Keep a GPU copy of `trickle`'s message buffer, transferring each message on a side stream."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ from arignote.base.accelerator import Mark, SideStream
 
 
 class Mirror:
-    """Copies rows between the pinned `host` buffer and `device`; the last pass must have ended.
+    """Copies message rows between a pinned host buffer and its copy on a GPU.
+
+    The previous update pass must have finished before rows are copied.
 
     Args:
-        written: the bytes of a row that the passes on this device write.
+        written: the byte ranges in a row that the update passes on this device write.
     """
 
     def __init__(self, host: torch.Tensor, device: torch.device, written: Sequence[slice]) -> None:
@@ -21,7 +23,7 @@ class Mirror:
         self.buffer = host.to(device)
         self._stream = SideStream(device)
         self._written: list[slice] = []
-        # If all weights are on this device, the parts join to one.
+        # Merge adjacent ranges. If all weights are on this device, only one range remains.
         for part in sorted(written, key=lambda part: part.start):
             start = part.start
             if self._written and self._written[-1].stop == start:
@@ -29,13 +31,13 @@ class Mirror:
             self._written.append(slice(start, part.stop))
 
     def upload(self, rows: Sequence[int]) -> None:
-        """Copy neighboring rows to the device, while that is still busy with the backward pass."""
+        """Copy consecutive rows to the GPU, overlapping with work that is already queued."""
         if rows:
             part = slice(rows[0], rows[-1] + 1)
             self._stream.copy_(self.buffer[part], self._host[part]).precede()
 
     def download(self, row: int) -> list[Mark]:
-        """Copy a row to the host when the queued passes have ended; return when it is there."""
+        """Start copying a row to the host after the queued work; return completion events."""
         self._stream.follow()
         host = self._host[row]
         return [self._stream.copy_(host[part], self.buffer[row, part]) for part in self._written]

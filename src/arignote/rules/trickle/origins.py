@@ -1,13 +1,13 @@
-"""Where the optimizer's step began, which gives its step d without a copy of the weights.
+"""Recover an optimizer's update from its state, so that `trickle` need not copy the weights.
 
-With x the weights after the step, d = x - origin. So the origin is what weight decay alone would
-have made of the weights. Torch's Adam, AdamW and SGD leave enough in their state to go back there:
+With x the weights after the step, the update is d = x - origin. The *origin* is thus the old
+weights after weight decay alone. For PyTorch's Adam, AdamW and SGD, it follows from the state:
 
     origin = x + a first / (sqrt(second) + b)       Adam, with its two moments
     origin = c x + a first + b second               SGD, with its momentum and the gradient
 
-Other optimizers need a copy of the weights, which is `first` in the second line. A wrong origin
-loses no work: the difference counts as a change by the script, which is sent but not stretched.
+Other optimizers need a copy of the weights, which is `first` in the second formula. A wrong origin
+loses no progress: the difference counts as an edit by the script, which is sent but not scaled.
 
 This runs in every step, so it calls no Python function for each tensor. Tensors of the same kind,
 which are usually those of a parameter group, share one `_Recipe`.
@@ -40,18 +40,21 @@ _GRADIENT = "the gradient"
 
 
 class Terms(NamedTuple):
-    """The numbers of the formula for one tensor. The default gives d = 0."""
+    """The coefficients that reconstruct a tensor's value before the optimizer step.
+
+    They are named as in the module docstring. The defaults describe a tensor that was not updated.
+    """
 
     a: float = 0.0
     b: float = 0.0
     c: float = 1.0
     beta1: float = 0.0
     beta2: float = 0.0
-    """With these betas, a and b still lack Adam's bias correction."""
+    """If the betas are set, `a` and `b` do not include Adam's bias correction yet."""
     is_adam: bool = False
 
     def corrected(self, steps: float) -> Terms:
-        """Return Adam's terms with the bias correction for so many steps."""
+        """Return the coefficients with Adam's bias correction for step number `steps`."""
         # The counter is 0 if a GradScaler has skipped the first step.
         steps = max(steps, 1)
         root = math.sqrt(1 - self.beta2**steps)
@@ -59,27 +62,30 @@ class Terms(NamedTuple):
 
 
 class Origins(NamedTuple):
-    """The origins of some tensors. `firsts` and `seconds` have the strides of those."""
+    """The coefficients and optimizer state needed to reconstruct the weights before a step.
+
+    `firsts` and `seconds` have the same strides as the weights.
+    """
 
     terms: npt.NDArray[np.float64]
     """A row of `Terms` for each tensor."""
     firsts: Column
     seconds: Column
     counters: Column
-    """Adam's counters of steps, where they are on a GPU and the terms lack the correction."""
+    """Adam's step counters if they are on a GPU, in which case `terms` has no bias correction."""
 
     @classmethod
     def of_no_step(cls, count: int) -> Origins:
-        """Return those of so many tensors that have not moved."""
+        """Return `Origins` for `count` tensors that the optimizer did not update."""
         return cls(np.tile(np.array(Terms()), (count, 1)), *[[None] * count] * 3)
 
     def part(self, tensors: slice) -> Origins:
-        """Return those of some of the tensors."""
+        """Return the entries for a slice of the tensors."""
         terms, firsts, seconds, counters = self
         return Origins(terms[tensors], firsts[tensors], seconds[tensors], counters[tensors])
 
     def corrected(self) -> Origins:
-        """Complete the terms that still have a counter, with one wait for their GPU."""
+        """Apply Adam's bias correction where the step counter is on the GPU, with one sync."""
         if set(map(type, self.counters)) <= {NoneType}:
             return self
         counters = {number: one for number, one in enumerate(self.counters) if one is not None}
@@ -90,7 +96,7 @@ class Origins(NamedTuple):
 
 
 class _Recipe(NamedTuple):
-    """The terms for a kind of tensors, and the keys of `first` and `second` in their state."""
+    """The coefficients and optimizer state keys shared by tensors that are updated the same way."""
 
     terms: Terms = Terms()
     first: str = ""
@@ -98,22 +104,22 @@ class _Recipe(NamedTuple):
 
 
 class Finder:
-    """Finds the origins of a replica's tensors, in the order of `replica.shapes`."""
+    """Works out each tensor's value before the optimizer step, in the order of `replica.shapes`."""
 
     def __init__(self, replica: Replica) -> None:
         self.keeps_copies = False
-        """Whether a known optimizer gets copies too, because its state did not explain a step."""
+        """Whether to copy the weights even for a known optimizer, after a failed reconstruction."""
         self.decay_rates = np.zeros(sum(map(len, replica.shapes)))
         """The fraction that weight decay takes from each tensor in the current step."""
         self._copies: dict[int, Tensor] = {}
 
     def before_step(self, replica: Replica, tensors: Sequence[Tensor]) -> None:
-        """Note the rates of weight decay, and copy the `tensors` that no state will explain."""
+        """Record the weight decay rates, and copy weights that cannot be reconstructed later."""
         groups = replica._groups()
         if groups.parameters:
             self.decay_rates = weight_decay.decay_rates(groups)
         copied: Sequence[int] = range(len(tensors))
-        # Of several optimizers, each may make any number of steps before the rule runs.
+        # With several optimizers, each may take any number of steps before the rule runs.
         if len(groups.optimizers) == 1 and is_known(groups.optimizers[0]):
             copied = copied if self.keeps_copies else groups.without_group
         if not (copied or self._copies):
@@ -123,7 +129,7 @@ class Finder:
         internals.for_each("copy_", list(self._copies.values()), [tensors[n] for n in copied])
 
     def after_step(self, replica: Replica, tensors: Sequence[Tensor], layouts: Layouts) -> Origins:
-        """Return the origins of `tensors`, provided that the optimizer has not skipped its step."""
+        """Return what is needed to reconstruct the old weights, assuming the optimizer stepped."""
         has_gradients = False
         if len(self._copies) < len(tensors):
             groups = replica._groups(is_in_step=True)
@@ -140,15 +146,15 @@ class Finder:
             copied = list(self._copies)
             terms[copied] = 0
             terms[copied, 0] = 1 - self.decay_rates[copied]
-        # Gradients are new in each step, and `swap_tensors` would refuse one with a weak reference.
+        # Gradients are not cached: they change each step, and `swap_tensors` rejects weak refs.
         names = ("", "") if has_gradients else ("firsts", "seconds")
         firsts = layouts.fit(tensors, firsts, names[0])
         return Origins(terms, firsts, layouts.fit(tensors, seconds, names[1]), counters)
 
 
 def is_known(optimizer: Optimizer) -> bool:
-    """Return whether the optimizer's state gives the origins, without a copy of the weights."""
-    # A subclass may make another step.
+    """Return whether this optimizer's update can be recovered from its state alone."""
+    # A subclass may use a different update rule.
     return type(optimizer) in (SGD, Adam, AdamW)
 
 
@@ -224,7 +230,7 @@ def _of_sgd(group: _Group, has_buffer: bool, decay_rate: float, device: torch.de
 
 
 def _adds_momentum_to_gradient(group: _Group, device: torch.device) -> bool:
-    """Return whether Nesterov's step on a GPU overwrites `.grad`, as it does with `foreach`."""
+    """Return whether SGD with Nesterov momentum overwrites `.grad`, as `foreach` does on a GPU."""
     if not accelerator.is_gpu(device):
         return False
     is_default = group["foreach"] is None and group["fused"] is None

@@ -1,4 +1,4 @@
-"""Decide whether the state of `trickle` fits on the GPU, or else in host memory.
+"""Decide whether to keep `trickle`'s state in GPU memory or in host memory.
 
 The results are bitwise identical in both places, so each worker decides alone. The sizes are
 estimates that follow "Memory usage of trickle" in docs/gpus.md. They leave out fragmentation and
@@ -24,7 +24,7 @@ _MOST_MESSAGE_BYTES = 4
 """Per parameter. The first is for `one_in=15` with slices and a delay of 2. A network that is too
 slow for 4 bits carries about one byte per step, so the second holds the messages of four steps."""
 _TEMPORARY_BYTES = 31
-"""What the pass needs without Triton, per element of a chunk."""
+"""The temporary bytes per chunk element that the update pass needs without Triton."""
 _CHECKPOINT_COPIES = 3
 """Saving a checkpoint may copy the weights and Adam's two moments from the GPU to the host."""
 # No measurement set this.
@@ -33,14 +33,14 @@ _NEGLIGIBLE = 0.01
 
 
 class Placement(NamedTuple):
-    """A value for the option `state`, and why there is no room if the state fits nowhere."""
+    """Where to keep `trickle`'s state, with an explanation if there is not enough memory."""
 
     state: Literal["gpu", "host"]
     obstacle: str = ""
 
 
 class Sizes(NamedTuple):
-    """The sizes in bytes of the weights on one device, and of what `trickle` adds for them."""
+    """The sizes in bytes of the weights on one device and of `trickle`'s extra memory for them."""
 
     weights: int
     state: int
@@ -50,7 +50,7 @@ class Sizes(NamedTuple):
 
 
 def sizes_of(weights: Sequence[Tensor], hosts: int) -> dict[torch.device, Sizes]:
-    """Return the sizes for each device that has some of the `weights`."""
+    """Estimate `trickle`'s memory usage on each device that holds some of the `weights`."""
     found = {}
     for device in dict.fromkeys(one.device for one in weights):
         own = [one for one in weights if one.device == device]
@@ -72,7 +72,7 @@ def choose(
     workers_on_host: int,
     frees_buckets: bool = False,
 ) -> Placement:
-    """Place the state of a model that has already trained for a few steps. Call it between steps.
+    """Choose GPU or host memory for `trickle`'s state. Call this between steps, after warmup.
 
     Args:
         frees_buckets: whether the switch to `trickle` frees a copy of the gradients.
@@ -97,7 +97,7 @@ def choose(
 
 
 def starts_on_host(weights: Sequence[Tensor], hosts: int, workers_on_host: int) -> bool:
-    """Return whether the state should stay on the host until a step has shown the GPU's peak."""
+    """Return whether to keep the state in host memory until peak GPU memory usage is known."""
     sizes = sizes_of(weights, hosts)
     gpus = filter(accelerator.is_gpu, sizes)
     if all(sizes[one].state <= _NEGLIGIBLE * accelerator.spare_bytes(one)[1] for one in gpus):

@@ -1,4 +1,4 @@
-"""What a few elements of the weights, read before and after the optimizer's step, say about it."""
+"""Check `trickle`'s reconstruction of the optimizer update against a few sampled weights."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ _TOLERANCE = 0.1
 
 
 def judge(vector: Vector, samples: _Values, decay_rates: _Values) -> tuple[_Values, bool]:
-    """Return d, and whether the origins fail to explain it, as when a hook changes the weights.
+    """Return the sampled optimizer update, and whether its reconstruction was inaccurate.
+
+    The reconstruction (`origins.py`) fails if, for example, a hook changes the weights.
 
     Args:
         samples: a copy of `vector.samples`.
@@ -32,5 +34,5 @@ def judge(vector: Vector, samples: _Values, decay_rates: _Values) -> tuple[_Valu
         error = np.abs(new - origin - step) - 2 * (vector.precision * np.abs(new))
         total = np.add.reduce
         is_wrong = total(np.square(np.maximum(error, 0))) > _TOLERANCE**2 * total(np.square(step))
-    # A skipped step says nothing, even if it is the first and the optimizer has no state yet.
+    # Ignore skipped steps, including a first step after which the optimizer has no state yet.
     return step, bool(is_wrong) and not np.array_equal(new, old)

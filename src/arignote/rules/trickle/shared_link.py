@@ -1,10 +1,10 @@
-"""One amount for the workers of a host, if each runs `trickle` on its own shard of a model.
+"""Share `trickle`'s compression settings among a host's workers when each trains a model shard.
 
-The first workers of the hosts *lead*: they measure the link, and choose for the bytes and the
-timings of whole hosts. The others take each amount that the leaders have settled in a meeting.
+The first worker on each host is its *leader*. The leaders measure the network and choose settings
+from the message sizes and timings of whole hosts. The other workers adopt those settings.
 
-A host's workers talk only at the end of a backward pass, which FSDP has just made them run
-together. So it does no harm if their rules make different rounds, as after a change of a few rows.
+A host's workers communicate only at the end of a backward pass, which FSDP makes them run together.
+It is therefore safe for their rules to run different numbers of communication rounds.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from arignote.rules.trickle.follower import Timing
 
 
 class SharedLink:
-    """What the workers of `host` know of each other.
+    """The timings and compression settings shared by the workers on one host.
 
     Attributes:
         amount, is_sliced: what the leaders had chosen at their last meeting.
@@ -34,12 +34,12 @@ class SharedLink:
         self._of_host = self._own
 
     def pooled(self, own: Timing) -> Timing:
-        """Note this worker's timing, and return the last one of the host."""
+        """Record this worker's timing, and return the host's latest combined timing."""
         self._own = own
         return self._of_host
 
     def end_pass(self, open_slot: Callable[[], None]) -> None:
-        """Open the slot of a pass so that all can meet in the same one; collective in the host."""
+        """Exchange timings and settings after backward. All workers on the host must call this."""
         if self.leads:
             open_slot()
         own = [*self._own, self.amount, self.is_sliced]

@@ -1,7 +1,8 @@
-"""`trickle` in a DDP script, whose workers may skip steps; `rules/slots.py` has the argument.
+"""Keep `trickle` from deadlocking in DDP scripts where some workers skip an optimizer step.
 
-A collective cannot lie in a step there. So the choice of an amount, its changes and the agreement
-on loaded weights wait for a meeting at the end of a backward pass.
+A step cannot contain a collective, because a peer may skip it. Choosing or changing the compression
+settings and agreeing on loaded weights are therefore deferred to a *meeting* of all workers at the
+end of a backward pass. A *round* is a step that sends a message. See `rules/slots.py` for details.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ So a meeting must come right before it."""
 
 
 def allows_round(slots: Slots, state: State, phase: Phase, what: str) -> bool:
-    """Return whether the peers have made the rounds whose messages this one waits for."""
+    """Return whether this step can exchange messages without waiting on a peer's skipped step."""
     lag = state.weights.lag
     if state.met_at != slots.rounds and (phase in _DECIDING or lag == 0):
         return False
@@ -31,7 +32,7 @@ def allows_round(slots: Slots, state: State, phase: Phase, what: str) -> bool:
 
 
 def wants_meeting(rule: Rule, slots: Slots, state: State) -> bool:
-    """Return whether this worker asks for a meeting when the next slot opens."""
+    """Return whether this worker needs all workers to synchronize after the next backward pass."""
     # Weights that the script has loaded before its first pass should count from the start.
     if rule.steps == 0:
         return state.met_at is None or bool(rule._replaced_weights)
@@ -42,9 +43,9 @@ def wants_meeting(rule: Rule, slots: Slots, state: State) -> bool:
 
 
 def meet(rule: Rule, slots: Slots, state: State, replica: Replica) -> bool:
-    """Make a meeting's collectives, and return whether they may have changed the weights.
+    """Run the deferred collectives, and return whether they may have changed the weights.
 
-    It adds no message, since the script may still restore the weights that it had saved.
+    No messages are applied here, because the script may still restore weights that it saved.
     """
     choice = state.choice
     rule.recorder.end("calc")
@@ -64,7 +65,10 @@ def meet(rule: Rule, slots: Slots, state: State, replica: Replica) -> bool:
 
 
 def even_out(rule: Rule, slots: Slots, state: State, replica: Replica | None) -> None:
-    """Make the rounds that this worker lacks; without `replica`, only their transfers."""
+    """Catch up on the message exchanges that this worker missed by skipping steps.
+
+    Without `replica`, only the transfers run and the weights are not updated.
+    """
     transport = state.transport
     weights = state.weights
     weights.forget_step()

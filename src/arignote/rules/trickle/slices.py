@@ -1,4 +1,4 @@
-"""With many senders, `trickle` averages by a reduce-scatter and an all-gather.
+"""Average `trickle`'s messages with a reduce-scatter and an all-gather, to scale to many senders.
 
 Each sender owns a slice of the blocks, and receives only that slice of the others' messages. It
 compresses their mean again, with an error feedback of its own:
@@ -34,9 +34,10 @@ _MOVE_TAG = 3
 
 
 class Slices:
-    """The slices of the messages of one `Code`, and this sender's remainder.
+    """Splits messages into one slice per sender, and averages the slice that this sender owns.
 
-    Elements are counted through all vectors of the code.
+    The *remainder* is the error feedback buffer for that slice. Element indices run across all
+    vectors of the codec.
 
     Args:
         lengths: the elements of each vector.
@@ -60,11 +61,11 @@ class Slices:
         self._on_gpu: tuple[Callable[..., None], torch.device, SideStream] | None = None
 
     def has(self, code: Code) -> bool:
-        """Return whether these are the slices of `code`."""
+        """Return whether these slices were built for the same block layout as `code`."""
         return (code.height, code.rows) == (self._code.height, self._code.rows)
 
     def use_kernel(self, kernel: Callable[..., None], device: torch.device) -> None:
-        """Let `reduce` move the remainder to a GPU; the rarer methods move it back."""
+        """Make `reduce` run `kernel` on a GPU. Other methods move its buffer back to the CPU."""
         self._on_gpu = kernel, device, _stream_of(device)
 
     def of(self, row: torch.Tensor, owner: int) -> list[torch.Tensor]:
@@ -79,13 +80,13 @@ class Slices:
         return rows.view(torch.float32)[..., scales], rows.view(self._code.dtype)[..., codes]
 
     def reduce(self, rows: torch.Tensor, shares: Sequence[float]) -> None:
-        """Write the own slice of p into the last row; the others have the senders' messages."""
+        """Average this sender's slice of the messages, and encode the result in the last row."""
         if self._on_gpu is None or not len(self.remainder):
             self._add_and_encode(rows, shares)
             return
         kernel, device, stream = self._on_gpu
         scales, codes = self._parts(rows, self._comm.rank)
-        # On the stream that trains, the second hop would have to wait for the backward pass.
+        # On the training stream, the second hop would have to wait for the backward pass.
         with stream.inside():
             self.remainder = self.remainder.to(device)
             kernel(self.remainder, self._bounds, scales, codes, shares, self._code)
@@ -95,7 +96,7 @@ class Slices:
         return self.remainder
 
     def undo(self, rows: torch.Tensor, shares: Sequence[float]) -> None:
-        """Take back what `reduce` has done to the remainder, because the messages are dropped."""
+        """Revert the effect of `reduce` on the error feedback buffer when messages are dropped."""
         self._add_and_encode(rows, [*(-share for share in shares), 1.0])
 
     def _add_and_encode(self, rows: torch.Tensor, factors: Sequence[float]) -> None:
@@ -113,15 +114,15 @@ class Slices:
         )
 
     def part(self, start: int, stop: int) -> torch.Tensor:
-        """Return a view of the remainder of these elements, as far as this sender owns them."""
+        """Return a view of this sender's error feedback for the elements `start` to `stop`."""
         return _between(self._on_host(), self._first, start, stop)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the remainder, and the element with which it begins."""
+        """Return this sender's error feedback buffer and the index of its first element."""
         return {"first": self._first, "values": self.remainder}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over the senders' remainders, which may be those of another code; collective."""
+        """Load the error feedback, moving it to its new owners. All senders must call this."""
         comm = self._comm
         what = "the redistribution of trickle's slices"
         first = int(state["first"])
@@ -145,13 +146,13 @@ class Slices:
 
 @cache
 def _stream_of(device: torch.device) -> SideStream:
-    # Torch reuses freed memory only on its stream. With a stream for each amount, every change
-    # would leave the memory of one more remainder reserved.
+    # PyTorch reuses freed memory only on the same stream. With a new stream for each amount, every
+    # change would leave the memory of one more remainder reserved.
     return SideStream(device)
 
 
 def _between(values: torch.Tensor, first: int, start: int, stop: int) -> torch.Tensor:
-    """Return those elements from `start` to `stop` that `values` has, which begins at `first`."""
+    """Slice `values` by the global indices `start:stop`, where `values[0]` has index `first`."""
     return values[max(start - first, 0) : max(stop - first, 0)]
 
 
@@ -165,7 +166,7 @@ def _owners_pass(
     factors: Floats,
     shape: Shape,
 ) -> None:
-    """Add each row that has a factor to the remainder. If one row is left, move p into it.
+    """Add weighted messages to `remainder`, and re-encode it if the last row has no factor.
 
     Args:
         scales: the rows as float32, and `codes` the same memory as uint8 or int16.

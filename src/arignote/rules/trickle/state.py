@@ -1,4 +1,4 @@
-"""What the step of `trickle` and its rare phases share."""
+"""The per-worker state shared by `trickle`'s regular step and its tuning and recovery code."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ _TRIAL = Amount(one_in=127, delay=1)
 
 
 class Phase(Enum):
-    """Where the workers are with their amount."""
+    """The current stage in tuning the compression ratio and delay."""
 
     TRIAL = auto()
     """The steps are timed (`trial.py`)."""
     CHOOSING = auto()
     """Enough steps have been timed, and the workers are yet to choose together."""
     CHANGING = auto()
-    """An amount is chosen, but the messages still have another one (`changes.py`)."""
+    """New settings are chosen, but the messages still use the old ones (`changes.py`)."""
     STEADY = auto()
 
 
 class State:
-    """One worker's weights, messages and estimates.
+    """One worker's `trickle` state: global weights, in-flight messages and tuning statistics.
 
     Args:
         given, slices: the user's options.
@@ -54,24 +54,24 @@ class State:
         if is_gpu(self.transport.device):
             self.step_clock = DeviceClock(self.transport.device)
         self.met_at: int | None = None
-        """With slots, the rounds before the last meeting."""
+        """In a DDP script, the number of rounds completed before the last meeting (`skips.py`)."""
         self.has_restarted = False
-        """Whether a meeting since the last step has let z start anew."""
+        """Whether the common weights were reset in a meeting since the last step."""
         self.has_named_optimizer = False
         self.begin_trial()
 
     def begin_trial(self) -> None:
-        """Forget the amount, so that the next steps are timed in order to choose it."""
+        """Reset the compression settings, so that the next steps are timed to choose them again."""
         self.choice = Choice(self._given, self._slices, self.transport, self.weights.message_bytes)
         self.ratios = Ratios(self.weights.sampled)
         self.trial_step_ended = -math.inf
         self.wait_ended: Any = None
-        """When the last step had its messages, on `step_clock`."""
+        """The time on `step_clock` at which the last step finished waiting for messages."""
         self.weights.allocate_messages(_TRIAL)
 
     @property
     def phase(self) -> Phase:
-        """It follows from the choice, which a meeting or a checkpoint may change too."""
+        """The current tuning phase, derived from the chosen and the active compression settings."""
         choice = self.choice
         if choice.amount is not None:
             return Phase.STEADY if choice.amount == self.weights.amount else Phase.CHANGING
@@ -79,7 +79,7 @@ class State:
         return Phase.CHOOSING if is_over else Phase.TRIAL
 
     def use_amount(self, rule: Rule, chosen: Amount) -> None:
-        """Forget the messages, which must have arrived, and make the next ones with `chosen`."""
+        """Switch to the `chosen` settings, discarding pending messages, which must have arrived."""
         choice = self.choice
         self.weights.allocate_messages(
             chosen, is_timed=choice.follows_link, is_sliced=choice.is_sliced
@@ -94,7 +94,7 @@ class State:
         stop: bool = False,
         timer: Callable[[], float] | None = None,
     ) -> None:
-        """End a round with the all-gather of its message; see `Transport.send`."""
+        """Start the all-gather of this step's message, and record its time and size."""
         recorder = rule.recorder
         recorder.end("calc")
         if rule._slots is not None:

@@ -1,12 +1,11 @@
-"""The step of `trickle`, for every entry point. The optimizer has just updated the weights.
+"""The work that `trickle` does after each optimizer step: apply received updates and send its own.
 
 A steady step waits for the messages that are due, makes one pass over the weights, and sends a new
 message. In a DDP script, it first asks `skips.py` whether the peers have made their steps. Rare
 events have their own files: the timed first steps (`trial.py`), loaded weights (`loads.py`), and a
 change of the amount that is sent (`changes.py`).
 
-`Weights` and `Transport` have planned the tables and views, so a step only fills in the optimizer's
-part.
+`Weights` and `Transport` precompute the tables and views, so a step only adds the optimizer's data.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ if TYPE_CHECKING:
 
 
 def step(rule: Rule, state: State, replica: Replica, step_input: StepInput) -> StepResult:
-    """Add the messages that are due, and send the largest parts of what this worker has unsent."""
+    """Apply the messages that are due, and send the largest elements of the unsent update."""
     transport = state.transport
     weights = state.weights
     slots = rule._slots  # Only a DDP script has slots, because its workers may skip steps.
@@ -106,7 +105,7 @@ def step(rule: Rule, state: State, replica: Replica, step_input: StepInput) -> S
 
 
 def coefficients_of(rule: Rule, state: State, replica: Replica, *, is_due: bool) -> Coefficients:
-    """Note the samples of the due messages, and return this step's factors (`coefficients.py`)."""
+    """Compute this step's update scaling, residual decay and look-ahead from received samples."""
     one_in, delay = state.weights.amount
     if not replica.normalizes_steps:
         if not state.has_named_optimizer and state.choice.amount is not None:
@@ -147,6 +146,6 @@ def _name_unknown_optimizer(rule: Rule, state: State, replica: Replica) -> None:
 
 
 def _seconds(clock: Clock, begun: Any, ended: Any) -> float:
-    """Return how long a step has computed, or infinity if that is unknown."""
+    """Return a step's computation time in seconds, or infinity if it is unknown."""
     seconds = None if begun is None or ended is None else clock.seconds(begun, ended, wait=False)
     return math.inf if seconds is None else seconds

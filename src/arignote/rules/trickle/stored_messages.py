@@ -1,4 +1,4 @@
-"""The messages in flight as a part of a checkpoint, in today's layout and in those of releases."""
+"""Save and load `trickle`'s in-flight messages in current and older checkpoint formats."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from arignote.rules.trickle.messages import HEADER_BYTES
 from arignote.rules.trickle.transport import Transport
 
 _OLD_SAMPLE_BYTES = 1024
-"""Up to 0.4.0, the header ended with samples of the whole model, which say little of a tensor."""
+"""Up to 0.4.0, the header ended with samples of the whole model, which are skipped on load."""
 
 
 def state_of(transport: Transport, *, is_consensus: bool) -> dict[str, Any]:
-    """Return this part of the rule's state; the weights of a consensus contain the messages."""
+    """Return the in-flight messages to checkpoint, unless the saved weights include them."""
     in_flight = [] if is_consensus else transport.in_flight
     remainder = {}
     if transport.slices is not None and not is_consensus:
@@ -28,12 +28,12 @@ def state_of(transport: Transport, *, is_consensus: bool) -> dict[str, Any]:
 
 
 def has_wide_codes(state: dict[str, Any]) -> bool:
-    """Return whether the stored messages have codes of two bytes; see `Code`."""
+    """Return whether a checkpoint uses the two-byte message encoding of releases up to 0.4.0."""
     return "step_samples" not in state and state["amount"][0] >= 128
 
 
 def load(transport: Transport, state: dict[str, Any]) -> None:
-    """Put the stored messages in flight; `transport` must have room for their layout."""
+    """Restore a checkpoint's in-flight messages into `transport`, which must be sized for them."""
     if transport.slices is not None and state["remainder"]:
         transport.slices.load_state_dict(state["remainder"])
     for number, messages in enumerate(state["flights"]):
@@ -47,7 +47,7 @@ def load(transport: Transport, state: dict[str, Any]) -> None:
         # The messages of 0.3.0 have the weight decay in their codes, so their rates stay 0.
         if "decay_rates" in state:
             gather.decay_rates.copy_(state["decay_rates"][number])
-        # A request to stop was meant for the run that has saved.
+        # A stop request applied only to the run that saved the checkpoint.
         gather.stop[:] = 0
         gather.has_arrived = True
         transport.in_flight.append(gather)

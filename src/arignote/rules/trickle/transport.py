@@ -1,7 +1,8 @@
-"""The all-gathers of `trickle` that are in flight; `messages.py` has their layout.
+"""Send and receive `trickle`'s messages with asynchronous all-gathers.
 
-A sender is a worker, or all workers of a host that `bsp` keeps equal. Then only the first of them
-uses the network, and broadcasts what it receives.
+A *sender* is a single worker, or all workers on a host if `bsp` keeps them identical. In that case,
+only the first worker uses the network, and broadcasts what it receives. `messages.py` defines the
+message layout.
 """
 
 from __future__ import annotations
@@ -32,14 +33,14 @@ from arignote.rules.trickle.shared_link import SharedLink
 from arignote.rules.trickle.slices import MEANS_TAG, Slices
 
 _POLLS_IN_A_STEP = 20
-"""So many polls time a transfer well enough."""
+"""The number of polls per step, which is enough to time a transfer accurately."""
 
 
 class Transport:
-    """Sends each step's message to all other senders; building it is collective.
+    """Sends each step's message to all other senders. All ranks must construct it together.
 
     Args:
-        host_comm: this worker and those that send together with it, if there are any.
+        host_comm: the workers that form one sender together with this worker, if any.
     """
 
     def __init__(self, comm: Communicator, host_comm: Communicator | None, link_mbit: int) -> None:
@@ -54,7 +55,7 @@ class Transport:
         senders = sorted(set(self.firsts))
         self._sender_of = [senders.index(one) for one in self.firsts]
         self.batch_sizes: list[float] = []
-        """Those of all workers; empty if they weigh alike."""
+        """The batch size of each worker, or empty if all workers have equal weight."""
         self._shares: tuple[list[float], list[float]] | None = None
         """The batch sizes for which the shares were last computed, and those shares."""
         self.sender = senders.index(first)
@@ -62,14 +63,15 @@ class Transport:
         self.uses_network = first == comm.rank
         self.gathers = Gathers(comm.split(int(self.uses_network)), link_mbit)
         self.in_flight: deque[AllGather] = deque()
-        """The all-gathers that the common weights lack, oldest first. Some may have arrived."""
+        """The all-gathers not yet applied to the common weights, oldest first. Some may be
+        complete."""
         self.buffer = torch.zeros(0, 0, dtype=torch.uint8, device="cpu")
         """A ring buffer with one message in each row."""
         self._ring: list[AllGather] = []
         self.device = self.buffer.device
         """Where the messages are computed."""
         self.background = Background()
-        """It starts all transfers. Each step first waits for the jobs of the step before."""
+        """Starts all transfers. Each step first waits for the previous step's jobs."""
         self.is_sliced = False
         self.slices: Slices | None = None
         """With slices, those of the current code, on the workers that use the network."""
@@ -77,31 +79,31 @@ class Transport:
         self.is_timed = False
         self.file_traffic = FileTraffic()
         self._transfer_seconds = 0.0
-        """How long the last message was arriving; 0 if that is unknown, or was already sent."""
+        """The transfer time of the last message, or 0 if it is unknown or already reported."""
 
     @property
     def shares(self) -> list[float]:
-        """The weight of each sender in a mean: the fraction of the samples that it sends for."""
+        """Each sender's weight in the average, which is its fraction of the global batch."""
         if self._shares is None or self._shares[0] != self.batch_sizes:
             sizes = np.bincount(self._sender_of, self.batch_sizes or None)
             self._shares = list(self.batch_sizes), (sizes / sizes.sum()).tolist()
         return self._shares[1]
 
     def use_gpu(self, device: torch.device) -> None:
-        """Pin the buffer, and wait for the messages of this GPU in a thread, if MPI allows one."""
+        """Use pinned buffers for this GPU, and a background thread if the backend allows it."""
         self.device = device
         if self.gathers.comm.thread_multiple:
             self.background.start(device)
 
     def reserve(self, steps: int, encoded_bytes: int, tail: Tail, *, is_timed: bool) -> None:
-        """Forget the all-gathers, which must have arrived, and make room for so many steps.
+        """Allocate a ring buffer for `steps` steps. Pending all-gathers must have finished.
 
         Args:
             encoded_bytes: the size of a message with its header, but without its tail.
             is_timed: whether the transfers are timed, and the timings are sent.
         """
         self.in_flight.clear()
-        # On one host there is no link to follow.
+        # On a single host, there is no network to adapt to.
         self.is_timed = is_timed and self._comm.host_count > 1
         self._transfer_seconds = 0.0
         row_bytes = TIMING_BYTES + encoded_bytes + tail.size
@@ -114,20 +116,20 @@ class Transport:
         ]
 
     def next_gather(self) -> AllGather:
-        """Return a free place of the ring, for an all-gather that is not started yet."""
+        """Reset and return the next free entry of the ring buffer."""
         place = self._ring.index(self.in_flight[-1]) + 1 if self.in_flight else 0
         gather = self._ring[place % len(self._ring)]
         gather.reset()
         return gather
 
     def terms(self, gather: AllGather) -> dict[int, float]:
-        """Return the rows that add up to the mean of the senders, each with its factor."""
+        """Return the buffer rows whose weighted sum is the mean update, mapped to their weights."""
         if self.is_sliced:
             return {gather.first_row + self.senders: 1.0}
         return dict(enumerate(self.shares, gather.first_row))
 
     def timing(self, gather: AllGather) -> Timing | None:
-        """Return the longest times in an all-gather that has arrived, if all senders had some."""
+        """Return the senders' longest step and transfer times, or None if any are missing."""
         steps, transfers = gather.timings.T.tolist()
         if not (min(steps + transfers) > 0 and math.isfinite(sum(steps + transfers))):
             return None
@@ -136,10 +138,10 @@ class Transport:
     def send(
         self, gather: AllGather, flags: Flags, what: str, timer: Callable[[], float] | None = None
     ) -> int:
-        """Start an all-gather whose own row is written; return the bytes that this worker sends.
+        """Start the all-gather of an encoded message, and return the bytes this worker sends.
 
         Args:
-            timer: returns how long the step has computed, once a GPU has ended it.
+            timer: returns the step's computation time once the GPU has finished the step.
         """
         if self._host_comm is None:
             gather.flags[self.sender] = flags
@@ -167,7 +169,7 @@ class Transport:
             if self.shared_link is not None:
                 timing = self.shared_link.pooled(timing)
             if self.file_traffic.has_disturbed():
-                # All workers leave out a step for which one of them has no time.
+                # A transfer time of 0 makes all workers ignore this step's timing.
                 timing = Timing(step_seconds, 0.0)
             gather.timings[self.sender] = timing
             self._transfer_seconds = 0.0
@@ -203,7 +205,7 @@ class Transport:
         )
 
     def _reduce(self, gather: AllGather, what: str) -> None:
-        """Wait for the first hop. With slices, average the own one, and start the second hop."""
+        """Wait for the peers' messages and, with `slices=on`, average and send our slice."""
         if gather.has_arrived or gather.is_reduced or not self.uses_network:
             return
         headers, *bodies = gather.parts
@@ -239,7 +241,7 @@ class Transport:
         return in_flight[0]
 
     def wait(self, gather: AllGather, what: str) -> None:
-        """Wait until an all-gather has arrived; collective among the workers of a sender.
+        """Wait for an all-gather. If a host sends as one, all of its workers must call this.
 
         Raises:
             LostWorkerError: a worker did not respond before the deadline.
@@ -268,14 +270,14 @@ class Transport:
             )
 
     def synchronize(self, what: str) -> None:
-        """Wait for all all-gathers, and check that no sender has made more steps; collective."""
+        """Finish all transfers and check that step counts match. All ranks must call this."""
         self.background.wait()
         self.send(self.next_gather(), Flags(leaving=True), what)
         self.wait_for_all(what)
         self.in_flight.pop()
 
     def drop(self, what: str) -> None:
-        """Drop the messages in flight, whose content returns to the residuals; collective."""
+        """Discard in-flight messages, leaving their updates unsent. All ranks must call this."""
         self.wait_for_all(what)
         if self.slices is not None:
             for gather in self.in_flight:
@@ -283,14 +285,14 @@ class Transport:
         self.in_flight.clear()
 
     def deliver(self, what: str) -> None:
-        """Wait for the transfers that were started, and start no other one."""
+        """Wait for the transfers that have already started, without starting new ones."""
         self.background.wait()
         for gather in self.in_flight:
             for part in filter(None, [*gather.parts, gather.means]):
                 self.gathers.wait(part, what)
 
     def wait_for_all(self, what: str) -> None:
-        """Wait until all all-gathers have arrived; see `wait`."""
+        """Wait for all in-flight all-gathers to finish."""
         self.background.wait()
         for gather in self.in_flight:
             self.wait(gather, what)

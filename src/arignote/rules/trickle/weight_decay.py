@@ -1,4 +1,4 @@
-"""The weight decay of the next step, which `trickle` keeps out of the stretch and the residual.
+"""Predict the optimizer's weight decay, so that `trickle` neither scales nor sends it.
 
 All workers shrink their weights alike, so the rule shrinks the common weights too, and need not
 send that part of a step. The rates here are only a prediction. If an optimizer does something
@@ -25,7 +25,7 @@ _DECOUPLED = re.compile("AdamW|Adafactor|Muon|Lion|SOAP")
 
 
 def decay_rates(groups: Groups) -> npt.NDArray[np.float64]:
-    """Return the fraction that the next step takes from each of the replica's tensors."""
+    """Return the fraction by which weight decay will shrink each tensor in the next step."""
     rates = np.array([*map(rate_of, groups.owners, groups.groups), 0.0])
     # Optimizers leave a parameter without a gradient as it is.
     gradients = map(attrgetter("grad"), groups.parameters)
@@ -41,13 +41,13 @@ def _is_named(kind: type) -> bool:
 
 
 def is_decoupled(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> bool:
-    """Return whether the decay of a parameter group is known to stay out of the gradient."""
+    """Return whether a parameter group is known to use decoupled weight decay, as in AdamW."""
     kind: type = type(optimizer)
     return _is_named(kind) or bool(group.get("decoupled_weight_decay"))
 
 
 def rate_of(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> float:
-    """Return the fraction that weight decay takes from a parameter group, or 0 if it is unknown."""
+    """Return a parameter group's relative weight decay per step, or 0 if it is unknown."""
     if not group.get("weight_decay") or group.get("lr") is None:
         return 0.0
     rate = float(group["lr"]) * float(group["weight_decay"])

@@ -1,4 +1,7 @@
-"""The common weights that `trickle` keeps, and the pass of a step over them."""
+"""Maintain `trickle`'s global weights, and run the pass that applies and encodes updates.
+
+The global or *common* weights (z in `rules/trickle/__init__.py`) are identical on all workers.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ _MOST_STEPS_WITHOUT_STATE = 20
 
 
 def segments_of(tensors: Sequence[Part]) -> dict[Part, list[Part]]:
-    """Join neighboring small tensors; return each segment with its tensors."""
+    """Group adjacent small tensors into segments, and map each segment to its tensors."""
     groups: list[list[Part]] = []
     for tensor in tensors:
         if tensor.stop == tensor.start:
@@ -50,7 +53,7 @@ def segments_of(tensors: Sequence[Part]) -> dict[Part, list[Part]]:
 
 
 class Weights:
-    """Encodes a replica's steps into the messages of `transport`, and adds those that arrive.
+    """Encodes a worker's weight updates into messages, and applies the messages that arrive.
 
     Args:
         state: the option that says where the state of GPU weights is kept.
@@ -70,7 +73,7 @@ class Weights:
         self._message_bytes: dict[int, int] = {}
         ends = accumulate(map(len, replica.shapes), initial=0)
         self._members = [slice(start, stop) for start, stop in pairwise(ends)]
-        """The numbers of the tensors of each vector."""
+        """The range of tensor indices in each flat vector."""
         self.sampled = sampled_elements([tensor.stop - tensor.start for tensor in self._tensors])
         self._tail = Tail(len(self._tensors), sum(map(len, self.sampled)))
         self._vectors: list[Vector] = []
@@ -84,7 +87,7 @@ class Weights:
             self._vectors = list(self._build_vectors(tensors, is_on_host=state == "host"))
         self._passes = [FastestPass(vector) for vector in self._vectors]
         self._layouts: Layouts | None = None
-        """Those of the tensors for which the passes have planned."""
+        """The tensor layouts for which the passes were planned."""
         self.longest_vector = max((len(vector.common) for vector in self._vectors), default=0)
         self.adopt(replica)
         self._on_gpus = [vector for vector in self._vectors if is_gpu(vector.device)]
@@ -109,7 +112,10 @@ class Weights:
 
     @property
     def common(self) -> list[torch.Tensor]:
-        """z, in at least float32, until the next step. A single sender does not need it."""
+        """The weights shared by all workers, in at least float32; valid until the next step.
+
+        The list is empty if there is only one sender.
+        """
         return [vector.common for vector in self._idle_vectors()]
 
     def _settle(self, replica: Replica, steps: int) -> None:
@@ -141,12 +147,12 @@ class Weights:
         return lack
 
     def adopt(self, replica: Replica) -> None:
-        """Let z start from the replica's weights."""
+        """Reset the global weights to the replica's current weights."""
         if self._vectors:
             self.restart_from(dict(zip(self._tensors, replica._tensors(), strict=True)))
 
     def restart_from(self, starts: replaced.Values) -> None:
-        """Let z start from these values of some tensors."""
+        """Reset the global weights of the tensors in `starts` to the given values."""
         for part, values in starts.items():
             part.of(self.common).view(values.shape).copy_(values.detach())
             self._vectors[part.vector].lower_bits[part.start : part.stop] = 0
@@ -157,7 +163,7 @@ class Weights:
         self.forget_step()
 
     def forget_step(self) -> None:
-        """Let the optimizer's last step count as a change by the script."""
+        """Treat the last optimizer step as a manual edit, which is sent without scaling."""
         self._has_step = False
 
     def allocate_messages(
@@ -168,7 +174,7 @@ class Weights:
         is_sliced: bool = False,
         has_bands: bool = True,
     ) -> None:
-        """Use another amount from now on, and forget the messages, which must have arrived.
+        """Allocate message buffers for new settings. Pending messages must have arrived.
 
         Args:
             has_bands: see `Code`.
@@ -176,7 +182,7 @@ class Weights:
         self.transport.background.wait()
         self.amount = sent
         self.lag = sent.delay // 2 if is_sliced else sent.delay
-        """A round waits for what the peers have sent so many rounds earlier."""
+        """Each round waits for the messages that the peers sent this many rounds earlier."""
         self._mirrors: dict[torch.device, Mirror] = {}
         self._code = self._code_for(sent.one_in, has_bands=has_bands)
         self.transport.is_sliced = is_sliced
@@ -187,7 +193,7 @@ class Weights:
         self.transport.reserve(steps, encoded_bytes, self._tail, is_timed=is_timed)
 
     def cut_slices(self, one_in: int) -> None:
-        """Move the remainder to the slices of this code; collective unless it is there already."""
+        """Repartition the slices for a new compression ratio. All senders must call this."""
         self._cut_slices(self._code_for(one_in))
 
     def _cut_slices(self, code: Code) -> None:
@@ -208,7 +214,7 @@ class Weights:
         return Code(one_in, self._lengths, TIMING_BYTES + HEADER_BYTES, has_bands=has_bands)
 
     def message_bytes(self, one_in: int, is_sliced: bool = False) -> int:
-        """Return what a step sends to each other sender; each step asks for several values."""
+        """Return the bytes sent to each other sender per step at compression ratio `one_in`."""
         if one_in not in self._message_bytes:
             self._message_bytes[one_in] = Code(one_in, self._lengths).message_bytes
         encoded_bytes = self._message_bytes[one_in]
@@ -217,12 +223,12 @@ class Weights:
         return HEADER_BYTES + encoded_bytes + self._tail.size
 
     def wait_for_devices(self) -> None:
-        """Wait until the GPUs have made the step."""
+        """Wait for the work queued on the GPUs that hold the weights."""
         for vector in self._on_gpus:
             Mark(vector.device).wait()
 
     def _planned(self, replica: Replica) -> tuple[list[torch.Tensor], Layouts]:
-        """Return the replica's tensors, for which the passes plan anew if one has moved."""
+        """Return the replica's tensors and layouts, and replan the passes if a tensor has moved."""
         tensors = replica._tensors()
         if self._layouts is None or not self._layouts.describe(tensors):
             self._layouts = Layouts(tensors)
@@ -231,7 +237,7 @@ class Weights:
         return tensors, self._layouts
 
     def prepare_step(self, replica: Replica) -> None:
-        """Note what tells the optimizer's coming step from the script's changes."""
+        """Record the state needed to tell the next optimizer update from the script's own edits."""
         # The last step's message has left by now, unless the host is a whole step ahead of its GPU.
         self.transport.background.wait()
         replica.free_copies()
@@ -246,7 +252,7 @@ class Weights:
     def advance(
         self, replica: Replica, coefficients: Coefficients, held: Collection[Part], *, is_due: bool
     ) -> AllGather:
-        """Do the arithmetic of a step, and return the all-gather with the new message.
+        """Apply any due messages, encode a new message, and return the all-gather that holds it.
 
         On a GPU, the message is complete only for later jobs of `Transport.background`.
 
@@ -299,7 +305,7 @@ class Weights:
         return gather
 
     def _mirrored(self, arrived: Sequence[int]) -> dict[torch.device, torch.Tensor]:
-        """Return the messages on each device but the host, including these new rows."""
+        """Upload the newly arrived rows, and return each GPU's copy of the message buffer."""
         host = self.transport.buffer
         on_device = {}
         for device in self._devices:
@@ -318,7 +324,10 @@ class Weights:
         return written
 
     def _complete(self, gather: AllGather, copies: list[Mark], readings: list[Reading]) -> None:
-        """Wait for the message, add its rates and some elements of d, and check the origins."""
+        """Finish a message: wait for its copy to the host, then add decay rates and samples.
+
+        The samples also show whether the optimizer's update was reconstructed correctly.
+        """
         for copy in copies:
             copy.wait()
         sender = self.transport.sender
@@ -334,7 +343,10 @@ class Weights:
             start += len(step)
 
     def state_dict(self, *, is_consensus: bool) -> dict[str, Any]:
-        """Return this part of the rule's state; the weights of a consensus have no lower bits."""
+        """Return the state to checkpoint, including the extra precision bits of 16-bit weights.
+
+        These bits are omitted if the consensus weights are being saved.
+        """
         return {
             "before": [],
             "lower_bits": [
@@ -357,7 +369,7 @@ class Weights:
                 vector.lower_bits.zero_()
 
     def write_consensus(self, weights: Sequence[torch.Tensor]) -> None:
-        """Set `weights` to z with all messages in flight, which must have arrived."""
+        """Set `weights` to the global weights plus all pending messages, once they have arrived."""
         transport = self.transport
         for number, segment in enumerate(self.segments):
             # The sum is formed in the dtype of z, which may be wider than that of the weights.

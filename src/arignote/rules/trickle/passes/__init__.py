@@ -1,1 +1,1 @@
-"""The arithmetic of a step, as one pass over the weights; `base.py` is the contract."""
+"""Numba, Triton and PyTorch implementations of `trickle`'s per-step pass over the weights."""

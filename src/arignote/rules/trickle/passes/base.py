@@ -1,6 +1,7 @@
-"""What every pass gets, and what it computes.
+"""The interface and formulas of `trickle`'s update pass, which applies and encodes messages.
 
-A pass works on the tensors of one vector, which stay where they are. For each element:
+A pass works in place on the tensors of one *vector* (all tensors of one dtype and device). With the
+symbols of `rules/trickle/__init__.py`, it computes for each element:
 
     z        <- kept z                                       the weight decay of the common weights
     d         = x - origin                                   (`origins.py`)
@@ -11,11 +12,12 @@ A pass works on the tensors of one vector, which stay where they are. For each e
     z        <- z + the mean of the messages that have arrived
     x        <- x + change + that mean - this worker's message in it
 
-The weights get a change, instead of being summed anew from z. So they keep their bits wherever the
-rule has nothing to add. The origin is rounded as the weights are. If it is not finite, or if the
-optimizer has skipped its step, d is 0.
+The weights are changed incrementally instead of being recomputed from z, so they stay bitwise
+unchanged wherever the rule has nothing to add. The origin is rounded to the dtype of the weights.
+If it is not finite, or if the optimizer skipped its step, d is 0.
 
-All passes give z the same bits: they round each product and each sum, in the order of the senders.
+All implementations compute a bitwise identical z, because they round each product and each sum
+separately, in the order of the senders.
 """
 
 from __future__ import annotations
@@ -37,19 +39,19 @@ from arignote.rules.trickle.origins import Origins
 from arignote.rules.trickle.passes.windows import Windows
 
 DECAY_LIMIT = 4.0
-"""An element of the residual decays by at most so many times the size of its step."""
+"""The decay of a residual element is at most this multiple of the element's update."""
 AHEAD_LIMIT = 2.0
-"""An element looks ahead by at most so many times the size of its residual. With 1, eight senders
-ended a simulated GPT 1 to 2 % higher."""
+"""An element's look-ahead is at most this multiple of its residual. With 1, the final loss of a
+simulated GPT on eight senders was 1 to 2% higher."""
 OLD, NEW, ORIGIN = range(3)
 """The rows of `Vector.samples`: the weights before the step, those after it, and their origin."""
 
 
 class Vector:
-    """What the rule keeps for the tensors of one dtype and device.
+    """`trickle`'s flat state for all parameters that have the same dtype and device.
 
     Args:
-        segments: the elements of each segment, by its number in the `Code`.
+        segments: the element range of each segment, keyed by its index in the `Code`.
         sampled: the elements of each tensor that are read before and after a step.
         is_on_host: keep the state (`common` and `lower_bits`) of GPU tensors in host memory.
     """
@@ -75,12 +77,12 @@ class Vector:
         self.windows = Windows(self.device) if is_on_host else None
         allocate: Callable[..., Tensor] = accelerator.pinned_zeros if is_on_host else torch.empty
         self.common = allocate(elements, dtype=wide, device=self.device)
-        """z, in at least float32."""
+        """The global weights (z), in at least float32."""
         self.has_lower_bits = wide != self.dtype
         self.lower_bits = allocate(
             elements * self.has_lower_bits, dtype=torch.bfloat16, device=self.device
         ).zero_()
-        """The changes that were too small for 16-bit weights, until they have added up."""
+        """Accumulates the changes that are too small to represent in 16-bit weights."""
         self.sampled = sampled
         numbers = np.repeat(np.arange(len(sampled)), [len(elements) for elements in sampled])
         places = np.fromiter(chain.from_iterable(sampled), np.int64)
@@ -89,7 +91,7 @@ class Vector:
         self.samples = torch.zeros(3, len(places), dtype=wide, device=self.device)
 
     def update(self, windows: Sequence[range], work: Callable[[int, Tensor, Tensor], None]) -> None:
-        """Call `work(index, common, lower_bits)` to change each window's state on the device."""
+        """Call `work(index, common, lower_bits)` for each window, with its state on the device."""
         state = self.common, self.lower_bits
         if self.windows is not None:
             self.windows.update(state, windows, work)
@@ -98,19 +100,19 @@ class Vector:
             work(number, *(one[window.start : window.stop] for one in state))
 
     def wait(self) -> None:
-        """Wait until the state may be accessed outside a pass."""
+        """Wait for pending copies of the state to host memory, so that it is safe to access."""
         if self.windows is not None:
             self.windows.done.wait()
 
     def move_to_device(self) -> None:
-        """Move the state out of host memory. The passes must then be built again."""
+        """Move the state from host memory to the GPU. Any `Pass` must then be rebuilt."""
         self.wait()
         self.common, self.lower_bits = self.common.to(self.device), self.lower_bits.to(self.device)
         self.windows = None
 
 
 class Messages(NamedTuple):
-    """The messages that a pass reads, and the one that it writes."""
+    """The message buffer for an update pass, with its codec and the rows to read and write."""
 
     code: Code
     buffer: Tensor
@@ -121,7 +123,7 @@ class Messages(NamedTuple):
 
 
 class Step(NamedTuple):
-    """What an optimizer's step has left. The first three have an item for each tensor."""
+    """The inputs to an update pass: the weights, optimizer data and coefficients of one step."""
 
     tensors: Sequence[Tensor]
     origins: Origins
@@ -129,27 +131,27 @@ class Step(NamedTuple):
     """The fraction of z that weight decay leaves."""
     coefficients: Coefficients
     held: Sequence[int] = ()
-    """The numbers of the tensors whose weights must stay as they are."""
+    """The indices of the tensors whose weights must not be changed."""
 
 
 class Pass(ABC):
-    """One way to make the step of a vector."""
+    """Base class for implementations of `trickle`'s per-step pass over the weights."""
 
     def __init__(self, vector: Vector) -> None:
         self.vector = vector
 
     def plan(self, tensors: Sequence[Tensor]) -> None:  # noqa: B027
-        """Prepare for these tensors; call it first, and again whenever one of them has moved."""
+        """Prepare for the tensors' memory layout. Call this first and whenever it changes."""
 
     @abstractmethod
     def sample(self, tensors: Sequence[Tensor]) -> None:
-        """Write the row OLD of the samples, before the optimizer's step."""
+        """Record the sampled weights before the optimizer step."""
 
     @abstractmethod
     def advance(self, step: Step, messages: Messages) -> None:
-        """Write the other rows of the samples, and compute the formula."""
+        """Sample the updated weights, apply the received messages and encode a new message."""
 
 
 def is_skipped(samples: Any) -> Any:
-    """Return whether no sample has moved, although the origins say so; for torch or NumPy."""
+    """Detect a skipped optimizer step: the state implies an update, but no sampled weight moved."""
     return (samples[NEW] == samples[OLD]).all() & (samples[NEW] != samples[ORIGIN]).any()

@@ -1,4 +1,4 @@
-"""Compare two passes on a small drawn step, since no test of ours has seen the user's GPU."""
+"""Check `trickle`'s GPU kernels against a CPU reference at run time, on a small random example."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from arignote.rules.trickle.slices import Slices
 _CPU = torch.device("cpu")
 _COEFFICIENTS = Coefficients(np.array([1.3, 1.1, 1, 1.2]), 0.2, np.array([2.5, 0, 9, 1]))
 _HEIGHTS = 18, 130
-"""The second has two bands."""
+"""The block heights to test. The second is tall enough to be split into two bands."""
 Results = dict[str, Tensor]
 
 
 @dataclass
 class Example:
-    """A step that has every kind of origin. It is the same on every device."""
+    """A reproducible random test case for the update pass that covers each optimizer formula."""
 
     dtype: torch.dtype
     height: int
@@ -49,7 +49,7 @@ class Example:
         return self._draw(shape).to(self.dtype).contiguous(memory_format=layout).to(device)
 
     def _origin(self, number: int, weights: Tensor) -> tuple[Any, ...]:
-        """Return a row of `Origins`."""
+        """Return random optimizer state and coefficients for tensor `number`."""
         first = self._tensor(weights.shape, weights.device)
         second = self._tensor(weights.shape, weights.device).abs_()
         steps = torch.full((), 3.0, dtype=torch.float32, device=weights.device)
@@ -74,7 +74,7 @@ class Example:
         return Messages(code, buffer.to(device), rows, self.shares)
 
     def run(self, build: Callable[[Vector], Pass], device: torch.device = _CPU) -> Results:
-        """Make the step with the pass that `build` returns; the results are on the CPU."""
+        """Run the example with the pass that `build` creates; return the results on the CPU."""
         self._random = np.random.default_rng(self.seed)
         tensors = [self._tensor(shape, device) for shape in self.shapes]
         terms, *columns = zip(*starmap(self._origin, enumerate(tensors)), strict=True)
@@ -97,7 +97,7 @@ class Example:
         return _results(vector, tensors, messages)
 
     def reduce(self, on_gpu: Callable[..., None] | None, device: torch.device = _CPU) -> Results:
-        """Make two steps of a slice's owner, with this kernel or else with Numba."""
+        """Average a message slice twice, with the kernel `on_gpu` or else with Numba."""
         self._random = np.random.default_rng(self.seed)
         length = math.prod(self.shapes[0])
         code, buffer, _, shares = self._messages({0: range(length)}, _CPU)
@@ -125,15 +125,18 @@ def _results(vector: Vector, tensors: Sequence[Tensor], messages: Messages) -> R
 
 
 def difference(found: Results, wanted: Results) -> str:
-    """Return what differs, or an empty string. Only the common weights must be equal exactly."""
+    """Describe a mismatch between two sets of results, or return an empty string.
+
+    The common weights must be exactly equal. All other results are compared with a tolerance.
+    """
     has_other_origin = False
     for name, values in wanted.items():
         tolerance = 0.0 if name == "common weights" else 2e-4
-        # The look-ahead multiplies an origin's last bit of 16, which may move a block's scale.
+        # The look-ahead amplifies a 16-bit rounding error, which may change a block's scale.
         relative = 0.01 if name == "messages" and has_other_origin else tolerance
         is_close = torch.isclose(found[name], values, relative, tolerance, equal_nan=True)
         is_close |= ~(found[name].isfinite() | values.isfinite())
-        # A GPU divides less exactly, so a rare element may be rounded to the other side.
+        # GPU division is less exact, so a few elements may be rounded the other way.
         if int((~is_close).sum()) > (2 if tolerance else 0):
             return f"its {name} differ from the CPU reference"
         has_other_origin |= name == "weights" and not is_close.all()
@@ -141,7 +144,7 @@ def difference(found: Results, wanted: Results) -> str:
 
 
 def fault_of(build: Callable[[Vector], Pass], dtype: torch.dtype, device: torch.device) -> str:
-    """Return how a pass differs from torch's operations on the CPU, or an empty string."""
+    """Describe how a pass differs from the PyTorch CPU reference, or return an empty string."""
     for height in _HEIGHTS:
         example = Example(dtype, height)
         if fault := difference(example.run(build, device), example.run(TorchPass)):
@@ -150,7 +153,7 @@ def fault_of(build: Callable[[Vector], Pass], dtype: torch.dtype, device: torch.
 
 
 def fault_of_reduce(kernel: Callable[..., None], device: torch.device) -> str:
-    """Return how a kernel for the owner of a slice differs from the CPU, or an empty string."""
+    """Describe how a slice-averaging kernel differs from the CPU, or return an empty string."""
     for height in _HEIGHTS:
         example = Example(torch.float32, height)
         if fault := difference(example.reduce(kernel, device), example.reduce(None)):

@@ -1,4 +1,4 @@
-"""The choice between the passes."""
+"""Select the fastest working version of `trickle`'s update pass: Triton, Numba or PyTorch."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _with_triton(vector: Vector) -> Pass:
 
 
 def reduce_with_triton(*arguments: Any) -> None:
-    """See `with_triton.reduce`, which is imported only now."""
+    """Call `with_triton.reduce`, importing Triton only when it is needed."""
     from arignote.rules.trickle.passes.with_triton import reduce
 
     reduce(*arguments)
@@ -33,14 +33,14 @@ def reduce_with_triton(*arguments: Any) -> None:
 
 @cache
 def has_kernel(dtype: torch.dtype, device: torch.device) -> bool:
-    """Return whether the kernel for the pass is right on a GPU; if it is not, say so once."""
+    """Return whether the Triton update kernel passes its self-test, and report a failure once."""
     instead = "PyTorch operations, which need many more kernel launches"
     return _is_right(lambda: check.fault_of(_with_triton, dtype, device), device, instead)
 
 
 @cache
 def has_reduce_kernel(dtype: torch.dtype, device: torch.device) -> bool:
-    """Return the same for the kernel that averages a slice."""
+    """Return whether the Triton kernel that averages a message slice passes its self-test."""
     if not has_kernel(dtype, device):
         return False
     instead = "the CPU for averaging its slice"
@@ -51,7 +51,7 @@ def _is_right(find_fault: Callable[[], str], device: torch.device, instead: str)
     try:
         fault = find_fault()
     except Exception as error:
-        # Triton may be missing, lack a C compiler, or not know this GPU.
+        # Triton may be missing, have no C compiler, or not support this GPU.
         last_line = str(error).strip().rpartition("\n")[2]
         fault = f"{type(error).__name__}: {last_line}"
     if fault:
@@ -64,7 +64,7 @@ def _is_right(find_fault: Callable[[], str], device: torch.device, instead: str)
 
 
 class FastestPass(Pass):
-    """Uses compiled code while the tensors allow it, and otherwise torch's operations."""
+    """Runs the update pass with Numba or Triton if possible, and with PyTorch ops otherwise."""
 
     def __init__(self, vector: Vector) -> None:
         super().__init__(vector)

@@ -1,7 +1,8 @@
-"""The Triton kernels for the formula in `base.py`. One program works on one block of a message.
+"""Triton kernels for `trickle`'s update pass. Each program processes one block of a message.
 
-Sizes and counts are arguments at run time, so a new amount compiles nothing. Elements are counted
-in 64 bits. bfloat16 is converted by hand, because older GPUs have no instruction for it.
+`base.py` has the formulas. Sizes and counts are runtime arguments, so changing the compression
+ratio or delay does not recompile. Element indices are 64-bit. bfloat16 is converted manually,
+because older GPUs have no instruction for it.
 """
 
 # mypy: disable-error-code="untyped-decorator"
@@ -19,7 +20,7 @@ from arignote.rules.trickle.passes import base, tables
 PROBES = tl.constexpr(256)
 """The samples that one program reads."""
 _ROWS = tl.constexpr(16)
-"""A program has so many rows of its block in its registers, which is called a tile."""
+"""The number of rows in a *tile*, the part of a block that a program holds in registers."""
 _COLUMNS = tl.constexpr(code.COLUMNS)
 _MOST_HEIGHT = tl.constexpr(code.MOST_HEIGHT)
 _ROUNDING_MARGIN = tl.constexpr(code._ROUNDING_MARGIN)
@@ -28,7 +29,7 @@ _DECAY_LIMIT = tl.constexpr(base.DECAY_LIMIT)
 _INFINITY_BITS = tl.constexpr(0x7F800000)
 _SKIPPED = tl.constexpr(1)
 _MOVED = tl.constexpr(2)
-"""What a sample says of the optimizer's step. The largest value of all samples counts."""
+"""Whether a sample suggests a skipped or a real step. The maximum over all samples decides."""
 
 
 @triton.jit
@@ -38,7 +39,7 @@ def _magnitude(values: tl.tensor) -> Any:
 
 @triton.jit
 def _widen(stored: tl.tensor) -> Any:
-    """Convert to float32; int16 stands for bfloat16."""
+    """Convert to float32, interpreting int16 input as the bits of bfloat16 values."""
     if stored.dtype == tl.int16:
         values = (stored.to(tl.int32) << 16).to(tl.float32, bitcast=True)
     else:
@@ -48,7 +49,7 @@ def _widen(stored: tl.tensor) -> Any:
 
 @triton.jit
 def _narrow(values: tl.tensor, dtype: tl.constexpr) -> Any:
-    """Invert `_widen`, rounding to the nearest even number."""
+    """Convert float32 to `dtype` (int16 means bfloat16), rounding to nearest even."""
     if dtype == tl.int16:
         bits = values.to(tl.int32, bitcast=True)
         rounded = (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16
@@ -60,13 +61,13 @@ def _narrow(values: tl.tensor, dtype: tl.constexpr) -> Any:
 
 @triton.jit
 def _load(address: tl.tensor, at: tl.tensor, inside: tl.tensor, dtype: tl.constexpr) -> Any:
-    """Read elements of the tensor at `address`, or zeros if that is 0."""
+    """Load elements from a raw address as float32, or return zeros if the address is null."""
     return _widen(tl.load(address.to(tl.pointer_type(dtype)) + at, inside & (address != 0), 0))
 
 
 @triton.jit
 def _in_memory(row: tl.tensor, index: tl.tensor) -> Any:
-    """Return where the elements of a channels_last tensor are."""
+    """Convert logical element indices to memory offsets in a channels_last tensor."""
     channels = tl.load(row + tables.CHANNELS)
     pixels = tl.load(row + tables.PIXELS)
     rest = index // pixels
@@ -82,7 +83,7 @@ def _origin(
     inside: tl.tensor,
     dtype: tl.constexpr,
 ) -> Any:
-    """Compute the formula in `origins.py`."""
+    """Reconstruct the weights before the optimizer's update; see `origins.py`."""
     first = _load(tl.load(row + tables.FIRST), at, inside, dtype)
     second = _load(tl.load(row + tables.SECOND), at, inside, dtype)
     a = tl.load(numbers + tables.A)
@@ -109,7 +110,7 @@ def sample(
     dtype: tl.constexpr,
     is_after_step: tl.constexpr,
 ) -> None:
-    """Write the rows of `Vector.samples`, and after the step also whether it was skipped."""
+    """Read the sampled weights. After the optimizer step, also detect if it was skipped."""
     number = tl.program_id(0) * PROBES + tl.arange(0, PROBES)
     inside = number < count
     tensor = tl.load(probes + number, inside, 0)
@@ -129,7 +130,7 @@ def sample(
 
 @triton.jit
 def _search(ascending: tl.tensor, stride: tl.constexpr, count: tl.tensor, value: tl.tensor) -> Any:
-    """Return the index of the last of `count` items that is at most `value`."""
+    """Binary search for the last of `count` sorted items that is at most `value`."""
     low = count * 0
     high = count
     while high - low > 1:
@@ -154,13 +155,13 @@ def _decode(
     rows: tl.tensor,
     shape: tl.tensor,
 ) -> Any:
-    """Return which elements of a tile a message adds to, and what it adds."""
+    """Decode a message for one tile, returning a mask of the affected elements and their values."""
     found = tl.load(codes + slot_at + tl.arange(0, _COLUMNS)[None, :]).to(tl.int32)
     factor = tl.load(_shifted(scale, slot_at))
     band = factor.to(tl.int32, bitcast=True) & tl.load(shape + tables.BAND_BITS)
     first_row = band * tl.load(shape + tables.BAND_ROWS)
     levels = tl.load(shape + tables.LEVELS)
-    # As on CPUs, the code 0 adds 0 times the scale to the first row, which passes a NaN on.
+    # As on the CPU, code 0 adds 0 times the scale to the first row, which propagates a NaN.
     rest = tl.maximum(found - 1, 0)
     multiple = tl.where(found == 0, 0, (rest // 2 % levels + 1) * (1 - 2 * (rest % 2)))
     added = multiple.to(tl.float32) * (factor * share)
@@ -171,14 +172,14 @@ def _decode(
 def _keep_largest(
     keys: tl.tensor, largest: tl.tensor, values: tl.tensor, rows: tl.tensor, inside: tl.tensor
 ) -> Any:
-    """Merge a tile into the largest elements so far; `code._find_keys` explains the keys."""
+    """Update the running largest-magnitude elements with a new tile; see `code._find_keys`."""
     new_keys = tl.where(inside, (_magnitude(values) | _MOST_HEIGHT) - rows, 0)
     return tl.maximum(keys, new_keys), tl.where(new_keys > keys, values, largest)
 
 
 @triton.jit
 def _keep_band(key: tl.tensor, picked: tl.tensor, keys: tl.tensor, largest: tl.tensor) -> Any:
-    """Return the key and the value for each column, of a new band if it has a larger element."""
+    """Keep the per-column maxima of whichever band of rows has the largest element so far."""
     new_key = tl.max(keys, 0)
     new_picked = tl.sum(tl.where(keys == new_key[None, :], largest, 0.0), 0)
     is_larger = tl.max(new_key, 0) > tl.max(key, 0)
@@ -189,13 +190,13 @@ def _keep_band(key: tl.tensor, picked: tl.tensor, keys: tl.tensor, largest: tl.t
 def _encode(
     key: tl.tensor, picked: tl.tensor, scale: tl.tensor, codes: tl.tensor, shape: tl.tensor
 ) -> Any:
-    """Write a block of a message; return the row that each column sends, and what is left there."""
+    """Quantize and store one block; return each column's selected row and quantization error."""
     band_rows = tl.load(shape + tables.BAND_ROWS)
     levels = tl.load(shape + tables.LEVELS)
     row = _MOST_HEIGHT - (key & _MOST_HEIGHT)
     top = tl.max(_magnitude(picked), 0).to(tl.float32, bitcast=True)
     exact = tl.abs(picked) / top * (levels + _ROUNDING_MARGIN) + 0.5
-    # It may be NaN. The upper bound keeps the code valid however a GPU divides tiny numbers.
+    # `exact` may be NaN. The upper bound keeps the code valid despite inexact GPU division.
     multiple = tl.where(exact >= 1, tl.minimum(exact, levels), 0.0).to(tl.int32)
     is_negative = (picked < 0).to(tl.int32)
     found = tl.where(multiple > 0, 2 * (row % band_rows * levels + multiple) - 1 + is_negative, 0)
@@ -225,7 +226,7 @@ def _formula(
     arrived: tl.tensor,
     shape: tl.tensor,
 ) -> Any:
-    """Return what may be sent of a tile, its new z, and the change of its weights."""
+    """Return a tile's values to encode, its new global weights, and its local weight change."""
     for number in range(own):
         at = tl.load(slots + number)
         is_hit, added = _decode(scale, codes, at, -1.0, rows, shape)
@@ -234,7 +235,7 @@ def _formula(
     rate = tl.load(factors)
     limit = tl.abs(step) * _DECAY_LIMIT
     decay = tl.minimum(tl.maximum(rate * residual, -limit), limit)
-    # These drop a NaN, which must reach the weights as it does on CPUs.
+    # `minimum` and `maximum` drop NaNs, which must reach the weights as they do on the CPU.
     decay = tl.where(_magnitude(rate * residual) > _INFINITY_BITS, rate * residual, decay)
     change = extra_stretch * step - decay
     residual = residual + step + change
@@ -273,12 +274,12 @@ def advance(
     arrived: tl.tensor,
     dtype: tl.constexpr,
 ) -> None:
-    """Make the step of one block, which may have pieces of several tensors.
+    """Run `trickle`'s update pass on one block, which may span several tensors.
 
     Args:
-        slots: the first byte of the `own` messages, of those that have `arrived`, and of the new.
+        slots: the byte offsets of the `own` messages, the `arrived` ones, and the new one.
         factors: k, and then the share of each message that has arrived.
-        shape: that of the code, from `tables.shape_of`.
+        shape: the codec's dimensions, from `tables.shape_of`.
         all_common: z from the start of the first of `segments` on; `lower_bits` likewise.
         all_scales: the messages as float32; `all_codes` is the same memory.
     """
@@ -375,7 +376,10 @@ def reduce(
     blocks: tl.tensor,
     senders: tl.tensor,
 ) -> None:
-    """Compute the formula in `slices.py` for one block; `all_scales` has a row for each sender."""
+    """Average one block of all senders' messages and re-encode it with error feedback.
+
+    `slices.py` has the formula. `all_scales` has one row per sender.
+    """
     block = tl.program_id(0).to(tl.int64)
     memory = remainder + tl.load(bounds + block)
     length = (tl.load(bounds + block + 1) - tl.load(bounds + block)).to(tl.int32)

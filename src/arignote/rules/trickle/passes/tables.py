@@ -1,4 +1,4 @@
-"""Tables of addresses, with which one compiled call reaches all tensors of a vector."""
+"""Build tables of tensor addresses and coefficients, so one kernel can process many tensors."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ HEIGHT, BAND_ROWS, BAND_BITS, LEVELS = range(4)
 
 @cache
 def _layout(shape: torch.Size, strides: tuple[int, ...]) -> tuple[int, ...]:
-    """Return the channels and the pixels of a layout like channels_last; nothing for others."""
+    """Return (channels, pixels) for a channels_last-style layout, or () for any other layout."""
     tensor = torch.empty_strided(shape, strides, device="meta")
     # With the first dimension as its channels, a transposed matrix has such a layout too.
     for dimension in range(tensor.ndim - 1):
@@ -39,7 +39,7 @@ def _layout(shape: torch.Size, strides: tuple[int, ...]) -> tuple[int, ...]:
 
 
 def can_address(vector: Vector, tensors: Sequence[Tensor]) -> bool:
-    """Return whether a table describes these tensors. Compiled code checks no bounds."""
+    """Return whether the kernels, which do no bounds checks, can safely access these tensors."""
     return all(
         type(tensor) in (Tensor, nn.Parameter)
         and tensor.dtype == vector.dtype
@@ -51,7 +51,7 @@ def can_address(vector: Vector, tensors: Sequence[Tensor]) -> bool:
 
 
 def addresses_of_weights(tensors: Sequence[Tensor]) -> Table:
-    """Return a row for each tensor, without an origin."""
+    """Return a table of each tensor's address and layout, with optimizer columns left at 0."""
     table = np.zeros((len(tensors), ADDRESS_COLUMNS), np.int64)
     table[:, WEIGHTS] = [tensor.data_ptr() for tensor in tensors]
     table[:, CHANNELS : PIXELS + 1] = 1
@@ -62,7 +62,10 @@ def addresses_of_weights(tensors: Sequence[Tensor]) -> Table:
 
 
 def addresses_of(step: Step, of_weights: Table) -> Table:
-    """Add the origins to a copy of `addresses_of_weights`, which is valid while `step` is alive."""
+    """Return a copy of the weights' address table with the optimizer state's addresses added.
+
+    The addresses are valid only while `step` is alive.
+    """
     table = of_weights.copy()
     terms, firsts, seconds, counters = step.origins
     if step.held:
@@ -74,7 +77,7 @@ def addresses_of(step: Step, of_weights: Table) -> Table:
 
 
 def numbers_of(step: Step, dtype: npt.DTypeLike) -> npt.NDArray[Any]:
-    """Return a row for each tensor, with s, l s, and the factors of its origin and of z."""
+    """Return a table of the per-tensor coefficients that the update kernels need."""
     table = np.empty((len(step.tensors), NUMBER_COLUMNS), dtype)
     table[:, :KEPT] = step.origins.terms[:, :KEPT]
     table[:, KEPT] = step.kept
@@ -84,7 +87,7 @@ def numbers_of(step: Step, dtype: npt.DTypeLike) -> npt.NDArray[Any]:
 
 
 def windows_of(vector: Vector, code: Code, elements: int | None) -> list[tuple[Table, int]]:
-    """Split the vector between blocks, into windows of about so many `elements`, or into one.
+    """Split a vector into block-aligned ranges of about `elements` elements, or a single range.
 
     Returns:
         For each window, a table with a row for each part of a segment, and the number of blocks.
@@ -109,5 +112,5 @@ def windows_of(vector: Vector, code: Code, elements: int | None) -> list[tuple[T
 
 
 def shape_of(code: Code) -> npt.NDArray[np.int32]:
-    """Return the sizes of a code."""
+    """Return the codec's dimensions as an int32 array for the Triton kernels."""
     return np.array([code.height, code.rows, code.band_bits, code.levels], np.int32)

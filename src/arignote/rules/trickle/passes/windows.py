@@ -32,7 +32,7 @@ class Windows:
     def update(
         self, vectors: Sequence[Tensor], windows: Sequence[range], work: Callable[..., None]
     ) -> None:
-        """See `Vector.update`."""
+        """Upload each window to the GPU, call `work` on it, and copy the result back."""
         # Each buffer fits only its own windows, so that together they never exceed the vectors.
         sizes = [max(map(len, windows[turn::BUFFERS]), default=0) for turn in range(BUFFERS)]
         buffers = [

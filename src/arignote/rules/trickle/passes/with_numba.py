@@ -1,4 +1,4 @@
-"""The pass on CPUs, for float32 and float64: compiled code, block by block in the cache."""
+"""The Numba implementation of `trickle`'s update pass, for float32 and float64 CPU weights."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ _WINDOW_ELEMENTS = 1 << 20
 
 
 class NumbaPass(Pass):
-    """Reads and writes the tensors through their addresses."""
+    """Runs the update pass on the CPU with Numba, accessing the tensors through raw pointers."""
 
     _views: tuple[Code, Tensor, tuple[list[Table], Floats, _Values]] | None = None
-    """A code and a buffer, with the windows, and the buffer as scales and as codes."""
+    """The last codec and buffer, with their windows and the buffer's views as scales and codes."""
 
     def __init__(self, vector: Vector) -> None:
         super().__init__(vector)
@@ -132,7 +132,7 @@ def _in_threads(work: Callable[[Table], None], windows: Sequence[Table]) -> None
 
 
 def compile_loops() -> None:
-    """Call the loops as a step does, which compiles them; see `base/precompile.py`."""
+    """Compile the Numba kernels by running a small example; see `base/precompile.py`."""
     example = check.Example(torch.float32, height=18)
     example.run(NumbaPass)
     example.reduce(None)
@@ -153,13 +153,13 @@ _pointer: Any = intrinsic(_pointer_for)
 
 @jit
 def _array(address: int, start: int, length: int, like: _Values) -> Any:
-    """Return a view of the memory at `address`, from its element `start` on."""
+    """Return an array view of `length` elements at a raw address, offset by `start` elements."""
     return numba.carray(_pointer(address + start * like.itemsize, like), length)  # type: ignore[attr-defined]
 
 
 @jit
 def _bare(array: _Values) -> Any:
-    """Return a view of a contiguous array that does not keep it alive; the caller must do that.
+    """Return a view of a contiguous array without reference counting; keep the original alive.
 
     Numba counts the references to each slice of other arrays, with atomic operations. The pass
     takes dozens of slices for each of its small blocks.
@@ -193,7 +193,7 @@ def _move(row: Table, column: int, start: int, values: _Values, is_added: bool) 
 
 @jit
 def _read(row: Table, column: int, start: int, room: _Values) -> Any:
-    """Return `len(room)` elements of one of a row's tensors; as a view, if that is possible."""
+    """Read `len(room)` elements of a tensor, as a view if it is contiguous or else into `room`."""
     if row[column] == 0:
         room[:] = 0
     elif row[tables.PIXELS] == 1:
@@ -205,7 +205,7 @@ def _read(row: Table, column: int, start: int, room: _Values) -> Any:
 
 @jit
 def _origin(weight: Any, first: Any, second: Any, a: Any, b: Any, c: Any, is_adam: int) -> Any:
-    """Compute the formula in `origins.py` for one element."""
+    """Reconstruct one weight's value before the optimizer's update; see `origins.py`."""
     if is_adam:
         return weight + a * first / (np.sqrt(second) + b)
     return c * weight + (a * first + b * second)
@@ -239,7 +239,7 @@ def _begin_piece(
     residual: _Values,
     room: _Values,
 ) -> None:
-    """Let z decay, and write d and origin - z, for the part of a tensor that is in one block."""
+    """Decay the global weights, and compute the update and residual for part of a tensor."""
     weights = _read(row, np.int64(tables.WEIGHTS), start, room[0, : len(step)])
     first = _read(row, np.int64(tables.FIRST), start, room[1, : len(step)])
     second = _read(row, np.int64(tables.SECOND), start, room[2, : len(step)])
@@ -259,7 +259,7 @@ def _begin_piece(
 
 @jit
 def _end_piece(row: Table, start: int, change: _Values) -> None:
-    """Add `change` to a tensor, from its element `start` on."""
+    """Add `change` to a tensor from index `start`, unless its weights must stay unchanged."""
     if row[tables.IS_HELD]:
         return
     if row[tables.PIXELS] > 1:
@@ -272,7 +272,11 @@ def _end_piece(row: Table, start: int, change: _Values) -> None:
 
 @jit
 def _stretch(residual: _Values, change: _Values, numbers: _Values, residual_decay: Any) -> None:
-    """Stretch the step, which `change` holds at first, and make `residual` what may be sent."""
+    """Apply update scaling, residual decay and look-ahead in place.
+
+    On entry, `change` holds the optimizer's update. On return, it holds the correction to the
+    weights, and `residual` holds the values to encode.
+    """
     extra_stretch = np.float32(numbers[tables.STRETCH]) - np.float32(1)
     ahead = np.float32(numbers[tables.AHEAD])
     for i in range(len(change)):
@@ -304,9 +308,10 @@ def _one_pass(
     keys: npt.NDArray[np.int32],
     picked: Floats,
 ) -> None:
-    """Compute the formula of `base.py`; `scales` and `codes` are views of the same buffer.
+    """Run `trickle`'s update pass over `segments`, one block at a time.
 
-    The last three arguments are room for one block.
+    `base.py` has the formulas. `scales` and `codes` are views of the same buffer, and the last
+    three arguments are scratch space for one block.
     """
     size = shape.height * COLUMNS
     minus_one = np.float32(-1)

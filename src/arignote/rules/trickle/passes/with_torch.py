@@ -1,6 +1,7 @@
-"""The pass as operations of torch, which work for every device, dtype and layout.
+"""The plain PyTorch implementation of `trickle`'s update pass, for any device, dtype and layout.
 
-It joins many tensors into one chunk, so the number of calls follows the elements, not the tensors.
+Tensors are concatenated into chunks, so the number of operations depends on the number of elements
+rather than the number of tensors.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from arignote.rules.trickle.passes.base import (
 )
 
 _MOST_CHUNKS = 64
-"""A large model has longer chunks, which bounds the calls."""
+"""Large models use longer chunks, which limits the number of operations."""
 _CPU_CHUNK_ELEMENTS = 1 << 18
 """On a CPU, calls are cheap, and a chunk should stay in the cache."""
 
@@ -44,7 +45,7 @@ def chunk_elements(length: int) -> int:
 
 
 class _Piece(NamedTuple):
-    """Some elements of one tensor."""
+    """The elements of one tensor that fall within a chunk."""
 
     tensor: int
     within: slice
@@ -55,7 +56,7 @@ class _Piece(NamedTuple):
 
 @dataclass
 class _Chunk:
-    """Blocks that follow each other in a message. Zeros fill the last block of each segment."""
+    """Consecutive message blocks that are processed together as one zero-padded flat tensor."""
 
     scales_at: int = 0
     codes_at: int = 0
@@ -63,7 +64,7 @@ class _Chunk:
     pieces: list[_Piece] = field(default_factory=list)
 
     def append(self, elements: range, bounds: Sequence[int]) -> None:
-        """Add elements of the vector, whose tensors begin at `bounds`."""
+        """Append a range of the flat vector, splitting it at the tensor boundaries `bounds`."""
         while elements:
             tensor = int(np.searchsorted(bounds, elements.start, side="right")) - 1
             count = len(
@@ -78,40 +79,40 @@ class _Chunk:
             elements = elements[count:]
 
     def views(self, joined: Tensor) -> list[Tensor]:
-        """Return the pieces of a tensor that `join` has made."""
+        """Split the flat chunk `joined` into one view per tensor piece."""
         return [joined[piece.in_chunk] for piece in self.pieces]
 
     @property
     def window(self) -> range:
-        """The elements of the vector that this chunk covers."""
+        """The range of the flat vector that this chunk covers."""
         return range(self.pieces[0].in_vector.start, self.pieces[-1].in_vector.stop)
 
     def split(self, window: Tensor) -> list[Tensor]:
-        """Return the pieces of this chunk's `window` of a flat vector."""
+        """Split this chunk's range of a flat vector into one view per tensor piece."""
         lengths = [piece.in_vector.stop - piece.in_vector.start for piece in self.pieces]
         return list(window.split_with_sizes(lengths))
 
     def join(self, parts: Sequence[Tensor]) -> Tensor:
-        """Return the chunk with these values of its pieces."""
+        """Copy one tensor per piece into a new flat, zero-padded chunk."""
         joined = parts[0].new_zeros(self.length)
         internals.for_each("copy_", self.views(joined), parts)
         return joined
 
     def scale_(self, joined: Tensor, factors: Any) -> Tensor:
-        """Multiply each piece of `joined` by the factor of its tensor."""
+        """Multiply each piece of the flat chunk in place by its tensor's entry in `factors`."""
         of_pieces = [float(factors[piece.tensor]) for piece in self.pieces]
         internals.for_each("mul_", self.views(joined), of_pieces)
         return joined
 
     def spread(self, numbers: Tensor) -> Tensor:
-        """Return the chunk in which each piece is filled with the number of its tensor."""
+        """Expand one value per tensor into a flat chunk with one value per element."""
         starts = [piece.in_chunk.start for piece in self.pieces]
         lengths = np.diff([*starts, self.length]).tolist()
         pairs = zip(self.pieces, lengths, strict=True)
         return torch.cat([numbers[piece.tensor].expand(length) for piece, length in pairs])
 
     def read(self, tensors: Sequence[Tensor | None], like: Tensor) -> Tensor:
-        """Return the chunk of `tensors` in at least float32, with zeros for missing ones."""
+        """Gather this chunk from `tensors` in at least float32, using zeros for None entries."""
         parts = []
         end = 0
         zeros = like.new_zeros(self.length)
@@ -124,7 +125,7 @@ class _Chunk:
         return joined.to(torch.promote_types(like.dtype, torch.float32))
 
     def write(self, tensors: Sequence[Tensor], joined: Tensor) -> None:
-        """Copy the chunk into `tensors`."""
+        """Copy the flat chunk `joined` back into `tensors`."""
         targets = []
         sources = []
         for piece, values in zip(self.pieces, self.views(joined), strict=True):
@@ -140,7 +141,7 @@ class _Chunk:
 
 
 class TorchPass(Pass):
-    """Copies one chunk at a time out of the tensors, and back."""
+    """Runs the update pass with PyTorch operations, one flattened chunk at a time."""
 
     _code: Code | None = None
     _chunks: Sequence[_Chunk] = ()
@@ -232,7 +233,10 @@ class TorchPass(Pass):
 
 
 def _corrected_on_device(origins: Origins, like: Tensor) -> Tensor | None:
-    """Return the rows a and b of `Origins.corrected` without its wait; None without counters."""
+    """Compute Adam's bias-corrected coefficients on the device, without a host sync.
+
+    Return the rows a and b of `Origins.corrected`, or None if there are no step counters.
+    """
     first = next((counter for counter in origins.counters if counter is not None), None)
     if first is None:
         return None
@@ -276,7 +280,7 @@ def _origin_of(chunk: _Chunk, weights: Tensor, step: Step, factors: Tensor | Non
 
 
 class Blocks:
-    """The part of all messages that belongs to a chunk of `length` elements, decoded once."""
+    """Decodes the message blocks for one chunk of `length` elements, and encodes the new ones."""
 
     def __init__(self, messages: Messages, scales_at: int, codes_at: int, length: int) -> None:
         self.messages = messages
@@ -291,7 +295,7 @@ class Blocks:
             self._places, self._multiples = code.decode(scales, codes.view(-1, count, COLUMNS))
 
     def add_(self, row: int, share: float, *targets: Tensor) -> None:
-        """Add `share` times a message to each of `targets`."""
+        """Add `share` times the decoded message in `row` to each tensor in `targets`."""
         number = self._read.index(row)
         places = self._places[number].view(-1)
         changes = self._multiples[number] * (self._scales[row] * share)[:, None]
@@ -300,7 +304,7 @@ class Blocks:
             values.scatter_(0, places, values.gather(0, places).add_(changes.view(-1)))
 
     def encode(self, values: Tensor) -> None:
-        """Write the new message."""
+        """Encode `values` into this chunk's blocks of the outgoing message."""
         new = self.messages.rows.new
         codes = self._codes[new].view(-1, COLUMNS)
         self.messages.code._encode(values, self._scales[new], codes)
@@ -314,7 +318,10 @@ def change_of(
     chunk: _Chunk,
     coefficients: Coefficients,
 ) -> Tensor:
-    """Encode a chunk, update its z, and return the change of x; `residual` is origin - z."""
+    """Encode a chunk's message, update its global weights, and return the local weight change.
+
+    On entry, `residual` is origin - z, in the notation of `base.py`.
+    """
     rows = blocks.messages.rows
     for row in rows.own:
         blocks.add_(row, -1.0, residual)

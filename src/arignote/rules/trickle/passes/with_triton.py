@@ -1,4 +1,4 @@
-"""The pass on GPUs: one kernel for all tensors, and a small one that samples them."""
+"""The Triton implementation of `trickle`'s update pass, with many tensors per GPU kernel."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector
 
 _DTYPES = {torch.float32: tl.float32, torch.float16: tl.float16, torch.bfloat16: tl.int16}
 _ALIGNMENT = 16
-"""Triton compiles a kernel again for a pointer that is no multiple of this."""
+"""Triton recompiles a kernel for pointers that are not aligned to this many bytes."""
 OPTIONS = {"enable_fp_fusion": False}
-"""A fused multiply-add would give z other bits than it has on a CPU."""
+"""Fused multiply-add would make the global weights differ bitwise from those on a CPU."""
 
 
 class TritonPass(Pass):
-    """Queues its work on the current stream, and never waits for it."""
+    """Runs the update pass with Triton kernels on the current stream, without blocking the host."""
 
     def __init__(self, vector: Vector) -> None:
         super().__init__(vector)
@@ -102,11 +102,11 @@ def reduce(
     shares: Sequence[float],
     code: Code,
 ) -> None:
-    """Do what `Slices.reduce` does, on the device of `remainder`, and wait for the result.
+    """Average this sender's slice of the messages on the GPU, and wait for the result.
 
     Args:
-        scales: those of the slice in host memory, with a row for each sender and one for the mean.
-        codes: its codes, likewise.
+        scales: the slice's scales in host memory, with one row per sender and one for the mean.
+        codes: the slice's codes, in the same layout.
     """
     factors = np.array(shares, np.float32)
     messages = scales[:-1].numpy(), codes[:-1].numpy()
@@ -123,7 +123,7 @@ def reduce(
 
 
 def launch(kernel: Any, programs: int, *arguments: Any) -> None:
-    """Queue a kernel on the device of its first argument."""
+    """Launch a Triton kernel on the device of its first argument."""
     if not (isinstance(kernel, triton.JITFunction) or arguments[0].is_cpu):
         raise RuntimeError(
             "TRITON_INTERPRET is set, but the Triton interpreter cannot access GPU memory"
@@ -133,7 +133,7 @@ def launch(kernel: Any, programs: int, *arguments: Any) -> None:
 
 
 def upload(device: torch.device, *arrays: npt.NDArray[Any]) -> list[Tensor]:
-    """Return the flattened arrays on `device`, with one copy and without a wait."""
+    """Copy NumPy arrays to `device` in one asynchronous transfer, and return flat tensors."""
     starts = [0]
     for array in arrays:
         starts.append(starts[-1] + array.nbytes + -array.nbytes % _ALIGNMENT)
