@@ -50,7 +50,9 @@ def why_none() -> str:
 
 
 def why_unusable(most: int | None = None) -> str:
-    """Like `why_none`, but also run a kernel on each accelerator, or on the first `most`.
+    """Return why the GPUs are unusable, or an empty string if a test kernel runs on each.
+
+    If `most` is set, only that many GPUs are tested.
 
     Torch calls a GPU available even if it is full, or if this build has no kernels for it.
     """
@@ -65,7 +67,7 @@ def why_unusable(most: int | None = None) -> str:
 
 
 def explain_failure(error: RuntimeError) -> str:
-    """Return in one line why a small computation has failed on a GPU, and what to do."""
+    """Return a one-line explanation of a failed GPU test computation, with advice."""
     cause = str(error).strip().partition("\n")[0]
     advice = "check the driver and install a torch build that supports this GPU"
     if is_out_of_memory(error):
@@ -89,8 +91,8 @@ def using(device: torch.device) -> AbstractContextManager[object]:
 
 
 def make_deterministic() -> None:
-    """Let torch choose only algorithms that give bitwise identical results in every run."""
-    # cuBLAS reads this when it starts, and torch refuses matrix products without it.
+    """Make PyTorch use only deterministic algorithms, so that runs are bitwise reproducible."""
+    # cuBLAS reads this at startup, and PyTorch rejects matrix products if it is not set.
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     torch.backends.cudnn.benchmark = False
     torch.use_deterministic_algorithms(True)
@@ -102,7 +104,7 @@ def name(index: int) -> str:
 
 
 def nccl_version() -> str:
-    """Return a version such as `2.27.3`, or an empty string if torch is built without NCCL."""
+    """Return the NCCL version, such as `2.27.3`, or an empty string if torch has no NCCL."""
     if not torch.distributed.is_nccl_available():
         return ""
     nccl: Any = torch.cuda.nccl
@@ -110,7 +112,7 @@ def nccl_version() -> str:
 
 
 def versions() -> list[str]:
-    """Return lines with the versions of NCCL and of the driver, as far as they are known."""
+    """Return the NCCL and NVIDIA driver versions that are available, one per line."""
     lines = []
     if nccl := nccl_version():
         lines.append(f"NCCL {nccl}")
@@ -125,7 +127,7 @@ def identity(device: torch.device) -> str:
 
 
 def pci_address(device: torch.device) -> str:
-    """Return an address such as `0000:3b:00.0`, or an empty string if torch does not know it."""
+    """Return a GPU's PCI address, such as `0000:3b:00.0`, or an empty string if it is unknown."""
     found: Any = torch.cuda.get_device_properties(device)
     try:
         domain, bus, slot = found.pci_domain_id, found.pci_bus_id, found.pci_device_id
@@ -146,7 +148,7 @@ def memory_bytes(index: int) -> tuple[int, int]:
 
 
 def peak_and_capacity(device: torch.device) -> tuple[int, int]:
-    """Return the most bytes that torch has held on a GPU, and all that it has; without a wait."""
+    """Return PyTorch's peak reserved bytes and the GPU's total bytes, without synchronizing."""
     try:
         peak = torch.cuda.max_memory_reserved(device)
     except RuntimeError:
@@ -155,7 +157,7 @@ def peak_and_capacity(device: torch.device) -> tuple[int, int]:
 
 
 def spare_bytes(device: torch.device) -> tuple[int, int]:
-    """Return the memory left on a GPU at torch's peak usage and now, including torch's cache."""
+    """Return the available GPU bytes at peak usage and now, counting PyTorch's cache as free."""
     free, _ = memory_bytes(device.index)
     try:
         usable = free + torch.cuda.memory_reserved(device)
@@ -167,12 +169,12 @@ def spare_bytes(device: torch.device) -> tuple[int, int]:
 
 
 def free_cached_memory() -> None:
-    """Give the memory that torch keeps for later tensors back to the driver."""
+    """Release the unused memory in PyTorch's caching allocator to the driver."""
     torch.cuda.empty_cache()
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Return whether `error` says that a device is out of memory.
+    """Return whether `error` is a GPU out-of-memory error.
 
     Its type depends on the source: torch's allocator, the driver, or a library.
     """
@@ -200,17 +202,17 @@ def is_capturing(device: torch.device) -> bool:
 
 
 def keep_for_current_stream(tensor: torch.Tensor) -> None:
-    """Keep the tensor's memory until the current stream has finished with it."""
+    """Prevent reuse of the tensor's memory until the current stream has finished with it."""
     tensor.record_stream(torch.cuda.current_stream(tensor.device))
 
 
 def host_memory(elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-    """Return a host vector, pinned so that `device` can copy to and from it asynchronously."""
+    """Allocate a 1-D CPU tensor, pinned for asynchronous copies if `device` is a GPU."""
     return torch.empty(elements, dtype=dtype, device="cpu", pin_memory=is_gpu(device))
 
 
 class PinnedMemory:
-    """Pins memory of this process, from which a device can then copy directly.
+    """Pins (page-locks) existing host memory, so that a GPU can copy from it directly.
 
     Args:
         memory: the memory to pin. The driver may refuse if too much memory is locked.
@@ -234,7 +236,10 @@ class PinnedMemory:
 
 
 def pinned_zeros(elements: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-    """Like `host_memory`, but for large vectors, which torch would round up and never release."""
+    """Allocate a large pinned tensor of zeros, bypassing PyTorch's pinned memory cache.
+
+    That cache would round the size up and never release the memory.
+    """
     if not elements:
         return torch.zeros(0, dtype=dtype, device="cpu")
     memory = mmap.mmap(-1, elements * dtype.itemsize)
@@ -257,7 +262,7 @@ def pinned_zeros(elements: int, dtype: torch.dtype, device: torch.device) -> tor
 
 
 class DeviceClock:
-    """Measures phases (`recorder.phases.Clock`) by events on the device."""
+    """A clock that times the phases of a step on the GPU with CUDA events."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -279,7 +284,7 @@ class DeviceClock:
 
 
 class Mark:
-    """A point in the current stream of a device; on the CPU all work before it is done."""
+    """A CUDA event recorded on a device's current stream. On the CPU, it is always complete."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -289,16 +294,16 @@ class Mark:
             self._event.record(torch.cuda.current_stream(device))
 
     def done(self) -> bool:
-        """Return whether the device has reached this point."""
+        """Return whether the work queued before this event has finished."""
         return self._event is None or bool(self._event.query())
 
     def wait(self) -> None:
-        """Wait until the device has reached this point."""
+        """Block until the work queued before this event has finished."""
         if self._event is not None:
             self._event.synchronize()
 
     def precede(self) -> None:
-        """Make later work on the current stream wait for this point."""
+        """Make later work on the current stream wait for this event."""
         if self._event is not None:
             torch.cuda.current_stream(self._device).wait_event(self._event)
 
@@ -311,11 +316,11 @@ class Reading:
         self._arrival = None if tensor.is_cpu else Mark(tensor.device)
 
     def is_ready(self) -> bool:
-        """Return whether the values have arrived."""
+        """Return whether the copy to the host has finished."""
         return self._arrival is None or self._arrival.done()
 
     def get(self) -> torch.Tensor:
-        """Return the values; this waits only if they have not arrived yet."""
+        """Return the CPU tensor, waiting for the copy to finish if necessary."""
         if self._arrival is not None and not self._arrival.done():
             self._arrival.wait()
         self._arrival = None
@@ -354,7 +359,7 @@ class SideStream:
         mark.precede()
 
     def copy_(self, target: torch.Tensor, source: torch.Tensor) -> Mark:
-        """Copy asynchronously on this stream, and return the point at which the copy is done."""
+        """Copy asynchronously on this stream, and return an event that marks the completion."""
         if self._stream is None:
             target.copy_(source, non_blocking=True)
             return Mark(self._device)
@@ -364,17 +369,17 @@ class SideStream:
 
 
 def random_state(device: int | str = ACCELERATOR) -> torch.Tensor:
-    """Return the state of a device's random generator; by default, of the current one's."""
+    """Return the RNG state of a GPU (by default, the current device)."""
     return torch.cuda.get_rng_state(device)
 
 
 def set_random_state(state: torch.Tensor, device: int | str = ACCELERATOR) -> None:
-    """Restore what `random_state` returned."""
+    """Restore a GPU's RNG state from the result of `random_state`."""
     torch.cuda.set_rng_state(state, device)
 
 
 def lend(vector: torch.Tensor) -> dict[str, Any]:
-    """Return a handle of plain values with which another process of this host can open `vector`.
+    """Return a serializable CUDA IPC handle with which another local process can open `vector`.
 
     torch counts one user of the memory per call, in a file in /dev/shm. A process that is killed or
     calls `os._exit` leaves that file. We cannot unlink it now: torch's destructor would throw.
@@ -391,7 +396,7 @@ def lend(vector: torch.Tensor) -> dict[str, Any]:
 
 
 def borrow(loan: dict[str, Any], like: torch.Tensor) -> torch.Tensor:
-    """Open another process's vector, of the same size and dtype as `like`.
+    """Open a GPU tensor that another process shared with `lend`, with the shape of `like`.
 
     Raises:
         LookupError: this process does not see its device.

@@ -1,4 +1,4 @@
-"""The one table of import paths that stand for modules which are somewhere else.
+"""Import aliases that keep public and deprecated module paths working after modules have moved.
 
 Every path also works as a chain of attributes after `import arignote`, as in
 `except arignote.errors.UserError`. So no program depends on which modules a call happens to import.
@@ -53,7 +53,7 @@ DEPRECATED = {f"arignote.{alias}" for alias, _, *warns in _ROWS if warns}
 
 
 def real_name(module: str) -> str:
-    """Return the name under which the file of `module` is found."""
+    """Resolve an import alias to the real module name. Other names are returned unchanged."""
     for alias, real in ALIASES.items():
         if module == alias or module.startswith(f"{alias}."):
             return real + module.removeprefix(alias)
@@ -61,7 +61,7 @@ def real_name(module: str) -> str:
 
 
 def submodule(package: str, name: str) -> ModuleType:
-    """Import the module `name` of `package`; this is the `__getattr__` of our packages.
+    """Import the submodule `name` of `package`. Used as the `__getattr__` of Arignote's packages.
 
     Raises:
         AttributeError: there is no such module.
@@ -77,7 +77,7 @@ def submodule(package: str, name: str) -> ModuleType:
 
 
 def _import(path: str) -> ModuleType:
-    """Import the real module of `path`, and warn the caller's caller if the path is an old one."""
+    """Import the module that `path` refers to, and warn if `path` is deprecated."""
     real = real_name(path)
     if path in DEPRECATED:
         public = "arignote" if real.startswith("arignote.compat") else real
@@ -89,12 +89,12 @@ def _import(path: str) -> ModuleType:
 
 
 def _offer_submodules(package: ModuleType) -> None:
-    """Give a package `submodule` as its `__getattr__`, unless it defines its own."""
+    """Make a package import submodules on attribute access, unless it defines `__getattr__`."""
     vars(package).setdefault("__getattr__", partial(submodule, package.__name__))
 
 
 class _Loader(SourceFileLoader):
-    """Loads one of our modules. Those of a package are then imported when they are asked for."""
+    """Loads Arignote's modules with the original builtins, and makes submodules load lazily."""
 
     def exec_module(self, module: ModuleType) -> None:
         with own_builtins():
@@ -104,7 +104,7 @@ class _Loader(SourceFileLoader):
 
 
 class _Finder:
-    """Lets the import of an alias return the real module, so that no class exists twice.
+    """An import finder that resolves aliases to the real modules, so no class is defined twice.
 
     It also gives our modules their loader.
     """
@@ -129,6 +129,6 @@ class _Finder:
 
 
 def install() -> None:
-    """Add the finder before Python's own, which would load the modules of a package again."""
+    """Install the alias finder ahead of Python's finders, which would load modules twice."""
     sys.meta_path.insert(0, _Finder())
     _offer_submodules(sys.modules["arignote.base"])  # It was imported before this module.

@@ -19,12 +19,12 @@ _MAX_FILES = 4
 
 
 def channel_pair() -> tuple[socket.socket, socket.socket]:
-    """The two ends of a new channel."""
+    """Return the two connected sockets of a new channel."""
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
 def peer_of(connection: socket.socket) -> tuple[int, int]:
-    """Process id and user id of the process at the other end."""
+    """Return the process ID and user ID of the peer of a Unix socket."""
     size = struct.calcsize("3i")
     credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size)
     process, user, _ = struct.unpack("3i", credentials)
@@ -32,7 +32,7 @@ def peer_of(connection: socket.socket) -> tuple[int, int]:
 
 
 def fits(message: Message) -> bool:
-    """Whether the message is short enough for `receive`."""
+    """Return whether the JSON-encoded message is within the size limit of `receive`."""
     return len(json.dumps(message)) <= MAX_BYTES
 
 
@@ -46,7 +46,7 @@ def send(channel: socket.socket, message: Message, files: Sequence[int] = ()) ->
 
 
 def receive(channel: socket.socket) -> tuple[Message, list[int]] | None:
-    """The next message and its file descriptors; None once the other end is closed."""
+    """Return the next message and its file descriptors, or None if the peer has closed."""
     try:
         data, files, _, _ = socket.recv_fds(channel, MAX_BYTES, _MAX_FILES)
     except ConnectionResetError:

@@ -1,4 +1,4 @@
-"""Checksums of tensors that are the same on every device."""
+"""Device-independent checksums of tensors."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from arignote.base.lazy import torch
 
 
 def memory_of(tensor: torch.Tensor) -> memoryview:
-    """Return the bytes of a contiguous tensor on the CPU, which the caller must keep alive."""
+    """Return a zero-copy byte view of a contiguous CPU tensor, which the caller must keep alive."""
     # After a call of `.numpy()`, the storage could never be resized.
     return memoryview((ctypes.c_char * tensor.nbytes).from_address(tensor.data_ptr()))
 

@@ -1,9 +1,9 @@
-"""Have a worker's temporary files removed, even if it is killed.
+"""Clean up a worker's temporary files even if the worker is killed.
 
-`multiprocessing` removes its `pymp-*` folder in an exit handler, and torch its counters of shared
-GPU memory in a destructor. A process that is killed or calls `os._exit` reaches neither. So it
-claims such a path in the control folder, and the launcher removes it when all processes have ended.
-On a host without that folder, a shell waits for the end of the process instead.
+`multiprocessing` removes its `pymp-*` directory in an exit handler, and PyTorch removes its CUDA
+IPC reference counters in a destructor. Neither runs if a process is killed or calls `os._exit`. A
+worker therefore *claims* such paths by listing them in the control directory, and the launcher
+removes them after all processes exit. On a host without that directory, a background shell does so.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from pathlib import Path
 from arignote.base import control
 
 FILE = "claims"
-"""File in the control folder: the claimed paths, each after and before a null byte."""
+"""The file in the control directory that lists the claimed paths, delimited by null bytes."""
 PATTERN = r"^(/dev/shm/torch_[^/]+|/.*/pymp-[^/]{8})$"
-"""Nothing else is removed, not even if a full disk has cut a path."""
+"""Only matching paths are removed, which guards against paths truncated by a full disk."""
 REMOVE = f"grep -zE '{PATTERN}' | sort -z | xargs -0 rm -rf"
-"""The shell's `remove_claimed`, which reads the claims to their end before it removes any."""
+"""The shell equivalent of `remove_claimed`. It reads all claims before it removes any path."""
 
 
 def claim(path: str) -> None:
-    """In a worker or its child: have a path removed once its processes have ended."""
+    """Register `path` for removal after this worker and its child processes have exited."""
     record = b"\0" + os.fsencode(path) + b"\0"
     with suppress(OSError):
         if (folder := control.folder()) is None:
@@ -39,7 +39,7 @@ def claim(path: str) -> None:
 
 @cache
 def claim_folders_of_multiprocessing() -> None:
-    """In a worker: claim each folder that `multiprocessing` creates, as for a loader's sockets."""
+    """Register each temporary directory that `multiprocessing` creates in a worker for cleanup."""
     from arignote.base.internals.patches import patch_of_temporary_folder
 
     def share_shell() -> None:
@@ -54,7 +54,7 @@ def claim_folders_of_multiprocessing() -> None:
 
 @cache
 def _pipe_to_shell() -> int:
-    """Return a pipe that stays open until this process and its forks have ended."""
+    """Start a shell that cleans up after this process and its forks exit; return a pipe to it."""
     theirs, ours = os.pipe()
     try:
         subprocess.run(
@@ -75,7 +75,7 @@ def _pipe_to_shell() -> int:
 
 
 def remove_claimed(control_folder: Path) -> None:
-    """Remove what the workers of this host have claimed; all their processes have ended."""
+    """Remove the temporary paths that this host's workers registered. Call it after they exit."""
     claimed: list[bytes] = []
     # Once the folder has been removed, anybody could create it again.
     if control.is_own_folder(control_folder):

@@ -1,8 +1,8 @@
-"""What workers tell the launcher by files, which we call marks.
+"""Marker files (*marks*) through which workers report their progress to the launcher.
 
-Workers on the launcher's host leave files for it in the control folder. Those on other hosts do not
-see the folder, and name the files on stderr. Our trainer only does so until it has joined, since it
-then has the run's events.
+Workers on the launcher's host create the files in the launcher's *control directory*. Workers on
+other hosts cannot access that directory, so they print the file names to stderr instead. Workers of
+`arignote train` do so only until they have joined MPI, and then use the run's event log.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ LOADED = "loaded"
 COPIED = "copied"
 """File: the fork server holds a copy of a script's state, from `arignote.snapshot`."""
 TAKEN_OVER = "taken-over"
-"""File: a DistributedDataParallel module of the script has trained with our rule."""
+"""File: a DistributedDataParallel module of the script has trained with an Arignote rule."""
 STEPPED = "stepped"
 """File: an optimizer of a user's script has made a step."""
 ALONE = "alone"
@@ -38,11 +38,11 @@ ALONE = "alone"
 HAS_TRAINER = "has-trainer"
 """File: a Hugging Face Trainer has begun to train, and will find its checkpoint after a restart."""
 TRANSFER = "transfer"
-"""File: in a run over ssh, its time is renewed four times a second while files fill the link."""
+"""File: in a run over ssh, it is touched four times a second while file transfers are running."""
 DIVIDED = "divided"
-"""File: shares have changed the sizes of a script's batches."""
+"""File: `--shares` has changed the script's batch sizes."""
 RESIZE_REQUEST = ".resize-request.json"
-"""File in the run's folder: the launcher is asked to go on with other workers."""
+"""File in the run directory: asks the launcher to continue with a different set of workers."""
 STATUS = "status-"
 """File: a worker of a user's script has called sys.exit with the exit code after the dash."""
 DIED = "died-"
@@ -50,18 +50,18 @@ DIED = "died-"
 FAILED, LOST = "failed", "lost"
 """Files: a script on another host has printed an error of its own; a worker is lost."""
 RELAYED = "arignote-mark: "
-"""On stderr, the name of a mark follows this."""
+"""The prefix of a line on stderr that reports a mark to the launcher."""
 
 
 def folder() -> Path | None:
-    """The control folder, if this host has one."""
+    """Return the directory for reporting to the launcher, or None if this host has none."""
     named = os.environ.get(CONTROL_VARIABLE)
-    # Other hosts get the name too, and there anybody could create it, with links to our files.
+    # Remote hosts get the path too, and another user could create it there with malicious links.
     return Path(named) if named is not None and is_own_folder(Path(named)) else None
 
 
 def is_own_folder(path: Path) -> bool:
-    """Return whether `path` is a folder of this user, and no link to one."""
+    """Return whether `path` is a directory owned by the current user and not a symlink."""
     try:
         status = path.lstat()
     except OSError:
@@ -70,12 +70,12 @@ def is_own_folder(path: Path) -> bool:
 
 
 def joining(rank: int | str) -> str:
-    """The file that a worker leaves when it begins to join MPI."""
+    """Return the name of the marker file that a worker creates before it initializes MPI."""
     return f"joining-{rank}"
 
 
 def mark(name: str) -> None:
-    """Leave an empty file for the launcher."""
+    """Report an event to the launcher by creating the marker file `name`, or through stderr."""
     is_of_start = name.startswith((STARTED, joining(""), JOINED))
     with suppress(OSError):
         if (here := folder()) is not None:
@@ -86,7 +86,7 @@ def mark(name: str) -> None:
 
 
 def note_exits() -> internals.Holder:
-    """Replace `os._exit`, so that the launcher can name a worker whose code calls it.
+    """Patch `os._exit` so that the launcher can report which worker called it.
 
     `os._exit` skips all exit handlers, and MPI's launchers then name no worker, or one that they
     have killed themselves. Our own code calls the original, which it has imported by name.

@@ -54,12 +54,12 @@ def is_accelerator(name: str) -> bool:
 
 
 def same_for_all(devices: Sequence[str]) -> bool:
-    """Return whether `devices` is one device without a number, which applies to every worker."""
+    """Return whether `devices` is one device without an index, which applies to all workers."""
     return len(devices) == 1 and ":" not in parse_device(devices[0])
 
 
 def count_workers(devices: object) -> bool:
-    """Return whether the devices in a layer of settings determine the number of workers."""
+    """Return whether a `devices` setting lists one device per worker, implying the worker count."""
     # Anything but a list of names is reported when the layers are merged.
     if not isinstance(devices, list) or not all(isinstance(device, str) for device in devices):
         return False
@@ -67,7 +67,7 @@ def count_workers(devices: object) -> bool:
 
 
 def device_of(devices: Sequence[str], rank: int) -> str:
-    """Return the device that the settings give to a worker, or the CPU if they name none."""
+    """Return the device configured for worker `rank`, or the CPU if `devices` is empty."""
     if not devices:
         return CPU
     return parse_device(devices[0 if same_for_all(devices) else rank])
@@ -93,5 +93,5 @@ def number_of(devices: Sequence[str], rank: int, *, neighbors: Sequence[int], vi
 
 
 def count_visible(listed: str) -> int:
-    """Return how many GPUs a value of the variable `VISIBLE` lists."""
+    """Return the number of GPUs listed in a `CUDA_VISIBLE_DEVICES` value."""
     return len([name for name in listed.split(",") if name.strip() not in ("", "-1")])

@@ -1,4 +1,4 @@
-"""The environment variables that a launcher gives its workers; `rule_names.py` has the rule's."""
+"""The environment variables that the launcher sets for its workers. See also `rule_names.py`."""
 
 from __future__ import annotations
 
@@ -9,41 +9,41 @@ from collections.abc import Mapping
 
 CONTROL_VARIABLE = "ARIGNOTE_CONTROL"
 _OPEN_MPI = ("PRTE_MCA_prte_tmpdir_base", "OMPI_MCA_orte_tmpdir_base")
-"""The variables for the folder of Open MPI's launcher on all hosts (versions 5 and 4)."""
+"""The variables that set Open MPI's temporary directory on all hosts (versions 5 and 4)."""
 RESTARTED_VARIABLE = "ARIGNOTE_RESTARTED"
-"""It is set if the workers of a script replace others."""
+"""Set if the script's workers were restarted."""
 RUN_VARIABLE = "ARIGNOTE_RUN"
-"""It names the fork server of a script that may be restarted."""
+"""Identifies the fork server of a script that may be restarted."""
 RESTARTABLE_VARIABLE = "ARIGNOTE_RESTARTABLE"
-"""It names a run over ssh that may be restarted, and has no fork server."""
+"""Identifies a run over ssh that may be restarted and has no fork server."""
 SHARES_VARIABLE = "ARIGNOTE_SHARES"
-"""It has the ratio in which the workers divide the samples of each step."""
+"""The ratio in which the workers split the samples of each step."""
 CONNECT_VARIABLE = "ARIGNOTE_CONNECT"
-"""It says whether workers without MPI connect directly, or through the master port."""
+"""Whether workers without MPI connect directly or through the master port."""
 ADMITTED_VARIABLE = "ARIGNOTE_ADMITTED"
-"""It has the addresses that may use the master port besides loopback, with spaces between them."""
+"""The space-separated addresses that may use the master port, in addition to loopback."""
 HOSTS_VARIABLE = "ARIGNOTE_HOST_NAMES"
-"""In a run over ssh, it has the user's name for each host, with its number of workers."""
+"""In a run over ssh, each host's name as the user gave it, and its number of workers."""
 MASTER_VARIABLE = "ARIGNOTE_MASTER"
-"""It has the rank, the world size, the master address and the port that our launcher has given."""
+"""The rank, world size, master address and port that the launcher assigned."""
 PLACE_VARIABLE = "ARIGNOTE_PLACE"
-"""It passes a worker's place down the processes of its command; see `ssh/worker/rank_env.py`."""
+"""Passes a worker's position in the run to its subprocesses; see `ssh/worker/rank_env.py`."""
 GROUPED_VARIABLE = "ARIGNOTE_GROUPED"
-"""It is set once a worker has joined the others. Then it and its children may have any groups."""
+"""Set once a worker has joined the others, after which it and its children may create any group."""
 NO_COMPILER_VARIABLE = "ARIGNOTE_NO_COMPILER"
-"""It is set if the launcher has warned that Triton lacks a C compiler on this host."""
+"""Set if the launcher has warned that this host has no C compiler for Triton."""
 DEFAULT_THREADS_VARIABLE = "ARIGNOTE_DEFAULT_THREADS"
 """Set if `OMP_NUM_THREADS=1` is only torchrun's default, which the `deepspeed` command removes."""
 PATIENCE_VARIABLE = "ARIGNOTE_START_TIMEOUT"
-"""It has `launch.start_timeout_seconds`, unless that is the default; see `outage.py`."""
+"""The value of `launch.start_timeout_seconds`, unless it is the default; see `outage.py`."""
 RELAY_VARIABLE = "ARIGNOTE_RELAY"
-"""It is set if the launcher creates the marks that lines on stderr name; see `control.mark`."""
+"""Set if the launcher creates marker files from lines on stderr; see `control.mark`."""
 LAUNCHER_VARIABLE = "ARIGNOTE_LAUNCHER_ID"
-"""It is set for our trainer. It tells apart the runs of containers that share /tmp."""
+"""Set for `arignote train`, to distinguish the runs of containers that share /tmp."""
 HOME_VARIABLE = "ARIGNOTE_LAUNCHERS_HOME"
-"""It has the home folder of the user who has started our trainer on several hosts."""
+"""The home directory of the user who started `arignote train` on several hosts."""
 JOINED_VARIABLE = "ARIGNOTE_JOINED"
-"""By it a worker's children know that they must not join the run; see `session/children.py`."""
+"""Tells a worker's child processes not to join the run; see `session/children.py`."""
 _RANKS = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "SLURM_PROCID")
 """The variables in which launchers tell a process its rank."""
 _OF_PMI = ("PMIX_NAMESPACE", "PMI_FD", "PMI_PORT")
@@ -52,12 +52,15 @@ OF_JOB = (CONTROL_VARIABLE, *_OF_PMI, "SLURM_STEP_ID", "ARIGNOTE_STARTED")
 
 
 def checksum(*variables: str) -> int:
-    """Return a checksum of the values of some variables."""
+    """Return a checksum of the values of the given environment variables."""
     return zlib.crc32(repr([os.environ.get(name) for name in variables]).encode())
 
 
 def leave_mpi_job(joined: str) -> None:
-    """Let a worker's child be alone if it initializes MPI. `joined` is the worker's variable."""
+    """Clear the MPI job's environment variables, so that a child process runs MPI standalone.
+
+    `joined` is the parent worker's value of `ARIGNOTE_JOINED`.
+    """
     for name in [name for name in os.environ if name.startswith((*_OF_PMI, "PMIX_SERVER_"))]:
         del os.environ[name]
     pid, _, *rest = joined.split()
@@ -67,16 +70,16 @@ def leave_mpi_job(joined: str) -> None:
 def of_control_folder(
     folder: str, environment: dict[str, str], *, on_one_host: bool
 ) -> dict[str, str]:
-    """The variables by which the processes of a run find the control folder."""
+    """Return the environment variables that point a run's processes to the launcher's directory."""
     added = {CONTROL_VARIABLE: folder}
-    # Other hosts do not have the folder, and Open MPI refuses more than one of these parameters.
+    # Remote hosts do not have the directory, and Open MPI accepts only one of these parameters.
     if on_one_host and not any(name.endswith("tmpdir_base") for name in environment):
         added |= dict.fromkeys(_OPEN_MPI, folder)
     return added
 
 
 def without_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """`environment` without what a launcher has added."""
+    """Return a copy of `environment` without the launcher's per-run variables."""
     ours = {CONTROL_VARIABLE, RELAY_VARIABLE, RESTARTED_VARIABLE, RUN_VARIABLE, PLACE_VARIABLE}
     ours |= {RESTARTABLE_VARIABLE, GROUPED_VARIABLE, NO_COMPILER_VARIABLE, ADMITTED_VARIABLE}
     ours |= {HOSTS_VARIABLE, MASTER_VARIABLE, PATIENCE_VARIABLE, DEFAULT_THREADS_VARIABLE}
@@ -86,12 +89,12 @@ def without_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def own_rank() -> str:
-    """The rank that MPI's launcher has given this process; known before it joins."""
+    """Return the rank that the MPI or Slurm launcher assigned, without initializing MPI."""
     return next((os.environ[name] for name in _RANKS if name in os.environ), "0")
 
 
 def host_of(rank: int, own_name: str) -> str:
-    """Return a worker's host as the user has named it, or else by its `own_name`."""
+    """Return the user's name for the host of worker `rank`, or `own_name` if it is unknown."""
     hosts = json.loads(os.environ.get(HOSTS_VARIABLE) or "[]")
     names = [name for name, workers in hosts for _ in range(workers)]
     return str(names[rank]) if rank < len(names) else own_name

@@ -1,4 +1,4 @@
-"""The exceptions that Arignote raises on purpose.
+"""Arignote's exception types, and helpers for formatting error messages.
 
     ArignoteError                    one line for the user, no traceback
     ├── UserError                    a mistake in what was asked: exit code 2
@@ -32,11 +32,11 @@ class ArignoteError(RuntimeError):
 
 
 class UserError(ArignoteError):
-    """What the user asked for cannot be done as asked."""
+    """The user's command, settings or script asked for something invalid or unsupported."""
 
 
 class DataError(UserError):
-    """A data set is missing, damaged or of the wrong shape; the message names the file."""
+    """A dataset is missing, corrupted or has the wrong shape. The message names the file."""
 
 
 class NotANumberError(ArignoteError):
@@ -54,13 +54,13 @@ class LostWorkerError(ArignoteError):
 
 
 class RunFolderError(ArignoteError):
-    """The folder of a run was deleted, or its summary cannot be written."""
+    """The run directory was deleted, or the run's summary cannot be written."""
 
     exit_code = 1
 
 
 class LoaderError(ArignoteError):
-    """A loader has stalled or died repeatedly; the message names it."""
+    """A data loader has stalled or crashed repeatedly. The message names the loader."""
 
     exit_code = 1
 
@@ -72,11 +72,11 @@ class WorkerError(ArignoteError):
 
 
 class ForeignError(Exception):
-    """Code that is not ours raised in another process; the text is its traceback there."""
+    """An exception raised by non-Arignote code in another process, with its traceback as text."""
 
 
 def require_linux(advice: str = "") -> None:
-    """Raise a UserError on any other operating system; `advice` replaces the usual one."""
+    """Raise a `UserError` unless running on Linux. `advice` overrides the default suggestion."""
     system: str = sys.platform
     if system != "linux":
         name = {"darwin": "macOS", "win32": "Windows"}.get(system, system)
@@ -110,7 +110,7 @@ def sentences(*messages: str) -> str:
 
 
 def unknown(kind: str, got: str, known: Iterable[str], meant: str = "") -> str:
-    """Return the message for an unknown name, which suggests the nearest and lists all known ones.
+    """Return an error message for an unknown name, with the closest match and all valid names.
 
     Args:
         meant: a name to suggest instead of the nearest one.
@@ -126,13 +126,13 @@ def unknown(kind: str, got: str, known: Iterable[str], meant: str = "") -> str:
 
 
 def shorten(names: Sequence[str]) -> str:
-    """Return names for a message, such as `h1, h2, h3 and 4 more`."""
+    """Format a list of names for a message, abbreviating it as in `h1, h2, h3 and 4 more`."""
     more = f" and {len(names) - 3} more" if len(names) > 4 else ""
     return ", ".join(names[:3] if more else names) + more
 
 
 def as_last_line(message: str) -> str:
-    """Return an error as one line, whatever it quotes. A worker's traceback stays as it is."""
+    """Format an error as one escaped line, unless it already has the `arignote:` prefix."""
     if message.startswith("arignote:"):
         return message
     escaped = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in message)
@@ -140,7 +140,7 @@ def as_last_line(message: str) -> str:
 
 
 def failed(message: str) -> ArignoteError:
-    """Return an error of the run, not of the user, with exit code 1."""
+    """Return an `ArignoteError` with exit code 1, for a failure that is not the user's mistake."""
     error = ArignoteError(message)
     error.exit_code = 1
     return error

@@ -1,4 +1,4 @@
-"""How a failed worker reports its error: once for the whole run, with its rank and host.
+"""Report a worker's failure once for the whole run, with the worker's rank and host.
 
 If a worker simply raised, it would block in MPI_Finalize while the others wait for it forever; or
 all would raise the same error, and the user would read it several times. So the first worker that
@@ -37,7 +37,7 @@ FAILURE_FILE = "failure.json"
 ERROR_PREFIX = "arignote: error: "
 """The beginning of every error message for users."""
 LOST_LOADER = re.compile(r"DataLoader worker \(pid.*(killed by signal|exited unexpectedly)")
-"""What torch says if a loader's process is gone. After a death, mpirun ends all of those."""
+"""PyTorch's error for a dead DataLoader process. mpirun kills those after any worker dies."""
 _LOST_PEER = re.compile(
     r"Connection (closed|reset)|remote process exited|DistNetworkError|aborted after a previous"
 )
@@ -57,15 +57,15 @@ _WRONG_CALL = re.compile(r"\(\) (got an unexpected|got multiple|missing \d+|take
 substituted_arguments: set[str] = set()
 """Lowercase names for the arguments that the rule has replaced in the script's calls to torch."""
 likely_cause = ""
-"""Set once shares have changed the batches, or a worker has left; later failures end with it."""
+"""Set once shares have changed the batches or a worker has left. Appended to later failures."""
 memory_cause = ""
-"""Set once we have enlarged a batch or FSDP's shards; a lack of memory ends with this instead."""
+"""Set once a batch or FSDP's shards were enlarged. Appended to out-of-memory errors instead."""
 advice = ""
-"""Set once the rule auto has handed over; it tells the user how to stay with qsgd."""
+"""Set once `auto` has switched to `trickle`. It tells the user how to stay with `qsgd`."""
 
 
 class Report(BaseModel):
-    """What the launcher prints about the worker that failed first."""
+    """The error report of the first worker that failed, which the launcher prints."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -79,13 +79,14 @@ class Report(BaseModel):
     may_pass: bool = False
     """Whether the same step may succeed if it is repeated."""
     likely_cause: str = ""
-    """The line that follows a traceback."""
+    """The explanation that is printed after a traceback."""
     doubt: str = ""
-    """The line that follows instead if there is evidence that the rule caused the error."""
+    """Printed if there is no `likely_cause` but there is evidence that the rule caused the
+    error."""
 
     @property
     def follows_death(self) -> bool:
-        """Whether torch has only noticed that another process is gone."""
+        """Whether this error is only PyTorch noticing that another process has died."""
         return self.may_pass and not self.expected
 
     def text(self) -> str:
@@ -98,13 +99,13 @@ class Report(BaseModel):
 
 
 def with_advice(line: str) -> str:
-    """Return a warning or an error, with `advice` unless it names qsgd, or qsgd may not help."""
+    """Append the advice on staying with `qsgd` to a warning or error, if it is relevant."""
     is_due = advice and rule_names.QSGD not in line and not _HANGS_UNDER_QSGD.search(line)
     return _followed_by(line, advice) if is_due else line
 
 
 def _followed_by(message: str, addition: str) -> str:
-    """Append `advice` or a likely cause, which are lowercase so that they can also stand alone."""
+    """Append `addition` to `message` as a new sentence, capitalizing it where appropriate."""
     if not (message and addition):
         return message or addition
     # Any other first word is a name, such as a host or an option, and keeps its spelling.
@@ -114,12 +115,12 @@ def _followed_by(message: str, addition: str) -> str:
 
 
 def has_lost_peer(error: str) -> bool:
-    """Return whether gloo or NCCL says in this error that another worker is gone."""
+    """Return whether `error` is a gloo or NCCL error about a lost connection to another worker."""
     return bool(_LOST_PEER.search(error) and _TRANSPORT.search(error))
 
 
 def _doubt_about_rule(error: BaseException) -> str:
-    """Return the advice to run without the rule, if there is evidence that it caused `error`."""
+    """Suggest running without the synchronization rule if it appears to have caused `error`."""
     if not (os.environ.get(rule_names.RULE_VARIABLE) and isinstance(error, Exception)):
         return ""
     # A framework may have raised an error of its own from the first one.
@@ -136,7 +137,7 @@ def _doubt_about_rule(error: BaseException) -> str:
 
 
 def _evidence_against_rule(error: BaseException) -> str:
-    """Describe how the rule caused `error`, or return an empty string.
+    """Describe how the synchronization rule caused `error`, or return an empty string.
 
     Almost every error passes through the rule's wrappers, so only the innermost frames count.
     """
@@ -157,7 +158,7 @@ def _evidence_against_rule(error: BaseException) -> str:
 
 
 def _only_forwards(trace: TracebackType, error: BaseException) -> bool:
-    """Return whether a wrapper's frame is the innermost only because its callee has none.
+    """Return whether the innermost traceback frame is a wrapper that only forwarded a call.
 
     That happens if the callee is written in C++, or if the script's arguments do not fit it.
     """
@@ -197,7 +198,7 @@ def describe(error: BaseException, rank: int) -> Report:
 
 
 def write_report(report: Report) -> None:
-    """Write `report` to the control folder, or to stderr if there is none."""
+    """Write `report` to the launcher's control directory, or to stderr if there is none."""
     folder = control.folder()
     if folder is None:
         sys.stderr.write(on_own_line(report.text() + "\n"))
@@ -235,7 +236,7 @@ def report_and_exit(error: BaseException, rank: int) -> None:
 
 
 def read(folder: Path) -> Report | None:
-    """Return the report in the control folder, or None if no worker has failed."""
+    """Return the failure report in the control directory, or None if no worker has failed."""
     path = folder / FAILURE_FILE
     if not path.exists():
         return None

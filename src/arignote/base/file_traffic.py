@@ -1,4 +1,4 @@
-"""Whether files have filled the link of a run over ssh, so that a timing would mislead a rule."""
+"""Detect file transfers in a run over ssh, so that rules can ignore distorted network timings."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from time import monotonic
 from arignote.base import control
 
 _QUIET_SECONDS = 0.6
-"""A transfer has ended if its mark has missed two renewals. Many steps may lie between two."""
+"""A transfer counts as finished once its marker file has missed two updates."""
 LASTING_SECONDS = 600.0
-"""Traffic that lasts longer is the usual state of the link, with which the rules must live."""
+"""Traffic that lasts longer than this counts as normal load, to which the rules must adapt."""
 
 
 class FileTraffic:
-    """Watches this host's mark `control.TRANSFER`. Hosts differ, so workers must still agree."""
+    """Detects file transfers on this host by watching a marker file. Other hosts may disagree."""
 
     def __init__(self) -> None:
         folder = control.folder()
@@ -26,7 +26,7 @@ class FileTraffic:
         self.has_disturbed()
 
     def has_disturbed(self) -> bool:
-        """Return whether to leave out what was timed since the last call; call it in each step."""
+        """Return whether a file transfer may have distorted recent timings. Call it every step."""
         if self._mark is None:
             return False
         now = monotonic()

@@ -1,4 +1,4 @@
-"""Read files that a user names, which may be anything; write files that survive a power failure."""
+"""File helpers for safely reading user-supplied paths and for flushing writes to disk."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _PLAIN_BYTES = set(range(32, 127)) - set(b"'\\")
 
 
 def memory_file(name: str) -> int:
-    """Create an anonymous file in memory, like `os.memfd_create`, which conda's Python lacks.
+    """Create an anonymous in-memory file, even if `os.memfd_create` is missing, as with conda.
 
     Raises:
         OSError: the system refuses it.
@@ -32,7 +32,7 @@ def memory_file(name: str) -> int:
 
 
 def open_regular(path: Path) -> BinaryIO:
-    """Open a regular file for reading. A FIFO could block, and a device could be endless.
+    """Open a file for reading, rejecting FIFOs and devices, which could block or never end.
 
     Raises:
         OSError: it cannot be opened, or is something else.
@@ -56,7 +56,7 @@ def read_bytes(path: Path, *, most_bytes: int = 2**20) -> bytes:
 
 
 def read_text(path: Path, *, most_bytes: int = 2**20, errors: str = "strict") -> str:
-    """Return the text of a regular file, decoded as UTF-8 or as `marked_encoding` detects.
+    """Return the text of a regular file, decoded as UTF-8 unless another encoding is detected.
 
     Raises:
         OSError: see `read_bytes`.
@@ -67,7 +67,7 @@ def read_text(path: Path, *, most_bytes: int = 2**20, errors: str = "strict") ->
 
 
 def marked_encoding(content: bytes) -> str:
-    """Return the encoding that the first bytes of a file indicate, or else an empty string.
+    """Detect a Unicode encoding from a file's first bytes, or return an empty string.
 
     Decoding with it drops the byte order mark.
     """
@@ -87,13 +87,13 @@ def marked_encoding(content: bytes) -> str:
 
 
 def user_path(text: str) -> str:
-    """Expand `~`, which neither TOML nor a shell does after a colon or an equals sign."""
+    """Expand a leading `~` in a path, unless a file or directory with that literal name exists."""
     is_literal = not text.startswith("~") or os.path.lexists(text.partition("/")[0])
     return text if is_literal else os.path.expanduser(text)  # noqa: PTH111 - Path would raise
 
 
 def why_unwritable(folder: Path) -> str:
-    """Return why `folder` cannot be created or written; empty if it can. Nothing is left behind."""
+    """Return why a directory cannot be created or written to, or an empty string if it can."""
     existing = next(path for path in (folder, *folder.parents) if os.path.lexists(path))
     try:
         tempfile.TemporaryFile(dir=existing).close()
@@ -105,7 +105,7 @@ def why_unwritable(folder: Path) -> str:
 
 
 def for_shell(path: object) -> str:
-    """Quote a path so that a user can paste it into bash, and it is not taken for an option."""
+    """Quote a path for pasting into bash, making sure that it is not parsed as an option."""
     text = f"./{path}" if str(path).startswith("-") else str(path)
     if text.isprintable():
         return shlex.quote(text)
@@ -123,7 +123,7 @@ def file_sha256(path: Path) -> str:
 
 
 def flush(path: Path) -> None:
-    """Flush a file, or the entries of a folder, to the disk (fsync)."""
+    """Flush a file or a directory's entries to disk with `fsync`."""
     handle = os.open(path, os.O_RDONLY)
     try:
         os.fsync(handle)

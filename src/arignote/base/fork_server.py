@@ -1,7 +1,8 @@
-"""How a process finds this host's fork server (`launch/forkserver`), or starts it.
+"""Find or start this host's fork server, the process from which workers are forked.
 
-A server runs whatever it is asked to, so it listens on a socket file in a folder that only its user
-can enter. An abstract socket would be open to all containers on the host's network.
+The server (`launch/forkserver`) runs any command that it receives, so its socket is in a directory
+that only its user can access. An abstract socket would be open to all containers on the host's
+network.
 """
 
 from __future__ import annotations
@@ -25,20 +26,20 @@ FORK_SERVER = "arignote.launch.forkserver.server"
 STUB = "arignote.launch.forkserver.stub"
 """The module that stands in for a forked worker."""
 SHARED_SERVER = "ARIGNOTE_FORK_SERVER"
-"""This variable holds the process id and the name of a server for several runs in a row."""
+"""Holds the process ID and name of a server that is shared by several consecutive runs."""
 FILES_VARIABLE = "ARIGNOTE_MEMORY_FILES"
-"""It tells a script which of its open files hold copies of its state, as JSON by rank."""
+"""Tells a script which of its open files hold copies of its state, as JSON keyed by rank."""
 DYING_SECONDS = 60.0
 """How long new workers wait for killed ones, which hold their GPU's memory until they are gone."""
 _RANK_PREFIXES = ("OMPI_", "PMIX_", "PMI_", "SLURM_PROCID", "SLURM_LOCALID")
 """These variables belong to a single rank, so the server must not inherit them."""
 _ATTEMPTS = 5
 _TEMPORARY = "/tmp"
-"""It is preferred to TMPDIR, which may be a shared file system, or differ between job steps."""
+"""Preferred to TMPDIR, which may be on a shared file system or differ between job steps."""
 
 
 def connect(run_folder: str) -> socket.socket | None:
-    """Return a channel to this host's server, which is started if necessary; None if it fails."""
+    """Connect to this host's fork server, starting it if necessary. Return None on failure."""
     for _ in range(_ATTEMPTS):
         channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
@@ -57,7 +58,7 @@ def connect(run_folder: str) -> socket.socket | None:
 
 
 def _address(run_folder: str) -> Path:
-    """Return the socket file of a run's server.
+    """Return the path of the socket for a run's fork server.
 
     Raises:
         OSError: there is no private folder for it.
@@ -71,7 +72,7 @@ def _socket_name(run_folder: str, environment: Mapping[str, str]) -> str:
 
 
 def _private_folder() -> Path:
-    """Return the folder for this user's sockets on this host, which is created if necessary.
+    """Return the directory for this user's sockets on this host, creating it if necessary.
 
     Raises:
         OSError: it cannot be created, or others have access to it.
@@ -107,7 +108,7 @@ def _digest(text: str) -> str:
 
 @contextmanager
 def _locked_folder() -> Iterator[Path]:
-    """Yield the private folder, and keep other processes from changing or removing it."""
+    """Yield the private socket directory, locked so that no other process changes or removes it."""
     while True:
         folder = _private_folder()
         try:
@@ -126,7 +127,7 @@ def _locked_folder() -> Iterator[Path]:
 
 
 def _remove_dead_sockets(folder: Path) -> None:
-    """Remove the files of servers that have ended; a killed one cannot do it itself."""
+    """Remove stale socket files, such as those left behind by killed servers."""
     for path in folder.iterdir():
         # A socket of another type is turned away with another error, and the server never sees it.
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe, suppress(OSError):
@@ -137,7 +138,7 @@ def _remove_dead_sockets(folder: Path) -> None:
 
 
 def remove_sockets(*names: str) -> None:
-    """Remove these sockets and those of servers that have ended, and the folder with the last."""
+    """Remove the named sockets and any stale ones, then the socket directory if it is empty."""
     with suppress(OSError), _locked_folder() as folder:
         for name in names:
             (folder / name).unlink(missing_ok=True)
@@ -148,7 +149,7 @@ def remove_sockets(*names: str) -> None:
 def end_server(
     server: subprocess.Popen[bytes], run_folder: str, environment: Mapping[str, str]
 ) -> None:
-    """End what `start_server` has returned for these arguments, and remove its socket."""
+    """Kill a fork server that `start_server` started, and remove its socket."""
     server.kill()
     server.wait()
     # By name, because the server's child goes on listening for a moment.
@@ -158,10 +159,10 @@ def end_server(
 def start_server(
     run_folder: str, environment: Mapping[str, str], *, lasts: bool = False
 ) -> subprocess.Popen[bytes]:
-    """Start this host's server for a run.
+    """Start this host's fork server for a run.
 
     Args:
-        lasts: it ends with this process, not with its last stub.
+        lasts: keep the server alive until this process exits, rather than until its last stub does.
 
     Raises:
         OSError: there is one already, or no private folder for its socket.

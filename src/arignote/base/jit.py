@@ -1,4 +1,4 @@
-"""Loops over large arrays, compiled by Numba, so no C compiler is needed.
+"""Decorators that compile loops over large arrays with Numba, so that no C compiler is needed.
 
 With `jit`, sums and products are rounded separately (no fused multiply-add), so the results do not
 depend on the machine. Numba caches compiled loops on disk; without a writable folder, each process
@@ -78,7 +78,7 @@ class Loop:
 
 
 def _describe(value: Any, names: Sequence[str], seen: set[object]) -> Iterator[str]:
-    """Yield all that Numba compiles in for `value`, in words that are equal in every process.
+    """Yield strings that describe `value` and its dependencies, for use in a Numba cache key.
 
     Args:
         names: the names in the function that refers to `value`, which may be attributes of it.

@@ -1,7 +1,7 @@
 """Proxies that delay the import of slow modules until their first use.
 
-`from arignote.base.lazy import torch` keeps a route or a codec quick to import, so that the
-launcher can check what a user named.
+`from arignote.base.lazy import torch` keeps modules such as routes and codecs fast to import, so
+that the launcher can validate the user's options without loading PyTorch.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ _CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 
 
 def within_cpu_quota(cpus: int) -> int:
-    """Return how many of so many CPUs this process can keep busy, as under `docker --cpus`.
+    """Return `cpus` capped by this process's cgroup CPU quota, such as from `docker --cpus`.
 
     A fraction is rounded down, because threads that wait for a throttled one waste the quota.
     """
@@ -26,7 +26,7 @@ def within_cpu_quota(cpus: int) -> int:
 
 
 def free_memory_bytes() -> int:
-    """Return what the host has left, or less if a container or a Slurm job limits this process."""
+    """Return the available host memory in bytes, taking cgroup limits into account."""
     import psutil
 
     free: int = psutil.virtual_memory().available
@@ -42,13 +42,13 @@ def free_memory_bytes() -> int:
 
 
 def _cached_bytes(folder: Path, prefix: str) -> int:
-    """Return the size of a group's cached files, which the kernel drops when it needs memory."""
+    """Return the size of a cgroup's page cache, which the kernel can reclaim."""
     counts = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
     return sum(int(counts.get(f"{prefix}{kind}_file", 0)) for kind in ("active", "inactive"))
 
 
 def _groups(controller: str) -> Iterator[tuple[Path, bool]]:
-    """Yield each folder whose limit holds for this process, and whether it is of cgroups v1."""
+    """Yield each cgroup directory whose limits apply to this process, and whether it is v1."""
     try:
         lines = _OWN_CGROUPS.read_text().splitlines()
     except OSError:

@@ -28,7 +28,7 @@ def set_up(rank: int, *, verbose: bool = False, loader: bool = False) -> None:
 
 @contextmanager
 def collected_warnings() -> Iterator[list[str]]:
-    """Yield a list that gets the warnings of the block, in a process that does not print them."""
+    """Collect the warnings logged inside the block in a list instead of printing them."""
     lines: list[str] = []
 
     def collect(record: logging.LogRecord) -> bool:
@@ -44,7 +44,7 @@ def collected_warnings() -> Iterator[list[str]]:
 
 
 def on_own_line(text: str) -> str:
-    """Return `text`, after a line break if it would otherwise continue a tqdm bar of the script."""
+    """Prefix `text` with a newline if a tqdm progress bar is active."""
     # `tqdm.write` would take a lock and draw on other streams, so it could hang or raise.
     bars = getattr(getattr(sys.modules.get("tqdm"), "tqdm", None), "_instances", None)
     return f"\n{text}" if bars else text

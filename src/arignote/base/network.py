@@ -1,4 +1,4 @@
-"""The network interfaces and routes of this host."""
+"""Query the network interfaces and routes of this host."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def interface_addresses() -> dict[str, list[str]]:
 
 
 def idle_interfaces() -> set[str]:
-    """Return the interfaces that are down or have no carrier, as far as the system tells."""
+    """Return the network interfaces that are reported as down or without a carrier."""
     import psutil
 
     try:
@@ -32,7 +32,7 @@ def idle_interfaces() -> set[str]:
 
 
 def interfaces_with_speed() -> set[str]:
-    """Return the interfaces that know their speed, as Ethernet does, but not Wi-Fi or a VPN."""
+    """Return the interfaces that report a link speed, which typically excludes Wi-Fi and VPNs."""
     import psutil
 
     try:
@@ -49,7 +49,7 @@ def interface_of(address: str) -> str:
 
 
 def is_loopback_name(host: str) -> bool:
-    """Return whether `host` means loopback everywhere, unlike the name of a host with Ubuntu."""
+    """Return whether `host` is a loopback address or `localhost`, without resolving the name."""
     try:
         return ip_address(host).is_loopback
     except ValueError:

@@ -8,13 +8,13 @@ import sys
 
 _PR_SET_PDEATHSIG = 1
 _SIGKILL = 9
-"""Windows lacks the name, and must get as far as the line that says to use Linux."""
+"""Windows has no `signal.SIGKILL`, but must import this module to report that Linux is required."""
 
 
 def die_with_parent(number: int = _SIGKILL, parent: int | None = None) -> None:
     """Ask the kernel to send this process signal `number` when its parent dies (Linux only).
 
-    `parent`: its process id if known, since it may die before this call.
+    Pass the parent's process ID as `parent` if it is known, since it may die before this call.
     """
     if sys.platform != "linux":
         return

@@ -1,4 +1,4 @@
-"""Let the workers' deadlines outlast a link that is away, or a command that is suspended.
+"""Extend the workers' timeouts so that they survive a network outage or a suspended launcher.
 
 TCP resumes by itself, so a worker only has to wait. The launcher decides when a host is lost.
 """
@@ -10,15 +10,15 @@ import os
 from arignote.base.env_vars import PATIENCE_VARIABLE
 
 DEFAULT_SECONDS = 300.0
-"""The default of `launch.start_timeout_seconds`, for which the launcher waits for a silent host."""
+"""The default of `launch.start_timeout_seconds`: how long the launcher waits for a silent host."""
 _PAUSES_SECONDS = 300.0
-"""The launcher adds up to two of TCP's pauses of 130 s. The rest lets it speak before a worker."""
+"""Covers two TCP backoffs of 130 s, plus a margin so that the launcher reports before a worker."""
 _SHORTEST_DEFAULT_SECONDS = 300.0
-"""No default of ours, of torch or of a framework is shorter, so a user has chosen such a time."""
+"""No default in Arignote, PyTorch or a framework is shorter, so a shorter timeout is the user's."""
 
 
 def variables(start_timeout_seconds: float) -> dict[str, str]:
-    """Return the variables by which the workers learn of that setting."""
+    """Return the environment variables that pass a non-default start timeout to the workers."""
     is_default = start_timeout_seconds == DEFAULT_SECONDS
     return {} if is_default else {PATIENCE_VARIABLE: repr(start_timeout_seconds)}
 

@@ -1,11 +1,11 @@
-"""Give Python's own builtins back to the code that we import or compile in the middle of a script.
+"""Undo a script's changes to builtins such as `print` while Arignote imports or compiles code.
 
-Scripts replace `print` so that only one worker speaks. But libraries take the builtins that they
-find at their import for Python's own, and Numba fails if one is not. So each module of ours is
-executed within `own_builtins`, with all that it imports, and so is Numba's compiler.
+Scripts often replace `print` so that only one worker prints. But libraries assume that the builtins
+they see at import time are the originals, and Numba fails otherwise. Every Arignote module,
+including its imports, therefore executes inside `own_builtins`, and so does Numba's compiler.
 
-Other threads see Python's own for that time too. `open`, `__import__` and the streams of `sys` stay
-the script's, because what these threads read and write depends on them. This file is not in
+Other threads also see the original builtins during that time. `open`, `__import__` and the `sys`
+streams are not restored, because those threads' I/O depends on them. This file is not in
 `internals`, because the loader of that package needs it.
 """
 
@@ -32,7 +32,8 @@ def _find_own() -> dict[str, Any]:
     names = {name for name in _NAMES if name[:1].islower()} - _OF_OTHER_MODULES
     values = [_NAMES[name] for name in names]
     if not all(map(_is_own, values)):
-        # The script has come first. Python keeps each function alive, and it refers to its module.
+        # The script already replaced a builtin. The original is still alive and refers to its
+        # module.
         values += gc.get_referrers(builtins)
     return {value.__name__: value for value in filter(_is_own, values) if value.__name__ in names}
 
@@ -53,7 +54,7 @@ def _replaced() -> dict[str, Any]:
 
 @contextmanager
 def own_builtins() -> Iterator[None]:
-    """Undo the script's replacements until the last thread has left such a block."""
+    """Restore Python's original builtins until the last thread has exited this context."""
     with _lock:
         _users.append(None)
         _of_script.update(_replaced())

@@ -30,7 +30,7 @@ def of_script() -> TextIO:
 
 
 def copy(text: str, rank: int, stream: TextIO, *, skips_stderr: bool = False) -> None:
-    """Write `text` to `stream`, except for what the stream would forward to the launcher.
+    """Write an error report to `stream`, muting any output that would reach the launcher.
 
     Args:
         skips_stderr: whether the caller writes the error to the process's real stderr itself.

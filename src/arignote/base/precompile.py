@@ -1,4 +1,4 @@
-"""Fill Numba's empty cache in a helper process, while a script is still starting.
+"""Precompile Numba kernels in a helper process while the training script is starting.
 
 A thread would hold the GIL, and a loader's fork could inherit its locks. The helper is not our
 child either, because a script may wait for any of its children. It ends when its work is done, or
@@ -32,11 +32,11 @@ _LOW_PRIORITY = 10
 _NAP_SECONDS = 0.1
 _PACKAGES = Path(__file__).parents[2]
 _FIRST_HELPER = Path(__file__)
-"""The first helper locks the cache's folder for this file, and a later one that for its loops."""
+"""The first helper locks this file's cache directory; a later helper locks that of its loops."""
 
 
 class Loops(NamedTuple):
-    """The loops in a module of ours, which has a function `compile_loops` that calls them all."""
+    """A reference to a module's Numba kernels, which its `compile_loops` function compiles."""
 
     rule: str
     module: str
@@ -45,11 +45,11 @@ class Loops(NamedTuple):
 
     @property
     def source(self) -> Path:
-        """The module's file, which is found without importing it."""
+        """The path of the module's source file, found without importing the module."""
         return _PACKAGES / f"{self.module.replace('.', '/')}.py"
 
     def are_cached(self) -> bool:
-        """Guess whether Numba's cache has the loops. A wrong guess only costs time."""
+        """Guess whether the kernels are in Numba's cache. A wrong guess only costs time."""
         return has_entry(self.source, self.last)
 
 
@@ -58,12 +58,12 @@ _needed: set[Loops] = set()
 
 
 def expect(loops: Loops, say: Callable[[str], None]) -> None:
-    """Let `wait_for` tell the user through `say` if these loops are not ready in time."""
+    """Register kernels for `wait_for`, which calls `say` to tell the user about a long wait."""
     _expected[loops.module] = loops, say
 
 
 def start(needed: Sequence[Loops], possible: Sequence[Loops] = ()) -> None:
-    """Start a helper for the loops that are not cached, unless one is running. Do not wait.
+    """Start compiling uncached kernels in a background process, unless one is already running.
 
     The `possible` loops come last and at a low priority, so that they slow no steps down.
     """
@@ -83,7 +83,7 @@ def _start_unless_locked(modules: Sequence[str], source: Path) -> None:
 
 
 def wait_for(module: str) -> None:
-    """Before the first use of a module's loops, await the helper, and say so if that takes long."""
+    """Wait for the background compilation of a module's kernels, and report a long wait."""
     loops, say = _expected.pop(module, (None, None))
     if loops is None or say is None or loops.are_cached():
         return
@@ -111,7 +111,7 @@ def wait_for(module: str) -> None:
 
 
 def _take_lock(source: Path = _FIRST_HELPER) -> int:
-    """Lock the cache's folder for a file, and return a descriptor; the lock lasts while it is open.
+    """Lock the Numba cache directory for `source`, and return the descriptor that holds the lock.
 
     Raises:
         BlockingIOError: another process has the lock.
@@ -161,7 +161,7 @@ def _start_helper(modules: Sequence[str], lock: int) -> None:
 
 
 def _end_helper(connection: socket.socket) -> None:
-    """Ask the helper to end, and wait until its end of the connection closes."""
+    """Ask the helper process to exit, and wait briefly for it to close the connection."""
     with suppress(OSError), connection:
         connection.shutdown(socket.SHUT_WR)
         connection.settimeout(_END_SECONDS)
@@ -169,7 +169,7 @@ def _end_helper(connection: socket.socket) -> None:
 
 
 def _serve() -> None:
-    """Be the helper."""
+    """Run the helper process: compile the requested modules' kernels, then exit."""
     _, connection, needed, possible = sys.argv
 
     def end_with_starter() -> None:

@@ -1,58 +1,59 @@
-"""Which rule runs an unchanged script: the one that the user has named, or auto's next one."""
+"""Track the active synchronization rule: the user's choice, or the rule that `auto` switched to."""
 
 from __future__ import annotations
 
 import os
 
 RULE_VARIABLE = "ARIGNOTE_RULE"
-"""It names the rule that takes over the exchange of a script's DistributedDataParallel modules."""
+"""The environment variable with the rule that synchronizes a script's DDP modules."""
 QSGD = "qsgd"
-"""The rule that leaves torch's reducer in place, and so only serves such modules."""
+"""The gradient quantization rule, which keeps PyTorch's DDP reducer in place."""
 AUTO_RULE = "auto"
-"""The rule that begins as qsgd, and hands over to trickle if the steps still wait long."""
+"""The rule that starts as `qsgd` and switches to `trickle` if the network is still the
+bottleneck."""
 EXCHANGE_VARIABLE = "ARIGNOTE_EXCHANGE"
-"""It names the exchange of that rule."""
+"""The environment variable with the rule's exchange setting."""
 _handed_over_to = ""
 _has_gone_back = False
 
 
 def running_rule() -> str | None:
-    """Return the rule that the variable names, or the one to which auto has handed over."""
+    """Return the active rule: `ARIGNOTE_RULE`, or the rule that `auto` has switched to."""
     return os.environ.get(RULE_VARIABLE) if _has_gone_back else rule_of_sessions()
 
 
 def rule_of_sessions() -> str | None:
-    """Return the `running_rule`, as it was before any `go_back`."""
+    """Return the rule that `auto` last switched to (ignoring `go_back`), or the user's rule."""
     return _handed_over_to or os.environ.get(RULE_VARIABLE)
 
 
 def hand_over_to(rule: str) -> None:
-    """Change the `running_rule`. The variable stays, because child processes inherit it."""
+    """Record a switch to `rule` without changing `ARIGNOTE_RULE`, which subprocesses inherit."""
     global _handed_over_to, _has_gone_back
     _handed_over_to, _has_gone_back = rule, False
 
 
 def go_back() -> None:
-    """Let auto be the `running_rule` again, for the wrappers that are built from now on."""
+    """Make `auto` the active rule again for models that are wrapped from now on."""
     global _has_gone_back
     _has_gone_back = True
 
 
 def has_handed_over() -> bool:
-    """Return whether the `running_rule` is one to which auto has handed over."""
+    """Return whether `auto` has switched to another rule that is still active."""
     return bool(_handed_over_to) and not _has_gone_back
 
 
 def is_qsgd(rule: str | None) -> bool:
-    """Return whether the text of a rule names qsgd, or auto, which begins as qsgd."""
+    """Return whether a rule specification selects `qsgd`, or `auto`, which starts as `qsgd`."""
     return rule_name(rule) in (QSGD, AUTO_RULE)
 
 
 def is_auto(rule: str | None) -> bool:
-    """Return whether the text of a rule names auto."""
+    """Return whether a rule specification selects `auto`."""
     return rule_name(rule) == AUTO_RULE
 
 
 def rule_name(rule: str | None) -> str:
-    """Return the text of a registered rule without its options."""
+    """Return the name in a rule specification, such as `qsgd` for `qsgd:bits=8`."""
     return (rule or "").partition(":")[0].strip()

@@ -31,7 +31,7 @@ def seed_worker(seed: int, rank: int) -> None:
 
 
 def random_state() -> dict[str, Any]:
-    """The state of torch's, NumPy's and Python's global generators, for a checkpoint."""
+    """Return the global RNG states of PyTorch, NumPy and Python for a checkpoint."""
     version, internal, gauss = random.getstate()
     name, keys, position, has_gauss, cached = np.random.get_state(legacy=True)
     state: dict[str, Any] = {

@@ -1,4 +1,4 @@
-"""The files in which an MPI shares memory between the processes of a host."""
+"""Find the shared memory files that MPI implementations create in /dev/shm."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SHARED = Path("/dev/shm")
 
 
 def mapped_segments(pid: int) -> set[Path]:
-    """The MPI segments that process `pid` maps; none if it has ended."""
+    """Return the MPI shared memory files mapped by process `pid` (empty if it has exited)."""
     found: set[Path] = set()
     with suppress(OSError):
         for line in Path(f"/proc/{pid}/maps").read_text(errors="replace").splitlines():

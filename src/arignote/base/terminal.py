@@ -13,7 +13,7 @@ _STREAMS = {"stdout": 1, "stderr": 2}
 
 
 def offer_terminal(folder: Path) -> None:
-    """Let workers find the launcher's terminal (see `take_terminal`)."""
+    """Create symlinks to the launcher's terminal in `folder`, so that workers can print to it."""
     for name, number in _STREAMS.items():
         with suppress(OSError):
             (folder / name).symlink_to(os.ttyname(number))

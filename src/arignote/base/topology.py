@@ -90,7 +90,7 @@ def _gpus_on_bus() -> dict[Path, str]:
 
 
 def _read(path: Path) -> str:
-    """Return the text of a file of the kernel, or an empty string if a container hides it."""
+    """Return the text of a kernel file, or an empty string if it is unreadable."""
     with suppress(OSError):
         return path.read_text().strip()
     return ""
@@ -122,7 +122,7 @@ def format_ranges(numbers: Iterable[int]) -> str:
 
 @dataclass(frozen=True)
 class TorchBuild:
-    """The versions of the installed torch. `cuda` or `hip` is empty if it was built without it."""
+    """The installed PyTorch version and its CUDA and HIP versions (empty if not built in)."""
 
     version: str
     cuda: str
@@ -175,7 +175,7 @@ def nvidia_gpus() -> list[dict[str, Any]]:
 
 
 def compute_capabilities() -> list[tuple[int, int]]:
-    """Return the compute capability of each NVIDIA GPU, or nothing if the driver does not tell."""
+    """Return the compute capability of each NVIDIA GPU, or an empty list if it is unavailable."""
     with _nvml() as nvml:
         if nvml is not None:
             with suppress(nvml.NVMLError):
@@ -185,7 +185,7 @@ def compute_capabilities() -> list[tuple[int, int]]:
 
 
 def driver_version() -> str:
-    """Return the version of NVIDIA's driver, such as 580.65.06, or an empty text."""
+    """Return the NVIDIA driver version, such as 580.65.06, or an empty string."""
     with _nvml() as nvml:
         if nvml is not None:
             with suppress(nvml.NVMLError):
@@ -194,7 +194,7 @@ def driver_version() -> str:
 
 
 def _count(nvml: Any) -> int:
-    """Return the number of GPUs that the driver knows; 0 if it does not answer."""
+    """Return the number of GPUs that NVML reports, or 0 if the query fails."""
     if nvml is not None:
         with suppress(nvml.NVMLError):
             return int(nvml.nvmlDeviceGetCount())

@@ -1,4 +1,4 @@
-"""Let the processes that clean up shared memory outlive a killed script.
+"""Keep resource tracker processes alive after a script is killed, so they can free shared memory.
 
 The semaphores and shared memory of `multiprocessing` are files in /dev/shm. If a script is killed,
 its resource tracker removes them as soon as the script's last process has ended. So neither our
@@ -25,7 +25,7 @@ _PROLOGUE = (
 
 
 def is_tracker(process: psutil.Process) -> bool:
-    """Return whether `process` is a resource tracker, or torch's own for shared tensors."""
+    """Return whether `process` is a Python resource tracker or PyTorch's `torch_shm_manager`."""
     import psutil
 
     with suppress(psutil.Error):
@@ -35,7 +35,7 @@ def is_tracker(process: psutil.Process) -> bool:
 
 
 def detach_trackers() -> None:
-    """In a worker: let a tracker leave the worker's process group, which MPI's launchers kill."""
+    """Start resource trackers outside the worker's process group, which MPI launchers kill."""
     from arignote.base.internals.patches import patch_of_spawned_commands
 
     def change(word: str) -> str:

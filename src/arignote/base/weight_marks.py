@@ -1,7 +1,7 @@
-"""The marks by which the launcher compares the workers' weights, after all workers have ended.
+"""Weight fingerprints that let the launcher check whether all workers ended with the same model.
 
-A mark's name has a few random projections of a sample of the weights. The projections of two
-workers differ about as much as their samples do, so we can allow for rounding.
+Each fingerprint is the name of a marker file, and holds a few random projections of a sample of the
+weights. Projections roughly preserve distances, so the comparison can tolerate rounding errors.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ _NUMBERS = struct.Struct(f"<{1 + _PROJECTIONS}d")
 """The allowed distance, and the projections."""
 _ROUNDING = 1e-5
 _OF_WAY = 0.02
-"""Weights may differ by these shares of their size, and of how far they have moved. Unlike GPUs
-round an update differently. No measurement has set the two numbers."""
+"""The tolerances, relative to the weights' norm and to how far they have moved. Different GPU
+models round an update differently. Neither number is based on a measurement."""
 
 
 def name_for(rank: int, sample: Sequence[float], first: Sequence[float]) -> str:
-    """Return the mark for a sample of a worker's weights, which had the `first` values at first."""
+    """Return a marker file name that fingerprints `sample`, whose initial values were `first`."""
     signs = random.Random(0)
     projections = [
         math.fsum(value * signs.choice((-1, 1)) for value in sample) for _ in range(_PROJECTIONS)
@@ -33,7 +33,7 @@ def name_for(rank: int, sample: Sequence[float], first: Sequence[float]) -> str:
 
 
 def agree(marks: Iterable[str], workers: int) -> bool | None:
-    """Return whether a sample of worker 0 matches one of each other worker; None without any."""
+    """Return whether all workers' weight fingerprints match worker 0's, or None if none exist."""
     found: dict[int, list[tuple[float, ...]]] = defaultdict(list)
     for mark in marks:
         if mark.startswith(PREFIX):

@@ -18,7 +18,7 @@ WORKERS_CONNECT = "The workers connect"
 
 
 def starting(workers: Sequence[tuple[str, int, str]], how: str) -> list[str]:
-    """Return the message that lists the workers and says `how` they connect.
+    """Return the startup message, which lists the workers and how they connect.
 
     Args:
         workers: each host, with the number of its workers and their devices.
@@ -37,7 +37,7 @@ def starting(workers: Sequence[tuple[str, int, str]], how: str) -> list[str]:
 
 
 def open_to_all(port: int) -> str:
-    """Return the alarm for a master port at which no relay refuses strangers."""
+    """Return the security warning for a master port that accepts connections from anyone."""
     return (
         f"anyone who can reach port {port} can run code as you (set ARIGNOTE_CONNECT=tunnel to "
         "prevent this)"
@@ -48,7 +48,7 @@ def open_to_all(port: int) -> str:
 
 
 def rule_may_help(megabytes: float) -> str:
-    """Return the line for a run without a rule, whose gradients have this size."""
+    """Return the hint to try `--rule auto`, given the size of plain DDP's gradients."""
     return (
         f"DDP averages {megabytes:,.0f} MB of gradients between the hosts in every step, which "
         f"takes at least {megabytes * 8:,.0f} ms on a 1 Gbit/s network. If that is too slow, add "
@@ -57,7 +57,7 @@ def rule_may_help(megabytes: float) -> str:
 
 
 def stays_plain(model: str, reason: str, rule: str) -> str:
-    """Return the line for a model that qsgd leaves to DDP."""
+    """Return the message that a model trains with plain DDP because the rule does not apply."""
     return f"{rule} has no effect on {model} because {reason}. The model trains with plain DDP."
 
 
@@ -108,7 +108,11 @@ KEEPS_QSGD = r"\[qsgd:bits=\d+\]|before auto finished tuning"
 def auto_hands_over(
     model: str, rule: str, steps: int, share: float | None, *, uses_host_memory: bool = False
 ) -> str:
-    """Return the message for the switch; `share` of a step waited, if that is the reason."""
+    """Return the message that `auto` is switching to another rule.
+
+    `share` is the fraction of a step spent waiting for the network, or None if an earlier model
+    caused the switch.
+    """
     reason = f"an earlier model already uses {rule}"
     if share is not None:
         reason = f"{share:.0%} of each step was spent waiting for the network"
@@ -123,7 +127,7 @@ def auto_hands_over(
 
 
 def update_is_too_slow(update_seconds: float, wait_seconds: float) -> str:
-    """Return the obstacle for a model whose update pass would cancel the gain of a switch."""
+    """Explain that `auto` cannot switch because `trickle`'s update pass is too expensive."""
     if math.isinf(update_seconds):
         return "a test of its update pass ran out of memory"
     return (
@@ -149,7 +153,7 @@ def trains_second_engine(option: str) -> str:
 
 
 def takes_over(effects: Sequence[str], rule: str, what: str) -> str:
-    """Return the first message of a rule with a session, which has these `effects` for the user."""
+    """Return the message that announces which rule synchronizes a model, and its `effects`."""
     effects = effects or ["All workers train the same model."]
     return sentences(f"using {rule} to synchronize {what}", *effects)
 
@@ -161,16 +165,16 @@ _TOO_LITTLE = (
 
 
 class AmountLine(str):
-    """The line with the amount that trickle sends. After a hand-over, it is mostly a detail."""
+    """A status message that reports how much data `trickle` sends per step."""
 
     warns = False
-    """Whether it says that the amount is too little."""
+    """Whether the message warns that the compression is too high."""
 
 
 def trickle_sends(
     sender: str, size: str, reason: str, remark: str, spec: str, *, warns: bool
 ) -> AmountLine:
-    """Return the line with the amount that trickle sends."""
+    """Return the message that reports how much data `trickle` sends per step, and why."""
     amount = f"{sender} sends {size} per step ({reason}) [{spec}]"
     line = AmountLine(sentences(amount, _TOO_LITTLE if warns else "", remark))
     line.warns = warns
@@ -219,7 +223,7 @@ def global_batch(samples: int, *factors: str, settings: str = "") -> str:
 
 
 def scheduler_repeats(workers: int) -> str:
-    """Return the message for a scheduler that a script has passed to Accelerate's `prepare`."""
+    """Return the message that Accelerate steps the learning rate scheduler once per worker."""
     return (
         "Accelerate advances the learning rate scheduler once per worker in every step. For a "
         f"schedule or warmup that should last N steps, set its length to {workers} x N."
@@ -227,12 +231,12 @@ def scheduler_repeats(workers: int) -> str:
 
 
 def is_slower(slow: str, fast: str, share: float, advice: str) -> str:
-    """Return the cause for a slow host or worker."""
+    """Explain that a slow host or worker limits the speedup."""
     return f"The speed of {slow} is only {share:.0%} of the speed of {fast}. {advice}"
 
 
 def use_shares(option: str, factor: float, *, knows_loader: bool) -> str:
-    """Return the advice to use shares, with which the speedup would be `factor`."""
+    """Return the advice to split batches by worker speed, for a speedup of up to `factor`."""
     option += "" if knows_loader else " with a DistributedSampler"
     return (
         f"If memory allows, use {option} to give faster workers more of each batch, for a speedup "
@@ -257,7 +261,7 @@ _LONGER_STEPS = {
 
 
 def longer_steps(callers: Sequence[str], *, is_sharded: bool) -> str:
-    """Return how to communicate less often, if these modules call the optimizer's step."""
+    """Return advice on synchronizing less often, tailored to the framework found in `callers`."""
     for framework, advice in _LONGER_STEPS.items():
         if any(module.startswith(framework) for module in callers):
             return f"If a larger global batch size is acceptable, {advice} to sync less often."
@@ -267,14 +271,14 @@ def longer_steps(callers: Sequence[str], *, is_sharded: bool) -> str:
 
 
 def exchange_costs(share: float, advice: str, *, is_link: bool) -> str:
-    """Return the cause for a slow network, or for an exchange that is slow for other reasons."""
+    """Explain what fraction of each step is spent on the network or on synchronization."""
     if is_link:
         return f"Waiting for the network takes {share:.0%} of each step. {advice}"
     return f"Synchronizing the workers takes {share:.0%} of each step. {advice}"
 
 
 def script_waits(share: float) -> str:
-    """Return the cause for a script that communicates itself, or whose framework does."""
+    """Explain what fraction of each step the script's own collectives take."""
     return (
         f"Collective calls made by the script or its framework take {share:.0%} of each step. Try "
         "logging or gathering metrics less often."
@@ -282,7 +286,7 @@ def script_waits(share: float) -> str:
 
 
 def same_batches(first: str, second: str, passes: int) -> str:
-    """Return the warning for two workers whose first inputs were equal."""
+    """Return the warning that two workers appear to be training on the same data."""
     return (
         f"{first} and {second} appear to be training on the same data, because their first "
         f"{passes} inputs were identical. Give each worker different data, for example with a "
@@ -301,7 +305,7 @@ SAME_COLLECTIVES = "All workers must call the same collectives in the same order
 
 
 def call_too_many(rank: int) -> str:
-    """Return why a worker has failed that has waited for one which had ended well."""
+    """Explain that a worker failed because it called a collective after worker `rank` exited."""
     return (
         f"it called a collective after worker {rank} had exited. {SAME_COLLECTIVES} To evaluate on "
         "only one worker, call the underlying module instead of the DDP wrapper."
@@ -314,10 +318,10 @@ def call_too_many(rank: int) -> str:
 def weights_differ(
     model: str, names: Sequence[str], workers: tuple[str, str], steps: tuple[int, int]
 ) -> str:
-    """Return the warning of qsgd.
+    """Return the warning that the workers' weights have diverged under `qsgd`.
 
     Args:
-        steps: the first and the last one in which it may have begun; 0 stands for the start.
+        steps: the range of steps in which the divergence began, where 0 is the start of training.
     """
     return (
         f"the weights of {model} differ {_where(names, workers, steps)}, and qsgd does not "
@@ -334,7 +338,7 @@ def frozen_weights_differ(
     steps: tuple[int, int],
     option: str,
 ) -> str:
-    """Return the warning of trickle; see `weights_differ`. The `option` chooses qsgd."""
+    """Return the warning that the workers' frozen weights have diverged under `trickle`."""
     return (
         f"the frozen weights of {model} differ {_where(names, workers, steps)}, and trickle never "
         "synchronizes frozen weights. This is harmless if they hold a moving average of the model. "
@@ -356,7 +360,7 @@ def _where(names: Sequence[str], workers: tuple[str, str], steps: tuple[int, int
 # Workers that train alone
 
 ALONE = "the workers are not training together"
-"""The beginning of each such line. It is about the whole run, whichever worker prints it."""
+"""The start of each of these warnings, which concern the whole run whichever worker prints them."""
 _GUIDE = "docs/ddp-scripts.md#from-one-gpu-to-ddp"
 NO_DDP = (
     "the script did not create a process group. Call init_process_group, select a device for each "
@@ -400,12 +404,12 @@ HAVE_TRAINED_ALONE = (
 
 
 def alone(cause: str, option: str = "") -> str:
-    """Return the line for one of the causes above; `option` names the rule, if there is one."""
+    """Return the warning that the workers are not training together because of `cause`."""
     return sentences(f"{ALONE} because {cause}", option and f"So far, {option} has had no effect.")
 
 
 def lightning_trains_alone(name: str, shape: tuple[int, int] | None) -> str:
-    """Return the line for a later Trainer or Fabric that trains on one device.
+    """Return the warning that an additional Lightning Trainer or Fabric is not using all workers.
 
     Args:
         shape: the hosts and the workers of each; None if their numbers of workers differ.
@@ -420,7 +424,7 @@ def lightning_trains_alone(name: str, shape: tuple[int, int] | None) -> str:
 
 
 def exchanges_itself(option: str) -> str:
-    """Return the line for a script that has its own exchange; `option` names the rule."""
+    """Return the warning that the rule has no effect because the script bypasses DDP."""
     return (
         f"{option} has had no effect so far, because the script exchanges tensors itself instead "
         "of using DistributedDataParallel"
@@ -428,7 +432,7 @@ def exchanges_itself(option: str) -> str:
 
 
 def own_exchange_has_failed(rule: str) -> str:
-    """Return the error at the end of such a script."""
+    """Return the error for a script that communicates without DDP and whose weights diverged."""
     return (
         f"--rule {rule} had no effect, and the workers' final weights differ. If the script splits "
         "its model across the workers, as in pipeline parallelism, this is expected, and the "
@@ -439,7 +443,7 @@ def own_exchange_has_failed(rule: str) -> str:
 
 
 def rule_had_no_effect(rule: str) -> str:
-    """Return the error at the end of a run in which the rule has trained nothing."""
+    """Return the error for a run that had a `--rule` but never trained a DDP model."""
     return (
         f"the workers did not train together, and --rule {rule} had no effect, because the script "
         f"never trained a DistributedDataParallel model. See {_GUIDE} for how to add DDP. If "
@@ -453,7 +457,7 @@ def rule_had_no_effect(rule: str) -> str:
 def restarting(
     cause: str, number: int, most: int, *, has_trainer: bool, lost: Sequence[str] = ()
 ) -> str:
-    """Return the line before a restart.
+    """Return the message that announces a restart after a failure.
 
     Args:
         has_trainer: whether a Hugging Face Trainer was training.
@@ -469,7 +473,7 @@ def restarting(
 
 
 def trainer_takes_folder(folder: str) -> str:
-    """Return the line for workers whose `output_dir` differs only in a date or a time."""
+    """Return the message that all workers will use worker 0's timestamped `output_dir`."""
     return (
         "output_dir contains a timestamp that differs between workers, so all workers will use the "
         f"directory of worker 0 ({folder}). If your script needs this path, read it from "
@@ -478,7 +482,7 @@ def trainer_takes_folder(folder: str) -> str:
 
 
 def trainer_has_two_folders(first: str, rank: int, other: str) -> str:
-    """Return the warning for any other difference."""
+    """Return the warning that a worker's `output_dir` differs, so it will not find checkpoints."""
     return (
         f"worker {rank} will not find the checkpoints in {first} because its output_dir is {other} "
         "instead. Use the same output_dir on all workers."
@@ -486,7 +490,7 @@ def trainer_has_two_folders(first: str, rank: int, other: str) -> str:
 
 
 def trainer_goes_on(checkpoint: str, *, has_finished: bool) -> str:
-    """Return the line for a call of `train` that finds a checkpoint of its own after a restart."""
+    """Return the message that the Hugging Face Trainer is loading a checkpoint after a restart."""
     if has_finished:
         return (
             "this training run had already finished before the restart, so the Trainer is loading "
@@ -496,7 +500,7 @@ def trainer_goes_on(checkpoint: str, *, has_finished: bool) -> str:
 
 
 def resumes_with_other_batch(checkpoint: str, saved: int, now: int, settings: str) -> str:
-    """Return the warning for a Trainer; `settings` give it the `saved` global batch, if any do."""
+    """Return the warning that the Trainer is resuming with a different global batch size."""
     advice = (
         f"set {settings}" if settings else "use the original number of workers and batch settings"
     )
@@ -508,7 +512,7 @@ def resumes_with_other_batch(checkpoint: str, saved: int, now: int, settings: st
 
 
 def trainer_begins_again(folder: str) -> str:
-    """Return the line for a call of `train` that finds none."""
+    """Return the message that training restarts from step 0 because no checkpoint is usable."""
     return (
         f"training is restarting from step 0 because {folder} has no checkpoint that is complete "
         "on all hosts and includes the optimizer state"
@@ -516,5 +520,5 @@ def trainer_begins_again(folder: str) -> str:
 
 
 def failed_everywhere(traceback: str) -> str:
-    """Return the text for an exception that the workers of all hosts have raised."""
+    """Return the message for an exception that occurred on every host."""
     return f"the workers failed with the same error on every host:\n{traceback}"
