@@ -1,9 +1,9 @@
-"""Notice when a rule cannot do what a script means, and say so.
+"""Runtime checks for scripts that hang or train incorrectly under a synchronization rule.
 
-`stalls.py` says who waits for whom, under every rule. If the workers' weights differ, so can the
-decisions of their scripts: from the notes of `journal.py`, `desync.py` stops a run that cannot go
-on, and `skips.py` makes up for a skipped step. `weight_check.py` compares weights that should be
-equal, and `same_batches.py` batches that should differ. `payloads.py` tells `volume.py` and
-`sharded_optimizers.py` what the script's own collectives carry. `unused.py` notices workers that
-train alone, and `own_exchange.py` those that average their gradients themselves.
+`stalls.py` reports long waits under every rule. If the workers' weights differ, their scripts can
+make different decisions. Using the progress updates of `journal.py`, `desync.py` stops a run that
+would deadlock, and `skips.py` makes up for a skipped step. `weight_check.py` compares weights that
+should be equal, and `same_batches.py` compares batches that should differ. `payloads.py` extracts
+the tensors of the script's collectives for `volume.py` and `sharded_optimizers.py`. `unused.py`
+detects workers that train separately, and `own_exchange.py` detects manual gradient averaging.
 """

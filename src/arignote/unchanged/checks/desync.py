@@ -1,15 +1,15 @@
-"""Say why a run cannot go on, if the workers' scripts have decided differently.
+"""Detect and explain deadlocks that occur when the workers' scripts take different branches.
 
 Under DDP all workers have the same gradients and weights, so they skip the same steps, lower their
 learning rates together, and stop together. If their weights differ, one worker may do so alone.
 
 - A **skipped step** does no harm: see `rules/slots.py` for `trickle`, and otherwise `skips.py`.
 - **Learning rates** that differ are reported.
-- A worker that waits for one that has **left its loop** stops, and names that cause.
-- So does one that **saves a checkpoint** together with the others, while they go on.
+- A worker that waits for a peer that has **left its training loop** stops with an error.
+- So does a worker that starts a **collective checkpoint save** while the others keep training.
 
-At **the end of its script**, a worker leaves if it can, and otherwise waits as long as the
-others' hosts answer.
+At **the end of its script**, a worker exits if it can. Otherwise it waits for as long as the other
+hosts respond.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ _AMONG_SOME = "the call of "
 _KEPT_STEPS = 4096
 """This only bounds the memory. The workers are at most a period apart."""
 _RATE_TOLERANCE = 0.01
-"""The manual promises this. The test script `unequal_rates` differs by half."""
+"""The manual promises this tolerance. The test script `unequal_rates` differs by half."""
 _STUCK_SECONDS = 3.0
-"""A collective that does not wait for all workers, such as a broadcast, has ended by then. This is
-an estimate; `late_skip` in that script is later, and must not count as stuck."""
+"""A collective that does not wait for all workers, such as a broadcast, has finished by then. This
+is an estimate; the delay of `late_skip` in that test script must not count as a deadlock."""
 _IDLE_NAP_SECONDS = 0.02
 _SAME_FOR_SAVES = "All workers must also agree on when to save a checkpoint."
 _SAVE_ADVICE = (
@@ -51,11 +51,13 @@ _SAVE_ADVICE = (
 
 
 class Progress:
-    """This worker's position in its script, for all of its modules; `comm` serves nothing else.
+    """Tracks how far each worker's script has run, and detects workers that are out of sync.
+
+    One instance covers all modules of the process. `comm` must not be used for anything else.
 
     Attributes:
-        module_numbers: all workers take these in the same order.
-        slots: those of the modules whose rules have some. `skips` follows the others.
+        module_numbers: yields module ids. All workers must draw them in the same order.
+        slots: the `Slots` of each module whose rule has them. `skips` tracks the other modules.
     """
 
     def __init__(self, comm: Communicator) -> None:
@@ -71,49 +73,50 @@ class Progress:
         """Each worker's first step of a module at a position."""
         self._only_waits_for_ends = False
         self._last_save = ("", 0)
-        """Its place, and the passes before it."""
+        """The call site of the last save, and the number of backward passes before it."""
         self._warnings: set[str] = set()
 
     def passes(self) -> int:
-        """Return the number of synchronizing backward passes so far; any thread may ask."""
+        """Return the number of synchronizing backward passes so far. Safe in any thread."""
         return self._own.position.passes
 
     def on_pass(self, module: int) -> None:
-        """A synchronizing backward pass reaches a module."""
+        """Record that a synchronizing backward pass has reached a module."""
         self.skips.on_pass(module)
         self._journal.advance(passes=1)
-        # A peer may be in a step of another module that has had no pass.
+        # A peer may be waiting in the step of another module that had no backward pass.
         if len(self.slots) > 1:
             for slots in self.slots:
                 slots.before_collective()
 
     def before_rule(self, module: int, step: int, learning_rate: float) -> None:
-        """The module's rule is about to make this step."""
+        """Record that the module's synchronization rule is about to run this step."""
         self._journal.add(StepEntry(module, step, learning_rate, self._own.position))
 
     def tell_steps(self) -> None:
-        """Tell the others now of the steps so far."""
+        """Send this worker's recorded steps to the other workers immediately."""
         self._journal.exchange()
 
     def before_collective(self, place: str, *, blocks: bool = True) -> None:
-        """The script calls a collective of all workers.
+        """Record that the script is about to call a collective that involves all workers.
 
         Raises:
             UserError: another worker has left its loop, and will not make this call.
         """
         if place.startswith(SAVE):
-            # Every note with the new position must have this.
+            # Set this first, so that every update with the new position includes the save.
             self._own.last_save = self._own.position.collectives + 1
-        # The others would take this worker for stuck, if it named the place before it caught up.
+        # Catch up before announcing the call, or the others would consider this worker stuck.
         self._arrive_at(place)
         self._journal.tell(place if blocks else "")
         if blocks:
             self._refuse_other_collective(place)
 
     def wait_for_all_to_save(self, place: str) -> None:
-        """Call this after `before_collective`, if that belongs to the save of a checkpoint.
+        """Wait until all workers have reached the same collective checkpoint save.
 
-        The backend would pair it with any other collective, and hang or mix their bytes.
+        Call this after `before_collective`. Without the wait, the backend could match the save with
+        any other collective, and then hang or mix up their data.
 
         Raises:
             UserError: another worker does not save.
@@ -133,7 +136,7 @@ class Progress:
                 raise self._stuck(peer, place)
 
     def _is_apart_at_save(self, peer: Worker) -> bool:
-        """Return whether `peer` or this worker has come to the other's last save without saving."""
+        """Return whether only one of `peer` and this worker took part in the latest save."""
         earlier, later = sorted((peer, self._own), key=lambda peer: peer.last_save)
         return earlier.last_save < later.last_save <= earlier.position.collectives
 
@@ -145,7 +148,7 @@ class Progress:
 
     @contextmanager
     def waiting_for_some(self, place: str) -> Iterator[None]:
-        """Within the block, the script waits for some of the workers, which has no position."""
+        """Mark a block in which the script waits for only a subset of the workers."""
         self._journal.tell(f"{_AMONG_SOME}{place}")
         try:
             yield
@@ -153,20 +156,23 @@ class Progress:
             self._journal.tell("")
 
     def leave_group(self) -> None:
-        """The script destroys its process group, and may go on alone for long."""
+        """Announce that the script is destroying its process group, though it may keep running."""
         self.announce_end(LEFT_GROUP)
 
     def announce_end(self, doing: str) -> None:
-        """Tell the others of `LEFT_GROUP` or `ENDED`, after the steps that they still need."""
-        # For the moment, the end counts as a collective. So workers that are all unsure of a step
-        # see that the others have come as far.
+        """Tell the other workers that this worker has left the group or ended its script.
+
+        `doing` is `LEFT_GROUP` or `ENDED`. Any skipped steps that peers need are run first.
+        """
+        # Temporarily count the end as a collective, so that workers that are all unsure whether a
+        # step was skipped can see that the others have reached the same position.
         with self.without_deadline(self.comm):
             self._arrive_at(doing)
         self._journal.advance(collectives=-1)
         self._journal.tell(doing)
 
     def wait_for_end_of_all(self) -> None:
-        """Wait as long as the others live, because their scripts may take any time; collective."""
+        """Wait without a timeout until every worker's script ends. All ranks must call this."""
         self._only_waits_for_ends = True
         with self.without_deadline(self.comm):
             for peer in self._journal.peers:
@@ -177,7 +183,7 @@ class Progress:
 
     @contextmanager
     def without_deadline(self, comm: Communicator) -> Iterator[None]:
-        """Within the block, `comm` waits as long as the other hosts answer."""
+        """Disable the timeout of `comm` within the block, as long as the other hosts respond."""
         timeout_seconds = comm.timeout_seconds
         try:
             with self._keepalive:
@@ -215,13 +221,13 @@ class Progress:
             )
 
     def while_waiting(self, what: str, begun: float) -> None:
-        """This worker has waited for others since `begun`; tell them, and look for the cause.
+        """Share this worker's position during a wait, and check whether it is deadlocked.
 
         Raises:
             UserError: the wait would never end.
             LostWorkerError: a host has vanished.
         """
-        # The threads of an exchange wait too, but they must not use the journal beside the script.
+        # Background threads also wait, but must not use the journal concurrently with the script.
         is_main = threading.current_thread() is threading.main_thread()
         if not (is_main or internals.is_in_backward()):
             return
@@ -256,12 +262,12 @@ class Progress:
             )
 
     def explain_failure(self) -> None:
-        """Raise a UserError if a collective has failed because a worker never came to it."""
+        """Raise a UserError if a collective failed because a worker never reached it."""
         self._journal.read()
         own = self._own.position
         for peer in self._journal.peers:
             is_absent = peer.position.collectives < own.collectives
-            # A worker that was further has stopped with the same diagnosis.
+            # A worker that was ahead has already stopped with the same diagnosis.
             has_missed = is_absent and (peer.has_left or peer.position.passes > own.passes)
             if has_missed or self._is_apart_at_save(peer):
                 raise self._stuck(peer, self._own.doing or "a collective") from None
@@ -281,7 +287,7 @@ class Progress:
                 raise self._stuck(peer, place)
 
     def _is_behind(self, peer: Worker) -> bool:
-        """Return whether `peer` lacks passes or steps that this worker has begun and needs."""
+        """Return whether `peer` has yet to start a backward pass or step that we depend on."""
         lacks_steps = self.skips.lacks_steps(peer.rank, self.comm.rank)
         return lacks_steps or peer.position.passes < self._own.position.passes
 
@@ -289,17 +295,17 @@ class Progress:
         return self.skips.lacks_steps(peer.rank, self.comm.rank, of_any_module=True)
 
     def _waits_for_us(self, peer: Worker) -> bool:
-        """Return whether `peer` is in a collective that this worker cannot reach without it."""
+        """Return whether `peer` is blocked in a collective that this worker can never reach."""
         is_in_collective = bool(peer.doing) and not peer.has_left
         if not is_in_collective or peer.position.collectives <= self._own.position.collectives:
             return False
         return self._own.doing == ENDED or self._is_behind(peer)
 
     def _may_wait_for_us(self, peer: Worker) -> bool:
-        """Return whether `peer` has skipped a step, and waits where it cannot catch up."""
+        """Return whether `peer` skipped a step and is blocked where it cannot catch up."""
         if peer.position.passes != self._own.position.passes or not self._has_skipped(peer):
             return False
-        # It may also be in the step of another module, which this worker has not begun.
+        # The peer may also be in another module's step, which this worker has not started.
         has_other_step = self.skips.lacks_steps(self.comm.rank, peer.rank)
         return has_other_step or bool(peer.doing and not peer.has_left and not self._own.doing)
 

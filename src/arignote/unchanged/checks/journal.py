@@ -1,8 +1,9 @@
-"""Each worker tells the others how far its script is, in notes that nobody waits for.
+"""Share each worker's progress through its script with the other workers, without blocking.
 
-DDP makes every worker run the same synchronizing backward passes and the same collectives. So their
-numbers are a `Position` that means the same on all workers. A note has its sender's position, what
-it does there, its last save, and the steps that it has begun since its last note.
+DDP makes every worker run the same synchronizing backward passes and the same collectives, so their
+counts form a `Position` that is comparable across workers. Each update (a *note*) contains the
+sender's position, its current activity, its last save, and the steps that it has started since its
+previous update. `desync.py` and `skips.py` use these updates.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ from arignote.comm.notes import Notes, Topic
 from arignote.unchanged.checks.stalls import ENDED, LEFT_GROUP
 
 STEP = "a step"
-"""Where a worker is if it is in no collective, and has not left. It sends nothing after `ENDED`."""
+"""The location of a worker that is in no collective and has not left the process group."""
 
 _MOST_STEPS = 8
 _SECONDS_APART = 0.25
-"""A running worker reports after so many steps or this time. Neither was measured; they only delay
-a warning, or a worker that has skipped a step under a periodic rule."""
+"""A running worker sends an update after this many steps or seconds. Neither is tuned; they only
+delay a warning, or the catching up of a worker that skipped a step under a periodic rule."""
 
 
 class Position(NamedTuple):
@@ -33,7 +34,7 @@ class Position(NamedTuple):
 
 
 class StepEntry(NamedTuple):
-    """One step of a module's rule."""
+    """A record of one step of a module's synchronization rule."""
 
     module: int
     number: int
@@ -43,26 +44,26 @@ class StepEntry(NamedTuple):
 
 @dataclass
 class Worker:
-    """What we know of this worker or of another one."""
+    """The last known progress of one worker, either this process or a peer."""
 
     rank: int
     position: Position
     doing: str = ""
-    """The collective in which it waits, `LEFT_GROUP`, `ENDED`, or nothing."""
+    """The collective that the worker is waiting in, `LEFT_GROUP`, `ENDED`, or an empty string."""
     last_save: int = 0
     """The number of its last collective that belonged to the save of a checkpoint."""
 
     @property
     def has_left(self) -> bool:
-        """Whether it will make no further step."""
+        """Whether the worker has destroyed its process group or finished its script."""
         return self.doing in (LEFT_GROUP, ENDED)
 
 
 class Journal:
-    """This worker's notes, and those of its peers.
+    """Sends this worker's progress updates and tracks the progress of its peers.
 
     Args:
-        on_step: it gets each step of each worker, this one's too, with that worker's rank.
+        on_step: called with the rank and the entry for every step of every worker.
     """
 
     def __init__(self, comm: Communicator, on_step: Callable[[int, StepEntry], None]) -> None:
@@ -76,25 +77,25 @@ class Journal:
         self._told: tuple[Position, str] | None = None
 
     def advance(self, *, passes: int = 0, collectives: int = 0) -> None:
-        """Move this worker's position."""
+        """Add to this worker's counts of backward passes and collectives."""
         last = self.own.position
         self.own.position = Position(last.passes + passes, last.collectives + collectives)
         self.own.doing = ""
 
     def add(self, step: StepEntry) -> None:
-        """Note a step of this worker."""
+        """Record a step of this worker, and send the recorded steps if an update is due."""
         self._on_step(self.own.rank, step)
         self._steps.append(step)
         if len(self._steps) >= _MOST_STEPS or time.monotonic() - self._sent_at > _SECONDS_APART:
             self.exchange()
 
     def tell(self, doing: str) -> None:
-        """Tell the others at once what this worker does."""
+        """Set this worker's current activity and send it to the other workers immediately."""
         self.own.doing = doing
         self.exchange()
 
     def exchange(self) -> None:
-        """Send what is new, if anything is, and read what has arrived; it never waits."""
+        """Send any new progress and read the updates that have arrived, without blocking."""
         self._sent_at = time.monotonic()
         state = self.own.position, self.own.doing
         if self._steps or state != self._told:
@@ -104,7 +105,7 @@ class Journal:
         self.read()
 
     def read(self) -> None:
-        """Take in the notes that have arrived."""
+        """Apply the progress updates that have arrived from other workers."""
         self.notes.poll()
         for peer in self.peers:
             while note := self.notes.take(peer.rank):
@@ -114,6 +115,6 @@ class Journal:
                     self._on_step(peer.rank, StepEntry(module, number, rate, Position(*at)))
 
     def wait_for(self, peer: Worker, what: str) -> None:
-        """Wait for the next note of `peer`; see `Notes.wait`."""
+        """Block until the next progress update from `peer` arrives, and apply it."""
         self.notes.wait(peer.rank, what)
         self.read()

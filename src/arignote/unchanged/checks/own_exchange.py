@@ -1,15 +1,16 @@
-"""Follow a script that has no DDP, and may average its gradients with collectives of its own.
+"""Detect scripts that do not use DDP but average their gradients with their own collectives.
 
-A rule cannot act on such a script, but its run is a good one if its workers exchange tensors, and
-have the same weights. Our launcher compares those (`base/weight_marks.py`). Either sample will do:
+A synchronization rule has no effect on such a script, but the run is still valid if the workers
+exchange tensors and end up with the same weights. The launcher compares samples of the weights
+(`base/weight_marks.py`). It is enough for either of two samples to match:
 
-- That before the last step, if the collectives have carried more than metrics since the step
-  before. The gradients may be compressed, and one worker may change its weights after the training.
-- That at the end, if the collectives have ever carried as much as the gradients between two steps.
-  The script may average its weights only now and then.
+- The sample before the last step, if the collectives carried more than metrics since the previous
+  step. The gradients may be compressed, and one worker may change its weights after training.
+- The sample at exit, if the collectives ever carried as much data as the gradients between two
+  steps. The script may average its weights only occasionally.
 
-Equal weights alone prove nothing. Workers with the same seed and data have them too, and so do
-those that load one checkpoint at the end.
+Equal weights alone prove nothing: workers also have equal weights if they use the same seed and
+data, or load the same checkpoint at the end.
 """
 
 from __future__ import annotations
@@ -30,35 +31,35 @@ from arignote.unchanged.unsupported import rule_option, sharding
 
 _NEARLY_ALL = 0.9
 _MANY_ELEMENTS = 4096
-"""So many elements are more than metrics."""
+"""Collectives with at least this many elements carry more than just metrics."""
 _TENSORS = 8
-"""We sample the smallest so many, since we keep them alive until the script ends."""
+"""How many tensors are sampled. We pick the smallest, because we keep them alive until exit."""
 _MOST_OTHER_STEPS = 8
-"""We follow one optimizer, until others have made so many steps without it."""
+"""We track one optimizer until other optimizers have taken this many steps without it."""
 
 
 class OwnExchange:
-    """Call its methods until a rule has taken a model over."""
+    """Watches a script's collectives and optimizer steps for manual gradient averaging."""
 
     def __init__(self) -> None:
         self._optimizer: weakref.ref[Optimizer] | None = None
         self._other_steps = 0
         self._weights: list[Tensor] = []
         self._samples: list[Tensor] = []
-        """Those before the first and before the last step. They stay on the device."""
+        """The weight samples before the first and the latest step. They stay on the device."""
         self._carried = 0
         self._has_carried_many = False
         self._has_carried_all = False
 
     def note_collective(self, collective: Collective) -> None:
-        """The script calls a collective."""
-        # Workers that train alone may begin with worker 0's weights too.
+        """Count the tensor elements in a collective that the script calls."""
+        # Ignore an initial broadcast, since workers that train separately may also start with one.
         is_of_start = self._optimizer is None and "reduce" not in collective.name
         if not is_of_start and (payload := payload_of(collective, 1)):
             self._carried += payload.elements
 
     def before_step(self, optimizer: Optimizer) -> None:
-        """An optimizer makes a step."""
+        """Sample the weights before an optimizer step, and check how much data was exchanged."""
         # FSDP has its own exchange, and a load may make a step only to create the state.
         if of_process.rank is None or sharding.meshes or is_creating_state(optimizer):
             return
@@ -74,7 +75,7 @@ class OwnExchange:
         self._take_sample()
 
     def at_exit(self) -> None:
-        """Tell the launcher of the weights."""
+        """Report the weight samples to the launcher, which compares them across workers."""
         if not self._samples or of_process.rank is None:
             return
         first = self._samples[0]

@@ -1,4 +1,4 @@
-"""What one of the script's collectives carries, according to its name and its arguments."""
+"""Work out which tensors a script's collective call sends and overwrites, and their size."""
 
 from __future__ import annotations
 
@@ -26,21 +26,21 @@ _OUTPUTS = ("tensor_list", "output_tensor")
 
 
 class Payload(NamedTuple):
-    """The tensors of one call, on this worker."""
+    """The tensors that one collective call reads and writes on this worker."""
 
     is_sum: bool
-    """Whether the workers' tensors are reduced, and not only handed over."""
+    """Whether the workers' tensors are reduced, rather than only copied."""
     given: list[Tensor]
     """What this worker contributes."""
     written: list[Tensor]
     """The script's tensors that a gather or a broadcast overwrites."""
     elements: int
-    """Those of the whole: of a sum before it is scattered, and of all parts of a gather."""
+    """The element count of the full result, before any scatter and including all gathered parts."""
     size_bytes: int
 
 
 def payload_of(collective: Collective, workers: int) -> Payload | None:
-    """Return None if the call has no tensors, as a barrier, or has objects in their place."""
+    """Return the tensors and size of a collective call, or None if it has no tensor inputs."""
     name = collective.name
     arguments = collective.arguments
     inputs = _tensors(arguments, _INPUTS)
@@ -63,7 +63,7 @@ def payload_of(collective: Collective, workers: int) -> Payload | None:
 
 
 def dense_values(tensor: Tensor) -> Tensor:
-    """Return what a worker really has of a tensor that may be sparse or sharded."""
+    """Return the locally stored values of a tensor that may be sparse or sharded."""
     tensor = local_tensor(tensor)
     return internals.sparse_parts(tensor)[1] if tensor.is_sparse else tensor
 

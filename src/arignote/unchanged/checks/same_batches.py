@@ -1,8 +1,8 @@
-"""Say once if two workers train on the same batches, as after a sampler that takes LOCAL_RANK.
+"""Warn if two workers train on the same batches, for example because a sampler uses LOCAL_RANK.
 
-Each worker samples the inputs of its first forward passes, and sends their checksums to worker 0 in
-one note. So nobody waits, neither for a worker nor for a GPU. Inputs that hardly change say nothing
-about the batches, since the targets may differ.
+Each worker samples the inputs of its first forward passes and sends their checksums to worker 0 in
+one message. The check never blocks on another worker or on a GPU. Inputs that hardly change are
+ignored, because the targets may still differ.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ PASSES = 8
 _LEAST_DISTINCT = 3
 """A constant input has two checksums if the last batch of an epoch is smaller."""
 _ELEMENTS = 4096
-"""That many of each tensor, so that padding or a common prompt cannot fill the sample."""
+"""Elements sampled per tensor, enough that padding or a shared prompt cannot fill the sample."""
 _MOST_DEPTH = 6
 _is_over = False
 _patches: list[internals.Holder] = []
 
 
 def watch_wrappers() -> None:
-    """See the inputs of the script's DDP modules."""
+    """Patch DDP so that the inputs of its forward passes are checked for duplicate batches."""
     if can_replace_reducer():
         _patches.append(reducer.patch_of_inputs(_before_wrapper).hold())
 
@@ -52,7 +52,7 @@ def _before_wrapper(ddp: Any, inputs: Any) -> None:
 
 
 def before_forward(module: torch.nn.Module, inputs: Any) -> None:
-    """A model that all workers train gets these inputs."""
+    """Check the inputs of a forward pass for batches that are duplicated across workers."""
     global _is_over
     trains = module.training and torch.is_grad_enabled()
     if trains and not _is_over and of_process.rank is not None:
@@ -74,7 +74,7 @@ def _check() -> InputCheck | None:
 
 
 class InputCheck:
-    """Compares the first inputs of all workers, whichever of their models get them."""
+    """Compares the first training inputs of all workers to detect duplicate batches."""
 
     def __init__(self, workers: Communicator) -> None:
         from arignote.comm.notes import Notes, Topic
@@ -82,13 +82,13 @@ class InputCheck:
         self._workers = workers
         self._notes = Notes(workers, Topic.INPUTS)
         self._passes: list[list[Reading | str] | None] = []
-        """The samples of each pass; None if we cannot look into its inputs."""
+        """The samples of each forward pass, or None if its inputs cannot be inspected."""
         self._checksums: dict[int, list[int]] = {}
-        """By rank. They are empty for a worker with inputs that we cannot look into."""
+        """The checksums by rank. The list is empty if a worker's inputs cannot be inspected."""
         self._has_ended = False
 
     def note(self, inputs: Any) -> bool:
-        """Sample or compare, and return whether this worker has done its part."""
+        """Sample the inputs of a forward pass, and return whether this worker's check is done."""
         from arignote.base import accelerator
 
         leaves = list(_leaves(inputs, _MOST_DEPTH))
@@ -101,7 +101,7 @@ class InputCheck:
         return self._has_ended
 
     def compare(self) -> None:
-        """Send or compare the checksums, once the samples have reached the host."""
+        """Send the input checksums to worker 0, or compare them on worker 0, once ready."""
         rank = self._workers.rank
         if self._has_ended or len(self._passes) < PASSES:
             return
@@ -133,7 +133,7 @@ class InputCheck:
 
 
 def first_equal_pair(checksums: Sequence[Sequence[int]]) -> tuple[int, int] | None:
-    """Return the lowest ranks whose inputs are equal in each pass, although they change."""
+    """Return the first two ranks whose input checksums match and vary over time, or None."""
     for rank, own in enumerate(checksums):
         if len(set(own)) >= _LEAST_DISTINCT and (first := checksums.index(own)) != rank:
             return first, rank
@@ -141,7 +141,7 @@ def first_equal_pair(checksums: Sequence[Sequence[int]]) -> tuple[int, int] | No
 
 
 def _leaves(value: Any, depth: int) -> Iterator[Any]:
-    """Yield the parts of an input. Single numbers are left out, since they may count the steps."""
+    """Yield the leaves of a nested input, except scalars, which may just be step counters."""
     if isinstance(value, Tensor):
         is_plain = value.layout == torch.strided and not internals.is_wrapper(value)
         if not is_plain or value.is_nested or value.is_meta or value.is_quantized:
@@ -163,7 +163,7 @@ def _samples_of(leaves: Sequence[Any]) -> list[Reading | str] | None:
 
     if not all(isinstance(leaf, Tensor | str) for leaf in leaves):
         return None
-    # Torch lacks some kernels for rare dtypes. A subclass would act on each of our operations.
+    # Torch has no kernels for some rare dtypes. A subclass would intercept our operations.
     with suppress(RuntimeError):
         return [
             leaf if isinstance(leaf, str) else Reading(sample(leaf.as_subclass(Tensor), _ELEMENTS))

@@ -1,11 +1,11 @@
-"""Refuse an optimizer that divides its work among the workers, if their gradients differ.
+"""Reject optimizers that shard their update across workers when gradients are not averaged.
 
 Under DDP all workers have the same gradients, so each may compute a part of the update and send it
 to the others, as distributed Muon and ZeRO do. If the gradients are not averaged, each weight then
 learns from one worker's samples.
 
-Other optimizers communicate rightly: they average the gradients themselves, or share a norm or a
-preconditioner. So we look at what a step with collectives has done. It has divided its work if
+Other optimizers communicate safely: they average the gradients themselves, or share a norm or a
+preconditioner. So we inspect the effect of a step that calls collectives. The update is sharded if
 
 1. some weights got the same update on all workers, although their gradients differed,
 2. the collectives carried enough elements for that update, and
@@ -47,27 +47,27 @@ if TYPE_CHECKING:
 # No measurement set these numbers. tests/unchanged/ddp/user_scripts/communicating.py has
 # scripts on both sides of them.
 _QUIET_STEPS = 16
-"""After so many steps without a collective, we stop preparing for a look."""
+"""After this many steps without a collective, we stop sampling weights for a comparison."""
 _TOLERANCE = 1e-3
 """Updates are the same if they differ by less than this part of their norm."""
 _SMALL = 1 / 8
 """Less than this part of the update's elements are norms, losses or shapes."""
 _BY_CHANCE = 1 / 64
-"""So small a part of the updates may be equal by chance, as the signs of a short tensor can be."""
+"""This fraction of the updates may match by chance, as the signs of a short tensor can."""
 _DESCRIPTION = 32
-"""A worker needs at most so many integers or bytes for the shape and the owner of a tensor."""
+"""The most integers or bytes that a worker needs to describe a tensor's shape and owner."""
 _WHOLE = 0.9
-"""A worker that sums its gradient has all of its entries there, but for those that underflow."""
+"""A worker that all-reduces its gradient sends this fraction of it; the rest may underflow."""
 _COVERED = 0.7
 _SHARED = 1 / 16
-"""If each worker fills its own part of a sum, they fill most places together, and hardly any twice.
-Masks that fill as many places overlap more."""
+"""If each worker fills its own part of a sum, most positions are covered and hardly any twice.
+Sparsity masks that cover as many positions overlap more."""
 _MARKS = 256
-"""We compare so many places of each sum."""
+"""The number of positions that are compared in each summed tensor."""
 
 
 class Verdict(Enum):
-    """Whether a step has divided its work."""
+    """Whether an optimizer step sharded its update across the workers."""
 
     NO = auto()
     MAYBE = auto()
@@ -76,24 +76,24 @@ class Verdict(Enum):
 
 @dataclass
 class Carried:
-    """The elements in one worker's collectives."""
+    """Counts of the tensor elements that one worker passed to collectives during a step."""
 
     summed: int = 0
-    """Those of all sums since the backward pass began, because hooks may average gradients too."""
+    """Elements of all reductions since the backward pass began, as hooks may average gradients."""
     filled: int = 0
     """How many of them were not zero on this worker."""
     marks: list[tuple[int, str]] = field(default_factory=list)
     """For each summed tensor, a stride, and a 1 for each nonzero element at that stride."""
     hidden: int = 0
-    """Those in which gradients could come unseen: indices, bytes, sends, and calls of subgroups."""
+    """Elements that could conceal gradients: indices, bytes, sends, and calls on subgroups."""
     handed: int = 0
-    """The floats of the other collectives within the update."""
+    """Floating-point elements of the non-reducing collectives within the update."""
     own: int = 0
     """How many of them came from this worker, and could be gradients."""
 
 
 class Update(NamedTuple):
-    """What a step has done to one tensor on one worker, judged by some of its elements."""
+    """A summary of how an optimizer step changed one parameter on one worker."""
 
     elements: int
     nonzero_gradient: int
@@ -105,7 +105,10 @@ class Update(NamedTuple):
 
 
 class Report(NamedTuple):
-    """One worker's step. Under FSDP a replica is a host, and each of its workers has a shard."""
+    """One worker's collective traffic and parameter updates during an optimizer step.
+
+    Under FSDP, a replica is a host, and each worker of that host has one shard.
+    """
 
     replica: int
     shard: int
@@ -114,7 +117,7 @@ class Report(NamedTuple):
 
 
 def verdict_of(reports: Sequence[Report]) -> Verdict:
-    """Return whether the three conditions at the top of this file hold."""
+    """Decide from all workers' reports whether the optimizer sharded its update."""
     by_shard = defaultdict(list)
     for report in reports:
         by_shard[report.shard].append(report)
@@ -140,8 +143,8 @@ def verdict_of(reports: Sequence[Report]) -> Verdict:
     )
     descriptions = _DESCRIPTION * len(reports) * len(reports[0].updates)
     may_be_hidden = hidden > min(_SMALL * common, descriptions) or (hidden and sent_all)
-    # Parts may be padded, at worst with one tensor for each worker. If there is far more, the
-    # collectives serve something else, and a few updates are equal by chance, as signs can be.
+    # Shards may be padded, at worst by one tensor per worker. If there is far more data, the
+    # collectives have another purpose, and a few updates match by chance, as signs can.
     padding = 2 * len(reports)
     if summed >= common:
         has_gaps = any(filled[replica] < _WHOLE * gradient[replica] for replica in gradient)
@@ -153,7 +156,7 @@ def verdict_of(reports: Sequence[Report]) -> Verdict:
         rest = common - summed
         is_enough = any(rest <= count <= padding * rest for count in (handed, hidden))
         is_suspect = is_enough and min(own.values()) < rest
-        # If all weights are handed over, large sums may have had their gradients in a short form.
+        # If all weights are sent, large sums may have carried their gradients in compressed form.
         may_be_summed = summed > _SMALL * common and handed >= common
         is_sure = _BY_CHANCE * common < rest <= handed and not may_be_summed
     if not is_suspect:
@@ -162,7 +165,7 @@ def verdict_of(reports: Sequence[Report]) -> Verdict:
 
 
 def _filled_twice(reports: Sequence[Report]) -> int:
-    """Estimate at how many places of the sums several workers had something other than zero."""
+    """Estimate how many positions of the summed tensors were nonzero on more than one worker."""
     total = 0
     for marks in zip(*(report.carried.marks for report in reports), strict=False):
         places = zip(*(text for _, text in marks), strict=False)
@@ -171,7 +174,7 @@ def _filled_twice(reports: Sequence[Report]) -> int:
 
 
 def _is_common(updates: Sequence[Update]) -> bool:
-    """Return whether different gradients have led to the same update."""
+    """Return whether all workers got the same update although their gradients differed."""
     norm = updates[0].change[0]
     if not norm or len({update.gradient for update in updates}) == 1:
         return False
@@ -183,11 +186,11 @@ def _is_common(updates: Sequence[Update]) -> bool:
 
 
 class DividedUpdates:
-    """Follows the steps of all optimizers of a process.
+    """Watches all optimizers of a process and detects updates that are sharded across workers.
 
     Args:
-        comm: has all workers.
-        sessions: returns those whose rules exchange weights, in the same order on all workers.
+        comm: a communicator that includes all workers.
+        sessions: returns the sessions whose rules exchange weights, in the same order on all ranks.
     """
 
     def __init__(self, comm: Communicator, sessions: Callable[[], list[Session]]) -> None:
@@ -207,26 +210,26 @@ class DividedUpdates:
         self._gradients: list[tuple[int, int]] = []
 
     def on_pass(self) -> None:
-        """A backward pass begins."""
+        """Reset the traffic counts at the start of the first backward pass after an update."""
         if self._has_updated:
             self._has_updated = False
             self._carried = Carried()
 
     def after_backward(self) -> None:
-        """A backward pass has ended. If a closure has made it, the real update begins only now."""
+        """Restart the tracking of an update after a backward pass within an optimizer closure."""
         if self._place:
             self._forget_update()
         if self._weights:
             self._read_gradients()
 
     def before_update(self) -> None:
-        """An optimizer's step begins."""
+        """Sample the weights and gradients before an optimizer step, if a comparison is due."""
         if self._looks_for and not self._is_updating():
             self._weights = self._read_weights()
             self._read_gradients()
 
     def note(self, name: str, payload: Payload, place: Callable[[], str]) -> None:
-        """A collective of all workers begins."""
+        """Count the tensor elements in a collective that involves all workers."""
         carried = self._carried
         is_updating = self._is_updating()
         if payload.is_sum:
@@ -247,7 +250,7 @@ class DividedUpdates:
                 carried.hidden += payload.elements
         # All workers must count the same steps, and only these calls have one size on all.
         is_alike = name.startswith(("all_reduce", "all_gather", "broadcast"))
-        # Beside a sum that averages some gradients, the division is in the other call.
+        # If a sum averages some of the gradients, the sharding is in the other collective.
         weight = not payload.is_sum and payload.elements > _DESCRIPTION, payload.elements
         if (
             is_updating
@@ -259,14 +262,16 @@ class DividedUpdates:
             self._place = place()
 
     def note_among_some(self, payload: Payload) -> None:
-        """A send begins, or a collective of some of the workers."""
+        """Count the tensor elements in a point-to-point send or a collective on a subgroup."""
         self._carried.hidden += payload.elements
 
     def after_update(self, optimizer: torch.optim.Optimizer) -> None:
-        """An optimizer has changed the weights; collective if it has called a collective itself.
+        """Check whether the optimizer step that just ended sharded its update across workers.
+
+        All ranks must call this if the step called a collective.
 
         Raises:
-            UserError: it divides its work.
+            UserError: the optimizer shards its update.
         """
         self._has_updated = True
         if not (self._place or self._looks_for) or self._is_updating():
@@ -310,7 +315,7 @@ class DividedUpdates:
         return [parameter for session in self._sessions() for parameter in session.replica.trained]
 
     def _are_weights(self, tensors: Sequence[Tensor]) -> bool:
-        """Return whether one of them is a weight, or a part of one."""
+        """Return whether any of `tensors` shares its storage with a trainable parameter."""
         return not _storages(self._trained()).isdisjoint(_storages(tensors))
 
     def _read_weights(self) -> list[Tensor]:
@@ -323,7 +328,7 @@ class DividedUpdates:
             self._gradients.append((_nonzero(values), checksum_of([_sample(values)])))
 
     def _compare(self) -> Verdict:
-        """Return whether this step has divided its work; collective."""
+        """Decide from all workers' reports if this step was sharded. All ranks must call this."""
         comm = self._sessions()[0].comm
         own = [comm.rank, comm.peers[0].rank, astuple(self._carried), self._updates()]
         everyone: list[Any] = self._comm.allgather_object(own, "the comparison of the updates")
@@ -350,7 +355,7 @@ class DividedUpdates:
 
 
 def _is_due(step: int) -> bool:
-    """Only steps with collectives count. The first one shows only afterward that it had any."""
+    """Return whether this step should be checked for sharding. The first step never is."""
     return step > 1 and schedule.is_due(step)
 
 

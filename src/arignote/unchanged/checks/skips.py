@@ -1,9 +1,11 @@
-"""Make up for a step that this worker has skipped, under a rule that waits for all in its rounds.
+"""Keep workers in sync when one of them skips an optimizer step that the others take.
 
-`trickle` needs none of this (`rules/slots.py`). The other rules run without an update. A worker
-cannot tell a skipped step from an accumulation by itself. So where a step may be missing, and the
-script does something else than the last time, it waits until the journal shows whether the others
-have made one.
+Under a rule that waits for all workers in each round, the worker that skipped the step runs the
+rule without a weight update. `trickle` does not need this (see `rules/slots.py`).
+
+A worker cannot distinguish a skipped step from gradient accumulation by itself. So when a step may
+be missing and the script deviates from its previous behavior, the worker waits until the journal
+shows whether the others took a step.
 """
 
 from __future__ import annotations
@@ -20,8 +22,8 @@ from arignote.unchanged.checks.stalls import LEFT_GROUP
 _MOST_COUNTED = 64
 """Longer runs of passes or collectives count as one situation, which only bounds the memory."""
 MakeStep = Callable[[Callable[[int], None]], None]
-"""It runs a module's rule without an update, and so the rules of modules with the same optimizer.
-Before that, it passes the numbers of those other modules to its argument, which counts the step."""
+"""Runs the rule without a weight update, for a module and all modules that share its optimizer.
+It first passes the numbers of those other modules to its argument, which counts the step."""
 
 
 @dataclass
@@ -32,7 +34,7 @@ class _Module:
 
 
 class Skips:
-    """Follows the modules that were added, by their numbers, and ignores the others."""
+    """Detects optimizer steps that this worker skipped, and runs the rule to make up for them."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
@@ -48,22 +50,22 @@ class Skips:
         self._may_have_skipped = False
 
     def add(self, module: int, make_step: MakeStep) -> None:
-        """Follow a further module."""
+        """Start tracking a module; `make_step` runs its rule without a weight update."""
         self._modules[module] = _Module(weakref.WeakMethod(make_step))
 
     def on_step(self, rank: int, step: StepEntry) -> None:
-        """The journal has a step of any worker."""
+        """Record a step that any worker, including this one, has started."""
         self._steps[rank, step.module] = step.number
         if rank != self._rank:
             self._unmatched[rank].append(step)
 
     def lacks_steps(self, rank: int, other: int, *, of_any_module: bool = False) -> bool:
-        """Return whether worker `rank` lacks a step that worker `other` has begun."""
+        """Return whether worker `rank` has yet to start a step that worker `other` has started."""
         modules = {module for _, module in self._steps} if of_any_module else self._modules
         return any(self._steps[rank, module] < self._steps[other, module] for module in modules)
 
     def on_pass(self, module: int) -> None:
-        """A synchronizing backward pass reaches a module. No rule may run now, so we take note."""
+        """Record a synchronizing backward pass, and flag a step that may have been skipped."""
         if module in self._modules:
             # One pass may reach several modules, so only this module's own step can be missing.
             if self._modules[module].open_passes:
@@ -72,7 +74,7 @@ class Skips:
         self._collectives_since_pass = 0
 
     def before_step(self, module: int) -> None:
-        """An optimizer's step begins."""
+        """Make up for any skipped steps before an optimizer step begins."""
         if not self._modules:
             # The rule has slots, so no step of another worker is ever made up for.
             for steps in self._unmatched.values():
@@ -83,14 +85,17 @@ class Skips:
         self._catch_up(STEP)
 
     def after_rule(self, module: int) -> None:
-        """The module's step has ended. The passes of its closure belonged to it too."""
+        """Record that the module's step has ended, including its closure's backward passes."""
         if module in self._modules:
             self._modules[module].open_passes = 0
             self._stepped_last = module
 
     def before_collective(self, place: str) -> None:
-        """The script calls a collective or ends, and the journal's position includes that."""
-        # The script may go on alone for long, so a wait is only worth it if a step usually follows.
+        """Make up for any skipped steps before the script calls a collective or ends.
+
+        The journal's position must already include this call.
+        """
+        # The script may continue alone for a long time, so wait only if a step usually follows.
         if place != LEFT_GROUP or self._last_time.get(self._situation(), "").startswith(STEP):
             self._note(place)
         self._collectives_since_pass += 1
@@ -103,7 +108,7 @@ class Skips:
         return self._stepped_last, *(min(count, _MOST_COUNTED) for count in counts)
 
     def _note(self, event: str, stepping: int | None = None) -> None:
-        """Compare what the script does now with the last time, if a step may be missing."""
+        """Flag a possibly skipped step if the script deviates from its previous behavior."""
         without_step = {number for number, module in self._modules.items() if module.open_passes}
         if not without_step:
             return
@@ -118,7 +123,7 @@ class Skips:
             self._last_time[situation] = event
 
     def _catch_up(self, what: str) -> None:
-        """Run the rules for the steps that other workers have begun before this position."""
+        """Run the rules for the steps that other workers have taken but this worker skipped."""
         journal = self._journal
         if self._may_have_skipped:
             self._may_have_skipped = False

@@ -1,12 +1,12 @@
-"""Say who waits for whom, under every rule and wherever the wait lies.
+"""Report long waits between workers, showing which worker is waiting for which, and where.
 
-All workers begin the same backward passes and collectives in the same order, so each counts these
-*calls*. If a worker begins none for long, its thread asks the other workers' threads where they
-are. We do not look for the wait itself, because on a GPU it lies wherever the script next reads a
-value. A step sends no message for this.
+All workers start the same backward passes and collectives in the same order, so each worker counts
+these *calls*. If a worker starts no call for a long time, its watchdog thread asks the other
+workers' threads where they are. We do not look for the wait itself, because on a GPU it occurs
+wherever the script next reads a value. A normal step sends no messages for this check.
 
-Under qsgd, the line also says if the scripts have gone different ways. Under a rule with a session,
-`desync.py` stops such a run. A wait that it or a communicator has named gets no second line here.
+Under qsgd, the message also reports mismatched calls. Under the other rules, `desync.py` stops such
+a run. A wait that `desync.py` or a communicator has reported is not reported again.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ PASS, BUFFERS, CONSTRUCTOR = "a backward pass", "DDP's forward pass", "DDP's con
 LEFT_GROUP, ENDED = "destroy_process_group", "the end of its script"
 EXCHANGE = "the rule's exchange"
 _LEFT_LOOP = "One of these workers has probably left its training loop early."
-"""The names of calls, beside those of the collectives. `BUFFERS` and `EXCHANGE` are not counted."""
+"""The names of calls other than collectives. `BUFFERS` and `EXCHANGE` are not counted."""
 SPEAK_SECONDS = 30.0
-"""A wait gets a line after this time. We begin to ask after a third of it."""
+"""A wait is reported after this time. We start querying the other workers after a third of it."""
 _LATER = 4
-"""The same wait, as for each evaluation, gets another line if it is this many times as long."""
+"""A recurring wait, such as for each evaluation, is reported again once it is this much longer."""
 _LOOKS, _QUESTIONS = 60, 6
 """How often the thread looks and asks within `SPEAK_SECONDS`."""
 _UNANSWERED = 4
@@ -45,16 +45,16 @@ _UNANSWERED = 4
 _NOTE_SECONDS = 1.0
 """A worker's last note may arrive this much later than the end of its connections."""
 _POLL_SECONDS = 1.0
-"""A wait of our communicators shows itself more often than this."""
+"""Our communicators report an ongoing wait more often than this."""
 _KEPT_CALLS = 4096
 
 
 class Position(NamedTuple):
-    """Where a worker is."""
+    """A worker's progress through its script: its call counts and its current location."""
 
     calls: int
     name: str
-    """That of the last call which it has begun."""
+    """The name of the last call that the worker has started."""
     passes: int
     inside: str = ""
     """The call that has not returned, whether it is counted or not."""
@@ -65,16 +65,19 @@ class Position(NamedTuple):
 
     @property
     def distance(self) -> int:
-        """How far it has come."""
+        """The number of collective calls and backward passes that the worker has started."""
         return self.calls + self.session_passes
 
     @property
     def has_left(self) -> bool:
-        """Whether it will make no further call."""
+        """Whether the worker has destroyed its process group or finished its script."""
         return self.name in (LEFT_GROUP, ENDED)
 
     def place(self, *, may_compute: bool = False) -> str:
-        """Name its last call and its line. Unless it is within that call, it `may_compute`."""
+        """Describe the worker's location as a call name and a line of the script.
+
+        With `may_compute`, a call that has already returned is left out.
+        """
         is_past = (may_compute or self.session_passes) and not self.has_left
         name = self.inside or ("" if is_past else self.name)
         return f"{name} ({self.line})" if name and self.line else name or self.line or "its start"
@@ -83,12 +86,12 @@ class Position(NamedTuple):
 def parted(
     rank: int, positions: Mapping[int, Position], calls: Mapping[int, str], names: Sequence[str]
 ) -> str:
-    """Return the line if another worker has made a call that does not match this worker's.
+    """Return a message if another worker's calls do not match this worker's, otherwise "".
 
     Args:
-        positions: those that are known, by rank; this worker's is among them.
-        calls: the names of this worker's last calls, by their numbers.
-        names: how to call each worker.
+        positions: the known positions by rank, including this worker's.
+        calls: the names of this worker's recent calls, by call number.
+        names: the display name of each worker.
     """
     own = positions[rank]
     for other, theirs in sorted(positions.items()):
@@ -111,7 +114,7 @@ def parted(
 
 
 def awaited(rank: int, positions: Mapping[int, Position], names: Sequence[str]) -> str:
-    """Return what this worker waits for; it is empty if we know of no wait. See `parted`."""
+    """Describe what this worker is waiting for, or return "" if no wait is known."""
     own = positions[rank]
     ordered = sorted(positions.items())
     late = [other for other, theirs in ordered if theirs.distance < own.distance]
@@ -130,7 +133,7 @@ def awaited(rank: int, positions: Mapping[int, Position], names: Sequence[str]) 
 
 
 def _another_speaks(rank: int, positions: Mapping[int, Position]) -> bool:
-    """Of the workers that have come equally far, and wait, the lowest one speaks."""
+    """Return whether a lower-ranked worker is also waiting and will report the stall instead."""
     own = positions[rank]
     return any(
         other < rank
@@ -142,14 +145,14 @@ def _another_speaks(rank: int, positions: Mapping[int, Position]) -> bool:
 
 
 class StallWatch:
-    """Counts this worker's calls, and has the thread that asks and answers.
+    """Counts this worker's collective calls, and runs a watchdog thread that reports stalls.
 
     Args:
-        workers: a communicator that serves nothing else.
-        line_in: returns the line of the script in a stack.
+        workers: a communicator that is not used for anything else.
+        line_in: returns the script's current line, given a stack frame.
 
     Attributes:
-        session_passes: returns that number, so that a session's step needs no call for us.
+        session_passes: returns the number of backward passes that `desync.py` has counted.
     """
 
     def __init__(self, workers: Communicator, line_in: Callable[[FrameType | None], str]) -> None:
@@ -162,7 +165,7 @@ class StallWatch:
             for peer in workers.peers
         ]
         self._asks_in_calls = not (workers.uses_gloo or accelerator.available())
-        """MPI may warn of a question to a worker that has ended. On CPUs, waits lie in calls."""
+        """MPI may warn about a query to an exited worker. On CPUs, waits are always in calls."""
         self._calls = deque([(0, "")], _KEPT_CALLS)
         self._passes = 0
         self.session_passes: Callable[[], int] = lambda: 0
@@ -171,7 +174,7 @@ class StallWatch:
         """When a call has last begun or returned."""
         self._exchanges_until = self._said_at = 0.0
         self._lock = threading.Lock()
-        """It guards all that follows."""
+        """Guards all of the attributes below."""
         self._notes = Notes(workers, Topic.STALLS)
         self._answers: dict[int, tuple[float, Position]] = {}
         """When each other worker has last said where it is."""
@@ -186,34 +189,34 @@ class StallWatch:
         self._thread = threading.Thread(target=self._watch, name="stalls", daemon=True)
 
     def start(self) -> None:
-        """Start the thread, which ends before this worker leaves the run."""
+        """Start the watchdog thread, which is stopped when the process exits."""
         self._thread.start()
         atexit.register(self.stop)
         diagnosis.speaks_instead = self._takes_wait
 
     def stop(self) -> None:
-        """End the thread."""
+        """Stop the watchdog thread and wait for it to finish."""
         self._is_over.set()
         self._thread.join()
 
     def begin(self, name: str) -> None:
-        """Count a call that all workers make."""
+        """Count a collective or backward pass that all workers are expected to start."""
         self._passes += name == PASS
         self._calls.append((self._calls[-1][0] + 1, name))
         self._since = time.monotonic()
 
     def leave(self, name: str = ENDED) -> None:
-        """Tell the others that this worker makes no further call."""
+        """Tell the other workers that this worker will make no more collective calls."""
         self._has_raised = sys.exc_info()[1] is not None
         if self._calls[-1][1] not in (LEFT_GROUP, ENDED):
             self.begin(name)
-        # MPI's waits notice an end, and it warns of unread notes.
+        # MPI detects an exited worker by itself, and would warn about unread messages.
         if not self._has_raised and self._workers.uses_gloo:
             with self._lock:
                 self._notes.send(self._workers.others, [None, self._position()])
 
     def run(self, name: str, call: Callable[[], T]) -> T:
-        """Return `call()`, in which this worker may wait for others."""
+        """Run `call`, which may block on other workers, and track it under `name`."""
         if self.inside:
             return call()
         self.inside, self._since = name, time.monotonic()
@@ -226,7 +229,7 @@ class StallWatch:
             self.inside, self._since = "", time.monotonic()
 
     def _takes_wait(self, begun: float) -> bool:
-        """Learn of a wait within our communicators, and return whether we will name it."""
+        """Record a wait in one of our communicators; return whether the watchdog reports it."""
         is_main = threading.current_thread() is threading.main_thread()
         if self._is_over.is_set() or self._calls[-1][1] in (LEFT_GROUP, ENDED):
             return False
@@ -238,7 +241,7 @@ class StallWatch:
         return self.inside or (EXCHANGE if time.monotonic() < self._exchanges_until else "")
 
     def _explain_failure(self, error: Exception) -> None:
-        """The backends only say that a connection was closed or aborted, or has timed out."""
+        """Check whether mismatched collectives caused a generic connection or timeout error."""
         from arignote.base import failure
 
         is_lost = isinstance(error, LostWorkerError) or failure.has_lost_peer(str(error))
@@ -254,7 +257,7 @@ class StallWatch:
             time.sleep(_NOTE_SECONDS / _LOOKS)
 
     def _keep_cause(self, line: str) -> None:
-        """On a GPU, the error that follows may be raised anywhere, and must end with this line."""
+        """Store the cause of the stall, so that any error that follows can report it."""
         from arignote.base import failure
 
         self._cause = self._cause or line
@@ -272,13 +275,13 @@ class StallWatch:
                     self._look(time.monotonic())
 
     def _read(self) -> None:
-        """Answer the questions, and keep the answers. Both have the asker's number of calls."""
+        """Answer the other workers' position queries, and store their replies to our queries."""
         for other in self._notes.poll():
             while note := self._notes.take(other):
                 calls, position = note.value
                 self._unanswered[other] = 0
                 if isinstance(position, str):
-                    self._keep_cause(position)  # That worker has said it.
+                    self._keep_cause(position)  # That worker has already printed it.
                 elif position is None:
                     self._notes.send([other], [calls, self._position()])
                 elif calls in (None, self._calls[-1][0]):
@@ -320,7 +323,7 @@ class StallWatch:
     def _mention_wait(self, positions: Mapping[int, Position], waited: float) -> None:
         rank = self._workers.rank
         name, place = self._names[rank], positions[rank].place()
-        # Under MPI, a worker that has ended is silent too.
+        # Under MPI, a worker that has exited does not respond either.
         may_blame = self._workers.uses_gloo or positions[rank].inside
         silent = [
             self._names[other]
@@ -346,7 +349,7 @@ class StallWatch:
         return Position(*self._calls[-1], self._passes, self._inside(), line, self.session_passes())
 
     def _positions(self) -> dict[int, Position]:
-        """Return this worker's position, and the others' as far as they still hold."""
+        """Return the positions of this worker and its peers, dropping any that are outdated."""
         fresh = max(self._since, time.monotonic() - SPEAK_SECONDS / 2)
         for other, (heard_at, theirs) in list(self._answers.items()):
             # A script may destroy its group and create another.

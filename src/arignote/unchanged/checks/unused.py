@@ -1,6 +1,7 @@
-"""Tell a DDP script once, and early, if no rule trains its model; see `session/record.py`.
+"""Warn early if the selected synchronization rule is not being applied to the script's model.
 
-A script that wraps its model and only evaluates it is fine.
+The evidence is kept in `session/record.py`. A script that wraps its model and only evaluates it
+gets no warning.
 """
 
 from __future__ import annotations
@@ -42,14 +43,14 @@ _CAUSES: dict[Verdict, Callable[[], str]] = {
 
 
 def note_training() -> None:
-    """A wrapped module trains with the rule."""
+    """Record that a wrapped module is being trained with the rule, and tell the launcher."""
     if not of_process.is_taken_over:
         of_process.is_taken_over = True
         control.mark(control.TAKEN_OVER)
 
 
 def note_step() -> None:
-    """An optimizer makes a step."""
+    """Count an optimizer step, and warn after a few steps if the rule is still unused."""
     of_process.steps += 1
     if of_process.steps == 1:
         control.mark(control.STEPPED)
@@ -58,7 +59,7 @@ def note_step() -> None:
 
 
 def at_exit() -> None:
-    """The script has ended without an error."""
+    """After the script ends successfully, report whether the rule was ever used."""
     if not of_process.is_taken_over:
         own_exchange.at_exit()
     if of_process.has_wrapper and verdict(of_process) == "idle":
@@ -80,7 +81,7 @@ def _warn() -> None:
 
 
 def look_for_unseen_updates(session: Session) -> None:
-    """Say so if the weights change, but no optimizer's step lets the rule run."""
+    """Warn or stop if the weights change without an optimizer step, so the rule never runs."""
     record = session.record
     if not session.optimizers and verdict(record) == "unseen updates":
         of_process.checksums |= record.checksums
@@ -90,7 +91,7 @@ def look_for_unseen_updates(session: Session) -> None:
                 "torch.optim.Optimizer"
             )
             refuse(feature, f"Use {equal_weights_rule()} instead.")
-    # An accumulation that has ended in a step before is not looked at again.
+    # Skip the check while the accumulation is no longer than one that ended in a step before.
     if record.passes < record.most_passes or record.has_warned:
         return
     record.checksums.add(session.checksum())
@@ -105,7 +106,7 @@ def look_for_unseen_updates(session: Session) -> None:
 
 
 def mention_rules(module: nn.Module) -> None:
-    """Without a rule, let worker 0 of `arignote run` say at its first wrapper if one may help."""
+    """Suggest `--rule` on worker 0 when a multi-node run without a rule first uses DDP."""
     is_worker = os.environ.get("ARIGNOTE_STARTED") == str(os.getpid())
     workers = os.environ.get("WORLD_SIZE", "1")
     if not is_worker or os.environ.get("RANK") != "0" or workers == "1" or of_process.has_wrapper:

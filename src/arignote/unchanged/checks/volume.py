@@ -1,4 +1,4 @@
-"""Say so if the script's own collectives carry about as much as the rule keeps off the link."""
+"""Warn if the script's own collectives send enough data to cancel out the rule's savings."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from arignote.unchanged.unsupported import equal_weights_rule
 
 # No measurement set these three.
 _PART = 0.5
-"""Collectives with this part of the gradients' bytes leave the rule a factor of two at most."""
+"""If collectives send this fraction of the gradients' bytes, the rule saves at most half."""
 _LEAST_BYTES = 1000
 """So much fits into one packet. A tiny model's gradients are no larger than a logged loss."""
 _HEAVY_STEPS = 8
@@ -18,7 +18,7 @@ _HEAVY_STEPS = 8
 
 
 class Volume:
-    """Adds up the bytes of each step, until it has reported them.
+    """Tracks the bytes that the script's collectives send per step, and warns once if excessive.
 
     Attributes:
         is_watching: only worker 0 watches, and only under a rule that sends no gradients.
@@ -29,22 +29,22 @@ class Volume:
         self._has_reported = False
         self._module = 0
         self._of_step: Counter[str] = Counter()
-        """The bytes by the place of the call."""
+        """The bytes of the current step, by call site."""
         self._total: Counter[str] = Counter()
         self._handing_over: set[str] = set()
-        """The places whose collectives sum nothing."""
+        """The call sites whose collectives are not reductions."""
         self._steps = 0
-        """Those since the first heavy one."""
+        """The number of steps since the first step with heavy traffic."""
         self._heavy_steps = 0
 
     def note(self, place: str, size_bytes: int, *, is_sum: bool) -> None:
-        """A collective that crosses the link begins."""
+        """Count the bytes of a collective that communicates between hosts."""
         self._of_step[place] += size_bytes
         if not is_sum:
             self._handing_over.add(place)
 
     def after_step(self, module: int, gradient_bytes: Callable[[], int], *, is_first: bool) -> None:
-        """See `collectives.Waits.after_step`."""
+        """End a step, and warn if recent traffic averages at least half the gradient size."""
         if module < self._module:
             return
         self._module = module

@@ -1,12 +1,12 @@
-"""Compare a sample of weights that should be equal on all workers, and say once if they are not.
+"""Warn if weights that should be identical on all workers have diverged.
 
-Under qsgd these are the trained weights, and under `trickle` the frozen ones. The clock is the
-synchronizing backward pass, which all workers make. In the passes 1, 2, 4 and so on, each worker
-sends its sample to the first one as a note. So nobody waits, neither for a worker nor for a GPU.
+Under qsgd we check the trainable weights, and under `trickle` the frozen weights. In synchronizing
+backward passes 1, 2, 4 and so on, each worker sends a sample of its weights to the first worker.
+The check never blocks on another worker or on a GPU.
 
-Weights may differ for a part of each step: during backward with sharpness-aware minimization, and
-right after the update if an optimizer divides its work. So there is a second sample from the end of
-the last `optimizer.step()`, and weights only count as different if they differ in both.
+Weights may differ for part of each step: during backward with sharpness-aware minimization, and
+right after the update if an optimizer shards its work. So a second sample is taken at the end of
+the previous `optimizer.step()`, and weights count as different only if both samples differ.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ _OF_EACH = 2, 64
 _ROUNDING = 1e-5
 """Weights count as equal within this share of their size, or within twice their precision."""
 _OF_WAY = 0.1
-"""Trained weights may also differ by this share of how far they have moved. Unlike GPUs give unlike
-updates if an optimizer multiplies matrices in bf16, as Muon does. No measurement has set this."""
+"""Trained weights may also differ by this fraction of how far they have moved. Different GPU models
+give different updates if an optimizer such as Muon uses bf16 matmuls. This is not measured."""
 
 
 class Layout(NamedTuple):
-    """The tensors of a sample."""
+    """The name, sample length and floating-point precision of each tensor in a weight sample."""
 
     names: list[str]
     lengths: list[int]
@@ -79,7 +79,7 @@ def differing(
 
 
 class _Taken(NamedTuple):
-    """The samples for one pass: that of the pass, and perhaps that after the last step."""
+    """The weight samples taken in one backward pass and, if available, after the previous step."""
 
     passes: int
     step: int
@@ -88,7 +88,7 @@ class _Taken(NamedTuple):
 
 
 class Mail:
-    """The notes of all checks of this worker."""
+    """The message channel that all weight checks of this worker share."""
 
     def __init__(self, workers: Communicator) -> None:
         self.workers = workers
@@ -100,33 +100,33 @@ class Mail:
         """The checksum of the layout and the samples of each rank, by the check and the pass."""
 
     def receive(self) -> None:
-        """File the notes that have arrived."""
+        """Store the weight samples that have arrived from other workers."""
         for rank, note in self.notes.arrived("a sample of a worker's weights"):
             key, passes, layout = note.value
             self.arrived[key, passes][rank] = layout, np.frombuffer(note.data, np.float32)
 
     def drop(self, key: str) -> None:
-        """Free the notes of a check that has ended."""
+        """Discard the received samples of a check that has ended."""
         self.receive()
         for arrival in [arrival for arrival in self.arrived if arrival[0] == key]:
             del self.arrived[arrival]
 
     @internals.not_compiled
     def after_step(self, *_: object) -> None:
-        """Note the step of any optimizer."""
+        """Notify all active weight checks that an optimizer has taken a step."""
         if not torch.compiler.is_compiling() and self.checks:
             for check in list(self.checks):
                 check.after_step()
 
     def at_end(self) -> None:
-        """Compare what has arrived since the last pass."""
+        """Compare the weight samples that have arrived since the last backward pass."""
         for check in list(self.checks):
             check.compare()
 
 
 @cache
 def mail() -> Mail:
-    """Return the `Mail` of this process. The first call must lie outside of an optimizer's step."""
+    """Return the process's `Mail`. The first call must be made outside of an optimizer step."""
     created = Mail(process().groups.workers)
     register_optimizer_step_post_hook(created.after_step)
     process().last_words.append(created.at_end)
@@ -135,12 +135,12 @@ def mail() -> Mail:
 
 @internals.not_compiled
 class WeightCheck:
-    """Compares the parameters of `module` that have these `names`, among the workers in `ranks`.
+    """Checks that the given parameters of a module stay identical on the workers in `ranks`.
 
     All of these workers must build their checks in the same order, but none waits for another.
 
     Args:
-        are_frozen: then only those count that were equal at first.
+        are_frozen: if true, only parameters that were equal in the first sample are checked.
     """
 
     def __init__(
@@ -177,19 +177,22 @@ class WeightCheck:
             mail.checks.add(self)
 
     def close(self) -> None:
-        """Compare nothing more."""
+        """Stop checking, and discard any pending samples."""
         self._is_over = True
         self._taken.clear()
         self._mail.checks.discard(self)
 
     def after_step(self) -> None:
-        """Take the second sample, if the next pass is compared."""
+        """Sample the weights after an optimizer step, if the next backward pass is checked."""
         self._has_stepped = True
         if self._passes + 1 == self._next and not internals.is_in_backward():
             self._after_step = self._read()
 
     def on_pass(self, *, may_speak: bool = True) -> None:
-        """Note a synchronizing backward pass; without `may_speak`, a later one compares."""
+        """Count a synchronizing backward pass, and sample and compare the weights when due.
+
+        With `may_speak=False`, the first worker postpones the comparison.
+        """
         self._passes += 1
         if self._has_stepped:
             self._steps += 1
@@ -203,7 +206,7 @@ class WeightCheck:
     def _take(self) -> None:
         earlier, self._after_step = self._after_step, None
         if self._is_over:
-            self._mail.drop(self._key)  # The other workers do not know that.
+            self._mail.drop(self._key)  # The other workers still send samples.
         if (now := self._read()) is not None:
             readings = [
                 reading[1]
@@ -238,7 +241,7 @@ class WeightCheck:
         return Layout([*tensors], [*map(len, parts)], precisions), Reading(torch.cat(parts))
 
     def compare(self) -> None:
-        """Send or compare the samples that have reached the host."""
+        """Send finished weight samples to the first worker, which compares them with its own."""
         if not self._taken or accelerator.is_capturing(self._device):
             return
         is_first_worker = self._mail.workers.rank == self._ranks[0]
