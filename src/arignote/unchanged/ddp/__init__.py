@@ -1,8 +1,8 @@
-"""The entry point for scripts that use DistributedDataParallel (DDP) and never name Arignote.
+"""Apply a synchronization rule to unmodified DistributedDataParallel (DDP) scripts.
 
-`import torch` calls `install`, which makes the patches that the run's variables ask for. The rule
-qsgd keeps DDP's reducer, and gives it a hook (`with_qsgd.py`). All other rules replace the reducer.
-Under `trickle`, a step then touches no gradient:
+`import torch` calls `install`, which applies the patches that the environment variables select.
+qsgd keeps DDP's reducer and registers a communication hook (`with_qsgd.py`). All other rules
+replace the reducer. Under `trickle`, a step then never touches the gradients:
 
     forward         DDP tells us that the next pass synchronizes          reducer.py
     backward        its end opens a slot for the next message             pass_start.py, steps.py
@@ -10,10 +10,10 @@ Under `trickle`, a step then touches no gradient:
     right after it  the rule sends the step, and adds the due messages    rules/trickle/step.py
     after the rule  worker 0's changed buffers follow to the others       buffers.py
 
-Only the backward pass surely runs on all workers. So the rule's rare collectives lie there, and no
-step waits for one that a peer may skip.
+Only the backward pass is guaranteed to run on all workers. So the rule's occasional collectives run
+there, and no step waits for a collective that a peer may skip.
 
-All this runs within `import torch`, so the engine is only imported when the script gets that far.
+This module is loaded during `import torch`, so the engine is imported only when it is needed.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from arignote.unchanged.unsupported import has_our_launcher, refuse_fsdp1, rule_
 
 
 def install() -> None:
-    """Prepare this process for the rule that its variables name, or mention that there is one."""
+    """Install the DDP and framework patches that the run's environment variables call for."""
     if os.environ.get(SHARES_VARIABLE):
         from arignote.unchanged.shares import sizes
 
@@ -77,7 +77,7 @@ def install() -> None:
 
 
 def _on_new_child(parent: torch.nn.Module, name: str, child: Any) -> None:
-    """See a wrapper get its module."""
+    """Detect a DDP or FSDP1 wrapper when it registers the model as its child module."""
     has_rule = of_process.needs_wrapper
     if has_rule and type(parent).__name__ == "FullyShardedDataParallel":
         refuse_fsdp1()

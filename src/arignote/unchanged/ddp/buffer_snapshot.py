@@ -1,4 +1,4 @@
-"""Bring the values of many buffers to the host, with one copy for each GPU and without a wait."""
+"""Copy many buffers to the CPU asynchronously, using a single transfer per GPU."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from arignote.base.accelerator import Reading
 
 
 class Snapshot:
-    """The values that some buffers will have when their GPUs reach the present point."""
+    """An asynchronous CPU copy of a set of buffers, taken at the current point in the stream."""
 
     def __init__(self, buffers: Mapping[str, Tensor]) -> None:
         self._forms = {name: (buffer.shape, buffer.dtype) for name, buffer in buffers.items()}
@@ -25,7 +25,7 @@ class Snapshot:
         ]
 
     def items(self) -> Iterator[tuple[str, Tensor]]:
-        """Yield each name with its value on the host; this waits if they have not arrived."""
+        """Yield each buffer's name and CPU value, blocking until the copy has finished."""
         for names, reading in self._readings:
             rest = reading.get()
             for name in names:

@@ -1,7 +1,7 @@
-"""Worker 0's buffers follow to the other workers, a few steps late and in few bytes.
+"""Broadcast worker 0's model buffers to the other workers, with a delay and little traffic.
 
 DDP broadcasts all buffers before each forward pass, which would make the workers wait for each
-other in every step. Under a rule whose workers differ, this takes its place:
+other in every step. Under a rule that lets the weights differ, this protocol replaces it:
 
 1. Every worker keeps a copy of worker 0's buffers, as far as they are *known*. In the same few
    steps, all workers *look*: they compare their buffers with that copy, and note their values.
@@ -22,7 +22,7 @@ first frame. Only a worker that has a buffer itself waits to learn whether the s
 
 A correction gives an element worker 0's value or leaves it alone, and computes nothing. So a
 variance stays positive, and an index stays in its range. If a correction overwrites what the
-script has set in the meantime, a later look finds the difference and mends it.
+script has set in the meantime, a later look finds the difference and fixes it.
 """
 
 from __future__ import annotations
@@ -60,9 +60,9 @@ _LARGE_LOOK_STEPS = 32
 """Large buffers are mostly constant, and it takes time to compare them."""
 _LARGE_BYTES = 1 << 18
 _DEVICE_BYTES = 1 << 20
-"""The smallest buffers are copied on their device up to this sum. A ResNet-50 has a fifth of it."""
+"""The smallest buffers are copied on their device, up to this total. ResNet-50 needs a fifth."""
 _HOST_BYTES = 1 << 24
-"""The next ones are copied to the host up to this sum, which takes 2,048 steps on the floor."""
+"""The next buffers are copied to the CPU, up to this total (2,048 steps at `_FLOOR_BYTES`)."""
 _TRANSFER_STEPS = 32
 """A transfer that takes longer causes the warning."""
 
@@ -83,7 +83,7 @@ _COUNTING = {torch.int8, *_INTEGERS.values(), torch.half, torch.bfloat16, torch.
 
 
 def broadcast_at_start(buffers: Sequence[Tensor], comm: Communicator) -> None:
-    """Give `buffers` worker 0's values at once, as DDP's constructor does; collective.
+    """Broadcast `buffers` from worker 0, as DDP's constructor does. All ranks must call this.
 
     Raises:
         UserError: the workers have different buffers.
@@ -101,11 +101,11 @@ def broadcast_at_start(buffers: Sequence[Tensor], comm: Communicator) -> None:
 def follow_worker_0(
     module: nn.Module, notes: Notes, ignored: Set[str], slots: Slots | None = None
 ) -> Sender | Receiver:
-    """Let the buffers of `module`, which are equal on all workers now, follow worker 0's.
+    """Start keeping the buffers of `module` in sync with worker 0. They must be equal now.
 
     Args:
         ignored: the names of the buffers that each worker keeps to itself.
-        slots: those of the rule. Then only the steps with a round count.
+        slots: the rule's slots, if it has any. Only steps with a round are then counted.
     """
     buffers = _Buffers(module, ignored)
     if notes.comm.rank == 0:
@@ -115,7 +115,7 @@ def follow_worker_0(
 
 @dataclass
 class _Look:
-    """The buffers that were due at a look; `_Buffers.values_at` has their values."""
+    """The buffer values recorded in one periodic check for changed buffers."""
 
     names: Sequence[str] = ()
     compared: dict[str, Tensor] = field(default_factory=dict)
@@ -124,7 +124,7 @@ class _Look:
 
 
 class _Buffers:
-    """This worker's buffers, and what it knows of worker 0's."""
+    """This worker's buffers, together with the last known values of worker 0's buffers."""
 
     def __init__(self, module: nn.Module, ignored: Set[str]) -> None:
         self._module = weakref.ref(module)
@@ -135,7 +135,7 @@ class _Buffers:
         A meta tensor stands for first values of which there is no copy.
         """
         self._checksums: dict[str, int] = {}
-        """Those of the known values that are not on their buffer's device."""
+        """The checksums of the known values that are not stored on their buffer's device."""
         self.uncorrected = ""
         """The name of a buffer that has changed here alone, and has no copy."""
         self._still: StillBuffers | None = None
@@ -160,13 +160,13 @@ class _Buffers:
                 self.known[name] = torch.empty(buffer.shape, dtype=buffer.dtype, device="meta")
 
     def learn(self, name: str, value: Tensor) -> None:
-        """Note another value of worker 0's buffer."""
+        """Record a new value of one of worker 0's buffers."""
         self.known[name] = value
         self._checksums.pop(name, None)
         self._still = None
 
     def present(self) -> dict[str, Tensor]:
-        """Return the buffers that the module has now."""
+        """Return the module's current buffers, except ignored and unsupported ones."""
         module = self._module()
         if module is None:
             return {}
@@ -178,7 +178,7 @@ class _Buffers:
         }
 
     def look(self, step: int, skipped: Set[str] = frozenset()) -> _Look:
-        """Note the present values of the buffers that are due."""
+        """Record the current values of the buffers that are due for a check in this step."""
         includes_large = step == 1 or step % _LARGE_LOOK_STEPS == 0
         if self.gpu is not None and (look := self._look_later(skipped, includes_large)):
             return look
@@ -186,7 +186,7 @@ class _Buffers:
         return _Look(list(values), values)
 
     def values_at(self, look: _Look) -> dict[str, Tensor]:
-        """Return for each buffer of a look the known tensor if that is equal, or a copy."""
+        """Return the buffer values recorded in a check, reusing known tensors where equal."""
         if look.snapshot is None:
             return look.compared
         values = dict(look.compared)
@@ -203,7 +203,7 @@ class _Buffers:
         return dict.fromkeys(self.known, torch.empty(0, device="cpu")) | present
 
     def _look_later(self, skipped: Set[str], includes_large: bool) -> _Look | None:
-        """Take a snapshot of the smallest buffers on GPUs; None if not even the small ones fit."""
+        """Start copying GPU buffers to the CPU; return None if the small ones do not all fit."""
         due = {
             name: buffer
             for name, buffer in self._present_or_known().items()
@@ -260,7 +260,10 @@ class _Buffers:
         return self.known[name] if is_equal else _copy(buffer)
 
     def correct(self, earlier: dict[str, Tensor]) -> None:
-        """Correct the buffers that had these values when worker 0's had the known ones."""
+        """Apply worker 0's values to the local buffers that differed from them.
+
+        `earlier` holds this worker's values from the step in which worker 0 had the known values.
+        """
         if not earlier:
             return
         present = self.present()
@@ -281,7 +284,7 @@ class _Buffers:
 
 @dataclass
 class _Transfer:
-    """The value that one of worker 0's buffers had at a look, on its way."""
+    """An in-progress transfer of one buffer value from worker 0, possibly over several steps."""
 
     step: int
     """The step of that look."""
@@ -296,14 +299,14 @@ class _Transfer:
         return self.value.nbytes - self.done_bytes
 
     def advance(self, most_bytes: int) -> Tensor:
-        """Return a view of the next bytes, and count them as done."""
+        """Return a view of the next chunk of at most `most_bytes`, and mark it as transferred."""
         portion = bytes_of(self.value)[self.done_bytes : self.done_bytes + most_bytes]
         self.done_bytes += len(portion)
         return portion
 
 
 def _next_portions(transfers: dict[str, _Transfer], allowance: int) -> list[Tensor]:
-    """Advance the transfers by one frame; return its portions, which all workers cut alike.
+    """Return the chunks of the open transfers for the next message, and advance the transfers.
 
     Buffers of similar size queue in one lane, and the lanes share the allowance equally. So a
     small buffer never waits for a large one, and a large one is not passed over forever.
@@ -331,7 +334,7 @@ def _pop_complete(transfers: dict[str, _Transfer]) -> dict[str, _Transfer]:
 
 
 class Sender:
-    """Worker 0's side.
+    """Runs on worker 0 and sends changed buffers to the other workers, a chunk per step.
 
     A frame is a note with the allowance and the length of the announcement of new transfers. Its
     data are that announcement, followed by the portions.
@@ -353,7 +356,7 @@ class Sender:
         self._is_sending = False
 
     def after_step(self, step: int, sent_bytes: int) -> str:
-        """Send what is due; return a warning at most once, and otherwise "".
+        """Send this step's buffer updates. Return a warning (at most once) or an empty string.
 
         Args:
             step: 1, 2, 3 and so on, without a gap. A step without a round repeats the number.
@@ -391,7 +394,7 @@ class Sender:
         _pop_complete(self._transfers)
 
     def _begin_transfers(self, step: int, look: _Look) -> bytes:
-        """Begin a transfer for each buffer that has changed; return their announcement."""
+        """Start a transfer for each changed buffer, and return a header that lists them."""
         entries = []
         known = self._buffers.known
         for name, value in self._buffers.values_at(look).items():
@@ -399,11 +402,11 @@ class Sender:
                 self._buffers.learn(name, value)
                 self._transfers[name] = _Transfer(step, value.cpu())
                 entries.append([name, str(value.dtype).removeprefix("torch."), value.shape])
-        # The names of a deep model would otherwise take more than the floor.
+        # Compress the header, or the names of a deep model would exceed `_FLOOR_BYTES`.
         return zlib.compress(json.dumps(entries).encode()) if entries else b""
 
     def _allowance(self, step: int, sent_bytes: int) -> int:
-        """Return how many bytes each of the other workers may get in this step."""
+        """Return how many bytes of buffer data may be sent to each worker in this step."""
         earned = int(sent_bytes * _SHARE / len(self._receivers))
         # The mean of all steps avoids a burst after a round of the rule.
         share = min(earned // step, earned - self._spent_bytes)
@@ -429,13 +432,13 @@ class Sender:
         )
 
     def end(self) -> None:
-        """Tell the others not to wait for later frames."""
+        """Tell the other workers that no more buffer updates will be sent."""
         self._background.close()
         self._notes.send(self._receivers, None)
 
 
 class Receiver:
-    """The side of every other worker, which repeats worker 0's steps `_DELAY_STEPS` later."""
+    """Runs on all other workers and applies worker 0's buffer updates after a fixed delay."""
 
     def __init__(self, buffers: _Buffers, notes: Notes, slots: Slots | None) -> None:
         self._buffers = buffers
@@ -451,7 +454,7 @@ class Receiver:
         self._has_warned = False
 
     def after_step(self, step: int, sent_bytes: int) -> str:
-        """Wait for the frames that are due, and apply them; see `Sender.after_step`."""
+        """Wait for the buffer updates that are due and apply them. Return a warning or ""."""
         if self._is_silent and self._looks:
             self._listen(step)
         if not self._is_silent and (self._looks or self._transfers):
@@ -469,15 +472,15 @@ class Receiver:
         )
 
     def end(self) -> None:
-        """Read no further frame."""
+        """Stop reading buffer updates from worker 0."""
         self._has_ended = True
         self._is_silent = False
 
     def _listen(self, step: int) -> None:
-        """Forget the looks that are due and have no frame, or find that the frames have begun."""
+        """Check whether worker 0 has started sending buffers; if not, drop old local snapshots."""
         assert self._slots is not None
         while self._looks and (look := min(self._looks)) <= step - _DELAY_STEPS:
-            # Worker 0 sends what belongs to a step before it tells of its next round.
+            # Worker 0 sends a step's buffer updates before it announces its next round.
             is_certain = not self._looks[look].names or self._slots.all_have_made(look + 1, _WHAT)
             for _, note in self._notes.arrived(_WHAT):
                 self._end_silence(note.value, step)
@@ -498,7 +501,7 @@ class Receiver:
         self._looks = {look: _Look() for look in looks} | later
 
     def _repeat(self, last_step: int) -> None:
-        """Read the frames up to that step."""
+        """Read and apply worker 0's buffer updates up to and including `last_step`."""
         self._notes.poll()
         for due in range(self._repeated_steps + 1, last_step + 1):
             if not self._has_ended and (due in self._looks or self._transfers):
@@ -510,7 +513,7 @@ class Receiver:
             self._repeated_steps = due
 
     def _read(self, frame: Note, step: int, values: dict[str, Tensor]) -> None:
-        """Apply the frame of `step`; `values` are this worker's own if that step had a look."""
+        """Apply worker 0's update for `step`, given any local buffer `values` from that step."""
         if frame.value is None:
             self.end()
             return
@@ -538,7 +541,11 @@ class Receiver:
 
 
 def _corrected(now: Tensor, own: Tensor, theirs: Tensor) -> Tensor:
-    """Return the new values of a buffer, which was `own` here when it was `theirs` on worker 0."""
+    """Return the buffer `now`, with worker 0's values wherever the two workers differed.
+
+    `own` and `theirs` are this worker's and worker 0's values from the same earlier step. A counter
+    that has changed since then is only moved forward.
+    """
     # An element that was equal then needs no correction, however it has moved since.
     is_replaced = _bits(own) != _bits(theirs)
     if now.dtype in _COUNTING:
@@ -559,7 +566,7 @@ def _is_look(step: int) -> bool:
 
 
 def _is_plain(buffer: Tensor) -> bool:
-    """Return whether each element has bytes of its own, which we can read and write."""
+    """Return whether `buffer` is a regular tensor whose memory we can read and write directly."""
     is_lazy = nn.parameter.is_lazy(buffer)
     if is_lazy or buffer.is_meta or buffer.is_quantized or buffer.is_nested:
         return False
@@ -572,7 +579,7 @@ def _is_plain(buffer: Tensor) -> bool:
 
 
 def _has_view(buffer: Tensor) -> bool:
-    """Return whether `bytes_of` returns a view of the buffer, and no copy."""
+    """Return whether the buffer's bytes can be viewed without making a copy."""
     return buffer.is_contiguous() and not (buffer.is_conj() or buffer.is_neg())
 
 
@@ -598,7 +605,7 @@ def _bits(tensor: Tensor) -> Tensor:
 
 
 def _words(tensor: Tensor) -> Tensor:
-    """Return the bits in a form that is quick to compare with those of a similar tensor."""
+    """Return a tensor's raw bytes, viewed as int64 where possible for a faster comparison."""
     data = bytes_of(tensor)
     if not len(data) or len(data) % 8:
         return data

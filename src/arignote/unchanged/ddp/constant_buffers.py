@@ -1,4 +1,4 @@
-"""See that a module's buffers are as before, without a call in Python for each module or tensor.
+"""Check cheaply that a module's buffers are unchanged, avoiding per-tensor Python overhead.
 
 Most models have no buffers, or only constant ones such as masks and rotary frequencies.
 """
@@ -20,7 +20,7 @@ _TRAITS = attrgetter("shape", "dtype", "device"), methodcaller("stride"), method
 
 
 class StillBuffers:
-    """The names and places of all buffers of a module, and the bits of its small ones.
+    """A fingerprint of a module's buffers: their layout, and checksums of the small buffers.
 
     Args:
         small_bytes: views of the bytes of the small buffers.
@@ -40,7 +40,7 @@ class StillBuffers:
         self._checksums = self._checksums_now()
 
     def large_if_unchanged(self, module: nn.Module) -> dict[str, Any] | None:
-        """Return the large buffers by name, or None if anything else may have changed."""
+        """Return the large buffers by name, or None if the layout or a small buffer changed."""
         keys, buffers = registered_buffers(module)
         if self._layout is None or _layout(keys, buffers) != self._layout:
             return None
@@ -53,14 +53,14 @@ class StillBuffers:
 
 
 class BufferNames:
-    """Remembers the names that a walk through a module has found, until its buffers move."""
+    """Caches a module's buffer names for as long as the buffer layout stays the same."""
 
     def __init__(self) -> None:
         self._layout: list[Any] | None = None
         self._positions: dict[str, int] = {}
 
     def find(self, module: nn.Module, walk: Callable[[], dict[str, Tensor]]) -> dict[str, Any]:
-        """Return what `walk` would return."""
+        """Return the module's buffers by name, calling `walk` only if the layout has changed."""
         keys, buffers = registered_buffers(module)
         layout = _layout(keys, buffers)
         if layout is not None and layout == self._layout:
@@ -74,7 +74,7 @@ class BufferNames:
 
 
 def _layout(keys: list[Any], buffers: list[Tensor | None]) -> list[Any] | None:
-    """Return all but the values of the buffers; None if one is sparse, nested or lazy."""
+    """Return the buffers' metadata, or None if any buffer is sparse, nested or lazy."""
     tensors = [buffer for buffer in buffers if buffer is not None]
     try:
         traits = [list(map(trait, tensors)) for trait in _TRAITS]

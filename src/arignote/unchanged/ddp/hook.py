@@ -1,4 +1,4 @@
-"""The communication hook: DDP calls it with each bucket of gradients, while backward goes on.
+"""The DDP communication hook of qsgd, which quantizes and averages each gradient bucket.
 
 hook = Hook(wrapper, driver)
 future = hook.average(bucket)       # as in a hook for DDP's `register_comm_hook`
@@ -41,8 +41,8 @@ class Hook:
         self._pending: list[tuple[Future[Tensor], Tensor]] = []
 
     def average(self, bucket: Any) -> Future[Tensor]:
-        """Start to replace the bucket's gradients by their mean over the workers."""
-        # DDP numbers the buckets anew in each pass, so an index that does not rise begins one.
+        """Start averaging the bucket's gradients across the workers, and return a future."""
+        # Bucket indices restart in each backward pass, so a non-increasing index marks a new pass.
         if bucket.index() <= self._last_index:
             self._timer.end_pass(self._driver.report.sent_bytes)
             self._driver.choose()
@@ -69,7 +69,7 @@ class Hook:
         return future
 
     def _count_workers(self) -> int:
-        """Return the number by which DDP would divide the sum; collective."""
+        """Return the divisor that DDP would use for the gradient sum. All ranks must call this."""
         if not self._wrapper.divides_by_active_workers:
             return int(self._route.group.size())
         # Under `join()`, a worker that has run out of batches calls the hook without a pass.

@@ -1,8 +1,8 @@
-"""Agree on a SIGTERM for Lightning, which would wait for a broadcast before each batch.
+"""Replace Lightning's blocking per-batch SIGTERM broadcast with an asynchronous vote.
 
-Within `fit`, we keep a signal from the Trainer until the batch on which the workers have agreed
+Within `fit`, we hide the signal from the Trainer until the batch that the workers have agreed on
 (`comm/stop_vote.py`). That batch's hooks see `received_sigterm` on all workers, and Lightning stops
-at its end. The vote uses no GPU, so it does not empty the GPU's queue either.
+after it. The vote does not use the GPU, so it does not force a GPU synchronization.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ if TYPE_CHECKING:
 
 _CHECK = Collective("Lightning's check for SIGTERM", None, True, False, {})
 _VALIDATION_SECONDS = 5.0
-"""Workers may have unequal numbers of batches in a validation, so they cannot vote there. They
-pass a signal on, and each leaves this much later by itself, since torchrun kills it after 30 s."""
+"""Workers may have different numbers of validation batches, so they cannot vote there. They forward
+the signal, and each leaves after this delay, because torchrun kills it after 30 s."""
 
 
 def prepare() -> None:
-    """Watch for Lightning, without importing it."""
+    """Replace Lightning's SIGTERM check once Lightning is imported."""
     replace_sigterm_check(_Sigterm())
 
 
 class _Sigterm:
-    """See `internals.lightning.SigtermCheck`."""
+    """Makes all workers stop at the same batch after a SIGTERM; implements `SigtermCheck`."""
 
     def __init__(self) -> None:
         self.is_pending = False
@@ -70,7 +70,7 @@ class _Sigterm:
             self._loop += 1
             self._vote = StopVote(_mail().promises, self._loop)
         ask = partial(self._vote.is_last_batch, _CHECK.name, wants_stop=self.is_pending)
-        # A wait for a slower worker must not count as this worker's computation.
+        # Waiting for a slower worker must not count as this worker's compute time.
         begun = time.perf_counter()
         is_last = ask() if collectives.timed is None else collectives.timed(_CHECK, ask)
         collectives.waits.total_seconds += time.perf_counter() - begun
@@ -87,7 +87,7 @@ class _Sigterm:
 
 
 def _release_peers() -> None:
-    """A peer may wait in a step that this worker has skipped, and could not renew its promise."""
+    """Make up for any skipped step, because a peer that is blocked in that step cannot vote."""
     progress = collectives.progress
     if progress is None:
         return
@@ -105,7 +105,7 @@ class _Mail(NamedTuple):
 
 @cache
 def _mail() -> _Mail:
-    """Return the notes of all votes; the first call is collective."""
+    """Return the message channels for stop votes. All ranks must make the first call."""
     from arignote.comm.gloo import GlooCommunicator
     from arignote.comm.notes import Notes, Topic
     from arignote.session.process import process

@@ -1,4 +1,4 @@
-"""Under `bsp`, broadcast the buffers that DDP's forward pass cannot.
+"""Broadcast the buffers that DDP's own broadcast cannot handle, under the `bsp` rule.
 
 DDP copies raw bytes. That is wrong if the workers keep a buffer in different dtypes, and a tensor
 subclass may have no bytes of its own.
@@ -18,11 +18,14 @@ from arignote.unchanged.ddp.buffers import broadcast_at_start
 
 _WHAT = "the broadcast of buffers"
 _checksums: weakref.WeakKeyDictionary[Any, dict[str, int]] = weakref.WeakKeyDictionary()
-"""Those of each wrapper's buffers after their last broadcast, by name."""
+"""The checksums of each DDP wrapper's buffers after their last broadcast, by name."""
 
 
 def take_over(ddp: Any) -> None:
-    """Let DDP ignore such buffers, and broadcast them whenever they have changed; collective."""
+    """Broadcast tensor subclasses and buffers with mismatched dtypes in place of DDP.
+
+    They are broadcast whenever they have changed. All ranks must call this.
+    """
     found = buffers_of(ddp.module).items()
     buffers = {name: buffer for name, buffer in found if name not in ddp.parameters_to_ignore}
     own = {

@@ -1,4 +1,4 @@
-"""See a backward pass begin, without touching its gradients or calling Python for each of them."""
+"""Detect the start of a backward pass without running Python code for every gradient."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from typing import Any
 
 
 class PassStart:
-    """Calls the method `on_start` at a gradient, unless the attribute `begun` exists.
+    """Calls `on_start` when the first gradient of a backward pass is accumulated.
 
-    The hook of each parameter only reads that attribute, which takes no call in Python. If it is
-    missing, Python asks `__getattr__`.
+    Each parameter's hook only reads the attribute `begun`, which runs no Python code. While that
+    attribute is missing, `__getattr__` calls `on_start`, which is expected to set it.
     """
 
     begun: None
@@ -36,5 +36,5 @@ class PassStart:
             raise RuntimeError(error) from error  # `getattr` would swallow it.
 
     def end(self) -> bool:
-        """Wait for the next pass; return whether one had begun."""
+        """Reset for the next backward pass, and return whether a pass had started."""
         return vars(self).pop("begun", False) is None

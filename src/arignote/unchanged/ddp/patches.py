@@ -1,4 +1,7 @@
-"""The patches that the rules with a session need. `auto` makes some only when it hands over."""
+"""Patch torch to track collectives and optimizers, and to replace DDP's gradient reducer.
+
+Under `auto`, some of these patches are applied only at the switch to `trickle`.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +20,13 @@ from arignote.unchanged.unsupported import refuse
 
 @cache
 def watch_collectives() -> None:
-    """See the script's collectives, but not those that it has already imported by name."""
+    """Patch torch.distributed's collectives. Names that were already imported are unaffected."""
     for patch in internals.patches_of_collectives(collectives.call):
         patch.hold()
 
 
 def watch_waits() -> None:
-    """Name the long waits of a run on several hosts, once the script has a process group."""
+    """Patch `init_process_group` to start the stall watchdog in multi-node runs."""
     for patch in internals.patches_of_process_group(_init_process_group):
         patch.hold()
 
@@ -44,21 +47,21 @@ def _init_process_group(original: Callable[..., None], /, *arguments: Any, **opt
 
 @cache
 def watch_script() -> None:
-    """See its collectives, its optimizers and their steps."""
+    """Start tracking the script's collectives, optimizers and optimizer steps."""
     optimizers.watch()
     watch_collectives()
 
 
 @cache
 def replace_reducers() -> None:
-    """Give our reducer to each wrapper that is built from now on, unless auto goes back."""
+    """Patch DDP so that new wrappers use Arignote's reducer, unless qsgd is the active rule."""
     if internals.can_replace_reducer():
         for patch in internals.patches_of_ddp(_new_reducer, _after_backward, refuse, _is_ours):
             patch.hold()
 
 
 def prepare_for_sessions() -> None:
-    """Make all patches that a rule with a session needs."""
+    """Apply all patches needed by the rules that replace DDP's reducer, such as `trickle`."""
     watch_script()
     replace_reducers()
 

@@ -1,8 +1,9 @@
-"""Our reducer, which starts a session for a DDP module and tells it of the script's passes.
+"""Arignote's replacement for DDP's gradient reducer, used by all rules other than qsgd.
 
-The session has DDP's meanings: the forward pass decides whether the next backward pass
-synchronizes, all workers weigh alike unless they have shares, buffers follow worker 0, and
-optimizers are found instead of named.
+It starts a `Session` for the module and reports the script's forward and backward passes to it. The
+session follows DDP's semantics: the forward pass decides whether the next backward pass
+synchronizes, all workers have equal weight unless `--shares` is set, buffers follow worker 0, and
+optimizers are discovered automatically.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from arignote.unchanged.tracking import optimizers, workers
 
 
 class Reducer:
-    """Stands in for the reducer of `ddp`, which holds it; see `internals_ddp.Reducer`."""
+    """Replaces the gradient reducer of one DDP wrapper; implements `internals_ddp.Reducer`."""
 
     def __init__(self, ddp: Any) -> None:
         self._ddp = weakref.ref(ddp)
@@ -38,11 +39,11 @@ class Reducer:
             internals_ddp.stop_broadcasting_buffers(ddp)
 
     def wrapped(self, syncs_buffers: bool) -> None:
-        """See `internals_ddp.Reducer.wrapped`."""
+        """Check that the newly constructed DDP wrapper is supported, and start its session."""
         ddp: Any = self._ddp()
         unsupported.check_wrapper(ddp, process().groups.workers.size)
         of_process.has_wrapper = True
-        # The start of a rule gives all workers worker 0's tensors, which DDP does only if asked.
+        # Starting a rule broadcasts all of worker 0's tensors, but DDP does so only on request.
         ignored = ddp.parameters_to_ignore
         kept = {
             id(parameter) for name, parameter in ddp.module.named_parameters() if name in ignored
@@ -50,7 +51,7 @@ class Reducer:
         self._begin(ddp, kept, syncs_buffers=syncs_buffers)
 
     def take_over(self) -> None:
-        """Go on where torch's reducer has stopped, between two steps; collective."""
+        """Take over from torch's reducer between two steps. All ranks must call this."""
         ddp: Any = self._ddp()
         # Only DDP's constructor sends frozen weights, but its next pass would send the buffers.
         kept = {
@@ -89,32 +90,32 @@ class Reducer:
 
     @property
     def steps(self) -> Steps | None:
-        """What follows the module's training; None unless this wrapper has an open session."""
+        """The module's `Steps` tracker, or None if this wrapper has no open session."""
         steps = self._steps
         return None if steps is None or steps.session.attachment.is_closed else steps
 
     def before_forward(self, inputs: Any) -> None:
-        """See `internals_ddp.Reducer.before_forward`."""
+        """Pass the inputs of a forward pass to the module's step tracker, if there is one."""
         if (steps := self.steps) is not None:
             steps.before_forward(inputs)
 
     def expect_backward(self) -> None:
-        """See `internals_ddp.Reducer.expect_backward`."""
+        """Record that the next backward pass should synchronize the workers."""
         if (steps := self.steps) is not None:
             steps.expect_backward()
             return
-        # The wrapper is a copy, or its module was wrapped again in the meantime. A start is
-        # collective, and one worker may only evaluate it, so we wait for a backward pass.
+        # The wrapper is a copy, or its module has been wrapped again. Starting a session involves
+        # all ranks, but one worker may be evaluating alone, so we wait for a backward pass.
         ddp: Any = self._ddp()
         if any(parameter.requires_grad for parameter in ddp.parameters()):
             internals_ddp.awaiting_backward[self] = None
 
     def refuse_join(self) -> None:
-        """See `internals_ddp.Reducer.refuse_join`."""
+        """Stop with an error, because DDP's `join()` needs torch's own reducer."""
         unsupported.refuse_without_reducer("join()")
 
     def before_backward(self, roots: Any) -> None:
-        """See `internals_ddp.Reducer.before_backward`."""
+        """Start a deferred session if the backward pass from `roots` reaches this module."""
         ddp: Any = self._ddp()
         if ddp is None:
             return

@@ -1,4 +1,4 @@
-"""Start the session of an unchanged script, with the rule and the exchange of its variables."""
+"""Start the training session of a wrapped module, configured from environment variables."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from arignote.unchanged.unsupported import refuse, rule_option
 
 
 def exchanges_weights(rule: RuleSpec) -> bool:
-    """Return that attribute of a rule that is not built yet; bsp decides by its options."""
+    """Return whether a rule exchanges weights, using only its spec instead of an instance."""
     return rule.type.exchanges_weights is not False and rule.options.carries != "gradients"
 
 
 def session_for(module: nn.Module, call: str, rule: RuleSpec, **options: Any) -> Session:
-    """Start a session for the script's `call`; the `options` are those of `start_session`."""
+    """Start a session with DDP semantics for `module`, passing `options` to `start_session`."""
     exchange = exchange_spec(os.environ.get(rule_names.EXCHANGE_VARIABLE) or "auto")
     if rule.options.asynchronous:
         refuse(f"their own data loader with the asynchronous rule {rule.name}")

@@ -1,4 +1,4 @@
-"""The backward passes and the steps of one DDP module, as its session is to see them."""
+"""Connect a DDP module's forward passes, backward passes and optimizer steps to its session."""
 
 from __future__ import annotations
 
@@ -40,7 +40,10 @@ from arignote.unchanged.unsupported import sharding
 
 
 class Steps(EntryPoint):
-    """From `before_forward` to `after_rule`, the methods stand in the order of a step."""
+    """Handles the events of each training step for one DDP module and its session.
+
+    The methods from `before_forward` to `after_rule` are listed in the order of a step.
+    """
 
     def __init__(self, session: Session) -> None:
         self.session = session
@@ -75,13 +78,13 @@ class Steps(EntryPoint):
                 self._allow_skips(self._progress)
                 self._watch_collectives(self._progress)
         self.trickles_between_hosts = _trickles(session) and process().groups.workers.host_count > 1
-        """If so, the line of the hand-over or of the amount already names the rule."""
+        """If true, the message about the switch or the amount to send already names the rule."""
         if self.trickles_between_hosts:
             self._measure_gain()
 
     def _measure_gain(self) -> None:
         session = self.session
-        session.engine.speed_watch = None  # The line with the gain advises the shares.
+        session.engine.speed_watch = None  # The speedup message already suggests --shares.
         module = weakref.ref(session.module)
         source = Source(
             session.replica.trained[0].device,
@@ -94,7 +97,7 @@ class Steps(EntryPoint):
         self._meter.begin(source)
 
     def watch_frozen_weights(self) -> None:
-        """Under `trickle`, say so if frozen weights come to differ, since it never sends them."""
+        """Under `trickle`, warn if frozen weights diverge, because the rule never sends them."""
         session = self.session
         parameters = common_parameters(session.module)
         frozen = [name for name, parameter in parameters.items() if not parameter.requires_grad]
@@ -122,7 +125,7 @@ class Steps(EntryPoint):
             on_close.append(lambda _: progress.skips.after_rule(number))
 
     def broadcast_buffers(self, ignored: Set[str]) -> None:
-        """Let the buffers follow those of worker 0 in the background."""
+        """Start syncing the module's buffers from worker 0 in the background."""
         session = self.session
         if session.comm.size == 1:
             return
@@ -132,7 +135,7 @@ class Steps(EntryPoint):
         session.attachment.on_close.append(lambda _: notes.close("the end of the training"))
 
     def before_forward(self, inputs: Any) -> None:
-        """A forward pass with gradients begins."""
+        """Update the step tracking at the start of a forward pass that has gradients enabled."""
         session = self.session
         if session.backward is not None:
             self._set_no_sync()
@@ -148,13 +151,13 @@ class Steps(EntryPoint):
             session.speed_watch.batch = rows
         if self._weighted is not None:
             self._weighted.before_forward(inputs)
-        # A worker must not reach the sums of these layers before it has made a skipped step.
+        # Make up for any skipped step before reaching the all-reduces of SyncBatchNorm layers.
         has_sums = any(map(attrgetter("training"), session.synced_layers))
         if self._progress is not None and self.number >= 0 and has_sums:
             self._progress.before_collective("SyncBatchNorm", blocks=False)
 
     def expect_backward(self) -> None:
-        """The next backward pass synchronizes."""
+        """Record that the next backward pass should synchronize the workers."""
         self._is_expecting = True
         if self.session.backward is not None:
             self._set_no_sync()
@@ -168,7 +171,7 @@ class Steps(EntryPoint):
         if self._is_expecting:
             self._count_pass()
         elif self._progress and self._weighted and not self._weighted.weighting.has_begun:
-            # With shares the first pass waits for all, so one that has ended must count as behind.
+            # With shares, the first pass waits for all, so an exited worker must count as behind.
             self._progress.on_pass(-1)
         if self._weighted is not None:
             self._weighted.on_pass()
@@ -177,7 +180,10 @@ class Steps(EntryPoint):
         self._count_pass()
 
     def after_backward(self) -> None:
-        """Open the slot of a synchronizing pass that has ended; see `rules/slots.py`."""
+        """After a synchronizing backward pass, let the rule catch up and prepare its next step.
+
+        This opens the slot for the rule's next message; see `rules/slots.py`.
+        """
         if not self.has_new_pass:
             return
         self.has_new_pass = False
@@ -227,7 +233,7 @@ class Steps(EntryPoint):
         if not step.runs_rule:
             return
         if self._weighted is None or not self._weighted.knows_samples:
-            # The rows are only reported. In the mean, all workers have weighed alike.
+            # The row counts are only for reporting. All workers had equal weight in the average.
             step.samples = self._rows or step.samples
             step.all_samples = self._rows * len(self.session.comm.peers)
         self._rows = 0
@@ -251,7 +257,7 @@ class Steps(EntryPoint):
             logger.warning(warning)
 
     def _count_pass(self) -> None:
-        """The running backward pass is the one that synchronizes."""
+        """Count the current backward pass as the one that synchronizes the workers."""
         session = self.session
         self._is_expecting = False
         # Modules that share an optimizer step after this pass, even if it misses some.
@@ -269,14 +275,14 @@ class Steps(EntryPoint):
             self._frozen.on_pass()
 
     def _set_no_sync(self) -> None:
-        """After a synchronizing pass, only accumulate until a forward pass asks for another."""
+        """Disable gradient synchronization unless the last forward pass has requested it."""
         if self.session.backward is not None:
             self.session.backward.in_no_sync = not self._is_expecting
 
     def _open_slot(self, slots: Slots, *, is_pass: bool) -> None:
         session = self.session
         what = f"step {session.rule.steps + 1}"
-        # Right before the first step, whatever the script has loaded by then can still count.
+        # Sync right before the first step, to include any weights that the script has loaded.
         wants_meeting = session.driver.wants_meeting or not (is_pass or session.steps)
         if slots.open(what, is_pass=is_pass, wants_meeting=wants_meeting):
             assert session.weights is not None
@@ -300,7 +306,7 @@ class Steps(EntryPoint):
             self._progress.skips.after_rule(self.number)
 
     def _make_missed_steps(self, steps: int) -> None:
-        """Run the rule for the steps that it took to recognize an optimizer of master weights."""
+        """Run the rule for the steps missed before an optimizer of master weights was detected."""
         while self.session.record.rule_steps < steps:
             self._before_update()
             self._announce_step(math.nan)
@@ -308,7 +314,7 @@ class Steps(EntryPoint):
             self._after_own_step()
 
     def _make_skipped_step(self, count: Callable[[int], None]) -> None:
-        """See `skips.MakeStep`."""
+        """Run the rule without a weight update, to make up for a step that this worker skipped."""
         if self.session.is_closed:
             return
         for steps in self._together():
@@ -341,12 +347,12 @@ def _weighted_steps(session: Session) -> WeightedSteps | None:
 
 
 def _with_own_weights() -> list[Session]:
-    """Return the open sessions whose rules exchange weights."""
+    """Return the open sessions whose rules exchange weights rather than gradients."""
     return [steps.session for steps in open_steps() if steps.session.rule.exchanges_weights]
 
 
 def _gradient_bytes() -> int:
-    """Return the size of all gradients that stay off the link; under FSDP, with all shards."""
+    """Return the total gradient size in bytes of the modules whose rules exchange weights."""
     trained = (
         optimized(parameter)
         for session in _with_own_weights()
@@ -356,7 +362,7 @@ def _gradient_bytes() -> int:
 
 
 def _rows_of(inputs: Any) -> int:
-    """Return the length of the first tensor with dimensions in nested dicts, lists and tuples."""
+    """Return the first dimension of the first non-scalar tensor in nested inputs, or 0."""
     left = [inputs]
     while left:
         value = left.pop()
@@ -370,7 +376,7 @@ def _rows_of(inputs: Any) -> int:
 
 
 def _learning_rate(session: Session) -> float:
-    """Return the mean rate of all parameter groups, except those whose rate is on a GPU."""
+    """Return the mean learning rate of all parameter groups, ignoring rates stored on a GPU."""
     rates = []
     for optimizer in session.optimizers:
         for group in optimizer.param_groups:

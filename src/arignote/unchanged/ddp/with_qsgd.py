@@ -1,6 +1,7 @@
-"""Give a script's DDP modules the hook of qsgd, which needs little else in this folder.
+"""Register the gradient quantization (qsgd) communication hook on a script's DDP modules.
 
-Torch's reducer stays, and there is no session. This file knows the run, and so the hosts.
+Torch's reducer stays in place, and no session is started. This module supplies the hook with what
+it needs to know about the run, such as the host of each worker.
 """
 
 from __future__ import annotations
@@ -40,19 +41,19 @@ _SECONDS_WITHOUT_WRAPPER = 60.0
 
 
 def install() -> None:
-    """Prepare this process for the script's wrappers."""
+    """Patch DDP so that the script's DDP modules use qsgd's communication hook."""
     reducer.serve_with(_Qsgd())
-    # By the time we need them, the script has built its optimizers and imported its names.
+    # Patch now, because the script creates optimizers and imports names before `auto` switches.
     patch_of_optimizers(lambda new: optimizers.created.setdefault(new, None)).hold()
     patches.watch_collectives()
 
 
 class _Qsgd:
-    """See `reducer.Rule`."""
+    """The callbacks that set up qsgd for each DDP wrapper; implements `reducer.Rule`."""
 
     def __init__(self) -> None:
         self._host_groups = weakref.WeakKeyDictionary[Any, Any]()
-        """For each group of all workers, that of this host's workers."""
+        """Maps each process group of all workers to the subgroup of this host's workers."""
         # Until a wrapper is used, steps may mean that each worker trains alone.
         self._watch = register_optimizer_step_pre_hook(self._note_step)
         self._first_step: float | None = None
@@ -140,7 +141,7 @@ class _Qsgd:
 
 @internals.not_compiled
 class _Passes:
-    """The hook of one wrapper, with what else happens in its synchronizing backward passes."""
+    """Wraps one DDP module's qsgd hook with stall detection, timing and weight checks."""
 
     def __init__(self, wrapper: Wrapper, route: Route, meter: Meter) -> None:
         from arignote.unchanged.auto import handover, trial
@@ -169,7 +170,7 @@ class _Passes:
         self._hook.on_pass = partial(_Passes.on_pass, weakref.proxy(self))
 
     def average(self, bucket: Any) -> Any:
-        """See `Hook.average`."""
+        """Start averaging a gradient bucket, while timing the call and watching for stalls."""
         # The hook may wait for a vote before it calls `on_pass`.
         if bucket.index() <= self._last_index and self._has_all and collectives.stalls is not None:
             collectives.stalls.begin(stalls.PASS)
@@ -179,7 +180,7 @@ class _Passes:
             return self._meter.timed("exchange", average)
 
     def on_pass(self) -> None:
-        """See `Hook.on_pass`."""
+        """Run the checks and speedup measurements at the start of a synchronizing backward pass."""
         from arignote.unchanged.auto.step_hooks import open_trials
 
         ddp = self._wrapper.ddp
@@ -191,7 +192,7 @@ class _Passes:
         if reducer.has_joined(ddp):
             # A worker that has run out of batches keeps its weights, and makes no steps.
             self._check.close()
-        # A hand-over would bring the weights together.
+        # Do not warn while `auto` is deciding, because a switch would make the weights equal.
         self._check.on_pass(may_speak=self._driver.trial not in open_trials)
         if self._has_all:
             module = weakref.ref(ddp.module)
@@ -231,20 +232,20 @@ def _spans_hosts(group: Any) -> bool:
 
 
 def _wants_host_group(wrapper: Wrapper) -> bool:
-    """Return whether the stages within a host should have a group, which no link holds up."""
+    """Return whether communication within each host should use a separate process group."""
     from arignote.session.process import process
 
     workers = process().groups.workers
     # `new_group` needs all workers.
     has_all = dist.get_process_group_ranks(wrapper.group) == list(range(workers.size))
-    # NCCL finds the fast way within a host itself, and a second communicator could deadlock.
+    # NCCL finds the fastest path within a host itself, and a second communicator could deadlock.
     has_gloo = f"{wrapper.device.type}:gloo" in dist.get_backend_config(wrapper.group)
     link_has_nccl = not (has_gloo or workers.is_forwarded or wrapper.device.type == "cpu")
     return has_all and not link_has_nccl and 1 < workers.host_count < workers.size
 
 
 def _new_host_group(group: Any) -> Any:
-    """Create a group like `group` for each host, and return that of this one; collective."""
+    """Create one process group per host and return this host's. All ranks must call this."""
     from arignote.unchanged.groups import process_group
 
     hosts = _hosts_of(None)
