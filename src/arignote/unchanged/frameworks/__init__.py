@@ -1,10 +1,11 @@
-"""What we do for each framework. One that only uses DDP and torchrun's variables needs nothing.
+"""Integrations with training frameworks such as Accelerate, Lightning and the Trainer.
 
-To add one, write a file here whose `prepare` patches it with `after_import`. `install` in
-`ddp/__init__.py` calls that, under our launcher or under a rule. Its private names belong in
-`base/internals`. Give each replaced name a reason in `registry.py`, and run scripts/write-patches.
+A framework that only uses DDP and torchrun's environment variables needs no integration. To add
+one, write a module here whose `prepare` patches the framework with `after_import`, and call it from
+`install` in `ddp/__init__.py`. Uses of private names belong in `base/internals`. Give each patched
+name a reason in `registry.py`, and run scripts/write-patches.
 
-`resuming.py`, `resumed_batch.py` and `output_dir.py` serve the Trainer, and `global_batch.py`
-Lightning too. `ddp/lightning_sigterm.py` lies above this folder, because it takes part in the order
-of collectives.
+`resuming.py`, `resumed_batch.py` and `output_dir.py` support the Trainer, and `global_batch.py`
+also supports Lightning. `ddp/lightning_sigterm.py` is outside this package because it takes part in
+the ordering of collectives.
 """

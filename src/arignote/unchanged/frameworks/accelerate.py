@@ -1,4 +1,4 @@
-"""What we do for Accelerate, on which the Hugging Face Trainer and TRL are built."""
+"""Integration with Accelerate, on which the Hugging Face Trainer and TRL are built."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from arignote.base import topology
 from arignote.comm import waiting
 
 WRAPPERS_OF_COLLECTIVES = ("accelerate.utils", "accelerate.state", "accelerate.accelerator")
-"""These modules call a collective for somebody else, whose place a warning should name."""
+"""Modules that only wrap collectives. Warnings skip them and name their caller instead."""
 ADVICE = {"accelerate.data_loader": "set dispatch_batches=False to stop broadcasting batches"}
-"""What helps if such a module calls a collective in every step."""
+"""Advice to print if one of these modules calls a collective in every step."""
 
 _GPU_FILES = {
     "cuda": ("/dev/nvidiactl", "/dev/dxg"),
@@ -31,7 +31,7 @@ def prepare() -> None:
 
 
 def mention_unused_accelerator() -> None:
-    """Say so if `prepare` has missed a device, whose extension of torch was loaded after it."""
+    """Warn if Accelerate is set to use the CPU although an accelerator device is available."""
     is_on_cpu = "accelerate" in sys.modules and os.environ.get("ACCELERATE_USE_CPU") == "true"
     if not is_on_cpu or _may_have_gpus():
         return

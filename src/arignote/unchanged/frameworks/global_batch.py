@@ -1,6 +1,7 @@
-"""Find the settings of the Trainer, Lightning or DeepSpeed that give a certain global batch.
+"""Work out which Trainer, Lightning or DeepSpeed settings give a desired global batch size.
 
-We only name them. To change them would silently change a program that computes its own schedule.
+We only suggest these settings. Changing them could silently alter a script that computes its own
+schedule.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ _OF_DEEPSPEED = "train_micro_batch_size_per_gpu", "gradient_accumulation_steps"
 
 
 class Recipe(NamedTuple):
-    """How one worker's samples of a step come about."""
+    """A framework's per-worker batch size and gradient accumulation settings."""
 
     names: tuple[str, str]
     """The framework's settings for `batch` and `accumulation`."""
@@ -27,7 +28,7 @@ class Recipe(NamedTuple):
     accumulation: int
 
     def settings_for(self, numerator: int, denominator: int) -> str:
-        """Return the settings that multiply a step's samples by a fraction, or an empty text.
+        """Return settings that multiply the batch per step by the given fraction, or "".
 
         The batch never grows, because it may fill the memory.
         """
@@ -44,13 +45,13 @@ class Recipe(NamedTuple):
 
 
 def of_trainer(arguments: Any) -> Recipe:
-    """Return the recipe in `TrainingArguments`."""
+    """Return the batch size and gradient accumulation settings of `TrainingArguments`."""
     sizes = arguments.per_device_train_batch_size, arguments.gradient_accumulation_steps
     return Recipe(_OF_TRAINER, *sizes)
 
 
 def splits_batches(arguments: Any) -> bool:
-    """Return whether a Trainer's workers divide each batch, so that their number cannot matter."""
+    """Return whether the Trainer splits each batch across its workers (`split_batches`)."""
     # Before transformers 4.38, the arguments have that setting themselves.
     return bool(
         getattr(getattr(arguments, "accelerator_config", arguments), "split_batches", False)
@@ -58,17 +59,21 @@ def splits_batches(arguments: Any) -> bool:
 
 
 def of_caller() -> Recipe | None:
-    """Return the recipe of the framework that makes this step, unless it splits batches."""
+    """Return the batch settings of the framework found on the call stack, or None.
+
+    The result is also None if the global batch size does not depend on the number of workers.
+    """
     found = None
     for frame, _ in walk_stack(inspect.currentframe()):
-        # To read a frame's variables keeps their values alive, so we leave the script's alone.
+        # Reading a frame's locals keeps their values alive, so we skip the script's frames.
         module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_name
         if (module, function) == ("transformers.trainer", "train"):
             arguments = frame.f_locals["self"].args
             return None if splits_batches(arguments) else of_trainer(arguments)
         if function == "fit" and module.removesuffix(".trainer.trainer") in PACKAGES:
             return _of_lightning(frame.f_locals["self"])
-        # A framework around the engine writes its configuration, so that one's names come first.
+        # A framework that wraps DeepSpeed writes its config, so the framework's names take
+        # priority.
         if module.startswith("accelerate."):
             found = None
         elif module == deepspeed.ENGINE_MODULE and function in ("backward", "step"):

@@ -1,8 +1,8 @@
-"""What we do for Lightning: we give it all workers, and name the places where it uses the link.
+"""Configure Lightning to use all workers, and give advice about its costly collectives.
 
-Lightning only uses several hosts if the script says how many there are. So under `arignote run`,
-the first Trainer or Fabric gets them from us, and so do later ones from the same line, as in a
-cross-validation. Any other one may be meant for a single worker, and would then wait forever.
+Lightning only uses several hosts if the script says how many there are. So under `arignote run`, we
+configure the first Trainer or Fabric, as well as later ones created by the same line, as in
+cross-validation. Any other Trainer may be meant for a single worker, and would then hang.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from arignote.comm.waiting import say
 WRAPPERS_OF_COLLECTIVES = tuple(
     f"{package}.{part}" for package in PACKAGES for part in ("strategies", "utilities")
 )
-"""These modules call a collective for somebody else, whose place a warning should name."""
+"""Modules that only wrap collectives. Warnings skip them and name their caller instead."""
 _ADVICE_BY_MODULE = {
     "trainer.connectors.logger_connector": "log without sync_dist=True in training_step",
 }
@@ -31,7 +31,7 @@ ADVICE = {
     for package in PACKAGES
     for module, advice in _ADVICE_BY_MODULE.items()
 }
-"""What helps if such a module calls a collective in every step."""
+"""Advice to print if one of these modules calls a collective in every step."""
 WEIGHTS_ADVICE = (
     "Lightning broadcasts the weights in validate(), test() and predict(), but not during "
     "validation inside fit(). To avoid the transfer, evaluate with a single-device Trainer."
@@ -42,16 +42,16 @@ _INSTALLED = re.compile(r"/(site|dist)-packages/")
 _BUILDERS = (*PACKAGES, "arignote.", "hydra.", "jsonargparse.")
 """These packages create a Trainer for a script, wherever they are installed."""
 _first: list[object] = []
-"""What tells the first Trainer or Fabric from the others."""
+"""Identifies the first Trainer or Fabric, to distinguish it from later ones."""
 
 
 def prepare() -> None:
-    """Watch for Lightning, without importing it."""
+    """Arrange for Lightning to be configured for multi-node training once it is imported."""
     watch(_connect, _trains_alone)
 
 
 def note_wrapper() -> None:
-    """The script has wrapped a model in DDP, so a Trainer that follows is not its first one."""
+    """Record that the script has used DDP, so that no later Trainer counts as its first."""
     _first[:] = _first or [None]
 
 
@@ -67,7 +67,7 @@ def _connect(connector: Connector) -> None:
 
 
 def _trains_alone(name: str) -> None:
-    # Worker 0 may be meant to be alone.
+    # Only rank 1 warns, because worker 0 may be training alone on purpose.
     if _is_one_of_several() and os.environ.get("RANK") == "1":
         nodes, devices = _shape()
         are_hosts_equal = nodes == int(os.environ.get("GROUP_WORLD_SIZE", nodes))
@@ -84,13 +84,13 @@ def _is_one_of_several() -> bool:
 
 
 def _shape() -> tuple[int, int]:
-    """Return `num_nodes` and `devices`. Their product must be right, also if the hosts differ."""
+    """Return `num_nodes` and `devices` such that their product equals the world size."""
     workers, here = int(os.environ["WORLD_SIZE"]), int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
     return (1, workers) if workers % here else (workers // here, here)
 
 
 def _line_of_script() -> list[tuple[str, int]]:
-    """Return the calls from the script's nearest line to here; an installed program has many."""
+    """Return the file and line of each stack frame, up to the first frame of the user's script."""
     calls = []
     for frame, line in walk_stack(inspect.currentframe()):
         calls.append((frame.f_code.co_filename, line))
@@ -111,5 +111,5 @@ def _is_of_library(frame: FrameType) -> bool:
 
 
 def is_among(modules: list[str]) -> bool:
-    """Return whether one of these modules is Lightning's."""
+    """Return whether any of the given module names belongs to Lightning."""
     return any(name.startswith(PACKAGES) for name in modules)

@@ -1,4 +1,4 @@
-"""Let all workers of a Trainer save in one folder, although each may name it by its own clock."""
+"""Make all Trainer workers use the same output directory when its name contains a timestamp."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ _STARTED_AT, _SLACK_SECONDS = time.time(), 3600
 
 
 def agree(arguments: Any) -> None:
-    """Give `TrainingArguments` worker 0's date and time, or warn of a difference; collective."""
+    """Use worker 0's timestamp in `output_dir` on all workers. All ranks must call this.
+
+    If the directories differ in more than their timestamps, worker 0 only prints a warning.
+    """
     if arguments.world_size == 1 or not dist.is_initialized():
         return
     own = os.fspath(arguments.output_dir)
@@ -45,7 +48,7 @@ def agree(arguments: Any) -> None:
     elif dist.get_rank() == 0:
         say(wording.trainer_takes_folder(own))
     elif not unlike:
-        # The beginning of the path is this host's own, so we pair the times from the end.
+        # The path's prefix is specific to this host, so match the timestamps from the end.
         whole = os.path.abspath(own)  # noqa: PTH100
         places = list(_STAMP.finditer(whole))[::-1][: len(_STAMP.findall(_comparable(own)))]
         for place, stamp in zip(places, _STAMP.findall(names[0])[::-1], strict=False):
@@ -54,7 +57,7 @@ def agree(arguments: Any) -> None:
 
 
 def undated(name: str) -> str:
-    """Return a name in which a star stands for each date and time.
+    """Return `name` with each date or time replaced by an asterisk.
 
     >>> undated("fold-1-2027-01-31_23-59-07/lr0.0001")
     'fold-1-*/lr0.0001'
@@ -63,7 +66,7 @@ def undated(name: str) -> str:
 
 
 def earlier_names(folder: str) -> list[Path]:
-    """Return the folders that an earlier start may have meant, if the clock has named this one."""
+    """Return existing directories that match `folder` apart from this run's timestamp."""
 
     def widened(stamp: re.Match[str]) -> str:
         return re.sub("[^/]+", "*", stamp[0]) if _is_now(stamp[0]) else stamp[0]
@@ -75,7 +78,10 @@ def earlier_names(folder: str) -> list[Path]:
 
 
 def _is_now(stamp: str) -> bool:
-    """A date may also name a stage's data, and one stage must not resume from another."""
+    """Return whether a timestamp in a path appears to come from the clock during this run.
+
+    A date may also identify a training stage's data, and one stage must not resume from another.
+    """
     digits = re.sub(r"\D", "", stamp)
     moments = range(int(_STARTED_AT) - _SLACK_SECONDS, int(time.time()) + _SLACK_SECONDS)
     clocks = (zone(moment) for moment in moments[::60] for zone in (time.localtime, time.gmtime))
@@ -88,7 +94,7 @@ def _is_now(stamp: str) -> bool:
 
 
 def _comparable(folder: str) -> str:
-    """Return the end of a path that all hosts spell alike, without their homes and mirrors."""
+    """Return the path without its host-specific prefix, so that hosts can compare it."""
     whole = os.path.abspath(folder)  # noqa: PTH100
     return _MIRROR.sub("/", whole).removeprefix(str(Path.home()).rstrip("/"))
 

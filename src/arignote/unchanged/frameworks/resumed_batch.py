@@ -1,7 +1,7 @@
-"""Warn if the Hugging Face Trainer resumes with another global batch than it has saved with.
+"""Warn if the Hugging Face Trainer resumes from a checkpoint with a different global batch size.
 
-Its checkpoint only counts steps. So it would go on at another place in the data, or even beyond
-their end, and then return as if it had trained.
+The checkpoint only records the step count. The Trainer would therefore resume at the wrong position
+in the data, or even past the end, and then return as if it had trained.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _BOOLEANS = {"NEWTRUE": 1, "NEWFALSE": 0}
 
 
 def check(arguments: Any, checkpoint: Any) -> None:
-    """Compare `TrainingArguments` with those of `checkpoint`, which `Trainer.train` has got."""
+    """Warn if `checkpoint` was saved with a different global batch size than `arguments` give."""
     if not checkpoint or arguments.process_index or arguments.auto_find_batch_size:
         return
     if checkpoint is True:
@@ -42,7 +42,7 @@ def check(arguments: Any, checkpoint: Any) -> None:
 
 
 def saved_batch(checkpoint: Path) -> int:
-    """Return the global batch of a checkpoint, or 0 if it does not say."""
+    """Return the global batch size that a checkpoint was saved with, or 0 if it is unknown."""
     with suppress(OSError, ValueError, LookupError, StopIteration, zipfile.BadZipFile):
         with zipfile.ZipFile(checkpoint / _ARGUMENTS_FILE) as archive:
             name = next(name for name in archive.namelist() if name.endswith("/data.pkl"))
@@ -59,7 +59,7 @@ def _product(batch: int, accumulation: int, gpus: int, workers: int, *, splits: 
 
 
 def _integer(values: list[object], *path: str) -> int:
-    """Return the value after the last name of `path`; each name is sought behind the one before."""
+    """Return the integer that follows the keys in `path`, searching `values` in order."""
     place = 0
     for name in path:
         place = values.index(name, place) + 1

@@ -1,9 +1,9 @@
-"""After a restart, let the Hugging Face Trainer go on from its newest complete checkpoint.
+"""After a restart, resume the Hugging Face Trainer from its newest complete checkpoint.
 
-In a run that may be restarted, each checkpoint gets a small file, the *seal*. It names the run and
-the call of `train`, and lists the other files. We break the seal before the Trainer overwrites a
-checkpoint, and write it after the last file. It travels with the checkpoint, so it does not matter
-where worker 0 runs, or what the launcher has heard before a host was lost.
+In a run that may be restarted, each checkpoint gets a small marker file, the *seal*. It identifies
+the run and the `train` call, and lists the other files. We invalidate the seal before the Trainer
+overwrites a checkpoint, and write it after the last file. It is copied with the checkpoint, so it
+does not matter where worker 0 runs, or what the launcher knew before a host was lost.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _counters: dict[int, Iterator[int]] = defaultdict(itertools.count)
 
 
 def prepare() -> None:
-    """Watch for the Trainer, without importing it."""
+    """Patch `Trainer.train` to support automatic resuming, once transformers is imported."""
     internals.around_train(_train)
 
 
@@ -83,7 +83,7 @@ def _is_restart() -> bool:
 
 
 def _name_of_call(trainer: Any, name_of_folder: str) -> str:
-    """Return a name that this call of `train` has in every start, and no other call has.
+    """Return a unique identifier for this `train` call that stays the same across restarts.
 
     We count only the calls with the same settings, since a script may skip a finished stage.
     """
@@ -93,7 +93,7 @@ def _name_of_call(trainer: Any, name_of_folder: str) -> str:
         facts.append(len(trainer.train_dataset))
     kind = zlib.crc32(repr(facts).encode())
     number = next(_counters[kind])
-    # Over ssh, a shell script may run several Pythons. Each start has a new control folder.
+    # Over ssh, a shell script may run Python several times. Each start has a new control directory.
     if env_vars.RESTARTABLE_VARIABLE in os.environ and (folder := control.folder()) is not None:
         prefix = f"train-{trainer.args.process_index}-{kind}-"
         number = len(list(folder.glob(f"{prefix}*")))
@@ -102,7 +102,7 @@ def _name_of_call(trainer: Any, name_of_folder: str) -> str:
 
 
 def _digest_of_task(trainer: Any) -> int:
-    """Return a number that differs for other settings or samples. It runs no code of the script."""
+    """Return a checksum of the Trainer's numeric settings, model size and a few data samples."""
     settings = vars(trainer.args).items()
     facts: list[object] = [
         (k, v) for k, v in settings if type(v) in (int, float) and "rank" not in k
@@ -137,7 +137,10 @@ def _seal(trainer: Any, call: dict[str, str], task: int, folder: Path) -> None:
 
 
 def _newest(arguments: Any, call: dict[str, str], task: int) -> tuple[Path, bool] | None:
-    """Return the newest checkpoint that all workers have, and if it is the last; collective."""
+    """Return the newest checkpoint that all workers have, and whether training ended there.
+
+    Return None if there is no such checkpoint. All ranks must call this.
+    """
     own, is_another_stage = {}, False
     places = [(place, "undated_call") for place in output_dir.earlier_names(arguments.output_dir)]
     places.append((Path(arguments.output_dir), "call"))

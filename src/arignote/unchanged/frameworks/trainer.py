@@ -1,4 +1,4 @@
-"""What we do for the Hugging Face Trainer."""
+"""Adapt the Hugging Face Trainer's loss normalization to local steps and uneven batch sizes."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ _counting_alone: list[Any] = []
 
 
 def count_tokens_alone() -> None:
-    """Let a Trainer that is wrapping its model divide the loss by this worker's tokens.
+    """Make the calling Trainer normalize its loss by this worker's token count only.
 
-    To count those of all workers, it would wait for them in every step.
+    Counting the tokens of all workers would make the workers wait for each other in every step.
     """
     for trainer in _calling_trainers():
         if trainer.args.average_tokens_across_devices:
@@ -28,7 +28,7 @@ def count_tokens_alone() -> None:
 
 
 def count_tokens_together(wrapped: nn.Module) -> None:
-    """Undo `count_tokens_alone`, since a later Trainer may get the same arguments.
+    """Restore `average_tokens_across_devices`, since a later Trainer may reuse the arguments.
 
     A running Trainer goes on as it is if one of its callbacks wraps another module.
     """
@@ -45,7 +45,7 @@ def count_tokens_together(wrapped: nn.Module) -> None:
 
 
 def weigh_tokens(share_of: Callable[[Any], float]) -> None:
-    """Prepare a Trainer that is wrapping its model for batches of unequal sizes.
+    """Prepare the calling Trainer for batch sizes that differ between the workers.
 
     Args:
         share_of: returns the size of a batch, divided by the mean size of all workers' batches.
@@ -56,7 +56,7 @@ def weigh_tokens(share_of: Callable[[Any], float]) -> None:
 
 
 class _WeightedStep:
-    """Wraps `Trainer.training_step`.
+    """Wraps `Trainer.training_step` to weight the loss correctly with uneven batch sizes.
 
     We multiply each gradient by its share, which suits a mean over the batch. But a loss that is
     divided by the tokens of all workers is weighted already. We cannot see whether a model uses
@@ -79,7 +79,7 @@ class _WeightedStep:
 
 
 class _WeightedLog:
-    """Weights a Trainer's sum of losses just before it logs the plain mean of its workers' sums.
+    """Corrects the Trainer's logged loss so that each worker is weighted by its batch size.
 
     Until then the sum stays as it is, because `train_loss` takes the steps since the last log from
     this worker alone.
@@ -110,12 +110,12 @@ class _WeightedLog:
 
 
 def is_fetching_for_training() -> bool:
-    """Return whether a Trainer asks for training batches; its model may still be in eval mode."""
+    """Return whether a Trainer is fetching training batches, even if its model is in eval mode."""
     return any(frame.f_code.co_name == "get_batch_samples" for frame, _ in walk_stack(None))
 
 
 def _calling_trainers() -> list[Any]:
-    """The Trainer registers nowhere, but it is among our callers."""
+    """Return the Hugging Face Trainer instances that are on the current call stack."""
     trainer = getattr(sys.modules.get("transformers.trainer"), "Trainer", None)
     if trainer is None:
         return []

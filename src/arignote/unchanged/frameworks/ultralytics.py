@@ -1,7 +1,8 @@
-"""What we do for Ultralytics, which takes its number of workers from one host's GPUs in `device=`.
+"""Multi-node support for Ultralytics, which normally uses only the local GPUs in `device=`.
 
-With several GPUs, its first process checks the options, chooses the folder and starts the workers.
-Under `arignote run` they are running already, so they do that together. The training is its own.
+With several GPUs, Ultralytics' first process checks the options, picks the output directory and
+starts the workers. Under `arignote run` the workers are already running, so they do this setup
+together. The training loop is unchanged.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from arignote.comm.waiting import say
 from arignote.unchanged.unsupported import stop
 
 _TIMEOUT = timedelta(hours=3)
-"""Ultralytics waits as long, because a worker may have to scan a large data set."""
+"""Ultralytics uses the same timeout, because a worker may have to scan a large dataset."""
 
 
 def prepare() -> None:
-    """Watch for Ultralytics, without importing it."""
+    """Patch Ultralytics for multi-node training once it is imported."""
     internals.watch(_construct, _validate)
 
 
@@ -67,7 +68,7 @@ def _construct(original: Callable[..., None], trainer: Any, /, *given: Any, **op
 
 
 def _join(trainer: Any, workers: int, folder: Path) -> Path:
-    """Create the process group, and return worker 0's folder for the results."""
+    """Create the process group, and return worker 0's output directory."""
     _check_options(trainer.args, trainer.device, workers)
     trainer.device = _own_gpu(str(trainer.args.device))
     torch.cuda.set_device(trainer.device)
@@ -76,7 +77,7 @@ def _join(trainer: Any, workers: int, folder: Path) -> Path:
     if dist.get_rank() == 0 and not trainer.args.resume:
         # With exist_ok=True, the constructors of all workers would race to do this.
         (folder / "results.csv").unlink(missing_ok=True)
-    # The others would take the folder of the very first run, and delete its results.csv.
+    # Other workers would pick the very first run's directory and delete its results.csv.
     chosen = [folder.relative_to(Path.cwd()) if folder.is_relative_to(Path.cwd()) else folder]
     dist.broadcast_object_list(chosen)
     return chosen[0].absolute()
@@ -101,7 +102,7 @@ def _check_options(options: Any, device: torch.device, workers: int) -> None:
 
 
 def _own_gpu(listed: str) -> torch.device:
-    """Return this worker's GPU among those of `device=`, or among all if that lists too few."""
+    """Return this worker's GPU from the `device=` list, or by local rank if the list is short."""
     index, numbers = int(os.environ["LOCAL_RANK"]), listed.split(",")
     if len(numbers) >= int(os.environ["LOCAL_WORLD_SIZE"]) and numbers[index].isdecimal():
         index = int(numbers[index])
@@ -109,10 +110,10 @@ def _own_gpu(listed: str) -> torch.device:
 
 
 def _evaluate_for_all(trainer: Any, evaluate: Callable[[], None]) -> None:
-    """Give each worker the metrics that `train` returns, since the script may decide by them."""
+    """Run the final evaluation and broadcast its metrics, since the script may branch on them."""
     evaluate()
     metrics = [b""]
-    # Those of a script's own validator may have anything in them.
+    # The metrics of a custom validator may not be picklable.
     with suppress(pickle.PicklingError, AttributeError, TypeError):
         metrics = [pickle.dumps(trainer.validator.metrics)]
     dist.broadcast_object_list(metrics)
@@ -121,7 +122,7 @@ def _evaluate_for_all(trainer: Any, evaluate: Callable[[], None]) -> None:
 
 
 def _validate(original: Callable[..., Any], /, *given: Any, **options: Any) -> Any:
-    """Each worker reads all samples in `model.val`, so they need no group. Only worker 0 saves."""
+    """Run `model.val` independently on each worker, keeping only worker 0's output files."""
     if _workers() == 1 or not internals.is_known():
         return original(*given, **options)
     with internals.validating_alone(), TemporaryDirectory() as folder:
