@@ -1,5 +1,6 @@
-"""The script's process groups. `process_group.py` joins the run before it creates the first one.
+"""Create the script's process groups and connect them across hosts.
 
-If the hosts meet through one port, `forwarded_groups.py` gives our backend to the groups that would
-use NCCL between hosts, and `child_groups.py` serves the workers' children.
+`process_group.py` joins the run before it creates the first group. If all traffic goes through the
+master port, `forwarded_groups.py` substitutes Arignote's backend for NCCL between hosts, and
+`child_groups.py` handles the groups of the workers' child processes.
 """

@@ -1,7 +1,8 @@
-"""The group of a worker's child process, as that of `async_save`, if the run is forwarded.
+"""Connect the process groups of workers' child processes when only the master port is open.
 
-The children would meet at a port of their own, which the other hosts cannot reach. So they meet in
-the store of the run, under the name of that port, and each forwards its gloo as the workers do.
+Child processes, such as those of `async_save`, would rendezvous at a separate port that the other
+hosts cannot reach. Instead, they use the run's store with that port as a key prefix, and forward
+their gloo traffic as the workers do.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _ADVICE = (
 
 
 def prepare(given: Mapping[str, Any], worker: Identity) -> dict[str, Any]:
-    """Return the arguments of `init_process_group` to replace; collective among the children.
+    """Return overrides for a child's `init_process_group`. All group members must call this.
 
     Raises:
         UserError: the group cannot go through the master port.
@@ -68,7 +69,7 @@ def prepare(given: Mapping[str, Any], worker: Identity) -> dict[str, Any]:
 def _means_first_host(
     host: str, way: forwarding.Way, rendezvous: Rendezvous, worker: Identity
 ) -> bool:
-    """Return whether a loopback address stands for the first host, as it does behind a tunnel."""
+    """Return whether a loopback address refers to the first host, as it does with a tunnel."""
     if (rendezvous.init_method[:4], host, rendezvous.size) != ("env:", way.master, worker.size):
         return False
     if rendezvous.rank != worker.rank:

@@ -1,8 +1,8 @@
-"""Choose the backends of the script's groups, if the hosts are connected through the master port.
+"""Choose the process group backends when all traffic must go through the master port.
 
-Only gloo can be forwarded. It cannot send tensors of GPUs, and lacks some of NCCL's collectives.
-So a group that spans hosts gets our backend over gloo, unless the script has asked for gloo itself.
-A group within a host gets what the script has asked for.
+Only gloo can be forwarded, but it cannot send GPU tensors and is missing some NCCL collectives. So
+a group that spans hosts uses Arignote's backend on top of gloo, unless the script asked for gloo
+itself. A group within one host uses the backend that the script asked for.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def libraries_of(backend: str | None) -> set[str]:
 
 
 def library_of(backend: str) -> str:
-    """Return the library behind one device's backend; NCCL also has "nccl2" and "nccl-lazy"."""
+    """Return the library name for a backend, mapping variants such as "nccl-lazy" to "nccl"."""
     return "nccl" if backend.startswith("nccl") else backend
 
 
@@ -53,12 +53,12 @@ def backend_of(given: Mapping[str, Any]) -> str | None:
 
 
 def is_only_for_gpus(backend: str | None) -> bool:
-    """Return whether torch would take the GPU for the device of a group with this backend."""
+    """Return whether this backend would use only NCCL, and so support only GPU tensors."""
     return would_use_nccl(backend) and libraries_of(backend) == {"nccl"}
 
 
 def prepare(workers: Communicator, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of `init_process_group` to replace, and watch subgroups; collective."""
+    """Return `init_process_group` overrides and patch `new_group`. All ranks must call this."""
     global _patch
     _patch.remove()
     backend = backend_of(given)
@@ -72,14 +72,14 @@ def prepare(workers: Communicator, given: Mapping[str, Any]) -> dict[str, Any]:
 def _subgroup(
     workers: Communicator, default: str, gpu: torch.device | None, given: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the arguments of a new group to replace."""
+    """Return the argument overrides that select the right backend for a new subgroup."""
     ranks, backend = given.get("ranks"), given.get("backend")
     hosts = {peer.host for peer in workers.peers if ranks is None or peer.rank in ranks}
     if len(hosts) > 1:
         if opens_ports(backend or dist.get_backend()):
             return {"backend": _OURS, "backend_options": None, "device_id": None}
         return {}
-    # The script gets our name from `get_backend`.
+    # The script may pass our backend's name, which it got from `get_backend`.
     backend = default if backend in (None, "", _OURS) else backend
     if "nccl" not in libraries_of(backend):
         return {"backend": backend}
@@ -89,5 +89,5 @@ def _subgroup(
 
 
 def opens_ports(backend: str | None) -> bool:
-    """Return whether a backend would bypass the relay."""
+    """Return whether a backend opens its own connections instead of using the forwarded port."""
     return not libraries_of(backend) <= {"gloo", "fake"}

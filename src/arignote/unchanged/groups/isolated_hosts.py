@@ -1,7 +1,7 @@
-"""Notice a program whose hosts each create a process group of their own.
+"""Detect scripts in which each host creates a separate process group and trains in isolation.
 
-A script that calls `mp.spawn` does that, and so does one that takes its world size from this host's
-GPUs. One sign covers both: a worker other than worker 0, or its child, joins a group as rank 0.
+This happens if a script calls `mp.spawn`, or takes its world size from the local GPU count. In both
+cases, a worker other than worker 0, or a child of that worker, joins a group as rank 0.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from arignote.session.record import of_process
 
 
 def prepare() -> None:
-    """Remember this worker's place, before the script overwrites it."""
+    """Patch `init_process_group` on nonzero ranks to detect a group that leaves out other hosts."""
     if rank := int(os.environ.get("RANK") or 0):
         for patch in patches_of_process_group(partial(_init_process_group, rank, _address())):
             patch.hold()
@@ -60,7 +60,10 @@ def _number(given: Mapping[str, Any], name: str) -> int:
 
 
 def _would_hang(given: Mapping[str, Any], address: object) -> bool:
-    """Under torchrun, rank 0 opens no store, and all groups share the keys of torchrun's own."""
+    """Return whether creating this group as rank 0 would hang under torchrun.
+
+    Under torchrun, rank 0 opens no store, and all groups share the keys of torchrun's store.
+    """
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
         return False
     size = _number(given, "world_size")
@@ -74,7 +77,7 @@ def _would_hang(given: Mapping[str, Any], address: object) -> bool:
 
 
 def _watch_steps(line: str, rank: int) -> None:
-    """Wait for a step, because such a group is fine for converting or evaluating a model."""
+    """Warn or stop at the first optimizer step, since an isolated group is fine for evaluation."""
     is_due = True
 
     @not_compiled

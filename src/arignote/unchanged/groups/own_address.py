@@ -1,8 +1,8 @@
-"""Let a worker meet the others although its script names its own host as the master.
+"""Replace a hard-coded local master address in the script with the run's real master address.
 
-A script for one machine may set MASTER_ADDR to localhost, or pass such an `init_method`. That only
-counts as the run's group if the worker itself joins with its own rank and the run's size. Children,
-as of `mp.spawn`, and groups of other sizes keep their address (see `isolated_hosts.py`).
+A single-machine script may set MASTER_ADDR to localhost, or pass a local `init_method`. We replace
+the address only if the worker itself joins with its own rank and the run's world size. Child
+processes and groups of other sizes keep their address (see `isolated_hosts.py`).
 """
 
 from __future__ import annotations
@@ -20,14 +20,17 @@ from arignote.base.network import interface_addresses, interface_of, route_to
 
 
 def prepare() -> None:
-    """Patch `init_process_group`, in a worker that our launcher has started."""
+    """Select gloo's network interface, and patch `init_process_group` to fix the address."""
     _lead_gloo_to_master()
     for patch in patches_of_process_group(_init_process_group):
         patch.hold()
 
 
 def _lead_gloo_to_master() -> None:
-    """gloo would take the address of this host's name, which may lie in another network."""
+    """Default GLOO_SOCKET_IFNAME to the network interface that reaches the master.
+
+    Otherwise gloo uses the address of this host's name, which may be on another network.
+    """
     launched = os.environ.get(MASTER_VARIABLE, "").split()
     if len(launched) != 4 or (route := route_to(launched[2].strip("[]"))) is None:
         return
@@ -51,7 +54,7 @@ def _init_process_group(original: Callable[..., None], /, *arguments: Any, **opt
 
 
 def master_instead(given: dict[str, Any]) -> tuple[str, str] | None:
-    """Return the address and the port that replace those of this call; None if they stay."""
+    """Return the master address and port to use instead of the script's, or None to keep them."""
     launched = os.environ.get(MASTER_VARIABLE, "").split()
     is_worker = os.environ.get("ARIGNOTE_STARTED") == str(os.getpid())
     url = urlparse(given.get("init_method") or "env://")

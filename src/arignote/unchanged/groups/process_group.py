@@ -1,7 +1,7 @@
-"""Our `init_process_group`, which joins the run before it creates the script's group.
+"""Arignote's wrapper for `init_process_group`, which joins the run before creating the group.
 
-Under MPI's launchers, that group runs over MPI too. Under torch's, it is what the script asks for,
-unless it must go through the master port (`forwarded_groups.py`).
+Under an MPI launcher, the script's group also runs over MPI. Under torch's launchers, it uses the
+requested backend, unless traffic must go through the master port (`forwarded_groups.py`).
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from arignote.unchanged.frameworks import accelerate
 from arignote.unchanged.unsupported import refuse, stop
 
 _default_timeout = timedelta(minutes=30)
-"""That of each group for which the script names none. NCCL's own 10 minutes are too few for a first
-run, in which only the other hosts download the model and prepare the data."""
+"""The timeout of groups for which the script sets none. NCCL's 10 minutes are too short for a first
+run, in which only the remote hosts have to download the model and prepare the data."""
 timeout = _default_timeout
 """The timeout of the script's process group."""
 TIMEOUT_NAME = "the timeout of init_process_group"
@@ -41,7 +41,7 @@ _stands_for_nccl = False
 
 
 def install() -> None:
-    """Let the groups that torch's own code creates and asks be what the script would expect."""
+    """Patch torch's device meshes, default device and default timeout for process groups."""
     for patch in (
         *patches.patches_of_meshes(),
         *patches.patches_of_default_device(_default_device),
@@ -52,12 +52,12 @@ def install() -> None:
 
 
 def _default_device() -> torch.device | None:
-    """Our backend also serves the CPU, to which torch would then load a model's meta tensors."""
+    """Return the GPU device if our backend replaces NCCL, so torch does not default to the CPU."""
     return torch.device(ACCELERATOR) if _stands_for_nccl else None
 
 
 def init_process_group(original: Callable[..., None], *arguments: Any, **options: Any) -> None:
-    """Join the run, and create the group with `original`."""
+    """Connect to the run's other workers, and create the group with torch's `original`."""
     global timeout, _default_timeout, _stands_for_nccl
     from arignote.comm.gloo import GlooCommunicator
     from arignote.comm.process_groups import started_by_mpi
@@ -119,7 +119,9 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
 
 
 def _prepare_nccl(workers: Any, uses_nccl: bool, *, starts: bool) -> AbstractContextManager[None]:
-    """Choose NCCL's interface, and return the context in which to create the group; collective.
+    """Choose NCCL's network interface, and return a context in which to create the group.
+
+    All ranks must call this.
 
     Args:
         starts: whether NCCL connects within `init_process_group`. Torch's first backend for it does
@@ -129,7 +131,7 @@ def _prepare_nccl(workers: Any, uses_nccl: bool, *, starts: bool) -> AbstractCon
 
     problems = nccl_setup.choose_interface(workers, "init_process_group", uses_nccl=uses_nccl)
     if not (uses_nccl and starts):
-        return nullcontext()  # The wrap tries the group (`warmup.py`).
+        return nullcontext()  # The group is tested when a module is wrapped (`warmup.py`).
     for line in problems if workers.local_rank == 0 else ():
         waiting.say(f"init_process_group may fail or hang, because {line}")
     advice = nccl_setup.advice_for_wait(workers)
@@ -139,7 +141,7 @@ def _prepare_nccl(workers: Any, uses_nccl: bool, *, starts: bool) -> AbstractCon
 
 
 def _refuse(feature: str, advice: str) -> NoReturn:
-    """Stop the run. Without a rule, we only create the group in order to connect the workers."""
+    """Stop the run because of an unsupported feature, whether or not a rule is selected."""
     if of_process.needs_wrapper:
         refuse(feature, advice)
     stop(f"Arignote cannot connect the workers because the script uses {feature}. {advice}")
@@ -154,7 +156,7 @@ def _refuse_unknown_size(given: Mapping[str, Any]) -> None:
 
 
 def _check_number(given: Mapping[str, Any], name: str, ours: int) -> None:
-    """Raise a UserError if the script's rank or world size is not that of the run."""
+    """Raise a UserError if the script's rank or world size differs from the launcher's."""
     theirs = given.get(name, -1)
     if theirs in (-1, None):
         theirs = int(os.environ.get(name.upper(), ours))
@@ -187,13 +189,13 @@ def _refuse_spawned_worker() -> None:
 
 
 def _kill_with_children(pid: int) -> None:
-    """Kill the parent and its other children, so that none answers an end with a traceback."""
+    """Kill the parent process and its other children, so that none of them prints a traceback."""
     import psutil
 
     from arignote.base.trackers import is_tracker
 
     parent = psutil.Process(pid)
-    # It must not see a child end. And its own end must come last, because it sends them SIGINT.
+    # Suspend the parent so that it sees no child exit. Kill it last, as its exit sends them SIGINT.
     parent.suspend()
     # With the start method `forkserver`, the end of that server would interrupt this process.
     spared = os.getpid(), os.getppid()
@@ -207,7 +209,7 @@ def _kill_with_children(pid: int) -> None:
 
 
 def _refuse_different_variables(workers: Any) -> None:
-    """Without our launcher, somebody has set the variables on each host."""
+    """Raise a UserError if the rule or exchange environment variables differ between workers."""
     own = " ".join(f"{n}={os.environ.get(n, '')}" for n in (RULE_VARIABLE, EXCHANGE_VARIABLE))
     settings = workers.allgather_object(own, "init_process_group")
     for peer, theirs in zip(workers.peers, settings, strict=True):

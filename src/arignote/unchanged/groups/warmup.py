@@ -1,4 +1,4 @@
-"""Use the script's process group when a module is wrapped, as DDP's own constructor does.
+"""Warm up the script's process group when a module is wrapped, as DDP's constructor would.
 
 NCCL connects and allocates in its first collective. With a rule, that could be the script's first
 log, hours later and on a full GPU. But a script that never uses its group trains well with a broken
@@ -31,7 +31,7 @@ _tried: WeakKeyDictionary[Any, set[tuple[str, ...]]] = WeakKeyDictionary()
 
 
 def try_group(group: Any, device: torch.device, comm: Communicator, what: str) -> None:
-    """Make one collective on `group`, or warn why it may not work; collective."""
+    """Run a test collective on `group`, or warn why it may fail. All ranks must call this."""
     if comm.is_forwarded:
         return  # The group has no NCCL, and is connected already.
     backend = _backend(group, device)
@@ -46,7 +46,7 @@ def try_group(group: Any, device: torch.device, comm: Communicator, what: str) -
     tried.add(backends)
     problems = list(_misplaced(comm, backends, gpus))
     if problems and not comm.uses_gloo:
-        # Under MPI the group is ours, and then does without NCCL.
+        # Under MPI, the group uses our backend, which then avoids NCCL.
         return
     if not problems and backend == "nccl":
         problems = nccl_setup.examine(comm, what).problems
@@ -71,7 +71,7 @@ def _backend(group: Any, device: torch.device) -> str:
 
 
 def _misplaced(comm: Communicator, backends: Sequence[str], gpus: Sequence[str]) -> Iterator[str]:
-    """Yield a line if the group cannot connect the devices that have the workers' modules."""
+    """Yield a message if the workers use different backends or share a GPU under NCCL."""
     places = [(peer.host, gpu) for peer, gpu in zip(comm.peers, gpus, strict=True)]
     for rank, (host, gpu) in enumerate(places):
         first = places.index((host, gpu))
