@@ -1,6 +1,6 @@
-"""`--shares` for a DDP script, which gives a slower worker a smaller part of each batch.
+"""Uneven batch sizes (`--shares`) for DDP scripts, so that slower workers get fewer samples.
 
-Each worker finds the samples of the whole step (`samplers.py`), and loads its part (`loaders.py`).
-It then weights its step (`shares.py`), or under qsgd its gradients (`weighted_gradients.py`).
-`sizes.py` refuses a collective whose size follows the batch.
+Each worker computes the indices of the global batch (`samplers.py`) and loads its part
+(`loaders.py`). It then weights its step (`shares.py`), or under qsgd its gradients
+(`weighted_gradients.py`). `sizes.py` rejects collectives whose size depends on the batch size.
 """

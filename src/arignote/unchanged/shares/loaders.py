@@ -1,4 +1,4 @@
-"""With shares, divide the batches of a DDP script's loaders, and find the one of a forward pass.
+"""Split DataLoader batches according to `--shares`, and match each forward pass to its batch.
 
 All full steps of an epoch have the same counts. So we need not know how far a script or its
 framework reads ahead, unless the epoch ends with a short step.
@@ -37,25 +37,25 @@ Counts = tuple[int, ...]
 
 
 class Batch(NamedTuple):
-    """The batch of a forward pass."""
+    """The batch that a forward pass is processing, with its epoch and per-worker sample counts."""
 
     epoch: Epoch
     info: BatchInfo
     shapes: Sequence[torch.Size] = ()
-    """Those of the inputs, if they must differ between the workers."""
+    """The shapes of the inputs, if they must differ between the workers."""
 
 
 class _History:
-    """What all iterations over one loader have shown."""
+    """The batch splits and prefetching observed across all iterations over one DataLoader."""
 
     def __init__(self) -> None:
         self.counts: set[Counts] = set()
-        """Those of its divided batches."""
+        """The per-worker sample counts of the batches that were split."""
         self.is_read_ahead = False
 
 
 class Iteration:
-    """One iteration over a DataLoader; see `internals.loaders.Iteration`."""
+    """Tracks one iteration over a DataLoader, and splits its batches according to `--shares`."""
 
     def __init__(self, loaders: Loaders, loader: Any) -> None:
         self._loaders = loaders
@@ -69,7 +69,7 @@ class Iteration:
         """The batches since the last forward pass."""
         self.has_ended = False
         self.shapes: list[torch.Size] = []
-        """Those of the tensors of the last batch."""
+        """The shapes of the tensors in the last batch."""
         self.epoch: Epoch | None = None
         """None if we cannot divide this loader."""
         self._steps = global_batches(loader.batch_sampler, loaders.workers)
@@ -84,21 +84,21 @@ class Iteration:
 
     @property
     def is_divided(self) -> bool:
-        """Whether its batches follow the shares."""
+        """Whether this iteration's batches are split according to `--shares`."""
         return self.epoch is not None and self.epoch.is_divided
 
     @property
     def is_open(self) -> bool:
-        """Whether the script may take further batches."""
+        """Whether the script can still fetch more batches from this iteration."""
         return not self.has_ended and self._iterator() is not None
 
     @property
     def may_train(self) -> bool:
-        """False if the script has left it undivided, as it does with a validation."""
+        """Whether this iteration may be a training loop: it is split or has not finished yet."""
         return self.is_divided or self.is_open
 
     def indices(self) -> Iterator[list[Any]] | None:
-        """See `internals.loaders.Iteration.indices`."""
+        """Return this worker's sample indices for each batch, or None if batches are not split."""
         return self._own_batches() if self.is_divided else None
 
     def _own_batches(self) -> Iterator[list[Any]]:
@@ -110,7 +110,7 @@ class Iteration:
             yield indices[own_slice(counts, self._loaders.rank)]
 
     def note_batch(self, batch: Any, iterator: object) -> None:
-        """See `internals.loaders.Iteration.note_batch`."""
+        """Record the shapes and per-worker sample counts of a batch that the loader yielded."""
         self._iterator = weakref.ref(iterator)
         self.unused += 1
         self.shapes = _shapes(batch)
@@ -128,7 +128,7 @@ class Iteration:
         self._rows = own if rows == {own} else 0
 
     def note_end(self) -> None:
-        """See `internals.loaders.Iteration.note_end`."""
+        """Record that the loader is exhausted, and end its epoch."""
         self.has_ended = True
         self._loaders.touch(self)
         if self.epoch is not None:
@@ -136,10 +136,10 @@ class Iteration:
             self._loaders.division.end_epoch(self.epoch, will_train=will_train)
 
     def batch_for(self, shapes: Sequence[torch.Size]) -> Batch:
-        """Return the batch from which inputs of these shapes were made.
+        """Return the batch that model inputs with these shapes came from.
 
         Raises:
-            UserError: that is not known.
+            UserError: the batch cannot be determined.
         """
         rank = self._loaders.rank
         refusal = self._loaders.division.refusal
@@ -163,11 +163,11 @@ class Iteration:
         return Batch(self.epoch, info, shapes if must_differ else ())
 
     def may_have_given(self, shapes: Sequence[torch.Size], samples: float) -> bool:
-        """Return whether inputs of these shapes can hold a whole batch of so many samples."""
+        """Return whether inputs with these shapes could hold a whole batch of size `samples`."""
         return not (self._rows and shapes) or _can_hold(shapes, samples)
 
     def seems_split(self, shapes: Sequence[torch.Size], info: BatchInfo) -> bool:
-        """Return whether these inputs look like some of the rows of a divided batch."""
+        """Return whether the inputs look like only part of this worker's batch (a micro-batch)."""
         if info.share is None or _can_hold(shapes, info.samples):
             return False
         rows = {shape[1:] for shape in self.shapes if shape[0] == info.samples}
@@ -181,7 +181,7 @@ def _can_hold(shapes: Sequence[torch.Size], samples: float) -> bool:
 
 
 def _own_sampler(loader: Any) -> str:
-    """Return the name of what makes the batches of `loader`, if that is the script's own."""
+    """Return the name of the loader's custom batch sampler, or "" if it has none."""
     if loader.batch_sampler is not None:
         return own_batch_sampler(loader.batch_sampler)
     # With `batch_size=None`, a batch sampler is passed as the sampler.
@@ -196,7 +196,7 @@ def _shapes(inputs: Any) -> list[torch.Size]:
 def _has_undivided_input(
     shapes: Sequence[torch.Size], fresh: list[Iteration], found: dict[Iteration, Batch]
 ) -> bool:
-    """Return whether an input has the shape of a new undivided batch, and suits none in `found`."""
+    """Return whether an input appears to come from a loader whose batches are not split."""
     suspects = {
         shape for iteration in fresh if not iteration.is_divided for shape in iteration.shapes
     }
@@ -214,7 +214,7 @@ def _has_undivided_input(
 
 
 class Loaders:
-    """The iterations over all loaders of this process.
+    """Tracks all DataLoader iterations in this process for uneven batch sizes (`--shares`).
 
     Attributes:
         loop: the sessions weigh gradients by its batch.
@@ -231,10 +231,10 @@ class Loaders:
         self.loop = Loop()
         self.batches = 0
         self._touched: deque[Iteration] = deque(maxlen=64)
-        """Those that were read since the last forward pass, the latest at the end."""
+        """The iterations that were read since the last forward pass, with the latest at the end."""
         self._chosen: list[Iteration] = []
         self._trained: list[Iteration] = []
-        """Those of the last forward pass, and of the last backward pass."""
+        """The iterations used by the last forward pass, and by the last backward pass."""
         self.hold = internals.Change(self._install).hold
         """Loaders are followed for as long as a session holds this."""
 
@@ -255,7 +255,7 @@ class Loaders:
         return undo
 
     def add_module(self, module: nn.Module) -> None:
-        """The script has wrapped `module`."""
+        """Register a newly wrapped module, so that its train/eval mode can be monitored."""
         for other, has_trained in list(self._modules.items()):
             # The model of a finished training usually stays in training mode.
             if has_trained:
@@ -263,7 +263,7 @@ class Loaders:
         self._modules[module] = False
 
     def begin_epoch(self, dataset: Any, samples: int) -> Epoch:
-        """A loop begins, in whose full steps all workers together take so many samples."""
+        """Start an epoch with global batch size `samples`, splitting its batches if it trains."""
         is_training = any(layer.training for module in self._modules for layer in module.modules())
         epoch = self.division.begin_epoch(dataset, in_training_mode=is_training)
         if trainer.is_fetching_for_training():
@@ -274,7 +274,7 @@ class Loaders:
         return epoch
 
     def touch(self, iteration: Iteration) -> None:
-        """The script has read from `iteration`."""
+        """Record that the script has just read from this DataLoader iteration."""
         if iteration.is_divided:
             self.batches += 1
         is_latest = bool(self._touched) and self._touched[-1] is iteration
@@ -282,7 +282,7 @@ class Loaders:
             self._touched.append(iteration)
 
     def _choose(self, touched: list[Iteration]) -> list[Iteration]:
-        """Return the iterations whose batches the script is working on."""
+        """Return the DataLoader iterations that most likely supplied the current batch."""
         for iteration in touched:
             iteration.unused = 0
         likely = [iteration for iteration in touched if iteration.may_train]
@@ -298,7 +298,7 @@ class Loaders:
         return self._chosen
 
     def note_training(self, module: nn.Module, batch: Batch) -> None:
-        """A backward pass for `batch` begins."""
+        """Record that a backward pass of `module` is starting for `batch`."""
         self.loop.batch = batch.info
         self._trained = self._chosen
         for iteration in self._trained:
@@ -309,10 +309,10 @@ class Loaders:
         self._modules[module] = True
 
     def batch_for(self, inputs: Any) -> Batch:
-        """Return the batch of a forward pass.
+        """Return the batch that the inputs of a forward pass came from.
 
         Raises:
-            UserError: no weight is known to be right for these inputs.
+            UserError: the correct gradient weight for these inputs cannot be determined.
         """
         refusal = self.division.refusal
         shapes = _shapes(inputs)
@@ -362,7 +362,7 @@ _loaders: Loaders | None = None
 
 
 def loaders_for(division: Division) -> Loaders:
-    """Return the `Loaders` that all sessions share."""
+    """Return the process-wide DataLoader tracker, creating it on the first call."""
     global _loaders
     if _loaders is None:
         _loaders = Loaders(division)

@@ -1,4 +1,4 @@
-"""Find the samples that all workers together would take in each step, without communication."""
+"""Reconstruct the sample indices of each global batch locally, without communication."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _DISTRIBUTED = ("DistributedSampler", "DistributedSamplerWrapper")
 
 @dataclass(frozen=True)
 class GlobalBatches:
-    """What the batch samplers of all workers yield together."""
+    """The global batches formed by combining the batch samplers of all workers."""
 
     draw: Callable[[], Iterator[list[Any]]]
     """It yields the indices of each step of a new epoch."""
@@ -28,7 +28,7 @@ class GlobalBatches:
 
 
 def global_batches(batch_sampler: Any, workers: int) -> GlobalBatches | None:
-    """Return None unless we know what the other workers' `batch_sampler` yields."""
+    """Return the global batches for `batch_sampler`, or None if the sampler is not supported."""
     kind = kind_of(batch_sampler)
     if kind == "SkipBatchSampler":
         # Accelerate resumes with it.
@@ -61,7 +61,7 @@ def _has_equal_shards(shard: Any, workers: int) -> bool:
 
 
 def _join_replicas(batch_sampler: Any) -> Iterator[list[Any]]:
-    """Draw as the only replica of a DistributedSampler, but keep its padding."""
+    """Yield the global batches of a DistributedSampler, including its padding."""
     whole = copy.copy(batch_sampler.sampler)
     size = batch_sampler.batch_size * whole.num_replicas
     whole.rank = 0
@@ -72,7 +72,7 @@ def _join_replicas(batch_sampler: Any) -> Iterator[list[Any]]:
 
 @dataclass
 class _Drawn:
-    """Stands in for a batch sampler, whose random order must be drawn only once."""
+    """Replays batches that were already drawn, so that a random sampler runs only once."""
 
     batches: Iterator[Any]
     batch_size: int
@@ -83,7 +83,7 @@ class _Drawn:
 
 
 def _join_shards(shard: Any) -> Iterator[list[Any]]:
-    """Run Accelerate's sampler for each worker."""
+    """Yield global batches by running Accelerate's batch sampler once for each rank."""
     shards = []
     for rank, batches in enumerate(tee(shard.batch_sampler, shard.num_processes)):
         theirs = copy.copy(shard)

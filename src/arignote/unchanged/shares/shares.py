@@ -1,4 +1,4 @@
-"""With shares, weigh the gradients and the steps of one DDP module by this worker's samples."""
+"""Weight a DDP module's gradients and steps by this worker's batch size under `--shares`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from arignote.unchanged.shares.loaders import Batch, loaders_for
 
 
 class WeightedSteps:
-    """Follows the batches of a module's passes, until `close`.
+    """Tracks the batch of each forward and backward pass of a module, to weight its updates.
 
     Attributes:
         share: the factor for the gradients of the last backward pass; None means 1.
@@ -32,7 +32,7 @@ class WeightedSteps:
         self._full: tuple[int, ...] = ()
         self._samples = 0.0
         self._all_samples = 0.0
-        """Those of the backward passes since the rule's last step."""
+        """The sample counts of the backward passes since the rule's last step."""
         self.knows_samples = True
         """False for the batches of a script's own sampler, each of which weighs as one sample."""
         self.close = loaders.hold().remove
@@ -40,7 +40,7 @@ class WeightedSteps:
         trainer.weigh_tokens(lambda inputs: loaders.batch_for(inputs).info.share or 1.0)
 
     def before_forward(self, inputs: Any) -> None:
-        """A forward pass with gradients begins."""
+        """Identify the batch of a forward pass. Any error is deferred to the backward pass."""
         loaders = self._loaders
         if self._refused_at == loaders.batches:
             # One backward pass may follow this forward pass and the refused one.
@@ -55,7 +55,7 @@ class WeightedSteps:
             loaders.loop.batch = self._found.info
 
     def on_pass(self) -> None:
-        """A backward pass begins.
+        """Set the gradient weight and count the samples at the start of a backward pass.
 
         Raises:
             UserError: its batch is not one that we have divided.
@@ -76,7 +76,7 @@ class WeightedSteps:
         self._all_samples += sum(batch.info.counts)
 
     def take_samples(self) -> tuple[float, float]:
-        """Return the samples of the step in which the rule runs now: this worker's, and all."""
+        """Return and reset the local and the global sample counts of the current step."""
         self.weighting.tell_rule(self._full)
         samples = self._samples, self._all_samples
         self._samples = 0.0

@@ -1,4 +1,4 @@
-"""With shares, refuse a script's collective or message whose size follows the batch.
+"""Reject collectives and sends whose tensor sizes differ between workers due to `--shares`.
 
 Gloo would abort or leave a part of the tensor unwritten, and NCCL may hang.
 
@@ -32,7 +32,7 @@ _REFUSAL = "arignote/sizes/refusal"
 
 
 class Claim(NamedTuple):
-    """What one worker brings to a call."""
+    """The tensor size and batch size with which one worker enters a communication call."""
 
     shape: Sequence[int]
     nbytes: int
@@ -41,7 +41,7 @@ class Claim(NamedTuple):
 
 
 class Channel:
-    """The calls of one process group that the workers match by their order."""
+    """A sequence of calls on one process group that the workers match up by their order."""
 
     def __init__(self) -> None:
         self.calls = 0
@@ -50,7 +50,7 @@ class Channel:
         self._stored: dict[str, str] = {}
 
     def first_claim(self, store: Any, name: str, own: Claim) -> Claim:
-        """Return the claim of the worker that has reached the current call first."""
+        """Return the tensor size registered by the first worker to reach the current call."""
         key = f"arignote/sizes/{name}/{self.calls % _KEYS}"
         try:
             found = store.compare_set(key, self._stored.get(key, ""), json.dumps([self.calls, own]))
@@ -70,7 +70,7 @@ _inside: set[int] = set()
 
 @internals.not_compiled
 def checked(call: Call, run: Callable[[], Any]) -> Any:
-    """Return `run()`, which makes `call`.
+    """Check that the workers' tensor sizes for `call` match, and then return `run()`.
 
     Raises:
         UserError: the workers have different sizes.
@@ -132,7 +132,7 @@ def _check(call: Call) -> None:
 
 
 def _may_be_spare_room(call: Call, theirs: Claim, own: Claim) -> bool:
-    """Gloo lets a script receive into a tensor that is larger than the message."""
+    """Return whether a size mismatch may just be an oversized receive buffer, which gloo allows."""
     if call.name not in SENDS + RECEIVES or not call.given["tensor"].is_cpu:
         return False
     fits = (own.nbytes < theirs.nbytes) == (call.name in SENDS)
@@ -140,7 +140,7 @@ def _may_be_spare_room(call: Call, theirs: Claim, own: Claim) -> bool:
 
 
 def _refusal_of_another_worker(call: Call) -> str:
-    """Return why a worker has stopped at this group, of which gloo only says that it is gone."""
+    """Return the size mismatch error that another worker left in the store, or ""."""
     store = store_of(call.group)
     with suppress(RuntimeError):
         if store is not None and store.check([_REFUSAL]):

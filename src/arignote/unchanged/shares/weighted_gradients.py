@@ -1,8 +1,8 @@
-"""With shares under qsgd, multiply this worker's gradients by the share of its batch.
+"""Under qsgd with `--shares`, scale this worker's gradients by its relative batch size.
 
-That happens as autograd accumulates each gradient, and so before the reducer sees it. So it is also
-right for an accumulation that ends in a short batch, and for a wrapper with a hook of its own.
-`shares.py` follows the batches, as it does for the other rules.
+The scaling happens as autograd accumulates each gradient, before the reducer sees it. So it is also
+correct for gradient accumulation that ends in a short batch, and for custom communication hooks.
+`shares.py` tracks the batches, as it does for the other rules.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ _of_wrapper: weakref.WeakKeyDictionary[Any, WeightedGradients] = weakref.WeakKey
 
 @internals.not_compiled
 class WeightedGradients:
-    """The hooks on the parameters of one wrapper."""
+    """Hooks that scale the gradients of one DDP wrapper by this worker's relative batch size."""
 
     def __init__(self, ddp: Any, steps: WeightedSteps) -> None:
         self._steps = steps
         self._handles: list[Any] = []
         self.ids: set[int] = set()
-        """Those of the parameters that have these hooks."""
+        """The ids of the parameters that have these hooks."""
         self._factor: float | None = None
         self._has_new_batch = False
         self.is_weighted = weakref.WeakSet[nn.Module]()
@@ -44,7 +44,7 @@ class WeightedGradients:
         weakref.finalize(ddp.module, steps.close).atexit = False
 
     def before_forward(self, ddp: Any, inputs: Any) -> None:
-        """A forward pass with gradients begins."""
+        """Register the gradient hooks if needed, and identify the batch of this forward pass."""
         if not self._handles:
             self._hook(ddp)
         self._steps.before_forward(inputs)
@@ -76,20 +76,20 @@ class WeightedGradients:
         return (scaled(gradients[0], self._factor),)
 
     def unhook(self) -> None:
-        """Leave the gradients alone until the next forward pass."""
+        """Remove the gradient hooks until the next forward pass."""
         self.ids = set()
         self.is_weighted.clear()
         while self._handles:
             self._handles.pop().remove()
 
     def close(self) -> None:
-        """Leave the gradients and the loaders alone."""
+        """Remove the gradient hooks and stop tracking the data loaders."""
         self.unhook()
         self._steps.close()
 
 
 def after_constructor(ddp: Any) -> None:
-    """Begin to divide the script's loaders, since it has wrapped a module; collective."""
+    """Start splitting batches unevenly for a new DDP wrapper. All ranks must call this."""
     workers = process().groups.workers
     if ddp.process_group.size() == workers.size:
         check_same_shares(workers)
@@ -136,12 +136,12 @@ def _refuse(what: str, advice: str) -> None:
 
 
 def serves(module: nn.Module) -> bool:
-    """Return whether the gradients of a wrapper of `module` are weighted here."""
+    """Return whether a DDP wrapper of `module` already has gradient weighting hooks."""
     return any(ddp.module is module for ddp in list(_of_wrapper))
 
 
 def close_all() -> None:
-    """Leave the weighting to the sessions, to which auto has handed over."""
+    """Remove all gradient weighting hooks, because `auto` has switched to `trickle`."""
     while _of_wrapper:
         _of_wrapper.popitem()[1].close()
 
@@ -160,7 +160,7 @@ def _patch_sync_norm() -> None:
 
 
 def _around_sync_norm(original: Callable[..., Tensor], layer: nn.Module, inputs: Tensor) -> Tensor:
-    """Weight the gradients within this layer, since its backward pass sums over the workers."""
+    """Run a SyncBatchNorm layer with weighted gradients, as its backward pass sums over workers."""
     share = current_share()
     if share == 1 or not any(
         layer in weighting.is_weighted for weighting in list(_of_wrapper.values())
