@@ -1,6 +1,5 @@
-"""What a run gains over one host: `step_timer.py` measures, and `estimate.py` calculates.
+"""Estimate and report the speedup of a multi-node run compared with a single host.
 
-With `--out`, `progress.py` records the steps and these measurements.
-
-The workers only send notes, for which nobody waits.
+`step_timer.py` measures the steps, and `estimate.py` calculates the speedup. With `--out`,
+`progress.py` records the steps and the measurements. No worker blocks on the messages involved.
 """

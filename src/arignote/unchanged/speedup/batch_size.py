@@ -39,11 +39,11 @@ class BatchCounter:
         self.is_pending = False
 
     def start(self) -> None:
-        """Start counting, because all workers train a model together. Later calls do nothing."""
+        """Start counting samples, unless counting has already begun."""
         self.is_pending |= not self._steps
 
     def note_batch(self, samples: int) -> None:
-        """Count a batch, which has `samples` in total if all workers use this worker's loader."""
+        """Count a batch; `samples` is the global batch size implied by this worker's loader."""
         self._samples += samples
 
     def note_count(self, rank: int, samples: int) -> None:
@@ -51,7 +51,7 @@ class BatchCounter:
         self._counts[rank].append(samples)
 
     def after_step(self, owner: object) -> None:
-        """End a step. If the script has several optimizers, only the first one counts."""
+        """End a step and report its sample count. Only the first optimizer's steps are counted."""
         if (first := self._owner()) is None:
             self._owner = weakref.ref(owner)
             self._recipe = global_batch.of_caller()
@@ -69,7 +69,7 @@ class BatchCounter:
             self.is_pending = self._steps <= _COUNTED_STEPS
 
     def take_message(self, hosts: Sequence[str], *, is_last_chance: bool) -> str:
-        """On worker 0, return the message once it is due, and otherwise an empty string."""
+        """On worker 0, return the global batch size message once it is due, and otherwise ""."""
         counts = [self._counts[rank] for rank in range(self._workers)]
         is_complete = all(len(own) == _COUNTED_STEPS for own in counts)
         if not (self._steps and (is_complete or is_last_chance or self._steps >= _LAST_STEP)):
@@ -82,7 +82,7 @@ class BatchCounter:
 
 
 def describe(counts: Sequence[int], hosts: Sequence[str], recipe: Recipe | None) -> str:
-    """Return the message, or an empty string if the global batch size is unknown.
+    """Return a message that states the global batch size, or "" if that size is unknown.
 
     Args:
         counts: the global batch size according to each worker's loader; 0 if it is unknown.

@@ -1,10 +1,10 @@
-"""Estimate what the other hosts gain, and find what costs most. `step_timer.py` has the timings.
+"""Estimate the speedup over a single host from step timings, and identify the main bottleneck.
 
     gain = (the samples of all workers / the time of a step) / (the speed of the first host)
 
-A worker's speed is its samples, divided by the time that it would also need alone. That is its step
-without the exchange and without the script's own collectives. The slowest worker waits for nobody,
-so the least time that any worker spends in one of these two is what it really costs.
+A worker's speed is its samples divided by its compute time, which is the step time without the
+exchange and without the script's own collectives. The slowest worker waits for nobody, so the true
+cost of each of these two is the shortest time that any worker spends in it.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ _NEARLY = 1.03
 
 
 class Report(NamedTuple):
-    """The mean step of one worker, in seconds and samples."""
+    """One worker's average step timings in seconds, with its batch size and GPU memory use."""
 
     step: float
     exchange: float = 0.0
     """The part that the rule takes."""
     link: float = 0.0
-    """The part of `exchange` for which the link is to blame."""
+    """The part of `exchange` that is spent waiting for the network."""
     script: float = 0.0
     """The part that the script's own collectives take."""
     weight: float = 1.0
@@ -49,30 +49,30 @@ class Report(NamedTuple):
 
     @property
     def waiting_share(self) -> float:
-        """The part of a step that this worker would not need alone."""
+        """The fraction of a step spent on synchronization and on the script's collectives."""
         return 1 - self.busy / self.step if self.step > 0 else 0.0
 
     @property
     def busy(self) -> float:
-        """The time that this worker would also need alone."""
+        """The compute time per step, excluding synchronization and the script's collectives."""
         return max(self.step - self.exchange - self.script, 1e-9)
 
     @property
     def speed(self) -> float:
-        """Its `weight` per second, if it were alone."""
+        """The worker's throughput without communication, in units of `weight` per second."""
         return self.weight / self.busy
 
 
 class Remedies(NamedTuple):
-    """What the user of this run can still turn to."""
+    """The options that can still be suggested to the user for speeding up this run."""
 
     takes_shares: bool = True
     auto: str = ""
-    """How to choose the rule auto, if that could hide the link."""
+    """The option that selects `auto`, if that rule could hide the communication time."""
 
 
 def gain_of(reports: Sequence[Report], hosts: Sequence[str]) -> float:
-    """Return the speed of the run, divided by that of the first worker's host alone."""
+    """Return the run's estimated speedup compared with training on the first host alone."""
     own = (report for report, host in zip(reports, hosts, strict=True) if host == hosts[0])
     together = sum(report.weight for report in reports) / max(report.step for report in reports)
     return together / sum(report.speed for report in own)
@@ -84,7 +84,7 @@ def verdict(
     remedies: Remedies,
     callers: Sequence[str] = (),
 ) -> str:
-    """Return the message for the user, from the report and the host of each worker.
+    """Return a message with the estimated speedup and, if there is one, the main bottleneck.
 
     Args:
         callers: the modules that call the optimizer's step, which show the framework.
@@ -146,7 +146,7 @@ def _seconds(counts: Sequence[int], speeds: Sequence[float]) -> float:
 
 
 def _simplest_ratio(batch: int, speeds: Sequence[float]) -> tuple[int, ...]:
-    """Return small numbers that divide `batch` about as well as any, such as 2,1 for 43 + 21."""
+    """Return a simple ratio that splits `batch` almost optimally, such as 2,1 for 43 + 21."""
     best = fastest_counts(batch, speeds)
     for total in range(len(speeds), batch):
         ratio = fastest_counts(total, speeds)

@@ -1,7 +1,7 @@
-"""Record worker 0's steps under qsgd and auto, for `watch`, `report` and `--log`.
+"""Log worker 0's steps under qsgd and auto, for `arignote watch`, `report` and `--log`.
 
-The steps and the bytes are counted. All else comes from the windows of `step_timer.py`. After a
-hand-over, the session records the further steps, and goes on from our last event.
+Steps and bytes are counted exactly. All other values come from the timing windows of
+`step_timer.py`. After a switch to `trickle`, the session continues the log from our last event.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from arignote.unchanged.speedup.estimate import Report
 
 @internals.not_compiled
 class Progress:
-    """Writes the events of this process's optimizer steps to `folder`, at most one in a second."""
+    """Writes this process's optimizer steps to the run's event log, about once per second."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -63,7 +63,7 @@ class Progress:
         self._has_ended = False
 
     def after_step(self, optimizer: Optimizer, *_: object) -> None:
-        """Count the step of an optimizer."""
+        """Count an optimizer step, and write an event if one is due."""
         # A loader's process inherits this hook.
         if torch.compiler.is_compiling() or self._has_ended or os.getpid() != self._pid:
             return
@@ -76,7 +76,7 @@ class Progress:
             self._write_step()
 
     def note_window(self, reports: Sequence[Report], hosts: Sequence[str]) -> None:
-        """Write what a window has found on each host, from each worker's report and host."""
+        """Log each host's waiting fraction and GPU memory from one window of timed steps."""
         counts = [report.samples for report in reports]
         self._samples_each = round(fmean(counts)) if all(counts) else 0
         self._waiting_share = fmean(report.waiting_share for report in reports)
@@ -91,7 +91,7 @@ class Progress:
         self._file.write("hosts", hosts=rows)
 
     def end(self) -> None:
-        """Write the last step, because a session or nothing follows."""
+        """Write the last step event and stop, because the script ends or a session takes over."""
         self._write_step()
         if not self._has_ended and self._steps:
             of_process.recorded = self._last
@@ -149,7 +149,7 @@ class Progress:
 
 
 def _learning_rate(groups: Sequence[dict[str, Any]]) -> float | None:
-    """Return the rate of the first group, unless reading it would wait for a GPU."""
+    """Return the first parameter group's learning rate, or None if it is not on the CPU."""
     rate = groups[0].get("lr") if groups else None
     is_here = isinstance(rate, float | int) or (torch.is_tensor(rate) and rate.is_cpu)
     return float(rate) if rate is not None and is_here else None
@@ -157,7 +157,7 @@ def _learning_rate(groups: Sequence[dict[str, Any]]) -> float | None:
 
 @cache
 def progress() -> Progress | None:
-    """Return the recorder, if this is worker 0 of a run with `--out`."""
+    """Return the step recorder on worker 0 of a run with `--out`, and None otherwise."""
     folder = os.environ.get(OUT_VARIABLE)
     if not folder or process().groups.workers.rank:
         return None
@@ -170,7 +170,7 @@ def progress() -> Progress | None:
 
 @cache
 def record_steps() -> None:
-    """Begin to record, before the script's first step."""
+    """Start logging optimizer steps. Call this before the script's first step."""
     if (recorder := progress()) is not None:
         register_optimizer_step_post_hook(recorder.after_step)
         process().last_words.append(recorder.end)

@@ -1,10 +1,10 @@
-"""Time some steps on each worker, so that worker 0 can say what the run gains (`estimate.py`).
+"""Time a sample of the steps on each worker, so that worker 0 can estimate the speedup.
 
-Once the rule has made its choice, each worker times *windows* of a few steps, which come ever more
-rarely. It sends worker 0 a note about each. Nobody waits for a note, and the line comes once, when
-enough have arrived. On a GPU the times are events, which are read when the GPU has passed them.
+Once the rule has finished tuning, each worker times *windows* of a few steps at growing intervals
+and sends worker 0 a report on each, without blocking. Worker 0 prints the estimate (`estimate.py`)
+once enough reports have arrived. On a GPU, times are measured with events and read later.
 
-A step lasts from one step of an optimizer to its next, so it includes an accumulation.
+A step lasts from one optimizer step to the next, so it includes gradient accumulation.
 """
 
 from __future__ import annotations
@@ -55,18 +55,18 @@ _LEAST_SECONDS = 3.0
 _UNUSUAL = 2.5
 """A step that takes this many times the median has probably had an evaluation or a checkpoint."""
 _NO_STEPS = Report(step=-1.0)
-"""The report of a window in which files have filled the link all the time."""
+"""The report for a window in which file transfers saturated the network during every step."""
 
 
 @dataclass
 class Source:
-    """What the meter must know of the rule that runs."""
+    """Information about the active synchronization rule that the step timer needs."""
 
     device: torch.device
     remedies: Remedies
     link_seconds: Callable[[float], float]
-    """Gets the mean time of the exchange in the steps since its last call, and returns how much of
-    it has waited for messages."""
+    """Takes the mean exchange time of the steps since its last call, and returns the part of that
+    time that was spent waiting for the network."""
     is_training: Callable[[], bool] = lambda: True
     unsettled_steps: int = 0
     """The steps that the rule still needs for its choice."""
@@ -81,12 +81,12 @@ class _Step:
     """Under qsgd, the longest wait that the link can cause in each backward pass."""
     samples: int = 0
     is_disturbed: bool = False
-    """Whether files have filled the link."""
+    """Whether file transfers saturated the network during this step."""
 
 
 @internals.not_compiled
 class Meter:
-    """Follows the steps of this process, whatever model and rule they have.
+    """Times this process's training steps for the speedup estimate, across models and rules.
 
     Attributes:
         is_timing: whether the running step lies in a window. Other steps cost next to nothing.
@@ -101,7 +101,7 @@ class Meter:
         self.batch_counter = BatchCounter(self._notes, workers.rank, workers.size)
         self._source: Source | None = None
         self._stage = 0
-        """The number of calls of `begin`, which tells a note from a late one of an earlier call."""
+        """The number of `begin` calls, used to discard late reports from an earlier stage."""
         self._arrived: dict[tuple[int, int], dict[int, Report]] = defaultdict(dict)
         """Worker 0's incomplete sets of reports, by their stage and the end of their window."""
         self._entered: Any = None
@@ -129,7 +129,7 @@ class Meter:
         """The steps for which the `_totals` of the workers stand."""
 
     def begin(self, source: Source) -> None:
-        """Start anew, because a rule has made its choice; all workers must call this."""
+        """Restart the measurements with a new `source`. All ranks must call this."""
         self._reset()
         self.batch_counter.start()
         self._stage += 1
@@ -139,27 +139,27 @@ class Meter:
         self._clock = accelerator.DeviceClock(source.device) if self._is_on_gpu else HostClock()
 
     def pause(self) -> None:
-        """Time no step until `begin`, because a further model has begun to train."""
+        """Stop timing steps until the next `begin`, because another model has started training."""
         self.is_timing = False
         self._steps = []
         self._next_window = -math.inf
 
     def enter(self) -> bool:
-        """Begin a time that a lone worker would not need; return whether `leave` must follow."""
+        """Start timing communication overhead; return whether `leave` must be called."""
         if not self.is_timing or self._entered is not None or self._ends_for_graph():
             return False
         self._entered = self._clock.now()
         return True
 
     def leave(self, kind: Kind) -> None:
-        """End what `enter` has begun."""
+        """Stop the timer that `enter` started, and record the interval under `kind`."""
         entered, self._entered = self._entered, None
         if self.is_timing and entered is not None:
             self._steps[-1].spans.append((kind, entered, self._clock.now()))
 
     def timed(self, kind: Kind, run: Callable[[], T]) -> T:
-        """Return `run()`, whose time a lone worker would not need."""
-        # Other threads run beside the step.
+        """Call `run()` and record its duration as communication overhead."""
+        # Other threads run concurrently with the step, so their time is not overhead.
         is_main = threading.current_thread() is threading.main_thread()
         if not ((is_main or internals.is_in_backward()) and self.enter()):
             return run()
@@ -169,7 +169,7 @@ class Meter:
             self.leave(kind)
 
     def timed_collective(self, collective: Collective, run: Callable[[], T]) -> T:
-        """Return `run()`, which calls a collective of the script."""
+        """Call `run()`, one of the script's collectives, and record its duration as overhead."""
         has_work = collective.name == ISEND or not (collective.blocks or collective.is_functional)
         if has_work and not self._times_waits:
             # Our own threads wait often, so we patch only for a script that needs it.
@@ -178,12 +178,12 @@ class Meter:
         return self.timed("script", run)
 
     def note_pass(self, timing: Timing | None) -> None:
-        """Count a backward pass of qsgd, which usually has this timing."""
+        """Record the longest wait that the network can account for in a qsgd backward pass."""
         if self._steps and timing:
             self._steps[-1].explained.append(timing.explained)
 
     def note_batch(self, batch_sampler: Any) -> None:
-        """Count a batch of a DataLoader, if it trains and we know those of the other workers."""
+        """Count the samples of a training batch, if the global batch size can be determined."""
         source, steps = self._source, self._steps
         # A thread of the script may read the loader while `after_step` ends a window.
         is_timed = self.is_timing and steps
@@ -198,14 +198,14 @@ class Meter:
             steps[-1].samples += batches.size
 
     def note_repeated_schedule(self) -> None:
-        """Say once that Accelerate advances a scheduler for each worker, if hosts were added."""
+        """Warn once in a multi-node run that Accelerate steps the scheduler once per worker."""
         workers = self._workers
         if not (self._repeats_schedule or workers.rank) and workers.host_count > 1:
             say(wording.scheduler_repeats(workers.size))
         self._repeats_schedule = True
 
     def after_step(self, owner: object, *_: object) -> None:
-        """Note the step of an optimizer. If there are several, only the first one counts."""
+        """Advance the timing after an optimizer step. Only the first optimizer is counted."""
         if torch.compiler.is_compiling():
             return
         if self.batch_counter.is_pending:
@@ -234,7 +234,7 @@ class Meter:
         self.speak()
 
     def speak(self) -> None:
-        """Say the gain once, if enough reports have arrived; this waits for nothing."""
+        """Print the speedup estimate once, when enough reports have arrived. Does not block."""
         if not self._arrived or self._source is None:
             return
         self._receive()
@@ -257,13 +257,13 @@ class Meter:
                 say(line)
 
     def _hosts(self) -> list[str]:
-        """Return each worker's host, as the user has named it."""
+        """Return each worker's host name, as the user specified it."""
         peers = self._workers.peers
         names = {peer.host: env_vars.host_of(peer.rank, peer.host) for peer in reversed(peers)}
         return [names[peer.host] for peer in peers]
 
     def _ends_for_graph(self) -> bool:
-        """Stop if a CUDA graph is being captured, because we could not time its replays."""
+        """Stop timing during CUDA graph capture, and return whether timing has stopped."""
         if self._is_on_gpu and self._source and accelerator.is_capturing(self._source.device):
             self._source = None
             self.is_timing = False
@@ -294,7 +294,7 @@ class Meter:
                 self._notes.send([0], [key, report])
 
     def _report(self, steps: list[_Step], source: Source) -> Report | None:
-        """Return the mean of the usual steps, or None if the GPU has not finished them."""
+        """Return the mean timings of `steps` without outliers, or None if the GPU is not done."""
         if not (steps := [step for step in steps if not step.is_disturbed]):
             source.link_seconds(0.0)
             return _NO_STEPS
@@ -335,7 +335,7 @@ class Meter:
                 self._add([report for _, report in sorted(self._arrived.pop(key).items())], end)
 
     def _add(self, reports: list[Report], end: int) -> None:
-        """Add a window to the means, for all steps since the last one."""
+        """Merge one timing window into the running means, weighted by the steps it represents."""
         if _NO_STEPS in reports:
             return
         if self.on_window is not None:
@@ -359,7 +359,7 @@ def _mixed(old: Report, new: Report, part: float) -> Report:
 
 @cache
 def meter() -> Meter:
-    """Return the meter of this process. The first call must lie outside of an optimizer's step."""
+    """Return the process's `Meter`. The first call must be made outside of an optimizer step."""
     created = Meter(process().groups.workers)
     if (recorder := progress()) is not None:
         created.on_window = recorder.note_window

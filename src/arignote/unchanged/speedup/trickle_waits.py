@@ -1,4 +1,4 @@
-"""How long `trickle` waits for the network, for the speedup estimate."""
+"""Measure how long `trickle` waits for the network, for use in the speedup estimate."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ UNSETTLED_STEPS = 6
 
 
 class TrickleWaits:
-    """The time for which `trickle` waits for messages, as far as the link explains it."""
+    """Measures the time per step that `trickle` spends waiting for the network."""
 
     def __init__(self, rule: Rule) -> None:
         self._recorder = rule.recorder
@@ -23,7 +23,7 @@ class TrickleWaits:
         self._before = 0.0, 0
 
     def since_last_call(self, _: float) -> float:
-        """See `Source.link_seconds`."""
+        """Return the mean network wait per step since the previous call, in seconds."""
         recorder, (seconds, steps) = self._recorder, self._before
         self._before = now = recorder.seconds["comm"] + recorder.seconds["sync"], recorder.steps
         wait = (now[0] - seconds) / max(now[1] - steps, 1)
