@@ -1,1 +1,1 @@
-"""Find a script's optimizers and collectives, and show them to the rules and the checks."""
+"""Track a script's optimizers and collectives, and report them to the rules and the checks."""

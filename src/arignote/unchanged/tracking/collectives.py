@@ -1,9 +1,8 @@
-"""The collectives that a script or its framework calls itself.
+"""Intercept the collectives that a script or its framework calls directly.
 
-Each one is a place at which the workers must have made the same steps (`checks/desync.py`). And if
-there is one in every step, the workers wait for the link there, whatever the rule does; that is
-reported. What they carry (`checks/payloads.py`) is judged in `checks/volume.py` and
-`checks/sharded_optimizers.py`.
+At each collective, all workers must have taken the same steps (`checks/desync.py`). If every step
+has a collective, the workers wait for the network there regardless of the rule, so we warn about
+it. `checks/volume.py` and `checks/sharded_optimizers.py` inspect the data that is sent.
 """
 
 from __future__ import annotations
@@ -60,13 +59,13 @@ divided_updates: DividedUpdates | None = None
 stalls: StallWatch | None = None
 """None unless the run has several hosts."""
 groups_of_fsdp: set[Any] = set()
-"""They lie within this host, and the other hosts are told nothing of their collectives."""
+"""FSDP's groups within this host. Their collectives are not reported to the other hosts."""
 around_all: Callable[[Collective, Callable[[], Any]], Any] | None = None
-"""Under FSDP, it runs each collective of all workers."""
+"""Under FSDP, a wrapper that runs each collective that involves all workers."""
 observer: Callable[[Collective], None] | None = None
-"""Under the rule auto, it is told of each call until the hand-over."""
+"""Under `auto`, a callback that sees each collective until the switch to `trickle`."""
 timed: Callable[[Collective, Callable[[], Any]], Any] | None = None
-"""Under the rules that say what they gain, it runs each call."""
+"""A wrapper that times each collective, under the rules that estimate their speedup."""
 _is_inside = False
 """Whether the main thread is within a collective, which may be built from others."""
 _of_all = threading.local()
@@ -75,7 +74,7 @@ _measured = threading.local()
 
 
 class CallSite(NamedTuple):
-    """A collective, and the line that has called it."""
+    """The name of a collective and the source location that called it."""
 
     name: str
     module: str
@@ -87,7 +86,7 @@ class CallSite(NamedTuple):
 
 
 class Waits:
-    """Counts the collectives of steps that follow each other, until it has reported them."""
+    """Times the script's collectives, and warns once if they block the workers in every step."""
 
     def __init__(self) -> None:
         self.is_watching = False
@@ -104,7 +103,7 @@ class Waits:
         self._begun = 0.0
 
     def note(self, place: CallSite, seconds: float, *, is_timed: bool = True) -> None:
-        """A collective has returned; unless it `is_timed`, the script waits for it later."""
+        """Record a collective's duration; `is_timed` is false if the wait happens later."""
         self.total_seconds += seconds
         if not self.is_watching:
             return
@@ -117,8 +116,8 @@ class Waits:
             self._seconds[place] += seconds
 
     def after_step(self, module: int, *, is_first: bool) -> None:
-        """A step of a module has ended. Its first does not count, because it follows the setup."""
-        # If modules step in turns, as in a GAN, those of the newest one mark the script's steps.
+        """End a step, and warn if several steps in a row have each called a collective."""
+        # If modules alternate, as in a GAN, the newest module's steps mark the script's steps.
         if not self.is_watching or self._has_reported or module < self._module:
             return
         self._module = module
@@ -181,7 +180,7 @@ volume = Volume()
 
 @contextmanager
 def of_rule() -> Iterator[None]:
-    """Do not take this thread's collectives within the block for those of the script."""
+    """Treat this thread's collectives within the block as Arignote's, so they are not tracked."""
     before, _of_rule.is_inside = is_of_rule(), True
     try:
         yield
@@ -190,18 +189,18 @@ def of_rule() -> Iterator[None]:
 
 
 def is_of_rule() -> bool:
-    """Return whether this thread is within `of_rule`."""
+    """Return whether this thread is inside an `of_rule()` block."""
     return getattr(_of_rule, "is_inside", False)
 
 
 def watched(name: str, run: Callable[[], T]) -> T:
-    """Return `run()`, and report if it waits too long for other workers (`checks/stalls.py`)."""
+    """Call `run()`, and report a stall if it waits too long for other workers."""
     return run() if stalls is None else stalls.run(name, run)
 
 
 @internals.not_compiled
 def call(collective: Collective, run: Callable[[], Any]) -> Any:
-    """Return `run()`, which calls a function of torch.distributed for the script."""
+    """Run one of the script's torch.distributed calls, with tracking, timing and checks."""
     if is_of_rule():
         return run()
     if observer is not None:
@@ -247,7 +246,7 @@ def _follow(collective: Collective, run: Callable[[], Any]) -> Any:
 
 
 def _measure(progress: Progress, divided: DividedUpdates, collective: Collective) -> bool:
-    """Note what a collective carries, in whatever thread; return whether it has tensors."""
+    """Record how much data a collective sends, and return whether it was measured."""
     size = _size_of(collective.group, progress)
     # The sender counts a single transfer, in the `isend` from which torch builds the others.
     if (collective.is_among_some and collective.name != ISEND) or size < 2:
@@ -278,7 +277,7 @@ def _size_of(group: Any, progress: Progress) -> int:
 
 
 def _crosses_link(group: Any, comm: Communicator) -> bool:
-    """Return whether a group joins hosts. On one host, the workers stand for hosts."""
+    """Return whether a group spans hosts. In a single-host run, every group counts as spanning."""
     if group is None or comm.host_count == 1:
         return True
     ranks = torch.distributed.get_process_group_ranks(group)
@@ -335,7 +334,7 @@ def _call(progress: Progress, collective: Collective, run: Callable[[], Any]) ->
 
 
 def communicator_of_call() -> Communicator | None:
-    """Return a communicator if this thread is within a collective that all workers call in step."""
+    """Return a communicator if this thread is in a tracked collective of all workers, or None."""
     return getattr(_of_all, "comm", None)
 
 
@@ -344,13 +343,13 @@ def _place_text(name: str) -> str:
 
 
 def line_in(frame: FrameType | None) -> str:
-    """Return the line of the script or its framework in any thread's stack, or an empty text."""
+    """Return the `file:line` of the script or framework code in a stack, or an empty string."""
     place = _place_in(frame, "", sys.stdlib_module_names)
     return f"{place.file}:{place.line}" if frame and place.line else ""
 
 
 def place_of(name: str) -> CallSite:
-    """Return where the script or its framework calls the function `name`."""
+    """Return the source location at which the script or its framework calls `name`."""
     return _place_in(inspect.currentframe(), name)
 
 

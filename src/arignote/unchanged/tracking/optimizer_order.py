@@ -1,4 +1,4 @@
-"""Which optimizers of a DDP script train a module, and which of them ends a step."""
+"""Determine which optimizers train a DDP module, and which of them is the last in each step."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from arignote.session.session import Session
 
 _RECENT_STEPS = 16
-"""An optimizer that made none of so many steps is idle. No measurement or test set this."""
+"""An optimizer that took none of this many recent steps is idle. The value is an estimate."""
 
 
 def parameter_ids(optimizer: Optimizer) -> set[int]:
@@ -28,10 +28,10 @@ def parameter_ids(optimizer: Optimizer) -> set[int]:
 
 
 class Optimizers:
-    """Gives a session its optimizers, and keeps that one last which ends a step of the script.
+    """Registers a module's optimizers with its session, and tracks which one steps last.
 
-    The rule runs in the step of the last one. A script may step them in any order, and may keep
-    one that it no longer uses.
+    The rule runs in the step of the last optimizer. A script may step its optimizers in any order,
+    and may keep one that it no longer uses.
     """
 
     def __init__(self, session: Session) -> None:
@@ -44,20 +44,20 @@ class Optimizers:
         self._together: list[Optimizer] = []
         """The optimizers that stepped after the same forward pass most recently."""
         self._strangers: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
-        """The steps that optimizers of other tensors have made in place of the module's own."""
+        """Step counts of optimizers that hold other tensors, which may be master weights."""
         self._stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        """Those of them that have made one since the last forward pass."""
+        """The optimizers in `_strangers` that have stepped since the last forward pass."""
         self.has_strangers = False
-        """Whether there are such."""
+        """Whether any such optimizer has stepped since the last forward pass."""
 
     def offer(self, optimizer: Optimizer) -> None:
-        """Follow the steps of `optimizer` from now on, if it has parameters of the module."""
+        """Start tracking `optimizer` if it holds any of the module's parameters."""
         session = self._session
         own = map(id, session.module.parameters())
         if optimizer in self._optimizers or parameter_ids(optimizer).isdisjoint(own):
             return
         name = type(optimizer).__name__
-        # `checks/sharded_optimizers.py` finds others like the first, but only in their second step.
+        # `checks/sharded_optimizers.py` detects other ZeRO-like optimizers, but only in step 2.
         is_known = name == "ZeroRedundancyOptimizer" or isinstance(optimizer, torch.optim.LBFGS)
         if session.rule.exchanges_weights and is_known:
             refuse(
@@ -67,11 +67,11 @@ class Optimizers:
         session.add_optimizer(optimizer)
 
     def note_step_of(self, optimizer: Optimizer) -> None:
-        """A step of any optimizer of the process begins."""
+        """Record a step of an untracked optimizer, which may be updating master weights."""
         session = self._session
         if session.weights is None or optimizer in self._optimizers or optimizer in self._stepped:
             return
-        # Beside an optimizer of the module, a stranger's step may come before the rule's or after.
+        # Next to the module's optimizer, an untracked one may step before or after the rule runs.
         if not (session.record.passes or session.record.rule_steps):
             return
         self.has_strangers = True
@@ -82,7 +82,7 @@ class Optimizers:
             session.weights.before_update(None, runs_rule=False)
 
     def adopt_masters(self) -> Iterator[int]:
-        """Follow each optimizer whose parameters the script has just copied; yield its steps."""
+        """Start tracking optimizers that update master weights, and yield their step counts."""
         session = self._session
         stepped = [optimizer for optimizer in self._strangers if optimizer in self._stepped]
         self._stepped.clear()
@@ -99,7 +99,7 @@ class Optimizers:
                 yield self._strangers.pop(optimizer)
 
     def before_forward(self) -> None:
-        """Make the optimizer the last one whose step has proved to be the last."""
+        """Reorder the optimizers so that the one that actually steps last is at the end."""
         count = self._since_forward
         self._since_forward = 0
         if not count:
@@ -112,7 +112,7 @@ class Optimizers:
             self._move_to_end(self._recent[-1])
 
     def before_step(self, optimizer: Optimizer) -> None:
-        """Make `optimizer` the last one, if the script now uses it in place of that."""
+        """Move `optimizer` to the end if the script now uses it instead of the last optimizer."""
         if self._since_forward or optimizer in self._together or self._session.is_updating:
             return
         last = self._optimizers[-1]
@@ -120,7 +120,7 @@ class Optimizers:
             self._move_to_end(optimizer)
 
     def after_step(self, optimizer: Optimizer) -> None:
-        """Note that `optimizer` has made a step."""
+        """Record that `optimizer` has taken a step."""
         self._since_forward += 1
         self._recent.append(optimizer)
 

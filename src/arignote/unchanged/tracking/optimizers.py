@@ -1,4 +1,4 @@
-"""A DDP script does not name its optimizers, so we find them, and see their steps."""
+"""Discover the optimizers that a DDP script creates, and observe their steps."""
 
 from __future__ import annotations
 
@@ -30,19 +30,19 @@ if TYPE_CHECKING:
 
 
 class Wrapped(Protocol):
-    """What follows the training of one module; see `ddp/steps.py`."""
+    """The interface of the object that tracks one module's training (`Steps` in `ddp/steps.py`)."""
 
     session: Session
     optimizers: Optimizers
 
     def after_backward(self) -> None:
-        """A backward pass of the script has ended."""
+        """Handle the end of one of the script's backward passes."""
 
 
 created: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
 """All optimizers of this process, in the order of their creation."""
 reducers: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()
-"""They are offered each optimizer, and told of its steps.
+"""The reducers that are offered each optimizer and notified of its steps.
 
 The rules of modules that share an optimizer run in this order, so all workers must have the same.
 """
@@ -50,13 +50,13 @@ _has_stepped: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
 
 def watch() -> None:
-    """See every optimizer that the script creates, and every step."""
+    """Install hooks that observe every optimizer that the script creates, and every step."""
     patch_of_optimizers(_offer).hold()
     register_optimizer_step_pre_hook(_before_step)
 
 
 def open_steps() -> list[Wrapped]:
-    """Return the `Steps` of the wrappers that train, in the order of `reducers`."""
+    """Return the step trackers of all wrappers with an open session, in registration order."""
     return list(filter(None, map(attrgetter("steps"), reducers)))
 
 

@@ -1,4 +1,4 @@
-"""What all DDP modules of a process share: one `Progress`, and the end of the script."""
+"""Process-wide setup and shutdown shared by all DDP modules, including progress tracking."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def ranks_by_host() -> list[list[int]]:
 
 
 def before_wrapper(call: str, group: Any, device: torch.device) -> None:
-    """Prepare the start of a session, which is a collective of the script like any other."""
+    """Set up progress tracking and warm up the process group before a session starts."""
     timeout_seconds = process_group.timeout.total_seconds()
     here = process()
     workers = here.groups.workers
@@ -44,7 +44,7 @@ def before_wrapper(call: str, group: Any, device: torch.device) -> None:
 
 
 def _end_of_script() -> bool:
-    """Announce the end, and return whether this worker has ended its sessions alone."""
+    """Announce that the script has ended; return whether this worker can exit without waiting."""
     progress = collectives.progress
     assert progress is not None
     # Exit handlers that run after ours may still call collectives.
