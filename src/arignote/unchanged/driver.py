@@ -1,4 +1,4 @@
-"""The part of qsgd that DDP, FSDP2 and DeepSpeed share.
+"""The gradient quantization (qsgd) logic shared by the DDP, FSDP2 and DeepSpeed integrations.
 
 Each integration decides when its gradients are ready and which workers average them. The driver
 times those exchanges, chooses the bit width, lets `auto` decide whether to switch to `trickle`, and
@@ -45,13 +45,13 @@ def given_bits() -> int | None:
 
 
 def minimum_over(group: Any) -> Callable[[Tensor], object]:
-    """Return a function that replaces a tensor by its minimum over `group`, as `Timer` needs."""
+    """Return a function that all-reduces a tensor in place to its minimum over `group`."""
     return partial(dist.all_reduce, op=dist.ReduceOp.MIN, group=group)
 
 
 @internals.not_compiled
 class Driver:
-    """Times the gradient exchanges on one route, and makes the decisions that depend on the times.
+    """Times qsgd's gradient exchanges, and uses the timings to pick the bit width and the rule.
 
     Args:
         least: see `Timer`.
@@ -80,7 +80,9 @@ class Driver:
         self._is_estimating = False
 
     def warm_up(self) -> None:
-        """Run each kind of collective once on a GPU. All ranks of the route must call this.
+        """Warm up NCCL by running each kind of collective once on the GPU.
+
+        All ranks of the route must call this.
 
         NCCL allocates memory in the first call of each kind, and there may be none left later.
         """
@@ -99,11 +101,11 @@ class Driver:
     def start_trial(
         self, parameters: Sequence[Tensor], model: trial.Model, watch: Watch | None = None
     ) -> None:
-        """Under `auto`, start to decide whether `model` should switch to `trickle`."""
+        """If the rule is `auto`, start evaluating whether `model` should switch to `trickle`."""
         self.trial = trial.trial_for(parameters, model, self.choice, self.report, watch)
 
     def choose(self) -> None:
-        """Let `auto` vote, or update the bit width, if either is due. All ranks must call this.
+        """Advance `auto`'s decision or update the bit width when due. All ranks must call this.
 
         Call it between `timer.end_pass` and the next exchange. The bit width stays at 4 while
         `auto` is deciding.

@@ -1,4 +1,4 @@
-"""Decide within `import torch` which of Numba's loops a run will need, and have them compiled.
+"""Start compiling the Numba kernels that the run will need, as early as `import torch`.
 
 Torchrun imports torch seconds before its workers do, so it usually starts the helper for them.
 """
@@ -24,7 +24,7 @@ _GPU_DRIVERS = "/dev/nvidiactl", "/dev/kfd", "/dev/dxg"
 
 
 def prepare() -> None:
-    """Start to compile the rule's loops if CPUs will run them, and prepare the line for a wait."""
+    """Start compiling the rule's CPU kernels in the background, unless a GPU may be used."""
     for loops in (QSGD, TRICKLE):
         precompile.expect(loops, _say_once_per_host)
     if not _may_use_gpu():
@@ -32,7 +32,7 @@ def prepare() -> None:
 
 
 def _loops_of(rule: str) -> tuple[list[Loops], list[Loops]]:
-    """Return the loops that a rule will run, and those that it may run after a hand-over."""
+    """Return the kernels that a rule will use, and those it may use after switching to trickle."""
     if not rule_names.is_qsgd(rule):
         return [TRICKLE] if "trickle" in rule else [], []
     if "bits=32" in rule or not _has_several_hosts():
@@ -41,14 +41,17 @@ def _loops_of(rule: str) -> tuple[list[Loops], list[Loops]]:
 
 
 def _may_use_gpu() -> bool:
-    """Guess without asking CUDA, whose start would break forks and fix the visible devices."""
+    """Guess whether a GPU will be used, without initializing CUDA.
+
+    Initializing CUDA would break later forks and freeze the set of visible devices.
+    """
     if not (torch.version.cuda or torch.version.hip) or os.getenv(VISIBLE) in ("", "-1"):
         return False
     return any(Path(driver).exists() for driver in _GPU_DRIVERS)
 
 
 def _has_several_hosts() -> bool:
-    """Return whether this is a torchrun for several hosts, or one of its workers."""
+    """Return whether this process is a multi-node torchrun launcher or one of its workers."""
     if "LOCAL_WORLD_SIZE" in os.environ:
         return os.environ["LOCAL_WORLD_SIZE"] != os.getenv("WORLD_SIZE")
     return bool(re.search(r"--nnodes[= ](?!1( |$))", " ".join(sys.argv)))

@@ -1,4 +1,4 @@
-"""Stop a script that uses something for which a rule cannot replace DDP's reducer."""
+"""Detect script features that the selected rule does not support, and stop with a clear error."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from arignote.base.rule_names import RULE_VARIABLE
 
 
 class Obstacle(NamedTuple):
-    """The arguments of `refuse`."""
+    """An unsupported feature, and advice on what to do instead."""
 
     feature: str
     advice: str
@@ -36,14 +36,17 @@ def has_our_launcher() -> bool:
 
 
 def rule_option(rule: str = "") -> str:
-    """Return how this user chooses `rule`, or only the name of the flag or the variable."""
+    """Return the `--rule` flag or environment variable setting that selects `rule`.
+
+    Without `rule`, return only the name of the flag or the environment variable.
+    """
     if has_our_launcher():
         return f"--rule {rule}".strip()
     return f"{RULE_VARIABLE}={rule}" if rule else RULE_VARIABLE
 
 
 def equal_weights_rule() -> str:
-    """Return how this user chooses the best rule under which all workers keep the same weights."""
+    """Return the option that selects qsgd, which keeps the weights identical on all workers."""
     return rule_option("qsgd")
 
 
@@ -71,16 +74,16 @@ def _needs_reducer(feature: str) -> Obstacle:
 
 
 def refuse(feature: str, advice: str = "") -> NoReturn:
-    """Stop the run with one line, because `feature` does not go with a rule."""
+    """Stop the run with an error saying that the rule does not support `feature`."""
     advice = advice or f"Run the script without {rule_option()} instead."
     stop(f"{rule_option()} does not support scripts that use {feature}. {advice}")
 
 
 def stop(line: str) -> NoReturn:
-    """Stop the run with this line."""
+    """Stop the run by raising a UserError with the given message."""
     from arignote.session.process import process
 
-    # A member of the run reports an error in one line, and ends the others.
+    # Join the run first, so that the error is reported briefly and the other workers are stopped.
     with suppress(UserError):
         process()
     raise UserError(line)
@@ -92,7 +95,7 @@ def is_sharded(parameter: Any) -> bool:
 
 
 class Sharding:
-    """The meshes whose DTensors may be trained, and why others may not; `fsdp/` sets them."""
+    """Tracks which device meshes are supported for training DTensors. Filled in by `fsdp/`."""
 
     def __init__(self) -> None:
         self.meshes: set[Any] = set()
@@ -100,7 +103,7 @@ class Sharding:
         self.hosts_differ = False
 
     def is_foreign(self, parameter: Any) -> bool:
-        """Return whether `parameter` is sharded in a way that no rule can follow."""
+        """Return whether `parameter` is a DTensor on an unsupported device mesh."""
         return is_sharded(parameter) and parameter.device_mesh not in self.meshes
 
 
@@ -108,13 +111,13 @@ sharding = Sharding()
 
 
 def check_wrapper(ddp: Any, workers: int) -> None:
-    """Raise a UserError unless all workers train all of the wrapper's module."""
+    """Raise a UserError if the DDP wrapper uses a feature that prevents replacing its reducer."""
     if obstacle := obstacle_of_wrapper(ddp, workers):
         refuse(*obstacle)
 
 
 def obstacle_of_wrapper(ddp: Any, workers: int) -> Obstacle | None:
-    """Return what `check_wrapper` would refuse."""
+    """Return the DDP feature that prevents replacing this wrapper's reducer, or None."""
     module = ddp.module
     if ddp.process_group.size() != workers:
         return _needs_reducer(_OVER_A_PART)
