@@ -1,10 +1,10 @@
-"""The means for our patches, which `registry.py` lists, and the private names that we use.
+"""Patches of torch and other libraries, and wrappers around their private APIs.
 
-A new version of torch may break what is in this folder, and should break nothing else. So `works`
-tries each assumption once. If one fails, its user takes a slower way or stops with one line.
+`registry.py` lists the patches. A new torch version should break only this package, so `works`
+tests each assumption once. If a test fails, the caller uses a slower fallback or raises an error.
 
-The launcher imports this package too, so torch is only imported at its first use. `backend.py` and
-`layers.py` need torch at once, and their users import them by name.
+The launcher also imports this package, so torch is imported lazily. Modules that need torch at
+import time, such as `backend.py` and `layers.py`, are not re-exported here.
 """
 
 from __future__ import annotations

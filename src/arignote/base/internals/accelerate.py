@@ -1,4 +1,4 @@
-"""The names of Accelerate that we replace while a script trains."""
+"""Patch Accelerate to detect when it steps a learning rate scheduler once per worker."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _MODULE = "accelerate.scheduler"
 
 
 def on_repeated_scheduler_steps(note: Callable[[], None]) -> None:
-    """Call `note` whenever a prepared scheduler is about to advance once for each worker."""
+    """Call `note` before each Accelerate scheduler step that advances the LR once per worker."""
 
     def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(original)

@@ -1,4 +1,4 @@
-"""Try what we assume about torch, once in a process."""
+"""Runtime checks that torch's private APIs behave as Arignote expects, run once per process."""
 
 from __future__ import annotations
 
@@ -16,12 +16,15 @@ _one_at_a_time = threading.RLock()
 
 
 def assumption(name: str) -> Callable[[Check], Check]:
-    """Make a function the check of `name`. It must be quick, so it must not import the compiler."""
+    """Return a decorator that registers a function as the check for the assumption `name`.
+
+    The check must be fast, so it must not import torch's compiler.
+    """
     return lambda check: _CHECKS.setdefault(name, check)
 
 
 def small_parameter() -> torch.Tensor:
-    """Return a leaf for a check."""
+    """Return a small CPU tensor that requires gradients, for use in checks."""
     return torch.ones(2, 2, device="cpu", requires_grad=True)
 
 
@@ -32,7 +35,7 @@ def _recording() -> Iterator[None]:
 
 
 def holds(check: Callable[[], bool]) -> bool:
-    """Return whether `check` returns True; an error of any kind means that it does not."""
+    """Run `check` with gradients enabled and return its result, or False if it raises."""
     try:
         with _one_at_a_time, _recording():
             return check()
@@ -42,12 +45,12 @@ def holds(check: Callable[[], bool]) -> bool:
 
 @functools.cache
 def works(assumption: str) -> bool:
-    """Return whether this torch behaves as we assume; the name is one given to `assumption`."""
+    """Return whether the installed torch passes the check registered under the given name."""
     return holds(_CHECKS[assumption])
 
 
 def require(assumption: str, purpose: str) -> None:
-    """Raise a UserError unless an assumption holds without which `purpose` would be wrong."""
+    """Raise a UserError if torch fails the check of an assumption that `purpose` depends on."""
     if not works(assumption):
         raise UserError(
             f"torch {torch.__version__} has changed internal behavior ({assumption}) that Arignote "

@@ -1,4 +1,4 @@
-"""Autograd's engine, its profiler, and the hooks on parameters."""
+"""Wrappers around private APIs of the autograd engine, the profiler and parameter hooks."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ def _core() -> Any:
 
 
 def is_in_backward() -> bool:
-    """Return whether autograd's engine has called this code."""
+    """Return whether the caller is running inside a backward pass."""
     core: Any = torch._C
     return bool(core._current_graph_task_id() >= 0)
 
 
 def frame_of_main_thread() -> FrameType | None:
-    """Return where the script is, to any thread. On a GPU, backward runs in another one."""
+    """Return the main thread's current stack frame. On a GPU, backward runs in another thread."""
     return sys._current_frames().get(threading.main_thread().ident or 0)
 
 
 def is_for_chosen_inputs() -> bool:
-    """Return whether the running pass is that of `autograd.grad` or `backward(inputs=...)`."""
+    """Return whether this backward pass was started by `autograd.grad` or with `inputs=...`."""
     return not torch.autograd._is_checkpoint_valid()  # type: ignore[no-untyped-call]
 
 
 def at_end_of_pass(callback: Callable[[], None]) -> None:
-    """Run `callback` when the running backward pass ends, which may be an inner one."""
+    """Run `callback` when the current (possibly nested) backward pass ends."""
     public = getattr(torch.autograd.graph, "queue_callback", None)
     (public or torch.autograd.Variable._execution_engine.queue_callback)(callback)
 
@@ -43,26 +43,26 @@ def will_run(node: Any) -> bool:
     try:
         return node is not None and bool(_core()._will_engine_execute_node(node))
     except RuntimeError:
-        return True  # Torch refuses to answer for the inputs of `autograd.grad`, and only for them.
+        return True  # Torch raises this error only for the inputs of `autograd.grad`.
 
 
 def function_of(node: Any) -> type | None:
-    """Return the `torch.autograd.Function` whose backward `node` is; None for torch's own nodes."""
+    """Return the `torch.autograd.Function` that created `node`, or None for a built-in node."""
     return getattr(node, "_forward_cls", None)
 
 
 def has_tensor_hooks(parameter: torch.Tensor) -> bool:
-    """Return whether a hook from `register_hook` sees the gradient, or we cannot tell."""
+    """Return whether `parameter` has a hook from `register_hook`, or True if that is unknown."""
     return not works("hooks") or bool(parameter._backward_hooks)
 
 
 def has_later_hooks(parameter: torch.Tensor) -> bool:
-    """Return whether the accumulation is followed by more hooks than ours, or we cannot tell."""
+    """Return whether `parameter` may have post-accumulate-grad hooks besides Arignote's hook."""
     return not works("hooks") or len(parameter._post_accumulate_grad_hooks or ()) > 1
 
 
 def unprofiled(call: Callable[..., Any], *arguments: Any) -> Any:
-    """Return the result of a call of which the profiler makes no record.
+    """Return `call(*arguments)`, with the profiler's recording disabled during the call.
 
     If a record ends after the profiler has stopped, torch writes into memory that it has freed.
     """

@@ -1,7 +1,8 @@
-"""What a backend of torch.distributed in Python needs. Importing this file imports torch.
+"""Private torch APIs that are needed to implement a torch.distributed backend in Python.
 
-Each small collective calls some of these functions, so they are torch's own, without a wrapper. One
-that torch lacks is None here, and the check at the end refuses the first group.
+Some run in every collective, so they are plain aliases without wrapper overhead. An alias is None
+if torch does not have the function, and the check at the end of this file then prevents the first
+process group from being created. Importing this file imports torch.
 """
 
 from __future__ import annotations
@@ -27,15 +28,15 @@ c10d = _core._distributed_c10d
 DispatchKey, without_torch_function = _core.DispatchKey, _core.DisableTorchFunction
 
 below_autograd: Any = getattr(_core, "_AutoDispatchBelowADInplaceOrView", None)
-"""A context in which operations record no graph and do not count as changes of their tensors.
+"""A context manager in which operations skip autograd and do not bump version counters.
 
-So they may write to parameters, to tensors that are saved for backward and to inference tensors.
+Operations in it may write to parameters, tensors saved for backward and inference tensors.
 """
 count_dispatch_modes: Any = getattr(_core, "_len_torch_dispatch_stack", None)
 is_profiling = partial(getattr, profiler, "_is_profiler_enabled")
 work_from_future: Any = getattr(c10d, "_create_work_from_future", None)
 wants_works: Any = getattr(c10d, "_allow_inflight_collective_as_graph_input", None)
-"""Returns whether `wait_tensor` must know the works that are not finished; see `register_work`."""
+"""Returns whether pending `Work` objects must be passed to `register_work` for `wait_tensor`."""
 register_work: Any = getattr(c10d, "_register_work", None)
 
 ALL_GATHER_OPERATOR, REDUCE_SCATTER_OPERATOR = "_allgather_base_", "_reduce_scatter_base_"
@@ -48,11 +49,11 @@ _PRIVATE_METHODS = {
     "all_gather_single": ALL_GATHER_METHOD,
     "reduce_scatter_single": REDUCE_SCATTER_METHOD,
 }
-"""Maps methods of our groups to the names by which torch calls them."""
+"""Maps the method names of Arignote's process groups to the private names that torch calls."""
 
 
 def with_private_names(group: Class) -> Class:
-    """Let the class of a process group answer to torch's private names of its methods."""
+    """Add aliases to a process group class for the private method names that torch calls."""
     for ours, private in _PRIVATE_METHODS.items():
         if ours in vars(group):
             setattr(group, private, vars(group)[ours])
@@ -60,7 +61,7 @@ def with_private_names(group: Class) -> Class:
 
 
 def set_backend(group: Any, devices: list[str], backend: Any) -> None:
-    """Make `backend` the one that torch's C++ code finds in `group`."""
+    """Register `backend` for `devices` and as the default of `group`, so C++ code can find it."""
     for device in devices:
         group._register_backend(torch.device(device), group.BackendType.CUSTOM, backend)
     group._set_default_backend(group.BackendType.CUSTOM)
@@ -72,7 +73,7 @@ def set_description(group: Any, description: str) -> None:
 
 
 def options_like_gloo(backend: str, name: str, timeout: timedelta) -> SimpleNamespace:
-    """Return the fields that scripts read from the options of gloo."""
+    """Return an object that mimics the gloo backend options that scripts read."""
     return SimpleNamespace(backend=backend, group_name=name, _timeout=timeout)
 
 
@@ -83,17 +84,17 @@ def timeout_of(options: Any) -> timedelta:
 
 
 def fake_backend(rank: int, size: int, options: Any) -> Any:
-    """Return a backend in C++ that communicates with nobody."""
+    """Return a C++ `FakeProcessGroup` backend, which performs no communication."""
     return c10d.FakeProcessGroup._create_internal(rank, size, options)
 
 
 def schema_of(overload: Any) -> Any:
-    """Return the `arguments` and the `returns` of an operator."""
+    """Return the schema of an operator overload, with its `arguments` and `returns`."""
     return overload._schema
 
 
 def patch_of_join(for_cpp: Callable[[Any], Any]) -> Patch:
-    """Return the patch by which DDP keeps `for_cpp(work)` from a forward pass under `join`."""
+    """Return a patch that passes the `Work` of DDP's `join` to the reducer as `for_cpp(work)`."""
 
     def wrap(original: Callable[..., None]) -> Callable[..., None]:
         def set_handle(reducer: Any, work: Any, *arguments: Any) -> None:
@@ -105,7 +106,7 @@ def patch_of_join(for_cpp: Callable[[Any], Any]) -> Patch:
 
 
 def patches_of_gloo_only_functions(is_ours: Callable[[Any], bool]) -> list[Patch]:
-    """Return the patches that let two functions, which check for gloo, call our groups' methods."""
+    """Return patches that make `monitored_barrier` and `_set_pg_timeout` accept our groups."""
 
     def wrap_barrier(original: Callable[..., None]) -> Callable[..., None]:
         @wraps(original)

@@ -1,4 +1,4 @@
-"""Keep torch's compiler out of our code."""
+"""Helpers that keep `torch.compile` and other tracers from tracing Arignote's code."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _dispatch = LazyModule("torch.utils._python_dispatch")
 
 
 def not_compiled(target: T) -> T:
-    """Keep `torch.compile` out of a function, or a class's methods, and of all that they call.
+    """Make `torch.compile` skip a function or a class's methods, and everything that they call.
 
     Torch's C++ code calls them while a compiled model runs. Unlike `torch.compiler.disable`, this
     costs nothing in a call, and does not import the compiler, which takes seconds.
@@ -38,19 +38,19 @@ def _skip(function: Any) -> Any:
     frames = core._dynamo.eval_frame
     skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
     frames.set_code_exec_strategy(function.__code__, skip)
-    # The compiler looks for this mark before it inlines a call.
+    # The compiler checks this attribute before it inlines a call.
     function._torchdynamo_disable = True
     return function
 
 
 @assumption("skipped frames")
 def _frames_can_be_skipped() -> bool:
-    # Only the compiler itself could show that it obeys.
+    # This only checks that the API exists. A full test would have to import the compiler.
     return bool(_skip(lambda: True)())
 
 
 def untraced() -> AbstractContextManager[None]:
-    """Compute with real tensors, even if this thread is in the middle of a trace.
+    """Return a context manager that suspends any active trace, so operations use real tensors.
 
     A finalizer needs this, because the garbage collector may call it during `torch.export`,
     `torch.jit.trace` or `torch.func.grad`.
@@ -78,10 +78,10 @@ def _outside_traces() -> Iterator[None]:
     keys = core.DispatchKey
     with core.DisableTorchFunction(), ExitStack() as stack:
         is_before_dispatch = core._dispatch_tls_is_dispatch_key_included(keys.PreDispatch)
-        # Only then, because torch imports a part of its compiler to leave the modes.
+        # Do this only when necessary, because disabling the modes imports part of the compiler.
         if is_before_dispatch or core._len_torch_dispatch_stack():
             stack.enter_context(_dispatch._disable_current_modes())
-        # Transforms and the kernels of fake tensors add their keys to those of every operation.
+        # Reset the dispatch keys that function transforms and fake tensors add to every operation.
         usual = core.DispatchKeySet(keys.BackendSelect).add(keys.ADInplaceOrView)
         excluded = core._dispatch_tls_local_exclude_set()
         stack.enter_context(core._ForceDispatchKeyGuard(usual, excluded))

@@ -1,7 +1,7 @@
-"""What a rule changes in DistributedDataParallel and torch.distributed; see `unchanged/ddp`.
+"""Patches of DDP and torch.distributed that let Arignote take over gradient synchronization.
 
-DDP keeps its constructor and its forward pass. It only gets another reducer, the object that would
-average its gradients.
+DDP keeps its constructor and forward pass. Only its reducer, the object that averages the
+gradients, is replaced. The replacement is implemented in `unchanged/ddp`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from arignote.base.lazy import torch
 from arignote.base.log import logger
 
 NEEDLESS_CALLS = (
-    # They only serve the buckets of torch's reducer.
+    # These only manage the buckets of torch's reducer.
     "_check_reducer_finalized",
     "_delay_all_reduce",
     "_rebuild_buckets",
@@ -33,37 +33,39 @@ NEEDLESS_CALLS = (
     "_set_sparse_metadata",
     "_set_static_graph",
     "prepare_for_forward",
-    # They only serve its statistics.
+    # These only collect statistics.
     "_set_ddp_runtime_logging_sample_rate",
     "_set_uneven_input_join",
     "set_error_and_log",
     "set_runtime_stats_and_log",
 )
-"""What the supported versions of DDP call on their reducer and logger, besides the methods of
-`_StandIn`, and what we need not do. Any other call does nothing either, but gets a warning."""
+"""Methods of DDP's reducer and logger that `_StandIn` can safely ignore.
+
+Any other method that `_StandIn` does not implement is also ignored, but with a warning.
+"""
 UNSUPPORTED_CALLS = (
-    # They only follow `join()`, which is refused.
+    # These are only called after `join()`, which is not supported.
     "_get_local_used_map",
     "_get_zeros_like_grad_buckets",
     "_push_all_rebuilt_params",
     "_run_comm_hook",
-    # They serve private features of DDP.
+    # These implement private features of DDP.
     "_autograd_hook",
     "_install_post_backward_futures",
     "_remove_autograd_hooks",
     "_set_mixed_precision_param_dtype",
     "_set_optimizer_in_backward",
     "_update_process_group",
-    # They are in the method that we replace.
+    # These are called by `_ddp_init_helper`, which we replace.
     "set_construction_data_and_log",
     "set_logger",
 )
-"""The other calls in the source of those versions. A test checks that torch has no further one."""
+"""The other reducer and logger methods that DDP calls. A test checks that none is missing."""
 
 BROADCAST_OF_WEIGHTS = "_broadcast_coalesced"
 SAVER_MODULE = "torch.distributed.checkpoint.state_dict_saver"
 SAVE = "a checkpoint save"
-"""Our name for the collectives within that module."""
+"""The name under which the collectives of `SAVER_MODULE` are reported."""
 _COLLECTIVES = (
     "all_gather",
     "all_gather_coalesced",
@@ -113,51 +115,51 @@ _FUNCTIONAL = (
 
 
 class Reducer(Protocol):
-    """Takes the place of torch's reducer in one DDP module."""
+    """The interface of an object that replaces torch's gradient reducer in one DDP module."""
 
     def wrapped(self, syncs_buffers: bool) -> None:
-        """DDP's constructor has ended; collective."""
+        """Finish the setup after DDP's constructor has run. All ranks must call this."""
 
     def before_forward(self, inputs: Any) -> None:
-        """A forward pass with gradients begins."""
+        """Handle the start of a forward pass that has gradients enabled."""
 
     def expect_backward(self) -> None:
-        """DDP would average the gradients of the next backward pass."""
+        """Record that the gradients of the next backward pass must be synchronized."""
 
     def refuse_join(self) -> None:
-        """The script has entered `join()`, which needs torch's reducer."""
+        """Raise an error because the script uses `join()`, which needs torch's reducer."""
 
     def before_backward(self, roots: Any) -> None:
-        """A backward pass from `roots` begins, while this is in `awaiting_backward`."""
+        """Handle the start of a backward pass, if this reducer is in `awaiting_backward`."""
 
 
 class Collective(NamedTuple):
-    """A call of a function of torch.distributed."""
+    """An intercepted call to a torch.distributed function, such as `all_reduce`."""
 
     name: str
     group: Any
     """None stands for the default group."""
     blocks: bool
     is_among_some: bool
-    """Whether other workers need not make the call, whatever the group."""
+    """Whether only some workers may make the call (like `send`), regardless of the group."""
     arguments: dict[str, Any]
-    """By their names."""
+    """The arguments of the call, by parameter name."""
     is_functional: bool = False
-    """Whether it returns its result at once, and the first use of that waits."""
+    """Whether this is a functional collective, which blocks only when its result is used."""
 
     @property
     def tensor(self) -> Any:
-        """Its one tensor, or this worker's part of a gather, if it has such an argument."""
+        """The call's tensor argument (for a gather, this worker's input), or None."""
         return self.arguments.get("self" if self.is_functional else "tensor")
 
 
 awaiting_backward: weakref.WeakKeyDictionary[Reducer, None] = weakref.WeakKeyDictionary()
-"""A dictionary keeps their order, which must be the same on all workers."""
+"""The reducers to notify of a backward pass, in an order that must match on all workers."""
 _unknown_calls: set[str] = set()
 
 
 class _StandIn:
-    """Has the methods of both DDP's reducer and its logger, and passes them on to a `Reducer`."""
+    """An adapter that acts as DDP's reducer and logger, and forwards calls to a `Reducer`."""
 
     def __init__(self, reducer: Reducer, refuse: Callable[[str], None]) -> None:
         self.ours = reducer
@@ -176,7 +178,7 @@ class _StandIn:
         return True
 
     def _finalize_backward_manual(self) -> None:
-        # A rule completes the gradients when the pass ends, so only an earlier call misses them.
+        # Gradients are final once backward ends, so only a call during backward is a problem.
         if is_in_backward():
             _warn_of_call("finalize_backward() within a backward pass")
 
@@ -210,12 +212,12 @@ def _ddp() -> Any:
 
 
 def has_our_reducer(ddp: Any) -> bool:
-    """Return whether the wrapper has our reducer in place of torch's."""
+    """Return whether a DDP module uses Arignote's reducer instead of torch's."""
     return type(vars(ddp).get("reducer")) is _StandIn
 
 
 def can_replace_reducer() -> bool:
-    """Return whether DDP still creates and calls its reducer where we expect that."""
+    """Return whether this torch's DDP has the private methods needed to replace its reducer."""
     helper, before, after = (
         getattr(_ddp(), name, None)
         for name in ("_ddp_init_helper", "_pre_forward", "_post_forward")
@@ -236,8 +238,8 @@ def patches_of_ddp(
 
     Args:
         refuse: raises an error for a feature that needs torch's reducer.
-        is_ours: returns whether a wrapper gets our reducer. Before a constructor, it gets its
-            arguments.
+        is_ours: returns whether to replace the reducer. It receives the arguments of DDP's
+            constructor, or None when the reducer itself is about to be created.
     """
 
     def wrap_constructor(original: Any) -> Any:
@@ -248,7 +250,7 @@ def patches_of_ddp(
                 original(ddp, *arguments, **options)
                 return
             syncs = given.arguments.get("init_sync", True)
-            # The rule does that, and sends only the tensors that differ.
+            # The rule synchronizes the initial weights, and sends only the tensors that differ.
             given.arguments["init_sync"] = False
             original(*given.args, **given.kwargs)
             has_own_choice = given.arguments.get("forward_sync_buffers") is not None
@@ -280,7 +282,7 @@ def patches_of_ddp(
         for reducer in list(awaiting_backward):
             reducer.before_backward(tensors)
         original(tensors, *arguments, **options)
-        # Reentrant checkpoints run passes within the script's.
+        # Reentrant activation checkpointing runs nested backward passes.
         if not is_in_backward():
             after_backward()
 
@@ -293,7 +295,7 @@ def patches_of_ddp(
 
 
 def patches_of_process_group(around: Callable[..., None]) -> list[Patch]:
-    """Return the patches that turn `init_process_group(...)` into `around(original, ...)`."""
+    """Return patches that route `init_process_group` through `around(original, ...)`."""
 
     def wrap(original: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(original)
@@ -307,18 +309,18 @@ def patches_of_process_group(around: Callable[..., None]) -> list[Patch]:
 
 
 def patches_of_collectives(around: Callable[[Collective, Callable[[], Any]], Any]) -> list[Change]:
-    """Return the patches that turn a collective into `around(collective, run)`."""
+    """Return patches that route each collective call through `around(collective, run)`."""
     names = (*_COLLECTIVES, *_AMONG_SOME, BROADCAST_OF_WEIGHTS)
     return [Change(functools.partial(_patch_later, around)), *_patches_of(names, around)]
 
 
 def patches_of_barriers(around: Callable[[Collective, Callable[[], Any]], Any]) -> list[Patch]:
-    """Like `patches_of_collectives`, but only for barriers and the collectives of objects."""
+    """Return patches that route barriers and object collectives through `around`."""
     return _patches_of([one for one in _COLLECTIVES if "barrier" in one or "object" in one], around)
 
 
 def patch_of_waits(around: Callable[[Callable[[], Any]], Any]) -> Patch:
-    """Return the patch that turns the wait for an asynchronous collective into `around(wait)`."""
+    """Return a patch that routes `Work.wait` of async collectives through `around(wait)`."""
 
     def wrap(original: Any) -> Any:
         def wait(work: Any, *arguments: Any, **options: Any) -> Any:
@@ -358,7 +360,7 @@ def _wrap_collective(around: Callable[..., Any], name: str, original: Any) -> An
 
 
 def _patch_later(around: Callable[..., Any]) -> Callable[[], None]:
-    """Replace the functional collectives and `async_save` for good, once they are imported."""
+    """Permanently patch the functional collectives and `async_save` once they are imported."""
 
     def patch_saver() -> None:
         module: Any = sys.modules[SAVER_MODULE]
@@ -378,7 +380,7 @@ def _patch_later(around: Callable[..., Any]) -> Callable[[], None]:
 
 
 def _wrap_async_save(around: Callable[..., Any], original: Any) -> Any:
-    """Its collectives run in another thread or process, so the call itself stands for them."""
+    """Wrap `async_save` to report one collective, as the real ones run in the background."""
 
     @functools.wraps(original)
     def async_save(*arguments: Any, **options: Any) -> Any:
@@ -409,13 +411,13 @@ def _wrap_functional(around: Callable[..., Any], name: str, original: Any) -> An
 
 
 def _is_faked() -> bool:
-    """Return whether a tracer calls with fake tensors; `is_compiling` of torch 2.8 misses that."""
+    """Return whether fake tensor mode is active, which `is_compiling` misses in torch 2.8."""
     core: Any = torch._C
     return core._get_dispatch_mode(core._TorchDispatchModeKey.FAKE) is not None
 
 
 def _group_of(group: Any) -> Any:
-    """Return the process group that a functional collective means; None for a list of ranks."""
+    """Resolve a functional collective's `group` to a process group; None for a list of ranks."""
     dist: Any = torch.distributed
     if isinstance(group, str):
         return dist.distributed_c10d._resolve_process_group(group)
@@ -427,7 +429,7 @@ def _group_of(group: Any) -> Any:
 
 
 def _is_for_buffers(name: str) -> bool:
-    """Return whether DDP itself is calling, rather than a script that synchronizes its weights."""
+    """Return whether this call is a `_broadcast_coalesced` made by DDP and not by the script."""
     if name != BROADCAST_OF_WEIGHTS:
         return False
     return bool(sys._getframe(2).f_globals.get("__name__") == _ddp().__module__)
@@ -440,7 +442,7 @@ def default_store() -> Any:
 
 
 def patch_of_optimizers(created: Callable[[Any], None]) -> Patch:
-    """Return the patch that tells `created` of each new optimizer.
+    """Return a patch that calls `created(optimizer)` for each new optimizer.
 
     Step hooks would come too late, because a GradScaler may skip the first step on one worker.
     """
@@ -457,15 +459,15 @@ def patch_of_optimizers(created: Callable[[Any], None]) -> Patch:
 
 
 def broadcasts_buffers(ddp: Any) -> bool:
-    """Return whether DDP's forward pass is meant to give all workers worker 0's buffers."""
+    """Return whether DDP is configured to broadcast rank 0's buffers in its forward pass."""
     return bool(vars(ddp).get("forward_sync_buffers", vars(ddp).get("broadcast_buffers")))
 
 
 def stop_splitting_graphs(ddp: Any) -> None:
-    """Hide `ddp` from `torch.compile`, which would cut the model at each bucket of gradients."""
+    """Hide `ddp` from `torch.compile`, which would split the graph at each gradient bucket."""
     ddp._inside_ddp_forward = nullcontext
 
 
 def stop_broadcasting_buffers(ddp: Any) -> None:
-    """Let DDP's forward pass leave the buffers alone, and so wait for nobody."""
+    """Stop DDP from broadcasting buffers, so its forward pass does not wait for other workers."""
     ddp.modules_buffers = []

@@ -1,4 +1,4 @@
-"""The names of DeepSpeed that we replace or read. None of them belongs to its public interface."""
+"""Patches and accessors for DeepSpeed's private APIs, used to run ZeRO across hosts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from arignote.base.internals.patches import Patch
 from arignote.base.lazy import torch
 
 Around = Callable[..., Any]
-"""It replaces a function, and gets the original before the arguments."""
+"""A wrapper that is called as `around(original, *args, **kwargs)` instead of a function."""
 
 ENGINE_MODULE = "deepspeed.runtime.engine"
 _STAGE_2 = "runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer"
@@ -68,7 +68,7 @@ _READ = {
     _STAGE_3: "offload_optimizer fp32_partitioned_groups_flat fp16_groups inf_or_nan_tracker "
     f"reduce_and_partition_stream grad_position {_SUMS_OF_STAGE_3}",
 }
-"""What `Partitions` reads of each optimizer, beside `averaged_gradients`."""
+"""The attributes that `Partitions` reads from each optimizer, besides `averaged_gradients`."""
 _WITH_WHOLE_GRADIENTS = ("BF16_Optimizer", "FP16_Optimizer", "FP16_UnfusedOptimizer")
 
 
@@ -114,65 +114,68 @@ def set_default_timeout(timeout: timedelta) -> None:
 
 
 def version() -> str:
-    """Return the version of the DeepSpeed that the script has imported."""
+    """Return the version of the imported DeepSpeed package."""
     return str(getattr(sys.modules["deepspeed"], "__version__", "0.0"))
 
 
 @functools.cache
 def missing_name() -> str:
-    """Return a name that we replace, and that this version lacks; otherwise an empty text."""
+    """Return the first patch target that is missing from this DeepSpeed version, or ""."""
     for name, module in _MODULE_OF.items():
         try:
             owner, attribute = _place(f"{module}:{name}")
-            vars(owner)[attribute]  # We could not replace one that a class only inherits.
+            vars(owner)[attribute]  # An inherited method cannot be patched.
         except (ImportError, AttributeError, KeyError):
             return name
     return ""
 
 
 def arguments_of(function: Any, *given: Any, **named: Any) -> dict[str, Any]:
-    """Return the arguments of a call by their names."""
+    """Return the arguments of a call to `function` as a dictionary keyed by parameter name."""
     return dict(zip(inspect.signature(function).parameters, given, strict=False)) | named
 
 
 def create_default_group() -> None:
-    """Do what `zero.Init` does if the script has no process group yet."""
+    """Initialize DeepSpeed's default process group if necessary, as `zero.Init` does."""
     if not _get("comm:is_initialized")():
         _get("comm:init_distributed")()
 
 
 def config_of_init(given: dict[str, Any]) -> Any:
-    """Return the parsed configuration among the arguments of `zero.Init`, or None."""
+    """Return the `DeepSpeedConfig` for the arguments of a `zero.Init` call, or None."""
     config = given.get("config") or given.get("config_dict_or_path")
     return config and _get("runtime.config:DeepSpeedConfig")(config, given.get("mpu"))
 
 
 def settings_of(config: Any) -> dict[str, Any]:
-    """Return a parsed configuration as the script has written it."""
+    """Return the raw settings dictionary from which a `DeepSpeedConfig` was parsed."""
     return dict(config._param_dict)
 
 
 def derives_accumulation(engine: Any) -> bool:
-    """Return whether an engine calculates its accumulation from a fixed global batch."""
+    """Return whether DeepSpeed derives the gradient accumulation steps from `train_batch_size`."""
     settings = settings_of(engine._config)
     return "train_batch_size" in settings and "gradient_accumulation_steps" not in settings
 
 
 def changes_of(section: Any) -> dict[str, Any]:
-    """Return those settings of a section, such as `zero_config`, that are not the default."""
+    """Return the non-default settings of a config section, such as `zero_config`."""
     fields, values = type(section).model_fields, dict(section)
     return {name: values[name] for name, field in fields.items() if values[name] != field.default}
 
 
 def has_other_parallelism() -> bool:
-    """Return whether the script has given DeepSpeed groups for a model that is split."""
+    """Return whether the script has given DeepSpeed a model-parallel unit or a device mesh."""
     groups = sys.modules["deepspeed.utils.groups"]
     return any(getattr(groups, name, None) is not None for name in ("mpu", "mesh_device"))
 
 
 @contextmanager
 def partitioning_over(group: Any) -> Iterator[None]:
-    """Let an engine that is built in the block partition over `group`, but count all workers."""
+    """Make engines that are created in this context partition their ZeRO state over `group`.
+
+    The engine's world size still counts all workers.
+    """
     answers = {
         "_get_sequence_data_parallel_group": lambda _: group,
         "_get_sequence_data_parallel_world_size": lambda _: group.size(),
@@ -185,12 +188,12 @@ def partitioning_over(group: Any) -> Iterator[None]:
 
 
 def group_of(parameter: Any) -> Any:
-    """Return the group over which stage 3 has partitioned a parameter, or None."""
+    """Return the process group over which ZeRO stage 3 has partitioned a parameter, or None."""
     return getattr(parameter, "ds_process_group", None)
 
 
 def stored_part(parameter: Any) -> torch.Tensor:
-    """Return what this worker keeps of a parameter, without the padding, which may be anything."""
+    """Return this worker's shard of a parameter, without the uninitialized padding."""
     part: torch.Tensor = getattr(parameter, "ds_tensor", parameter).detach()
     if (group := group_of(parameter)) is None:
         return part
@@ -198,18 +201,18 @@ def stored_part(parameter: Any) -> torch.Tensor:
 
 
 def save_no_copies(engine: Any, *, has_own_partition: bool) -> None:
-    """Let this worker take part in `save_checkpoint`, but write nothing that another one has."""
+    """Keep this worker's `save_checkpoint` from writing files that another worker also writes."""
     engine.save_non_zero_checkpoint = False
     engine.save_zero_checkpoint &= has_own_partition
 
 
 def unknown_optimizer(engine: Any, group: Any) -> str:
-    """Return what we do not know about the optimizer that an engine has built, if anything."""
+    """Return a description of what is unsupported about an engine's optimizer, or ""."""
     optimizer, name = engine.optimizer, type(engine.optimizer).__name__
     if optimizer is engine.basic_optimizer or name in _WITH_WHOLE_GRADIENTS:
         return ""
     if getattr(optimizer, "torch_autocast_gradscaler", None):
-        return "torch_autocast in fp16"  # ZeRO does not learn of the overflows that this finds.
+        return "torch_autocast in fp16"  # ZeRO does not see the overflows that its scaler finds.
     for target, attributes in _READ.items():
         if type(optimizer) is _get(target) and optimizer.dp_process_group is group:
             needed = ("averaged_gradients", *attributes.split())
@@ -225,7 +228,7 @@ def has_partitions(optimizer: Any) -> bool:
 
 
 def before_reading(module: Any, call: Callable[[], None]) -> None:
-    """Under stages 1 and 2, let `safe_get_full_grad` of these parameters first make this call."""
+    """Run `call` before `safe_get_full_grad` reads a gradient of `module` (ZeRO stages 1 and 2)."""
 
     def read(original: Callable[[], Any]) -> Any:
         call()
@@ -237,7 +240,7 @@ def before_reading(module: Any, call: Callable[[], None]) -> None:
 
 
 class Partitions:
-    """This worker's part of the gradients, within an optimizer of the stages 1 to 3."""
+    """Access to this worker's gradient partitions inside a ZeRO optimizer (stages 1 to 3)."""
 
     def __init__(self, optimizer: Any) -> None:
         self._zero = optimizer
@@ -247,7 +250,7 @@ class Partitions:
         )
 
     def gradients(self) -> list[list[torch.Tensor]]:
-        """Return the tensors from which the step will take them, for each group of parameters."""
+        """Return the gradient tensors that the optimizer step reads, by parameter group."""
         zero = self._zero
         if not self.is_offloaded:
             return [list(group or ()) for _, group in sorted(zero.averaged_gradients.items())]
@@ -257,7 +260,7 @@ class Partitions:
         return [[flat.grad] for flat in zero.single_partition_of_fp32_groups]
 
     def set_norms(self, norms: Sequence[torch.Tensor]) -> None:
-        """Replace what an offloading backward pass has noted of each group's gradients.
+        """Overwrite the gradient norms and overflow flag that ZeRO records with CPU offload.
 
         DeepSpeed reads these norms from the device before its CPU reads the gradients.
         """
@@ -274,9 +277,10 @@ class Partitions:
             zero.inf_or_nan_tracker = overflows.view(zero.inf_or_nan_tracker.shape)
 
     def divide_norms(self) -> None:
-        """Note a norm for each parameter, since stage 3 replaces it if the script sets a gradient.
+        """Compute a separate gradient norm for each parameter (stage 3 with CPU offload only).
 
-        Only a script that reads its gradients gets here, and DeepSpeed lets that one wait too.
+        Stage 3 replaces a parameter's norm if the script sets its gradient. Synchronizing is
+        acceptable here, because DeepSpeed also synchronizes when a script reads its gradients.
         """
         if self._is_3 and self.is_offloaded:
             _get("accelerator:get_accelerator")().synchronize()
@@ -287,14 +291,14 @@ class Partitions:
             }
 
     def clear(self) -> None:
-        """Zero the gradients that outlast a step, where the next one may not overwrite them all."""
+        """Zero the persistent gradient buffers, which the next step may not fully overwrite."""
         sums = getattr(self._zero, _SUMS_OF_STAGE_3).values() if self._is_3 else ()
         offloaded = (flat for (flat,) in self.gradients()) if self.is_offloaded else ()
         for tensor in (*sums, *offloaded):
             tensor.zero_()
 
     def release(self) -> None:
-        """Stage 3 looks for an overflow on a stream of its own, which must follow our work."""
+        """Make the CUDA stream of ZeRO stage 3's overflow check wait for the current stream."""
         if self._is_3 and (stream := self._zero.reduce_and_partition_stream) is not None:
             stream.wait_stream(_get("accelerator:get_accelerator")().current_stream())
 
@@ -302,7 +306,7 @@ class Partitions:
 def start_in_place(
     start: Callable[[Any, Any, list[Any]], dict[int, Any]], prepare: Callable[[str, str], None]
 ) -> None:
-    """Make the `deepspeed` command run its program with `start`; see `patch_of_launcher`.
+    """Make the `deepspeed` command run the script through `start` instead of its own launcher.
 
     Args:
         prepare: called first, with the values of `--include` and `--exclude`.

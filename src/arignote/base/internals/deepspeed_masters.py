@@ -18,7 +18,7 @@ _OF_STAGE_3 = """
 
 
 class Partition(NamedTuple):
-    """A flat tensor of master weights."""
+    """The layout of one flat tensor of ZeRO master weights."""
 
     group: int
     """The index of its parameter group in the underlying optimizer."""
@@ -57,9 +57,10 @@ def partitions(zero: Any) -> list[Partition]:
 
 
 def _spans(zero: Any, index: int) -> list[slice]:
-    """Under stages 1 and 2, the parameters are views of a flat tensor with the masters' layout.
+    """Return the slice of each parameter in this worker's master weights (stages 1 and 2).
 
-    DeepSpeed's own `_hp_mapping` ignores the order that `round_robin_gradients` gives them.
+    The parameters are views of a flat tensor with the same layout, so their offsets give the
+    slices. DeepSpeed's `_hp_mapping` ignores the order that `round_robin_gradients` gives them.
     """
     size = int(zero.partition_size[index])
     first = zero.bit16_groups_flat[index].storage_offset() + zero.dp_process_group.rank() * size

@@ -1,4 +1,7 @@
-"""What a rule needs of DTensor's insides: other meshes for the same memory, and who reads that."""
+"""Helpers that use DTensor internals to swap a tensor's device mesh and to observe its reads.
+
+Arignote's FSDP support (`unchanged/fsdp`) uses them to keep sharding within each host.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from arignote.base.lazy import torch
 LOCAL_TENSOR = "_local_tensor"
 _TRACERS = ("torch._dynamo.variables.tensor", "torch._dynamo.utils")
 unwatched_reads: dict[type, Callable[[Any], torch.Tensor]] = {}
-"""For DTensor, what reads that attribute without the cost of `watch_reads`."""
+"""For the DTensor class, a getter of `_local_tensor` that bypasses `watch_reads`."""
 
 
 def _api() -> Any:
@@ -33,18 +36,21 @@ def mesh_of(tensor: Any) -> Any:
 
 
 def spec_like(spec: Any, mesh: Any, placements: Sequence[Any]) -> Any:
-    """Return the description of a tensor of the same shape and dtype, in another layout."""
+    """Return a `DTensorSpec` with the shape and dtype of `spec`, but a new mesh and placements."""
     return type(spec)(mesh, tuple(placements), tensor_meta=spec.tensor_meta)
 
 
 def relabel(tensor: Any, mesh: Any, placements: Sequence[Any]) -> None:
-    """Put a DTensor on another mesh, in a layout that gives this worker the same part."""
+    """Change a DTensor's mesh and placements in place. The local shard must remain the same."""
     tensor._spec = spec_like(tensor._spec, mesh, placements)
 
 
 @contextmanager
 def replicated_on(mesh: Any, tensors: Iterable[Any]) -> Iterator[dict[int, Any]]:
-    """Relabel replicated DTensors for a while; yield their own specs by the id of the new ones."""
+    """Temporarily assign replicated DTensors to `mesh`.
+
+    Yields a dictionary that maps the id of each temporary spec to the original spec.
+    """
     before = [(tensor, tensor._spec) for tensor in tensors]
     for tensor, _ in before:
         relabel(tensor, mesh, [_api().Replicate()])
@@ -58,18 +64,18 @@ def replicated_on(mesh: Any, tensors: Iterable[Any]) -> Iterator[dict[int, Any]]
 def watch_reads(
     names: Iterable[str], ignored: Container[str], see: Callable[[Any, str, FrameType], None]
 ) -> Callable[[], None]:
-    """Call `see(tensor, name, frame)` when code reads an attribute of a DTensor; return the undo.
+    """Call `see(tensor, name, frame)` on reads of DTensor attributes; return an undo function.
 
     Args:
-        ignored: the names of modules whose reads are not shown. Torch makes many in each step.
+        ignored: the names of modules whose reads are not reported, such as torch's own.
     """
     owner = _api().DTensor
     own = {name: vars(owner).get(name) for name in names}
 
     def watched(name: str) -> property:
         original = inspect.getattr_static(owner, name)
-        # Torch reads the mesh several times for each tensor in a step. Its property is a function
-        # in Python too, so ours adds no call if it takes that one's place.
+        # Torch reads the mesh several times per tensor and step. Reading the spec directly avoids a
+        # second Python call to the original property.
         read = attrgetter("_spec.mesh") if name == "device_mesh" else original.__get__
 
         def get(tensor: Any) -> Any:
@@ -110,15 +116,15 @@ def watch_reads(
 
 
 def is_traced(name: str, frame: FrameType) -> bool:
-    """Return whether the compiler calls `to_local`, because the function that it traces does."""
+    """Return whether this is a `to_local` call that `torch.compile` makes while tracing."""
     return name == "to_local" and frame.f_globals.get("__name__") in _TRACERS
 
 
 def keep_operations_along(dimensions: Mapping[Any, int]) -> None:
-    """Let an operation spread its work only along this dimension of each of these meshes.
+    """Make DTensor operations shard their work only along the given dimension of each mesh.
 
-    Torch may divide a product of matrices among the replicas of its inputs, which costs nothing
-    then. But their parts would have to cross the link later, and hosts may have other values.
+    Torch may split a matrix multiplication among the replicas of its inputs, which it considers
+    free. But the results would later be sent over the network, and hosts may hold different values.
     """
     propagator = _api().DTensor._op_dispatcher.sharding_propagator
     original = propagator.propagate_op_sharding_non_cached
@@ -158,7 +164,7 @@ def keep_operations_along(dimensions: Mapping[Any, int]) -> None:
 
 @assumption("meshes of DTensors")
 def _has_known_names() -> bool:
-    # A real trial would need a process group of its own.
+    # Only inspect the source, because a real test would need a separate process group.
     expected = {
         "fsdp._fully_shard._fsdp_param": "._sharding_spec self.sharded_param._spec",
         "tensor._sharding_prop": "self.propagate_op_sharding_non_cached .redistribute_schema",
@@ -172,7 +178,7 @@ def _has_names_of_spmd() -> bool:
 
 
 def has_names(expected: Mapping[str, str]) -> bool:
-    """Return whether the source of these modules of torch.distributed has all of these words."""
+    """Return whether the source of each torch.distributed module contains the given names."""
     for module, names in expected.items():
         source = inspect.getsource(import_module(f"torch.distributed.{module}"))
         if not all(name in source for name in names.split()):

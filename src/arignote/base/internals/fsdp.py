@@ -1,6 +1,7 @@
-"""What a rule changes in FSDP2, DTensor and torch.distributed.checkpoint; see `unchanged/fsdp`.
+"""Patches and accessors for the internals of FSDP2, DTensor and torch.distributed.checkpoint.
 
-These packages take long to import, so each is patched when the script imports it.
+They are used by `unchanged/fsdp`. These packages are slow to import, so each one is patched only
+when the script imports it.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from arignote.base.internals.tensors import for_each
 from arignote.base.lazy import torch
 
 Around = Callable[..., Any]
-"""It is called in place of a function, and gets that function before the arguments."""
+"""A wrapper that is called as `around(original, *args, **kwargs)` instead of a function."""
 
 _FUNCTIONS = {
     "fully_shard": ("fsdp", ""),
@@ -32,12 +33,12 @@ _FUNCTIONS = {
     "load": ("checkpoint", ""),
     "dedup_save_plans": ("checkpoint", ".default_planner"),
 }
-"""For each function, its package in torch.distributed, and a module of that which has it."""
+"""For each function, its package in torch.distributed and the submodule to read it from."""
 _PRIVATE = "torch.distributed.fsdp._fully_shard"
 _replaced: set[str] = set()
 
 sharded_parameter = attrgetter("sharded_param")
-"""Returns the DTensor of one of `State.holders`. Mapped over many, it makes no call in Python."""
+"""Returns the DTensor of an item of `State.holders`, without the cost of a Python call."""
 
 
 def _wrapped(original: Any, around: Around) -> Any:
@@ -58,7 +59,7 @@ def _rebind(original: Any, replacement: Any, target: tuple[str, str], prefix: st
 
 
 def replace_function(name: str, around: Around) -> None:
-    """Replace one of `_FUNCTIONS` for good, under all paths by which a script can import it."""
+    """Permanently wrap a function in `_FUNCTIONS`, in every torch module that exports it."""
     package, module = _FUNCTIONS[name]
     package = f"torch.distributed.{package}"
 
@@ -72,7 +73,7 @@ def replace_function(name: str, around: Around) -> None:
 
 
 def replace_everywhere(module: str, name: str, around: Around) -> None:
-    """Replace a function for good, also in the modules that have imported it already."""
+    """Permanently wrap a function, including in the modules that have already imported it."""
 
     def replace() -> None:
         original = getattr(sys.modules[module], name)
@@ -82,20 +83,20 @@ def replace_everywhere(module: str, name: str, around: Around) -> None:
 
 
 def replace_from_local(around: Around) -> None:
-    """Replace `DTensor.from_local` for good; the script's frame is the second above `around`."""
+    """Permanently wrap `DTensor.from_local`. The caller's frame is two levels above `around`."""
     owner = import_module("torch.distributed.tensor").DTensor
     registry.replace(owner, "from_local", staticmethod(_wrapped(owner.from_local, around)))
 
 
 def replace_factories(around: Around) -> None:
-    """Replace the function behind DTensor's `zeros`, `randn` and the like, if it is known."""
+    """Wrap the helper behind DTensor factories such as `zeros` and `randn`, if it exists."""
     module = import_module("torch.distributed.tensor._api")
     if hasattr(module, "_dtensor_init_helper"):
         replace_method(module, "_dtensor_init_helper", around)
 
 
 def before_checkpoint(hook: Callable[[Any], None]) -> None:
-    """Show `hook` what torch.distributed.checkpoint is about to save, in the script's thread."""
+    """Call `hook(state_dict)` in the script's thread before a distributed checkpoint is saved."""
     package = "torch.distributed.checkpoint"
 
     def around(original: Any, *arguments: Any, **options: Any) -> Any:
@@ -112,7 +113,7 @@ def before_checkpoint(hook: Callable[[Any], None]) -> None:
 
 
 def replace_question_of_generate(around: Around) -> None:
-    """Replace the method by which transformers asks if a sequence is unfinished, if it is known."""
+    """Wrap the unfinished-sequences check of transformers' `generate`, if its signature matches."""
     module = "transformers.generation.utils"
     name = "_has_unfinished_sequences"
     expected = ["self", "this_peer_finished", "synced_gpus", "device"]
@@ -126,7 +127,7 @@ def replace_question_of_generate(around: Around) -> None:
 
 
 def replace_method(owner: type | ModuleType, name: str, around: Around) -> None:
-    """Replace a method for good."""
+    """Permanently wrap a method or module-level function with `around`."""
     registry.replace(owner, name, _wrapped(getattr(owner, name), around))
 
 
@@ -148,7 +149,7 @@ def before_outermost_forward(hook: Callable[[Any, Any], None]) -> None:
 
 
 def after_reductions(hook: Callable[[Any], None]) -> None:
-    """Call `hook(root)` when they are complete, in a torch that has `finalize_backward`."""
+    """Call `hook(root_module)` after FSDP's `wait_for_gradient_reduction`, if torch has it."""
 
     def around(original: Any, state: Any, *arguments: Any, **options: Any) -> None:
         original(state, *arguments, **options)
@@ -160,12 +161,12 @@ def after_reductions(hook: Callable[[Any], None]) -> None:
 
 
 def is_sharded_module(module: Any) -> bool:
-    """Return whether `fully_shard` has got this very module."""
+    """Return whether `fully_shard` was applied directly to `module`."""
     return hasattr(type(module), "_get_fsdp_state")
 
 
 class State:
-    """What one call of `fully_shard` has made of `module`."""
+    """Access to the private FSDP state that `fully_shard` has attached to a module."""
 
     def __init__(self, module: Any) -> None:
         self._state = state = module._get_fsdp_state()
@@ -173,30 +174,30 @@ class State:
         self._groups = list(filter(None, [state._fsdp_param_group] if groups is None else groups))
 
     def holders(self) -> list[Any]:
-        """Return what holds each sharded parameter, since a load may replace that itself."""
+        """Return the `FSDPParam` objects, which stay valid if a load replaces the parameters."""
         return [one for group in self._groups for one in group.fsdp_params]
 
     def relabel(self, mesh: Any, placements_for: Callable[[Any], Sequence[Any]]) -> None:
-        """Show the shards and their gradients on `mesh`; FSDP's collectives stay as they are."""
+        """Make the shards and gradients appear on `mesh`, without changing FSDP's collectives."""
         for one in self.holders():
             spec = one._sharding_spec
             one._sharding_spec = spec_like(spec, mesh, placements_for(spec.placements[-1]))
             one.sharded_param._spec = one._sharding_spec
 
     def gather_as(self, specs: Mapping[int, Any]) -> None:
-        """Give the gathered parameters the specs that `dtensor.replicated_on` has replaced."""
+        """Restore the original DTensor specs of unsharded parameters after `replicated_on`."""
         for one in self.holders() if specs else ():
             spec = one._unsharded_dtensor_spec = specs[id(one._unsharded_dtensor_spec)]
             # FSDP reduces a gradient along these dimensions itself.
             one._dp_dim_indices = frozenset(range(spec.mesh.ndim))
 
     def set_hook(self, hook: Callable[[torch.Tensor], None]) -> None:
-        """Do what `set_all_reduce_hook` does, which refuses a unit with several groups."""
+        """Set the all-reduce hook. Unlike `set_all_reduce_hook`, this allows several groups."""
         for group in self._groups:
             group._all_reduce_hook = hook
 
     def before_backward(self, hook: Callable[[], None]) -> None:
-        """Call `hook` whenever a gradient reaches an output of the module, if that is known."""
+        """Call `hook` whenever a gradient reaches a module output, if this torch allows it."""
         state = self._state
         original = getattr(type(state), "_pre_backward", None)
         if original is None or "_pre_backward" in vars(state):
@@ -210,7 +211,7 @@ class State:
 
     @property
     def requires_all_reduce(self) -> bool:
-        """What the script has given to `set_requires_all_reduce`."""
+        """The value that the script has set with `set_requires_all_reduce`."""
         return all(group.all_reduce_grads for group in self._groups)
 
     @property
@@ -222,18 +223,18 @@ class State:
 
 
 class Reduction(NamedTuple):
-    """What FSDP does with the vector that its all-reduce hook gets.
+    """Describes how FSDP turns the flat tensor passed to its all-reduce hook into gradients.
 
     Attributes:
-        holders: those of the parameters that have a gradient in it, in order.
-        divisor: what FSDP is yet to divide it by.
+        holders: the `FSDPParam` of each parameter with a gradient in the tensor, in order.
+        divisor: the factor by which FSDP divides the tensor after the hook.
     """
 
     holders: Sequence[Any]
     divisor: float
 
     def add(self, values: torch.Tensor) -> None:
-        """Do the same with a further vector, once FSDP has set the parameters' gradients."""
+        """Add `values / divisor` to the parameters' gradients, after FSDP has set them."""
         gradients = local_tensors([sharded_parameter(holder).grad for holder in self.holders])
         shapes = [holder.padded_sharded_param_size for holder in self.holders]
         lengths = [shape.numel() for shape in shapes]
@@ -249,7 +250,7 @@ class Reduction(NamedTuple):
 
 
 def running_reduction() -> Reduction | None:
-    """Within the all-reduce hook, return what follows it; None if this torch does not show that."""
+    """Return the `Reduction` for the running all-reduce hook, or None if it is unavailable."""
     if not works("FSDP2's reduction"):
         return None
     # The hook gets only the vector, and FSDP has already dropped the gathered gradients.
@@ -261,36 +262,36 @@ def running_reduction() -> Reduction | None:
 
 
 def is_offloaded(holder: Any) -> bool:
-    """Return whether FSDP copies this parameter's gradient to the host."""
+    """Return whether FSDP offloads this parameter's gradient to the CPU."""
     return bool(holder.offload_to_cpu)
 
 
 def local_tensor(tensor: torch.Tensor) -> torch.Tensor:
-    """Return this worker's part of a DTensor, always as the same object, or else `tensor`."""
+    """Return a DTensor's local shard (always the same object), or a plain tensor unchanged."""
     read = unwatched_reads.get(type(tensor))
     return getattr(tensor, "_local_tensor", tensor) if read is None else read(tensor)
 
 
 def local_tensors(sharded: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """Return this worker's part of each of these DTensors, without a call in Python for each."""
+    """Return the local shard of each DTensor, without a Python call per tensor."""
     read = unwatched_reads.get(type(sharded[0])) if sharded else None
     return list(map(read or attrgetter(LOCAL_TENSOR), sharded))
 
 
 def has_gradient_hooks(parameter: torch.Tensor) -> bool:
-    """Return whether `register_post_accumulate_grad_hook` was called on it."""
+    """Return whether `parameter` has a hook from `register_post_accumulate_grad_hook`."""
     return bool(parameter._post_accumulate_grad_hooks)
 
 
 def root_of(mesh: Any) -> Any:
-    """Return the mesh from which `mesh` was sliced or flattened, or else itself."""
+    """Return the root device mesh of a sliced or flattened `mesh`, or else `mesh` itself."""
     if hasattr(mesh, "_get_root_mesh"):
         return mesh._get_root_mesh()
     return import_module("torch.distributed.device_mesh")._mesh_resources.get_root_mesh(mesh)
 
 
 def is_creating_state(optimizer: Any) -> bool:
-    """Return whether this is the step by which `get_state_dict` fills an empty state."""
+    """Return whether `get_state_dict` is running a dummy step to initialize optimizer state."""
     if getattr(optimizer, "state", None):
         return False
     return any(frame.f_code.co_name == "_init_optim_state" for frame, _ in walk_stack(None))
@@ -298,7 +299,7 @@ def is_creating_state(optimizer: Any) -> bool:
 
 @assumption("FSDP2")
 def _has_known_names() -> bool:
-    # A real trial would need a process group of its own.
+    # Only inspect the source, because a real test would need a separate process group.
     private = _PRIVATE.removeprefix("torch.distributed.")
     expected = {
         f"{private}._fsdp_state": "._root_pre_forward( .iter_forward_root .is_last_backward",

@@ -1,7 +1,7 @@
-"""How the workers of a group of gloo find each other. Importing this file imports torch.
+"""Patches that redirect the connections of gloo process groups through loopback ports.
 
-Each one writes the address and the port of its listener into the store, and reads those of the
-others. Of two workers, the one with the higher address dials.
+Each worker publishes its listening address and port in the store, and reads the entries of its
+peers. In each pair, the worker with the higher address connects. Importing this file imports torch.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from arignote.base.internals.patches import Patch
 
 Place = tuple[str, int]
 Redirect = Callable[[Place, Place], int]
-"""It gets this worker's listener and a peer's, and returns the port that gloo sees for the peer."""
+"""Takes this worker's address and a peer's, and returns the port that gloo uses for the peer."""
 
 ADDRESSES = "how gloo connects"
 _dist: Any = torch.distributed
 _SOCKADDR = re.compile(struct.pack("=H", socket.AF_INET) + rb"(..)(\x7f...)\0{8}", re.DOTALL)
 _CHECK_SECONDS = 20.0
 _stores: list[Any] = []
-"""A group only keeps the C++ half of its store alive."""
+"""Keeps the Python stores alive, because a process group only references their C++ part."""
 
 
 class _RedirectingStore(_dist.Store):  # type: ignore[misc]
-    """Changes the ports of the loopback addresses that gloo reads from `store`."""
+    """A store wrapper that rewrites the ports of the loopback addresses that gloo reads."""
 
     def __init__(self, store: Any, redirect: Redirect) -> None:
         super().__init__()
@@ -84,7 +84,7 @@ def _on_loopback(address: str, redirect: Redirect, given: dict[str, Any]) -> tup
 
 
 def patch_of_gloo(address: str, redirect: Redirect) -> Patch:
-    """Return the patch by which new groups listen at a loopback address, and call `redirect`."""
+    """Return a patch that binds new gloo groups to `address` and applies `redirect` to peers."""
 
     def wrap(original: Callable[..., None]) -> Callable[..., None]:
         def construct(group: Any, *arguments: Any, **options: Any) -> None:
@@ -97,7 +97,7 @@ def patch_of_gloo(address: str, redirect: Redirect) -> Patch:
 
 
 def patch_of_new_group(changes: Callable[[dict[str, Any]], dict[str, Any]]) -> Patch:
-    """Return the patch by which `changes(given)` replaces some arguments of a new subgroup."""
+    """Return a patch that overrides arguments of `new_group` with `changes(arguments)`."""
 
     def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
         def new_group(*arguments: Any, **options: Any) -> Any:
@@ -129,7 +129,7 @@ def _the_higher_address_dials() -> bool:
         except (RuntimeError, TypeError):
             return
 
-    # The order of the addresses is not that of the ranks.
+    # The addresses are deliberately in the opposite order of the ranks.
     addresses = "127.0.0.3", "127.0.0.2"
     threads = []
     for rank, address in enumerate(addresses):

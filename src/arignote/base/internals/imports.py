@@ -1,4 +1,4 @@
-"""Patch a package when the script imports it, because importing it ourselves would take long."""
+"""Import hooks for patching a package only once the script imports it, to keep startup fast."""
 
 from __future__ import annotations
 
@@ -10,19 +10,20 @@ from typing import Any
 
 
 def after_import(name: str, then: Callable[[], object]) -> None:
-    """Call `then` as soon as the module with this name has been executed, which may be now."""
+    """Call `then` after the module `name` is imported, or immediately if it already has been."""
     spec = getattr(sys.modules.get(name), "__spec__", None)
     if name not in sys.modules:
         sys.meta_path.insert(0, _AfterImport(name, then))
     elif getattr(spec, "_initializing", False):
-        # This module is the one that imports torch, and so us. If it fails, it may come again.
+        # The module is still being imported (it imported torch, which loaded Arignote). If that
+        # import fails, it may be retried.
         _after_running_import(spec, functools.partial(after_import, name, then))
     else:
         then()
 
 
 def _after_running_import(spec: Any, then: Callable[[], object]) -> None:
-    """Call `then` when importlib notes in a module's spec that its execution has ended."""
+    """Call `then` when importlib clears `spec._initializing` at the end of the module's import."""
     plain: Any = type(spec)
 
     def note(self: Any, name: str, value: Any) -> None:
@@ -55,6 +56,6 @@ class _AfterImport:
 
     def _execute(self, original: Callable[[ModuleType], None], module: ModuleType) -> None:
         original(module)
-        # The loader of an archive serves all of its modules.
+        # The loader of a zip archive is shared by all of its modules.
         if module.__name__ == self._package:
             self._then()

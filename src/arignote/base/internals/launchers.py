@@ -1,4 +1,4 @@
-"""The patches that let a launcher within a worker's command start its program as that worker."""
+"""Patches that make a nested launcher, such as `accelerate launch`, start a single worker."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _PARSER_OF_TRL = "trl.scripts.utils"
 
 
 def patch_of_launcher(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> Patch:
-    """Return the patch by which `start(config, entrypoint, arguments)` replaces torchrun's agent.
+    """Return a patch that calls `start(config, entrypoint, arguments)` instead of torchrun's agent.
 
     If `start` returns no results, the agent runs after all.
     """
@@ -41,14 +41,14 @@ def patch_of_launcher(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) ->
 
 
 def prepare_launchers() -> None:
-    """Mend what launchers do before they start their program, once they are imported."""
+    """Patch the startup code of the Accelerate and TRL launchers once they are imported."""
     after_import(_ACCELERATE, _skip_port_check)
     after_import("accelerate.commands.launch", patch_of_excepthook(_without_replay).hold)
     after_import("trl.cli", lambda: after_import(_PARSER_OF_TRL, _parse_without_group))
 
 
 def set_accelerate_config(choose: Callable[[str], str]) -> None:
-    """Let `accelerate launch` take its defaults from `choose(its own file)`, if that exists."""
+    """Make `accelerate launch` use `choose(default_path)` as its default config file."""
 
     def patch() -> None:
         module: Any = sys.modules[_CONFIG_OF_ACCELERATE]
@@ -59,7 +59,7 @@ def set_accelerate_config(choose: Callable[[str], str]) -> None:
 
 
 def _without_replay(original: Callable[..., None], kind: type, error: Any, trace: Any) -> None:
-    """`accelerate launch` would repeat its child's output, and so bury the cause of its end."""
+    """Hide the error of `accelerate launch` about a failed child, which buries the real cause."""
     modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(trace)]
     is_of_child = isinstance(error, subprocess.CalledProcessError)
     if not (is_of_child and modules[-1:] == ["accelerate.commands.launch"]):
@@ -67,12 +67,12 @@ def _without_replay(original: Callable[..., None], kind: type, error: Any, trace
 
 
 def _skip_port_check() -> None:
-    """Keep `accelerate launch` from refusing a port that is in use, such as the run's own."""
+    """Disable the port-in-use check of `accelerate launch`, since the run itself uses the port."""
     registry.replace(sys.modules[_ACCELERATE], "is_port_in_use", lambda *_, **__: False)
 
 
 def _parse_without_group() -> None:
-    """The command `trl` builds TrainingArguments only to check them, which would create a group."""
+    """Keep the `trl` command from creating a process group while it validates its arguments."""
 
     def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(original)
@@ -108,7 +108,7 @@ def patch_of_default_group(created: Callable[[int], None]) -> Patch:
 
 
 def patch_of_group_keys(prefix: str) -> Patch:
-    """Return the patch that gives a prefix to the keys of the store that a default group opens."""
+    """Return a patch that adds `prefix` to all store keys of the default process group."""
 
     def wrap(original: Callable[..., Iterator[Any]]) -> Callable[..., Iterator[Any]]:
         def rendezvous(*arguments: Any, **options: Any) -> Iterator[Any]:
@@ -121,7 +121,7 @@ def patch_of_group_keys(prefix: str) -> Patch:
 
 
 def patch_of_wait(process_class: Callable[[], Any], ended: Callable[[int, int], None]) -> Patch:
-    """Return the patch by which `wait` of subprocess or psutil calls `ended(pid, exit code)`."""
+    """Return a patch that makes a process class's `wait` method call `ended(pid, exit_code)`."""
 
     def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(original)

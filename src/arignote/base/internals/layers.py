@@ -1,4 +1,4 @@
-"""The base classes of normalization layers. Importing this file imports torch."""
+"""Aliases of torch's private normalization base classes. Importing this file imports torch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The private names of Lightning that we use. It has two packages, each with a Trainer and Fabric.
+"""Patches that make Lightning's Trainer and Fabric use all workers and stop cleanly on SIGTERM.
 
 A connector turns the arguments of a Trainer or a Fabric into a strategy. We patch the connectors,
 because LightningCLI and `save_hyperparameters` read the signatures of the public classes.
@@ -23,7 +23,7 @@ PACKAGES = (*_TRAINERS, *_FABRICS)
 
 
 class Connector:
-    """What a script has asked of a Trainer or a Fabric, just before that chooses its devices."""
+    """The device settings of a Lightning Trainer or Fabric, just before it selects devices."""
 
     def __init__(self, name: str, inner: Any, choose_devices: Callable[[Any], None]) -> None:
         self.name = name
@@ -34,13 +34,14 @@ class Connector:
         )
 
     def keep(self) -> None:
-        """Go on with the script's arguments."""
+        """Select the devices from the script's original arguments."""
         self._choose_devices(self._inner)
 
     def spread(self, nodes: int, devices: int, workers_here: int) -> None:
-        """Go on as one of `nodes * devices` processes, which are running already."""
+        """Configure Lightning to run as one of `nodes * devices` already running processes."""
         inner = self._inner
-        # The script may name GPUs. If this host lacks them, the second try reports any other error.
+        # The script may request GPUs that this host does not have. The second attempt below reports
+        # any other error.
         with suppress(Exception):
             self._choose_devices(inner)
         if len(inner._parallel_devices) < workers_here:
@@ -55,7 +56,7 @@ class Connector:
 
 
 def _for_running_workers(strategy: Any) -> Any:
-    """Return a strategy like this one that uses all workers, and starts no processes."""
+    """Adapt a Lightning strategy so that it uses the running workers and spawns no processes."""
     if isinstance(strategy, str):
         return re.sub(r"^(ddp_(spawn|fork|notebook)|dp$|single_device$)", "ddp", strategy)
     if type(strategy).__name__ in ("SingleDeviceStrategy", "DataParallelStrategy"):
@@ -63,16 +64,16 @@ def _for_running_workers(strategy: Any) -> Any:
     if hasattr(strategy, "_start_method"):
         strategy._start_method = "popen"
     if getattr(strategy, "parallel_devices", None):
-        strategy.parallel_devices = None  # The connector has them, and gives ours back.
+        strategy.parallel_devices = None  # The connector fills these in with our devices.
     return strategy
 
 
 def watch(connect: Callable[[Connector], None], trains_alone: Callable[[str], None]) -> None:
-    """Patch Lightning when the script imports it.
+    """Patch device selection and optimizer setup in Lightning once the script imports it.
 
     Args:
         connect: gets each new connector, and must call `keep` or `spread`.
-        trains_alone: gets "Trainer" or "Fabric" when one with a single device gets an optimizer.
+        trains_alone: gets "Trainer" or "Fabric" when it sets up an optimizer on one device.
     """
 
     def choose_devices(name: str, original: Any, inner: Any) -> None:
@@ -97,7 +98,7 @@ def watch(connect: Callable[[Connector], None], trains_alone: Callable[[str], No
 
 @cache
 def _patch_public_classes() -> None:
-    """`watch` would be too early, because their own modules may be the first to import torch."""
+    """Patch Trainer and Fabric, which may still be only partly imported when `watch` runs."""
     for package in _TRAINERS:
         _patch(f"{package}.trainer.trainer", "Trainer", "init_module", _init_weights)
     for package in _FABRICS:
@@ -106,7 +107,7 @@ def _patch_public_classes() -> None:
 
 
 def _init_weights(original: Any, owner: Any, empty_init: bool | None = None) -> Any:
-    """litgpt leaves its weights empty if it sees several workers, since it then expects FSDP."""
+    """Ignore `empty_init` under Arignote's DDP, since litgpt sets it in expectation of FSDP."""
     connector = getattr(owner, "_connector", None) or owner._accelerator_connector
     is_spread = hasattr(connector, "is_spread_by_arignote")
     has_ddp = type(owner.strategy).__name__ == "DDPStrategy"
@@ -114,47 +115,47 @@ def _init_weights(original: Any, owner: Any, empty_init: bool | None = None) -> 
 
 
 def _launch_first(original: Any, fabric: Any) -> None:
-    """A script for one device need not call `launch`, without which DDP raises an error."""
+    """Call `fabric.launch()` if a single-device script has omitted it, since DDP requires it."""
     if hasattr(fabric._connector, "is_spread_by_arignote") and not fabric._launched:
         fabric.launch()
     original(fabric)
 
 
 class SigtermCheck(Protocol):
-    """What replaces the broadcasts with which a Trainer's workers agree on a SIGTERM in `fit`."""
+    """A replacement for the broadcasts that Lightning uses to agree on a SIGTERM during `fit`."""
 
     @property
     def is_pending(self) -> bool:
-        """Whether this worker has had a signal since `reset`."""
+        """Whether this worker has received a SIGTERM since the last `reset`."""
 
     def must_leave_validation(self) -> bool:
-        """Return whether any worker's signal cannot wait for the end of this validation."""
+        """Return whether validation must end early because a worker has received a SIGTERM."""
 
     def serves(self, workers: int) -> bool:
-        """Return whether it serves a Trainer with so many workers."""
+        """Return whether this check supports a Trainer with the given world size."""
 
     def note_signal(self) -> None:
-        """Note a SIGTERM; this runs in the signal's handler."""
+        """Record a SIGTERM. This is called from the signal handler."""
 
     def is_last_batch(self) -> bool:
-        """Return whether all workers stop after the batch that begins now; collective."""
+        """Return whether training stops after the upcoming batch. All ranks must call this."""
 
     def finish(self) -> None:
-        """End a loop whose batches have all been made; collective."""
+        """Finish a training loop that has run all of its batches. All ranks must call this."""
 
     def reset(self) -> None:
-        """Forget the loop and its signal, however it has ended."""
+        """Clear the loop's state and any pending signal, regardless of how the loop ended."""
 
 
 def replace_sigterm_check(check: SigtermCheck) -> None:
-    """Patch Lightning when the script imports it."""
+    """Make the Lightning Trainer use `check` for SIGTERM handling, once it is imported."""
     for package in _TRAINERS:
         # The package itself may be what imports torch, and is then only half executed now.
         after_import(f"{package}.trainer.trainer", _SigtermPatches(package, check).hold)
 
 
 class _SigtermPatches:
-    """Leads the signal handler and the loops of one package to a `SigtermCheck`."""
+    """Patches that connect a Lightning package's signal handler and loops to a `SigtermCheck`."""
 
     def __init__(self, package: str, check: SigtermCheck) -> None:
         self._package = package
@@ -189,7 +190,7 @@ class _SigtermPatches:
         return call()
 
     def _on_signal(self, trainer: Any, _: Callable[[], None]) -> None:
-        """Lightning's handler would start a broadcast, in the midst of any other collective."""
+        """Handle SIGTERM without Lightning's broadcast, which could interrupt a collective."""
         log = self._module("trainer.connectors.signal_connector").log
         log.info(f"[rank: {trainer.global_rank}] Received SIGTERM: {signal.SIGTERM:d}")
         if not self._check.is_pending and trainer.strategy.launcher is not None:
@@ -207,7 +208,7 @@ class _SigtermPatches:
         call()
 
     def _after_last_epoch(self, trainer: Any, call: Callable[[], None]) -> None:
-        """A signal in the last batches must still keep the script from going on."""
+        """Stop the script if any worker received a SIGTERM during the last batches."""
         has_signal = trainer.strategy.reduce_boolean_decision(self._check.is_pending, all=False)
         self._check.finish()
         if has_signal:
@@ -228,7 +229,7 @@ def _patch(module: str, owner: str, method: str, around: Callable[..., Any]) -> 
         return wraps(original)(lambda *given, **options: around(original, *given, **options))
 
     def hold() -> None:
-        # With a version that lacks the name, the workers train alone, which the run reports.
+        # If this version does not have the method, workers train separately and the run reports it.
         with suppress(AttributeError, KeyError):
             Patch(lambda: getattr(sys.modules[module], owner), method, wrap).hold()
 

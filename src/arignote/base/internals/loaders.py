@@ -1,4 +1,4 @@
-"""See the iterations over every DataLoader, and choose the indices that they load."""
+"""Patches that observe iteration over any DataLoader and can override the indices it loads."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ _OURS = "_arignote_iteration"
 
 
 class Iteration(Protocol):
-    """Follows one iteration over a loader."""
+    """Callbacks for a single iteration over a DataLoader."""
 
     def indices(self) -> Iterable[Any] | None:
-        """Return what replaces the loader's batch sampler, if anything."""
+        """Return the indices to load instead of the batch sampler's, or None to keep them."""
 
     def note_batch(self, batch: Any, iterator: object) -> None:
-        """The loader's `iterator` returns a batch."""
+        """Handle a batch that the loader's `iterator` is about to return."""
 
     def note_end(self) -> None:
-        """It has no further batch."""
+        """Handle the end of the iteration."""
 
 
 def patches_of_loaders(begin: Callable[[Any], Iteration]) -> list[Patch]:
-    """Return the patches that call `begin(loader)` in `iter(loader)`; the loader stays as it is."""
+    """Return patches that call `begin(loader)` whenever iteration over a DataLoader starts."""
     loaders: Any = torch.utils.data.dataloader
 
     def wrap_iter(original: Any) -> Any:
@@ -54,7 +54,7 @@ def patches_of_loaders(begin: Callable[[Any], Iteration]) -> list[Patch]:
     return [
         Patch(lambda: loaders.DataLoader, "__iter__", wrap_iter),
         Patch(lambda: loaders._BaseDataLoaderIter, "__init__", wrap_start),
-        # A loader with processes calls this before it hands out the first indices of an epoch.
+        # A multiprocessing loader calls this before it dispatches the first indices of an epoch.
         Patch(lambda: loaders._BaseDataLoaderIter, "_reset", wrap_start),
         Patch(lambda: loaders._BaseDataLoaderIter, "__next__", _wrap_next),
     ]
@@ -72,7 +72,7 @@ def patches_of_batches(note: Callable[[Any], None]) -> list[Patch]:
 
         return next_batch
 
-    # A patch of `__next__` would keep that of `patches_of_loaders` from being taken out.
+    # Patching `__next__` here would prevent `patches_of_loaders` from removing its own patch.
     loaders: Any = torch.utils.data.dataloader
     return [
         Patch(lambda: loaders._SingleProcessDataLoaderIter, "_next_data", wrap),

@@ -1,4 +1,4 @@
-"""Read the tables of a whole tree of modules, without a call in Python for each module."""
+"""Fast access to the buffers of a module tree, without a Python call per submodule."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Any
 
 import torch
 
-# A scripted module has tables that are no dicts, but they have these two methods.
+# TorchScript modules do not use real dicts, but their containers have these two methods.
 _KEYS = methodcaller("keys")
 _VALUES = methodcaller("values")
 
 
 def registered_buffers(module: torch.nn.Module) -> tuple[list[Any], list[torch.Tensor | None]]:
-    """Return a list that changes with the name of any buffer, and the entries of all tables."""
+    """Return a module tree's buffer and submodule names (to detect changes) and its buffers."""
     keys: list[Any] = []
     buffers: list[torch.Tensor | None] = []
     seen = {id(None), id(module)}

@@ -1,4 +1,4 @@
-"""Torch's NCCL backend on its own, outside of torch.distributed's list of groups.
+"""Create standalone NCCL backends that are not registered as torch.distributed groups.
 
 The public `new_group` would need the default group, which belongs to the user.
 """
@@ -15,7 +15,7 @@ _dist: Any = LazyModule("torch.distributed")
 
 
 def open_backend(store: Any, rank: int, size: int, seconds: float, device: torch.device) -> Any:
-    """Return a backend whose collectives time out after `seconds`. It may connect at once."""
+    """Create an NCCL backend with a timeout of `seconds`. It may connect immediately."""
     backend = _dist.ProcessGroupNCCL
     options = backend.Options()
     # `set_timeout` would come too late for a backend that connects in its constructor.
@@ -36,7 +36,7 @@ def set_timeout(backend: Any, timeout: timedelta) -> None:
 
 
 class Backends:
-    """A backend for each GPU of this worker, because that of torch 2.16 serves only one.
+    """One NCCL backend per GPU of this worker, since a torch 2.16 backend supports only one GPU.
 
     Each opens at its first use, so all workers must first use their GPUs in the same order.
     """
@@ -46,13 +46,13 @@ class Backends:
         self.opened: dict[torch.device, Any] = {}
 
     def on(self, device: torch.device, start: Callable[[Any], Any]) -> Any:
-        """Return the backend for `device`. If there is none, `start` opens it with a store."""
+        """Return the backend for `device`, creating it with `start(store)` on first use."""
         if device not in self.opened:
             self.opened[device] = start(_dist.PrefixStore(f"nccl {len(self.opened)}", self._store))
         return self.opened[device]
 
     def close(self, *, abort: bool) -> None:
-        """End the backends after their last operations, or at once with `abort`."""
+        """Shut down the backends after their pending operations, or immediately with `abort`."""
         for backend in self.opened.values():
             (backend.abort if abort else backend.shutdown)()
         self.opened.clear()

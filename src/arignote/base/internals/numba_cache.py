@@ -1,8 +1,8 @@
-"""Load compiled loops from Numba's cache: only the right ones, and without its compiler.
+"""Load kernels from Numba's disk cache safely, and without importing Numba's compiler.
 
-Before Numba looks into its cache, it imports all that it can compile, and with that much of SciPy.
-That takes longer than the import of Numba itself. A cached loop needs only Numba's allocator, and
-after a miss the compiler imports the rest by itself.
+Before Numba reads its cache, it imports everything that it can compile, including much of SciPy.
+That takes longer than importing Numba itself. A cached kernel needs only Numba's allocator, and
+after a cache miss the compiler imports the rest anyway.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from arignote.base.internals import registry
 
 
 def cache_folder(source: Path) -> Path | None:
-    """Return where Numba would cache the loops of a file, without the slow import of Numba."""
+    """Return Numba's cache directory for a source file, without the slow import of Numba."""
     own = f"{source.parent.name}_{hashlib.sha1(str(source.parent).encode()).hexdigest()}"
     of_user = os.getenv("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")  # noqa: PTH111
     folders = [source.parent / "__pycache__", Path(of_user, "numba", own)]
@@ -35,11 +35,11 @@ def _is_writable(folder: Path) -> bool:
 
 
 def has_entry(source: Path, loop: str) -> bool:
-    """Return whether this Python has cached a loop of a file since that file last changed."""
+    """Return whether the kernel `loop` in `source` has an up-to-date entry in Numba's cache."""
     folder = cache_folder(source)
     pattern = f"{source.stem}.{loop}_*.py{sys.version_info.major}{sys.version_info.minor}*.nbi"
     with suppress(OSError):
-        # An index names its source by a hash, or with an older Numba by the pickled time of change.
+        # An index identifies its source by hash or, in older Numba versions, by pickled mtime.
         digest = hashlib.sha256(source.read_bytes()).digest()
         stamps = digest, struct.pack(">d", source.stat().st_mtime)
         for index in folder.glob(pattern) if folder else ():
@@ -50,10 +50,10 @@ def has_entry(source: Path, loop: str) -> bool:
 
 
 def check_entries(dispatcher: Any) -> None:
-    """Store its key in each cached loop, and treat a loop with another key as a miss.
+    """Store the cache key with each cached kernel, and treat a mismatched key as a cache miss.
 
-    The key has the types of the arguments and the processor. Numba's index maps it to a numbered
-    file, and has no lock. So workers that compile at once can leave another key's loop there.
+    The key contains the argument types and the CPU. Numba's index maps it to a numbered file
+    without locking, so workers that compile concurrently can leave the wrong kernel in that file.
     """
     with suppress(AttributeError):
         files = dispatcher._cache._cache_file
@@ -68,9 +68,9 @@ def check_entries(dispatcher: Any) -> None:
 
 
 def load_without_compiler(dispatcher: Any) -> None:
-    """Change how a result of `numba.njit(cache=True)` loads; another Numba keeps its own way.
+    """Make a cached Numba function load without importing the compiler, if Numba allows it.
 
-    The loop must not hash, because the compiler's imports define the symbols for that.
+    The kernel must not use hashing, because the compiler's imports define the symbols for it.
     """
     with suppress(AttributeError, ImportError):
         cache = dispatcher._cache

@@ -1,4 +1,4 @@
-"""What optimizers, schedulers and gradient scalers tell each other."""
+"""Access to the private state of torch's optimizers, LR schedulers and gradient scalers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def mark_as_stepped(optimizer: Any) -> None:
 
 
 def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether a hook runs in `optimizer.step()`, or we cannot tell."""
+    """Return whether `optimizer.step()` may run hooks other than Arignote's global hooks."""
     return not works("step hooks") or _count_step_hooks(optimizer) > 0
 
 
@@ -28,7 +28,8 @@ def _count_step_hooks(optimizer: torch.optim.Optimizer) -> int:
     own = optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks
     common = _optimizers._global_optimizer_pre_hooks, _optimizers._global_optimizer_post_hooks
     modules = [getattr(hook, "__module__", "") or "" for hooks in common for hook in hooks.values()]
-    # Ours only watch, and on some workers alone, which must still update as the others do.
+    # Ignore our hooks: they only observe, and may exist on just some workers, which must still
+    # update in the same way as the others.
     of_others = [module for module in modules if not module.startswith("arignote.")]
     return sum(len(hooks) for hooks in own) + len(of_others)
 
@@ -47,7 +48,8 @@ def _step_hooks_are_counted() -> bool:
 def patch_of_skipped_steps(skipped: Callable[[Any], None]) -> Patch:
     """Return the patch that calls `skipped(optimizer)` when a GradScaler has skipped its step.
 
-    The public way is an attribute of the optimizer, but that also changes what frameworks do.
+    The public mechanism is an optimizer attribute, but setting it also changes how frameworks
+    behave.
     """
 
     def wrap(original: Callable[..., Any]) -> Callable[..., Any]:

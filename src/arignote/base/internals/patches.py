@@ -1,4 +1,4 @@
-"""Changes to torch and Python that last for as long as somebody needs them."""
+"""Reference-counted monkey patches of torch and Python, which are undone when no longer used."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from arignote.base.lazy import torch
 
 
 class Holder:
-    """Holds changes until `remove`, like the handle of one of torch's hooks."""
+    """A handle that keeps patches applied until `remove` is called, like a torch hook handle."""
 
     def __init__(self, *releases: Callable[[], None]) -> None:
         self._releases = list(releases)
 
     def remove(self) -> None:
-        """Let go of the changes; further calls do nothing."""
+        """Release the patches. Further calls do nothing."""
         while self._releases:
             self._releases.pop()()
 
 
 class Change:
-    """A change to the process that its first holder makes, and its last holder undoes.
+    """A reference-counted global change, applied on first `hold` and undone on last release.
 
     Args:
         make: makes the change, and returns the function that undoes it.
@@ -41,7 +41,7 @@ class Change:
         self._lock, self._holders = threading.RLock(), 0
 
     def hold(self) -> Holder:
-        """Make the change if nobody holds it yet."""
+        """Apply the change if it is not yet active, and return a handle that releases it."""
         with self._lock:
             self._holders += 1
             try:
@@ -60,7 +60,7 @@ class Change:
 
 
 class Patch(Change):
-    """Replaces an attribute of a module or a class for as long as somebody holds the patch.
+    """A reference-counted monkey patch of one attribute of a module or class.
 
     Args:
         owner: returns the module or the class.
@@ -72,7 +72,7 @@ class Patch(Change):
         self._owner, self._name, self._wrap = owner, name, wrap
         self._original = self._replacement = None
         self._originals: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
-        """By replacement: somebody who has wrapped an earlier one may put it back."""
+        """Maps replacements to originals, since other code may restore an old replacement."""
 
     def _present(self) -> Any:
         # For a method written in C++, `getattr` gives a function that would not bind if put back.
@@ -89,15 +89,15 @@ class Patch(Change):
         return self._restore
 
     def _restore(self) -> None:
-        # If somebody else has wrapped ours since, taking it out would undo theirs too.
+        # If other code has since wrapped our replacement, restoring would remove its patch too.
         if self._present() is self._replacement:
             registry.replace(self._owner(), self._name, self._original)
 
 
 def patch_of_backward(around: Callable[..., None]) -> Patch:
-    """Return the patch that turns `torch.autograd.backward(...)` into `around(original, ...)`.
+    """Return a patch that routes `torch.autograd.backward` through `around(original, ...)`.
 
-    No hook of torch shows the roots of a backward pass, or that it runs within another one.
+    Torch has no hook that reports the roots of a backward pass, or whether the pass is nested.
     """
 
     def wrap(original: Callable[..., None]) -> Callable[..., None]:
@@ -110,17 +110,17 @@ def patch_of_backward(around: Callable[..., None]) -> Patch:
 
 
 def patch_of_excepthook(around: Callable[..., None]) -> Patch:
-    """Return the patch that turns `sys.excepthook(...)` into `around(original, ...)`."""
+    """Return a patch that routes `sys.excepthook` through `around(original, ...)`."""
     return Patch(lambda: sys, "excepthook", lambda original: functools.partial(around, original))
 
 
 def patch_of_exit(replacement: Callable[..., NoReturn]) -> Patch:
-    """Return the patch of `sys.exit`, whose status Python does not show to exit handlers."""
+    """Return a patch that replaces `sys.exit`, since exit handlers cannot see the exit status."""
     return Patch(lambda: sys, "exit", lambda _: replacement)
 
 
 def patch_of_immediate_exit(before: Callable[[], None]) -> Patch:
-    """Return the patch that lets `os._exit`, which skips all exit handlers, call `before`."""
+    """Return a patch that calls `before` ahead of `os._exit`, which skips all exit handlers."""
 
     def wrap(original: Callable[[int], NoReturn]) -> Callable[[int], NoReturn]:
         def exit_now(status: int) -> NoReturn:
@@ -133,7 +133,7 @@ def patch_of_immediate_exit(before: Callable[[], None]) -> Patch:
 
 
 def patch_of_spawned_commands(change: Callable[[str], str]) -> Patch:
-    """Return the patch that applies `change` to each word of a command of `multiprocessing`."""
+    """Return a patch that applies `change` to each argument of a `multiprocessing` command line."""
     from multiprocessing import util
 
     def wrap(original: Callable[..., int]) -> Callable[..., int]:
@@ -147,12 +147,12 @@ def patch_of_spawned_commands(change: Callable[[str], str]) -> Patch:
 
 
 def patch_of_temporary_folder(note: Callable[[str], None]) -> Patch:
-    """Return the patch that calls `note` with each folder that `multiprocessing` creates."""
+    """Return a patch that calls `note` with each temporary directory of `multiprocessing`."""
     from multiprocessing import current_process, util
 
     def wrap(original: Callable[[], str]) -> Callable[[], str]:
         def get_temp_dir() -> str:
-            # A child may have inherited the folder, which its parent then still needs.
+            # A child may have inherited the directory, which its parent then still needs.
             is_new = not vars(current_process())["_config"].get("tempdir")
             folder = original()
             if is_new:

@@ -1,8 +1,8 @@
-"""Give torch's own reducer a communication hook, unless the script has one; see `unchanged/qsgd`.
+"""Patches that register Arignote's communication hook on DDP's reducer, for `unchanged/qsgd`.
 
-A reducer takes one hook, and Accelerate, Lightning and DDP itself register theirs after the
-constructor. So ours comes at the first forward pass. It is given to the reducer and not to the
-wrapper, which would pickle it.
+A hook from the script takes precedence. A reducer accepts only one hook, and Accelerate, Lightning
+and DDP register theirs after the constructor, so ours is registered in the first forward pass. It
+is registered directly on the reducer, because the DDP module would pickle it.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from arignote.base.lazy import torch
 
 HOOKS = "how DDP takes a communication hook"
 CommHook = Callable[[Any], Any]
-"""Gets a bucket, and returns the future of its mean."""
+"""Takes a gradient bucket, and returns a future of its mean across workers."""
 
 
 class Wrapper:
-    """What a hook must know of a DDP module. It must not keep that alive, which holds the hook."""
+    """A view of a DDP module for its communication hook, using weak references to avoid a cycle."""
 
     def __init__(self, ddp: Any) -> None:
         self._ddp = weakref.proxy(ddp)
@@ -37,12 +37,12 @@ class Wrapper:
 
     @property
     def ddp(self) -> Any:
-        """The wrapper itself, which is alive while its reducer runs."""
+        """The DDP module, which is always alive while its reducer runs."""
         return self._reference()
 
     @property
     def divides_by_active_workers(self) -> bool:
-        """Whether workers that have run out of batches under `join()` do not count in the mean."""
+        """Whether the gradient mean under `join()` excludes workers that have no batches left."""
         join = self._ddp._join_config
         counts = join.enable and join.is_first_joinable
         return bool(counts and not self._ddp._divide_by_initial_world_size)
@@ -54,13 +54,13 @@ def averaged_parameters(module: torch.nn.Module) -> list[torch.nn.Parameter]:
 
 
 def common_parameters(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
-    """Return the parameters that DDP is not told to ignore, by their names."""
+    """Return a module's named parameters, except for those that DDP is set to ignore."""
     ignored = set(getattr(module, "_ddp_params_and_buffers_to_ignore", ()))
     return {name: one for name, one in module.named_parameters() if name not in ignored}
 
 
 def group_among(arguments: dict[str, Any]) -> Any:
-    """Return the process group that DDP's constructor has got; None stands for the default."""
+    """Return the process group in DDP's constructor arguments, or None for the default group."""
     mesh = arguments.get("device_mesh")
     if mesh is not None and mesh.ndim == 1:
         return mesh.get_group()
@@ -68,43 +68,43 @@ def group_among(arguments: dict[str, Any]) -> Any:
 
 
 class Rule(Protocol):
-    """What the patches call."""
+    """The callbacks that a synchronization rule implements to hook into DDP's own reducer."""
 
     def is_running(self) -> bool:
-        """Return whether a wrapper that is built now is this rule's."""
+        """Return whether this rule applies to DDP modules that are created now."""
 
     def before_constructor(self, arguments: dict[str, Any]) -> None:
-        """A module is about to be wrapped; the `arguments` may be changed."""
+        """Inspect or modify the `arguments` of DDP's constructor before it runs."""
 
     def after_constructor(self, wrapper: Wrapper) -> None:
-        """A module has been wrapped. Unlike a copy, that is collective."""
+        """Set up a newly constructed (not copied) DDP module. All ranks must call this."""
 
     def to_broadcast(self, tensors: Sequence[torch.Tensor], group: Any) -> Sequence[torch.Tensor]:
-        """Return those of a module's tensors that DDP has to send; collective."""
+        """Return the subset of `tensors` that DDP must broadcast. All ranks must call this."""
 
     def hook_for(self, wrapper: Wrapper) -> CommHook | None:
-        """Return the hook for a wrapper at its first use, which one worker may make alone."""
+        """Return the hook for a DDP module on first use, which may happen on only one worker."""
 
     def stays_plain(self, wrapper: Wrapper, reason: str) -> None:
-        """The wrapper cannot have our hook."""
+        """Handle a DDP module that cannot use Arignote's hook for the given `reason`."""
 
     def send_buffers(self, send: Callable[[], None]) -> None:
-        """Call `send`, in which DDP broadcasts a module's buffers."""
+        """Run DDP's broadcast of the module's buffers by calling `send`."""
 
 
 class _Slot:
-    """The reducer's one hook. If the script registers its own after all, this one calls that."""
+    """Holds a reducer's communication hook, so that a later hook from the script can replace it."""
 
     def __init__(self, hook: CommHook, wrapper: Wrapper) -> None:
         self.hook = hook
         self.wrapper: Wrapper | None = wrapper
-        """None once the hook is the script's."""
+        """None once the script's hook has replaced ours."""
 
 
 _slots: weakref.WeakKeyDictionary[Any, _Slot | None] = weakref.WeakKeyDictionary()
-"""For each reducer that has been used; None if it has no hook of ours."""
+"""The hook of each reducer that has been used, or None if we did not register one."""
 _wrappers: weakref.WeakKeyDictionary[Any, list[int]] = weakref.WeakKeyDictionary()
-"""All wrappers and their copies, each with the ids of the parameters that its reducer has."""
+"""Maps each DDP module, including copies, to the ids of the parameters in its reducer."""
 _OWN_HOOK = (
     "the script, its framework or DDP's mixed_precision option has already registered a "
     "communication hook"
@@ -125,7 +125,7 @@ def _call(slot: _Slot, bucket: Any) -> Any:
 
 
 def serve_with(rule: Rule) -> None:
-    """Let `rule` serve every DDP module that has torch's reducer."""
+    """Patch DDP so that `rule` handles every DDP module that uses torch's reducer."""
     for patch in _patches_for(rule):
         patch.hold()
 
@@ -145,7 +145,7 @@ def patch_of_forward(before: Callable[[Any, Any], None]) -> Patch:
 
 
 def patch_of_inputs(look: Callable[[Any, Any], None]) -> Patch:
-    """Like `patch_of_forward`, but for wrappers with any reducer, unless the compiler traces it."""
+    """Return a patch that calls `look(ddp, inputs)` in every uncompiled DDP forward pass."""
     is_compiling = torch.compiler.is_compiling
     look = not_compiled(look)
 
@@ -164,17 +164,17 @@ def patch_of_inputs(look: Callable[[Any, Any], None]) -> Patch:
 
 
 def live_wrappers() -> list[Any]:
-    """Return the wrappers that were built or copied with torch's reducer, and still have it."""
+    """Return the tracked DDP modules that are still alive and use torch's reducer."""
     return [ddp for ddp in list(_wrappers) if not has_our_reducer(ddp)]
 
 
 def has_same_parameters(ddp: Any) -> bool:
-    """Return whether the wrapper trains just the parameters with which it was built."""
+    """Return whether a DDP module's trainable parameters are unchanged since its construction."""
     return _wrappers.get(ddp) == _ids_of_averaged(ddp)
 
 
 def parameters_of_reducer(ddp: Any) -> dict[str, torch.nn.Parameter]:
-    """Return the parameters whose gradients the wrapper averages, even if they are frozen now."""
+    """Return the parameters in a DDP module's reducer, including any that were frozen later."""
     ids = set(_wrappers.get(ddp) or _ids_of_averaged(ddp))
     return {name: one for name, one in ddp.module.named_parameters() if id(one) in ids}
 
@@ -184,9 +184,9 @@ def _ids_of_averaged(ddp: Any) -> list[int]:
 
 
 def feature_of_reducer(ddp: Any) -> str:
-    """Return something that the wrapper uses, and that only torch's reducer can do, if any.
+    """Return the name of a feature in use that requires torch's reducer, or an empty string.
 
-    Within its hook this would hang, because the reducer holds the lock of its logger.
+    Calling this from a communication hook would deadlock, as the reducer holds its logger's lock.
     """
     if uses_python_reducer(ddp) or delays_all_reduce(ddp):
         return "a delayed or compiled all_reduce"
@@ -196,30 +196,30 @@ def feature_of_reducer(ddp: Any) -> str:
 
 
 def delays_all_reduce(ddp: Any) -> bool:
-    """Return whether the wrapper averages some gradients outside of its reducer."""
+    """Return whether a DDP module uses a delayed all-reduce, which bypasses its reducer."""
     return bool(ddp._delay_all_reduce_params)
 
 
 def uses_python_reducer(ddp: Any) -> bool:
-    """Return whether `torch.compile` is set to average this wrapper's gradients itself."""
+    """Return whether a DDP module uses the Python reducer of `torch.compile`."""
     return bool(getattr(ddp, "_use_python_reducer", False))
 
 
 def has_joined(ddp: Any) -> bool:
-    """Return whether the wrapper is or was within `join()`."""
+    """Return whether `join()` has been enabled on a DDP module."""
     return bool(ddp._join_config.enable)
 
 
 def build_reducer_anew(ddp: Any) -> None:
-    """Detach torch's reducer from the parameters, and let our patch of DDP build another one."""
+    """Remove the autograd hooks of torch's reducer, and create a new reducer for the module."""
     ddp._remove_autograd_hooks()
     ddp._ddp_init_helper()
 
 
 def _patches_for(rule: Rule) -> list[Patch]:
-    """Return the patches for `serve_with`.
+    """Return the DDP patches that call the methods of `rule`.
 
-    Unless `HOOKS` works, it is only that of the constructor, in which `rule` should stop the run.
+    If the `HOOKS` check fails, only the constructor is patched, where `rule` should stop the run.
     """
     register: Any = getattr(_dist(), "_register_comm_hook", None)
 
@@ -234,7 +234,7 @@ def _patches_for(rule: Rule) -> list[Patch]:
             original(*given.args, **given.kwargs)
             ddp = given.args[0]
             _wrappers[ddp] = _ids_of_averaged(ddp)
-            # The reducer has its own copy. `torch.compile` reads this one, and refuses less.
+            # `torch.compile` rejects a smaller cap. The reducer is unaffected, as it has a copy.
             ddp.bucket_bytes_cap = max(ddp.bucket_bytes_cap, _dist()._DEFAULT_FIRST_BUCKET_BYTES)
             rule.after_constructor(Wrapper(ddp))
             if uses_python_reducer(ddp):

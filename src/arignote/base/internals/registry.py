@@ -1,9 +1,9 @@
-"""Everything that we may replace in other packages, with the reason, and the one way to do so.
+"""The table of everything that Arignote patches in other packages, with the reason for each patch.
 
-`arignote doctor --patches` prints this table, and `scripts/write-patches` puts it into the manual.
-Hooks and attributes on a script's own objects, such as its optimizer, are no replacements. Nor are
-import finders, the hooks that our agent sets in its own process, and `base/own_builtins.py`, which
-only puts Python's own functions back for a moment.
+All patches go through `replace`. `arignote doctor --patches` prints the table, and
+`scripts/write-patches` copies it into the manual. It omits hooks and attributes on a script's own
+objects (such as its optimizer), import finders, the hooks that the ssh agent sets in its own
+process, and `base/own_builtins.py`, which only restores Python's own functions temporarily.
 """
 
 from __future__ import annotations
@@ -126,17 +126,17 @@ REASONS: dict[str, dict[str, str]] = {
     "Load cached Numba kernels faster": {"numba": "_rebuild_env"},
     "Simulate several hosts in `arignote doctor`": {"platform": "node"},
 }
-"""For each reason, the names by their class or package. A star stands for any text."""
+"""For each reason, the patched names by class or package. `*` is a wildcard."""
 
 applied: dict[tuple[int, str], tuple[str, str]] = {}
-"""What this process has replaced so far: for an owner's id and a name, the target in `REASONS`."""
+"""The patches applied so far, as a map from (owner id, name) to the target in `REASONS`."""
 
 
 def replace(owner: Any, name: str, value: Any, *, alias_of: tuple[str, str] | None = None) -> None:
-    """Set an attribute of another package's module or class. `Patch` can also undo that.
+    """Set an attribute of another package's module or class, and record it in `applied`.
 
     Args:
-        alias_of: the target, if `owner` has only imported it.
+        alias_of: the original (owner, name) to record, if `owner` only imported the attribute.
     """
     if isinstance(owner, ModuleType):
         label = owner.__name__.partition(".")[0]
@@ -147,7 +147,7 @@ def replace(owner: Any, name: str, value: Any, *, alias_of: tuple[str, str] | No
 
 
 def reasons_for(owner: str, name: str) -> list[str]:
-    """Return why we replace a target. The tests fail for one that has no reason."""
+    """Return the documented reasons for patching `owner.name`. Tests require at least one."""
     return [
         reason
         for reason, targets in REASONS.items()

@@ -1,4 +1,4 @@
-"""The places at which torchrun and `init_process_group` meet other hosts, and create a group."""
+"""Patches of the rendezvous and process group creation in torchrun and `init_process_group`."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ _STORE_ARGUMENTS = (
 
 
 class Launcher(NamedTuple):
-    """The torchrun that opens a store."""
+    """The rendezvous settings of the torchrun process that is opening a TCPStore."""
 
     is_elastic: bool
     most_hosts: int
     may_connect: bool = False
-    """Whether it connects to the port if it cannot listen there."""
+    """Whether torchrun connects as a client if it cannot listen on the port."""
 
 
 def patch_of_store(around: Callable[[Callable[..., None], Any, dict[str, Any]], None]) -> Patch:
-    """Return the patch that turns TCPStore's constructor into `around(original, store, given)`."""
+    """Return a patch that routes `TCPStore.__init__` through `around(original, store, kwargs)`."""
 
     def construct(original: Callable[..., None], store: Any, *values: Any, **named: Any) -> None:
         around(original, store, dict(zip(_STORE_ARGUMENTS, values, strict=False)) | named)
@@ -41,7 +41,7 @@ def patch_of_store(around: Callable[[Callable[..., None], Any, dict[str, Any]], 
 
 
 def patches_of_meshes() -> list[Patch]:
-    """Return the patch by which a mesh that finds no default group creates it as a script does.
+    """Return patches that make DeviceMesh call the patched `init_process_group`.
 
     DeviceMesh has imported `init_process_group` itself before any patch.
     """
@@ -53,7 +53,7 @@ def patches_of_meshes() -> list[Patch]:
 
 
 def patches_of_default_device(choose: Callable[[], Any]) -> list[Patch]:
-    """Return the patch by which `choose()`, unless it is None, is the default group's device."""
+    """Return patches that make `choose()` the default group's device, unless it returns None."""
 
     def device_of(original: Callable[..., Any], group: Any = None) -> Any:
         is_default = _dist.is_initialized() and group in (None, _dist.group.WORLD)
@@ -63,7 +63,7 @@ def patches_of_default_device(choose: Callable[[], Any]) -> list[Patch]:
 
 
 def patches_of_default_timeout(least: Callable[[], timedelta]) -> list[Patch]:
-    """Return the patches by which a group that names no timeout has at least `least()`."""
+    """Return patches that raise the default timeout of process groups to at least `least()`."""
 
     def timeout_of(original: Callable[..., timedelta], *backend: Any) -> timedelta:
         return max(original(*backend), least())
@@ -89,12 +89,12 @@ def _patch_if_there(module: Any, name: str, around: Callable[..., Any]) -> list[
 
 
 def store_takes_listener() -> bool:
-    """Return whether TCPStore can serve a socket that we have opened."""
+    """Return whether TCPStore accepts an existing listening socket (`master_listen_fd`)."""
     return "master_listen_fd" in f"{_dist.TCPStore.__init__.__doc__} {_dist.TCPStore.__doc__}"
 
 
 def calling_launcher() -> Launcher | None:
-    """Return the torchrun that calls us for the store of its rendezvous, or else None.
+    """Return torchrun's rendezvous settings if its rendezvous is on the call stack, else None.
 
     `import torch` runs our code before torchrun's modules exist, so we cannot patch them.
     """
@@ -114,7 +114,7 @@ def _has_rounds() -> bool:
 
 
 def patch_of_elastic_rendezvous(around: Callable[..., Any]) -> Patch:
-    """Return the patch that turns a round of that rendezvous into `around(original, ...)`."""
+    """Return a patch that routes each elastic rendezvous round through `around(original, ...)`."""
     return Patch(_elastic_handler, "next_rendezvous", functools.partial(_wrap, around))
 
 

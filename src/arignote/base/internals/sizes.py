@@ -1,4 +1,4 @@
-"""Read from a call of torch.distributed which sizes the workers must agree on."""
+"""Extract the tensor sizes from torch.distributed calls, to detect mismatches between workers."""
 
 from __future__ import annotations
 
@@ -41,32 +41,33 @@ _OF_OBJECTS = (
     "scatter_object_list",
     "send_object_list",
 )
-"""They exchange their sizes themselves, so the calls within them need no check."""
+"""Object collectives exchange their own sizes, so their nested calls need no check."""
 
 
 class Size(NamedTuple):
-    """What a worker sends, or expects."""
+    """The shape and byte count of the data that a worker sends or expects to receive."""
 
     shape: Sequence[int]
     nbytes: int
 
 
 class Call(NamedTuple):
-    """A call of a function of torch.distributed, with its arguments by name."""
+    """An intercepted torch.distributed call, with its arguments by name."""
 
     name: str
     given: dict[str, Any]
 
     @property
     def group(self) -> Any:
-        """Its process group; None if this worker is no member."""
+        """The call's process group, or None if this worker is not a member."""
         group = self.given.get("group") or torch.distributed.group.WORLD
         return group if isinstance(group, torch.distributed.ProcessGroup) else None
 
     def sizes(self) -> dict[str, Size | None]:
-        """Return the sizes by channel; the n-th size of a channel is the same on all who use it.
+        """Return the sizes of the data that this call transfers, keyed by channel.
 
-        A receive from any worker returns None for each channel that it may take a message from.
+        A channel is either the whole group ("all") or a sender and receiver ("0>1"). Its n-th size
+        must match on all of its workers. A receive from any source has None for each channel.
         """
         if self.group is None or self.name in _OF_OBJECTS:
             return {}
@@ -84,7 +85,7 @@ class Call(NamedTuple):
         return sizes
 
     def _parts(self, side: str) -> list[Size]:
-        """Return the input or the output of an all-to-all, by worker."""
+        """Return the size of each worker's chunk of an all-to-all's input or output."""
         if self.name == "all_to_all":
             return [_size(tensor) for tensor in self.given[f"{side}_tensor_list"]]
         tensor = self.given[side]
@@ -124,7 +125,7 @@ def store_of(group: Any) -> Any:
 
 
 def patches_of_calls(around: Callable[[Call, Callable[[], Any]], Any]) -> list[Patch]:
-    """Return the patches that turn each call that moves tensors into `around(call, run)`."""
+    """Return patches that route collectives, sends and receives through `around(call, run)`."""
     dist: Any = torch.distributed
     patches = []
     for name in (*_EQUAL, *SENDS, *RECEIVES, *_OF_OBJECTS, "all_to_all", "all_to_all_single"):

@@ -1,7 +1,7 @@
-"""The annotations of the package spmd_types, which FSDP reads from plain parameters.
+"""Hide and restore the `spmd_types` annotations that FSDP reads from unsharded parameters.
 
-They name the axes of the script's mesh, so torch rejects them on another one. Under data
-parallelism they only say that a parameter is whole, which FSDP assumes of any plain tensor.
+The annotations refer to the axes of the script's mesh, so torch rejects them on another mesh. Under
+data parallelism they only mark a parameter as replicated, which FSDP assumes for any plain tensor.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Annotations = Mapping[tuple[Any, str], Any]
 
 
 def of_whole_parameters(modules: Iterable[Any]) -> Annotations:
-    """Return the annotations that say that a plain parameter is replicated."""
+    """Return the annotations of the non-DTensor parameters that are marked as fully replicated."""
     spmd = sys.modules.get("spmd_types")
     if spmd is None:
         return {}
@@ -39,7 +39,7 @@ def of_whole_parameters(modules: Iterable[Any]) -> Annotations:
 
 @contextmanager
 def hidden(annotations: Annotations) -> Iterator[None]:
-    """Take these annotations off their parameters for a while."""
+    """Temporarily remove these annotations from their parameters."""
     before = [(getattr(*place), types) for place, types in annotations.items()]
     for parameter, _ in before:
         vars(parameter).pop(_TYPES, None)
@@ -51,7 +51,7 @@ def hidden(annotations: Annotations) -> Iterator[None]:
 
 
 def restore_when_gathered(holders: Iterable[Any], annotations: Annotations, workers: int) -> None:
-    """Let FSDP annotate the gathered parameters as usual, while the script checks types."""
+    """Make FSDP restore the annotations on all-gathered parameters while type checking is on."""
     for holder in holders if annotations else ():
         place = holder._module_info.module, holder._module_info.param_name
         if types := annotations.get(place):

@@ -1,4 +1,4 @@
-"""Tensors, their memory, and what contains or carries them."""
+"""Wrappers around private torch APIs for tensors, storages, pytrees, buffers and groups."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ _pytree, _utils = LazyModule("torch.utils._pytree"), LazyModule("torch._utils")
 
 
 def users_of(storage: torch.UntypedStorage) -> int:
-    """Return how many tensors and Python objects refer to `storage`; see `works`."""
+    """Return the reference count of `storage`, which counts tensors and Python objects."""
     return int(torch._C._storage_Use_Count(storage._cdata))
 
 
 def changes_of(tensor: torch.Tensor) -> int:
-    """Return how often `tensor` was changed in place; 0 for one from inference mode."""
+    """Return a tensor's version counter (its in-place changes), or 0 for an inference tensor."""
     return 0 if tensor.is_inference() else int(tensor._version)
 
 
 def tensor_without_memory(kind: type[T], shape: Any, dtype: torch.dtype) -> T:
-    """Return a tensor of the class `kind`, whose `__torch_dispatch__` gets all its operations."""
+    """Create a tensor without storage, of a subclass that implements `__torch_dispatch__`."""
     make: Any = torch.Tensor._make_wrapper_subclass
     made: T = make(kind, shape, dtype=dtype, device="cpu")
     return made
@@ -44,7 +44,7 @@ def sparse_parts(tensor: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 def is_wrapper(tensor: torch.Tensor) -> bool:
-    """Return whether `tensor` is of a subclass that has no memory of its own."""
+    """Return whether `tensor` is a wrapper subclass, which has no storage of its own."""
     kind: Any = type(tensor)
     if kind.__torch_dispatch__ is torch.Tensor.__torch_dispatch__:
         return False
@@ -56,7 +56,7 @@ def is_wrapper(tensor: torch.Tensor) -> bool:
 
 
 def plain_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
-    """Return the dense tensors that hold the values of `tensor`, as far as they can be found."""
+    """Return the dense tensors that store the data of `tensor`, unwrapping any subclasses."""
     if not is_wrapper(tensor):
         if tensor.is_sparse:
             return list(sparse_parts(tensor.detach()))
@@ -69,20 +69,20 @@ def plain_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
 
 
 def concatenated(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Return the elements of `tensors` as one vector, without a call from Python for each."""
+    """Flatten and concatenate `tensors` into one vector, without a Python call per tensor."""
     vector: torch.Tensor = _utils._flatten_dense_tensors(tensors)
     return vector
 
 
 def copy_parts(vector: torch.Tensor, tensors: list[torch.Tensor]) -> None:
-    """Invert `concatenated`, in place."""
+    """Copy consecutive slices of `vector` into `tensors`, which reverses `concatenated`."""
     _for_lists("copy_")(tensors, _utils._unflatten_dense_tensors(vector, tensors))
 
 
 def for_each(
     operation: str, tensors: Sequence[torch.Tensor], *arguments: Sequence[Any], **options: Any
 ) -> None:
-    """Apply an operation such as `mul_` to each tensor; a GPU needs few launches for all."""
+    """Apply an operation such as `mul_` to all tensors with torch's batched foreach kernels."""
     if tensors:
         with torch.no_grad():
             _for_lists(operation)(tensors, *arguments, **options)
@@ -96,7 +96,7 @@ def _for_lists(operation: str) -> Any:
 
 
 def gpus_in_use() -> list[int]:
-    """Return the GPUs on which this process has a context, without creating one."""
+    """Return the GPUs on which this process has a CUDA context, without initializing CUDA."""
     cuda: Any = torch.cuda
     core: Any = torch._C
     count = cuda.device_count() if cuda.is_initialized() else 0
@@ -104,7 +104,7 @@ def gpus_in_use() -> list[int]:
 
 
 def share_gpu_memory(storage: Any) -> list[Any]:
-    """Return the fields with which another process can call `open_gpu_memory`."""
+    """Return the CUDA IPC handle of `storage`, for `open_gpu_memory` in another process."""
     return list(storage._share_cuda_()[1:])
 
 
@@ -138,7 +138,7 @@ def tree_flatten(tree: Any) -> tuple[list[Any], Any]:
 
 
 def tree_unflatten(leaves: list[Any], structure: Any) -> Any:
-    """Invert `tree_flatten`."""
+    """Rebuild nested containers from the leaves and structure that `tree_flatten` returned."""
     return _pytree.tree_unflatten(leaves, structure)
 
 
@@ -149,12 +149,12 @@ def tree_leaves(tree: Any) -> list[Any]:
 
 
 def tree_map(change: Callable[[Any], Any], tree: Any) -> Any:
-    """Return the same containers with `change(leaf)` for each leaf."""
+    """Return a copy of nested containers in which each leaf is replaced by `change(leaf)`."""
     return _pytree.tree_map(change, tree)
 
 
 def tree_map_only(kind: type, change: Callable[[Any], Any], tree: Any) -> Any:
-    """Like `tree_map`, but leaves of another class than `kind` stay."""
+    """Apply `change` to the leaves of type `kind` in nested containers, and keep the others."""
     return _pytree.tree_map_only(kind, change, tree)
 
 
@@ -162,7 +162,7 @@ def tree_map_only(kind: type, change: Callable[[Any], Any], tree: Any) -> Any:
 
 
 def own_buffers(layer: torch.nn.Module) -> dict[str, torch.Tensor | None]:
-    """Return the table in which `layer` keeps its buffers, even those that are None."""
+    """Return the dictionary of a layer's direct buffers, including those that are None."""
     return layer._buffers
 
 

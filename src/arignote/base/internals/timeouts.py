@@ -1,4 +1,4 @@
-"""Lengthen the timeouts of process groups. Torch has no public way to list or read them."""
+"""Extend the timeouts of process groups, which torch has no public API to list or read."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from arignote.base.lazy import torch
 
 
 class Extension:
-    """A time that is added to the timeout of every process group, also to those of later groups."""
+    """Extra time that is added to the timeout of every current and future process group."""
 
     def __init__(self) -> None:
         self._extra = timedelta()
         self._left = weakref.WeakKeyDictionary[Any, dict[str, timedelta]]()
-        """For each group, the timeouts with which we have left it. The script has set any other."""
+        """The timeouts that we last set on each group. Any other value was set by the script."""
         Patch(_c10d, "_new_process_group_helper", self._wrap_creation).hold()
 
     def change_to(self, extra: timedelta) -> None:
-        """Add `extra` instead of the earlier time. Torch only keeps whole milliseconds."""
+        """Replace the current extension with `extra`. Torch only stores whole milliseconds."""
         for group in list(_c10d()._world.pg_map):
             left = self._left.setdefault(group, {})
             # Two devices may share a backend, so we read all timeouts before we change one.
@@ -53,7 +53,7 @@ def _c10d() -> Any:
 
 
 def _timeouts_of(group: Any) -> Iterator[tuple[str, timedelta, Callable[[timedelta], None]]]:
-    """Yield a name for each timeout of a group, its value, and the function that sets it."""
+    """Yield (name, value, setter) for each timeout of a process group."""
     for device in group._device_types:
         # Some backends, such as torch's own for MPI, have no timeout.
         with suppress(AttributeError, RuntimeError):

@@ -1,4 +1,4 @@
-"""The private names of the Hugging Face Trainer that we use."""
+"""Patches that hook into logging, checkpointing and `train` of the Hugging Face Trainer."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _MODULE = "transformers.trainer"
 
 
 def before_logging(trainer: Any, hook: Callable[[Any], None]) -> None:
-    """Pass a Trainer's sum of losses to `hook` before it may log that; no callback gets it."""
+    """Pass a Trainer's accumulated loss, which callbacks cannot see, to `hook` before logging."""
     original = getattr(trainer, "_maybe_log_save_evaluate", None)
     if original is None:
         logger.warning(
@@ -36,9 +36,9 @@ def _hooked(hook: Any, original: Any, tr_loss: Any, *arguments: Any, **options: 
 
 
 def patch_of_new_checkpoints(hook: Callable[[Path], None]) -> Patch:
-    """Return the patch that calls `hook` before a Trainer writes a checkpoint to that folder.
+    """Return a patch that calls `hook(directory)` before a Trainer writes a checkpoint.
 
-    No callback comes before a save. Through `os.makedirs`, we need not import transformers.
+    No Trainer callback runs before a save. Patching `os.makedirs` avoids importing transformers.
     """
 
     def wrap(original: Callable[..., None]) -> Callable[..., None]:
@@ -73,7 +73,7 @@ def patch_of_written_checkpoints(hook: Callable[[Path], None]) -> Patch:
 
 
 def around_train(around: Callable[[Callable[..., Any], Any, dict[str, Any]], Any]) -> None:
-    """Turn `trainer.train(...)` into `around(original, trainer, arguments by name)`."""
+    """Patch `Trainer.train` to call `around(original, trainer, arguments_by_name)` instead."""
 
     def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
         names = list(inspect.signature(original).parameters)[1:]
@@ -89,7 +89,7 @@ def around_train(around: Callable[[Callable[..., Any], Any, dict[str, Any]], Any
 
 
 def without_epochs(trainer: Any) -> Holder:
-    """Let a Trainer load its checkpoint and end its training as usual, but make no step."""
+    """Make a Trainer run zero epochs, while it still loads its checkpoint and finishes normally."""
     name = "set_initial_training_values"
     if (original := getattr(trainer, name, None)) is None:
         logger.warning(

@@ -1,4 +1,4 @@
-"""The private names of Ultralytics that we use."""
+"""Patches that make Ultralytics (YOLO) train on the workers that Arignote has started."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _DATA = "ultralytics.data.utils"
 
 
 def watch(construct: Callable[..., None], validate: Callable[..., Any]) -> None:
-    """Replace the trainers' constructor and `model.val`. Each function first gets the original."""
+    """Wrap `BaseTrainer.__init__` and `Model.val`. Each wrapper receives the original first."""
 
     def by(around: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
         return wraps(original)(lambda *given, **options: around(original, *given, **options))
@@ -30,13 +30,13 @@ def watch(construct: Callable[..., None], validate: Callable[..., Any]) -> None:
 
 
 def is_known() -> bool:
-    """Return whether this version leaves CUDA_VISIBLE_DEVICES alone, and so fits `spread`."""
+    """Return whether this Ultralytics version leaves CUDA_VISIBLE_DEVICES unchanged."""
     return hasattr(sys.modules.get(_TRAINER), "parse_device")
 
 
 @contextmanager
 def validating_alone() -> Iterator[None]:
-    """Let the validators take this process for the only one."""
+    """Temporarily make the Ultralytics validators behave as in a single-process run."""
     ranks = [
         (module, name, vars(module)[name])
         for path, module in list(sys.modules.items())
@@ -53,7 +53,7 @@ def validating_alone() -> Iterator[None]:
 
 
 def patch_of_folder(change: Callable[[Path], Path]) -> Patch:
-    """Return the patch that changes a trainer's folder, once it has its `args` and `device`."""
+    """Return a patch that applies `change` to the output directory of an Ultralytics trainer."""
 
     def wrap(original: Callable[..., Path]) -> Callable[..., Path]:
         return lambda *arguments, **options: change(original(*arguments, **options))
@@ -62,7 +62,7 @@ def patch_of_folder(change: Callable[[Path], Path]) -> Patch:
 
 
 def skip_label_caches(below: Path) -> None:
-    """Keep this process from saving what it has learned from a scan of the labels in a folder."""
+    """Keep this process from writing label cache files for the datasets under `below`."""
 
     def wrap(original: Callable[[Path], bool]) -> Callable[[Path], bool]:
         return lambda folder: not Path(folder).resolve().is_relative_to(below) and original(folder)
@@ -72,7 +72,7 @@ def skip_label_caches(below: Path) -> None:
 
 
 def spread(trainer: Any, workers: int) -> None:
-    """Let a new trainer use the process group that exists."""
+    """Make a new Ultralytics trainer use the existing process group instead of creating one."""
     trainer.world_size, trainer._setup_ddp = workers, lambda: None
     # Only rank 0 would load the best weights at the end, but the script goes on in every worker.
     if _MODEL in sys.modules:
