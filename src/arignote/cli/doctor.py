@@ -1,4 +1,4 @@
-"""The command `doctor`."""
+"""The `arignote doctor` command: option parsing and output for the checks in `tools/doctor`."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ def doctor(timeout: float, seconds: float, train: bool, as_json: bool, **given: 
         _echo_rows(found.mpi)
     if found.way:
         click.echo(f"the workers connect {found.way}")
-    # If a run has not started, it is not for lack of time that links are missing.
+    # If the run did not start, the time limit is not the reason that links are missing.
     _echo_links(found.links, found.links_left_out if found.workers or not is_over_ssh else 0)
     for line in found.notes:
         click.echo(f"note: {line}")
@@ -140,7 +140,7 @@ def doctor(timeout: float, seconds: float, train: bool, as_json: bool, **given: 
 
 
 def _job(settings: Launch, given: dict[str, Any]) -> Job:
-    """Return the hosts and the settings as `arignote run` understands them."""
+    """Build the ssh job that `arignote run` would use for these hosts and settings."""
     return ssh_job(settings, [], {}, given | {"spares": None})
 
 
@@ -149,7 +149,7 @@ def _echo_hosts(found: Diagnosis, *, is_over_ssh: bool) -> None:
         failure = "cannot run workers" if is_over_ssh else "did not respond"
         click.echo(host if facts else f"{host} {failure}")
         if facts:
-            # Under MIG, and with unified memory, NVML tells no sizes.
+            # NVML reports no memory sizes under MIG or with unified memory.
             gpus = [
                 g["name"] + (f" ({g['free_gib']} of {g['gib']} GiB free)" if g["gib"] else "")
                 for g in facts.gpus

@@ -1,1 +1,1 @@
-"""`arignote doctor`: what this machine has, and whether workers can train on it."""
+"""The `arignote doctor` command, which inspects hosts and tests whether they can train."""

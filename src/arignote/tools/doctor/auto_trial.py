@@ -1,8 +1,8 @@
-"""What the probe does for `arignote doctor --train`: compare the kernels, and train with auto.
+"""The `arignote doctor --train` test that checks the kernels and trains with the `auto` rule.
 
-Each worker trains on classes of its own, and is then tested on the classes of all. So its loss only
-falls as that of one process does if the other workers' updates have reached it. The classes change
-at the hand-over, which gives each of the two rules something of its own to learn.
+It runs inside `probe.py`. Each worker trains on different classes and is evaluated on all classes,
+so its loss only matches single-process training if it has received the other workers' updates. The
+classes change when `auto` switches from `qsgd` to `trickle`, so that both rules are tested.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ _WIDTH, _HIDDEN, _CLASSES_EACH = 32, 256, 4
 _MOST_QSGD_STEPS, _TRICKLE_STEPS = 20, 200
 _LEARNING_RATE = 0.1
 _QSGD_TOLERANCE = 0.3
-"""The noise of 4 bits stays below this, and a worker that trains alone is far above it."""
+"""The error of 4-bit quantization stays below this. An unsynchronized worker is far above it."""
 _STEP_SECONDS = 0.01
-"""A step takes at least so long, as a real one does. trickle sends what fits into that time."""
+"""The minimum step time, which imitates a real model. trickle sends what fits into this time."""
 
 
 def results(
     comm: Communicator, host: str, device: torch.device, gpu_problem: str
 ) -> Iterator[dict[str, Any]]:
-    """Yield the fields of a `self_test.Trial`. A run's row is empty until it ends; collective."""
+    """Run the tests and yield partial results for a `self_test.Trial`. All ranks must call this."""
     name = accelerator.name(device.index) if accelerator.is_gpu(device) else str(device)
     problem = f"torch cannot use the GPUs on {host}: {gpu_problem}"
     own = [host, name, problem if gpu_problem and topology.has_gpu() else ""]
@@ -58,8 +58,8 @@ def results(
 
 
 def _train(comm: Communicator, device: torch.device) -> dict[str, dict[str, Any]]:
-    """Return the rows for the steps before and after the hand-over."""
-    # No link is too fast for a hand-over now. All else that auto checks stays as it is.
+    """Train with `auto`, and return report rows for before and after its switch to `trickle`."""
+    # Make auto switch to trickle however fast the network is. Its other conditions still apply.
     decision.EXTRA_STEPS_PER_HOST = -1.0
     own, alone = (
         Learner(comm.size, comm.rank, device),
@@ -110,7 +110,7 @@ def _train(comm: Communicator, device: torch.device) -> dict[str, dict[str, Any]
 
 
 class Learner:
-    """A small network that learns a label for each of some random vectors.
+    """A small classifier that learns to map fixed random vectors to their labels.
 
     Args:
         rank: the worker whose samples it trains on with DDP; None trains on all samples alone.
@@ -122,7 +122,8 @@ class Learner:
         layers = nn.Linear(_WIDTH, _HIDDEN), nn.Tanh(), nn.Linear(_HIDDEN, classes)
         self._module = nn.Sequential(*layers).to(device)
         self._wrapped = self._module if rank is None else DistributedDataParallel(self._module)
-        # Beside an optimizer for a second model, auto would not hand over.
+        # Update the reference model by hand, since a second optimizer would keep auto from
+        # switching.
         self._update: Callable[[], object] = self._update_by_hand
         if rank is not None:
             self._update = torch.optim.SGD(self._module.parameters(), lr=_LEARNING_RATE).step
@@ -132,12 +133,12 @@ class Learner:
         self.change_classes()
 
     def change_classes(self) -> None:
-        """Give each label a new vector, which is the same on all workers."""
+        """Draw a new random input vector for each label, identically on all workers."""
         vectors = torch.randn(len(self._labels), _WIDTH, generator=self._generator)
         self._inputs = vectors.to(self._labels.device)
 
     def step(self) -> None:
-        """Make one optimizer step."""
+        """Run one training step."""
         self._module.zero_grad()
         outputs = self._wrapped(self._inputs[self._own])
         loss = nn.functional.cross_entropy(outputs, self._labels[self._own])

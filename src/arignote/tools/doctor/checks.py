@@ -1,4 +1,4 @@
-"""`arignote doctor`: inspect one or several hosts, run a small MPI job on them, and give advice."""
+"""Host checks for `arignote doctor`: inspect hosts, run a small MPI job and suggest fixes."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ if comm.rank == 0:
 
 
 class LinkReport(BaseModel):
-    """The network between two hosts, measured with the messages that a run would send."""
+    """The measured bandwidth and latency between two hosts."""
 
     first: str
     second: str
@@ -67,16 +67,16 @@ class LinkReport(BaseModel):
 
 
 class Worker(BaseModel):
-    """A worker of a run over ssh."""
+    """The host, device and measured speed of one worker in a run over ssh."""
 
     host: str
     device: str
     gflops: float
-    """Its speed in matrix products, while all workers compute."""
+    """The matrix multiplication throughput, measured while all workers compute."""
 
 
 class Diagnosis(BaseModel):
-    """What was found, and what to do about it."""
+    """The results of `arignote doctor`: facts about the hosts and network, and suggested fixes."""
 
     hosts: dict[str, HostFacts | None]
     """The facts about each host, or None if it did not answer."""
@@ -90,11 +90,11 @@ class Diagnosis(BaseModel):
     """How the workers of a run over ssh connect."""
     workers: list[Worker] = []
     notes: list[str] = []
-    """What is worth knowing, but does not stop a run."""
+    """Findings that do not prevent a run."""
 
 
 def examine(settings: Launch, *, timeout_seconds: float, link_seconds: float = 0) -> Diagnosis:
-    """Look at the hosts that these settings place workers on; by default at this machine.
+    """Check the hosts that `settings` selects (by default, this machine) and their MPI setup.
 
     Args:
         timeout_seconds: how long a host, and then the MPI job, may take to answer.
@@ -116,7 +116,7 @@ def examine(settings: Launch, *, timeout_seconds: float, link_seconds: float = 0
     advice = [answer for answer in answers.values() if isinstance(answer, str)]
     mpi: dict[str, Any] = {}
     notes = list(missing_compilers(facts))
-    # One machine can train without MPI, so only a broken one is a fault there.
+    # A single machine can train without MPI, so a missing MPI is not a problem there.
     may_lack_mpi = not (hosts or asks_for_mpi(settings))
     if facts:
         advice += [*differences(facts), *shortages(facts, slots)]
@@ -167,7 +167,7 @@ def missing_compilers(hosts: Mapping[str, HostFacts]) -> Iterator[str]:
 def _mismatches(
     hosts: Mapping[str, HostFacts], slots: Mapping[str, int], threads: int
 ) -> Iterator[str]:
-    """Yield advice for each clock, route, set of GPUs or number of threads that does not fit."""
+    """Yield advice about clock skew, wrong hostname resolution, mixed GPUs and too many threads."""
     first = next(iter(hosts), "")
     gpus = {
         host: ", ".join(sorted(gpu["name"] for gpu in facts.gpus)) or "no GPU"
@@ -200,7 +200,7 @@ def _mismatches(
 def run_job(
     settings: Launch, hosts: Sequence[str], timeout_seconds: float, link_seconds: float
 ) -> tuple[dict[str, Any], list[str]]:
-    """Start one process per host, or two on a single host. Return the facts and the problems."""
+    """Run an MPI test job (one process per host, or two on one host); return facts and problems."""
     allocation = find_allocation()
     changes: dict[str, Any] = {"servers": 0, "devices": []}
     if len(hosts) > 1:
@@ -218,7 +218,7 @@ def run_job(
     launched = (find_setup(settings, launched) or NO_ANSWER).given_to(launched)
     if launched.problem:
         timeout_seconds, link_seconds = min(timeout_seconds, CONNECT_SECONDS), 0
-    # MPICH 5.0 does not send the last variable to other hosts, and that may name the library.
+    # MPICH 5.0 does not forward the last environment variable, so end with a dummy one.
     environment = launched.environment | {"ARIGNOTE_DOCTOR": "1"}
     printed = run_child(launched.argv, environment, timeout_seconds + link_seconds)
     found = [json.loads(line) for line in printed.splitlines() if line.startswith("{")]

@@ -1,7 +1,7 @@
-"""A DDP script as people write it for torchrun, which `arignote doctor --train` gives a rule.
+"""An ordinary torchrun-style DDP script that `arignote doctor --train` runs as a test.
 
-Its arguments are the device of each worker. Worker 0 also trains alone, on the CPU, with the
-batches of all, and prints a line of JSON with the difference.
+Its arguments are the devices of the workers. Rank 0 also trains a reference model on the CPU with
+the full global batch, and prints the difference between the weights as a line of JSON.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def _weights(module: nn.Module) -> torch.Tensor:
 
 
 def _train(module: nn.Module, device: torch.device, parts: int, part: int | None) -> None:
-    """Train on one part of each global batch, or alone on all parts."""
+    """Train on the slice `part` of each global batch, or on the whole batch if `part` is None."""
     optimizer = torch.optim.SGD(module.parameters(), lr=0.02, momentum=0.9)
     generator = torch.Generator().manual_seed(0)
     own = slice(None) if part is None else slice(part * _BATCH, (part + 1) * _BATCH)
@@ -48,7 +48,7 @@ def _train(module: nn.Module, device: torch.device, parts: int, part: int | None
 
 
 def differences_of(wrap: Any, device: torch.device, parts: int, part: int) -> list[torch.Tensor]:
-    """Train `wrap(module)`, and return how far each worker ends from one process."""
+    """Train `wrap(module)`; return each worker's relative error against single-process training."""
     torch.manual_seed(0)
     wrapped = wrap(network().to(device))
     _train(wrapped, device, parts, part)
@@ -75,7 +75,7 @@ def report(differences: list[torch.Tensor], **facts: str) -> None:
 
 
 def main(devices: list[str]) -> None:
-    """Train with DDP, and compare the result of every worker with one process."""
+    """Train with DDP, and compare every worker's weights with single-process training."""
     rank = int(os.environ["RANK"])
     device = torch.device(devices[rank])
     dist.init_process_group("gloo" if "cpu" in devices else "nccl", timeout=timedelta(seconds=60))

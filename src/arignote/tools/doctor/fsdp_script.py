@@ -1,6 +1,7 @@
-"""An FSDP script, which `arignote doctor --train` runs like `ddp_script.py`.
+"""An FSDP script that `arignote doctor --train` runs as a test.
 
-It must end as one process does: with `bsp`, and with `trickle` if all hosts have the same data.
+Its weights must match single-process training, both with the `bsp` rule and, when all hosts have
+the same data, with `trickle`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from arignote.unchanged.tracking.workers import ranks_by_host
 
 
 def _pretend_hosts(workers: Communicator) -> None:
-    """Divide one host, on which no rule would run, and unequal hosts, which it would refuse."""
+    """Regroup the workers into several equally sized simulated hosts, which the rules require."""
     counts = [len(ranks) for ranks in ranks_by_host()]
     if len(counts) > 1 and len(set(counts)) == 1:
         return
@@ -35,7 +36,7 @@ def _pretend_hosts(workers: Communicator) -> None:
 
 
 def _device_for(wanted: torch.device, workers: Communicator) -> torch.device:
-    """Return the CPU unless each worker has a GPU of its own, which FSDP needs; collective."""
+    """Return `wanted` if each worker has its own GPU, else the CPU. All ranks must call this."""
     has_gpu = accelerator.is_gpu(wanted) and accelerator.available()
     gpus = workers.allgather_object(has_gpu and accelerator.identity(wanted), "the devices")
     if not all(gpus) or len(set(gpus)) < len(gpus):
@@ -45,7 +46,7 @@ def _device_for(wanted: torch.device, workers: Communicator) -> torch.device:
 
 
 def main(devices: list[str]) -> None:
-    """Train with both rules, and compare the result of every worker with one process."""
+    """Train with `bsp` and `trickle`, and compare the weights with single-process training."""
     dist.init_process_group(timeout=timedelta(seconds=60))
     workers = process().groups.workers
     device = _device_for(torch.device(devices[workers.rank]), workers)

@@ -1,4 +1,4 @@
-"""Compare the compiled kernels of qsgd and trickle with torch's operations on the CPU."""
+"""Check the compiled kernels of the `qsgd` and `trickle` rules against PyTorch on the CPU."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ _ROWS = 20
 
 
 def compare(device: torch.device) -> dict[str, dict[str, Any]]:
-    """Return a row of the report for each of the two rules.
+    """Test the `qsgd` and `trickle` kernels on `device`, and return a report row for each.
 
-    The kernels are called directly, since a run would replace wrong ones by torch's operations.
+    The kernels are called directly, since a run would fall back to PyTorch if they were wrong.
     """
     return {"qsgd": _row(_fault_of_qsgd, device), "trickle": _row(_fault_of_trickle, device)}
 
@@ -65,7 +65,7 @@ def _compiled_code(device: torch.device, bits: int) -> Code:
 
 
 def _coded(code: Code, values: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return two messages for these values and their decoded sum, in host memory."""
+    """Encode `values` with two seeds, and return the messages and their decoded sum on the CPU."""
     messages = torch.stack([code.encode(values, _ROWS, seed) for seed in (1, 2)])
     total = torch.zeros_like(values)
     code.decode(messages, total)

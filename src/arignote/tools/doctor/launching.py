@@ -1,6 +1,6 @@
-"""Start `probe.py` on the hosts with `arignote run` itself, and read what it has found.
+"""Launch doctor's test script (`probe.py`) with `arignote run`, and parse its results.
 
-So doctor logs in, finds the Python and chooses the way exactly as the user's run will.
+This way, doctor logs in, finds Python and connects the workers exactly as the user's run will.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ from arignote.launch_common.hosts import find_allocation, is_here
 from arignote.ssh.job import Job
 
 MARK = "arignote-doctor: "
-"""The probe begins each line of its results with this."""
+"""The prefix of each line of results that the probe prints."""
 _ERROR = "arignote: error: "
 _PROGRESS = re.compile(
     r"arignote: (?!error)(.*(Python (environment|installation)|\bupload\b)|.* left$|doctor )"
 )
-"""The lines of the run that the user sees at once."""
+"""Matches the progress messages of the run, which are shown to the user immediately."""
 _PLACEMENT = {"hosts", "hostfile", "workers"}
 _OF_THE_USERS_RUN = (rule_names.EXCHANGE_VARIABLE, env_vars.SHARES_VARIABLE)
 
 
 def say_progress(doing: str) -> None:
-    """Tell the user what doctor begins to do, from its own process or from worker 0."""
+    """Print a progress message about the check that doctor is starting."""
     sys.stderr.write(f"arignote: doctor is {doing}\n")
     sys.stderr.flush()
 
 
 def announce(job: Job) -> None:
-    """Say what the other hosts will get, before the first of them is reached."""
+    """Tell the user, before connecting, what the test run will copy to the remote hosts."""
     if others := [host.name for host in job.hosts if "@" in host.name or not is_here(host.name)]:
         say_progress(
             f"starting a small test run on {shorten(others)}. Any host that does not have Arignote "
@@ -54,7 +54,7 @@ def announce(job: Job) -> None:
 
 
 def asks_for_mpi(settings: Launch) -> bool:
-    """Return whether a run with these settings needs MPI, even with the rule auto."""
+    """Return whether these launch settings require MPI, even with `--rule auto`."""
     if settings.launcher != "auto":
         return settings.launcher != "ssh"
     has_option = settings.servers or settings.min_workers or settings.mpirun_arguments
@@ -63,14 +63,14 @@ def asks_for_mpi(settings: Launch) -> bool:
 
 @dataclass
 class Outcome:
-    """What one `arignote run` has printed, and its exit code."""
+    """The output and exit code of one `arignote run` command."""
 
     out: str
     err: str
     code: int
 
     def results(self) -> dict[str, Any]:
-        """Return the probe's results by their names. A later line replaces an earlier one."""
+        """Return the probe's results by name. Later values override earlier ones."""
         lines = (line for line in self.out.splitlines() if line.startswith(MARK))
         found = (json.loads(line.removeprefix(MARK)) for line in lines)
         return {name: value for one in found for name, value in one.items()}
@@ -84,19 +84,19 @@ class Outcome:
         return errors or lines[-1:] or [f"the test run exited with code {self.code}"]
 
     def way(self) -> str:
-        """Return the launcher's words on how the workers connect; empty for a single host."""
+        """Return the launcher's description of how workers connect, or "" for a single host."""
         pattern = rf"^arignote: starting .*\. {wording.WORKERS_CONNECT} (.*)\.$"
         found = re.search(pattern, self.err, re.MULTILINE)
         return found[1] if found else ""
 
     def text(self) -> str:
-        """Return all output except for the results."""
+        """Return the run's stdout and stderr, without the probe's JSON results."""
         lines = (self.out + self.err).splitlines()
         return "\n".join(line for line in lines if line and not line.startswith(MARK))
 
 
 def run_probe(job: Job, rule: str, **task: Any) -> Outcome:
-    """Run the probe on the job's hosts; `task` has the fields of `probe.Task`.
+    """Run `probe.py` on the job's hosts, with `task` as the fields of `probe.Task`.
 
     Raises:
         UserError: our cache cannot be written.
@@ -124,7 +124,7 @@ def run_probe(job: Job, rule: str, **task: Any) -> Outcome:
 
 @contextmanager
 def _passing_on() -> Iterator[tuple[int, list[str]]]:
-    """Collect a run's stderr, but show its progress at once, since a copy takes minutes."""
+    """Capture a run's stderr, but print progress messages live, since uploads can take minutes."""
     source, target = os.pipe()
     lines: list[str] = []
 
@@ -145,7 +145,7 @@ def _passing_on() -> Iterator[tuple[int, list[str]]]:
 
 
 def options_for(job: Job) -> Sequence[str]:
-    """Return options of `arignote run` that give the job's hosts and settings in any folder."""
+    """Return the `arignote run` options that reproduce the job's hosts and settings."""
     hosts = (one.name if one.name in job.uncounted else one.text for one in job.hosts)
     options = ["--hosts", ",".join(hosts)]
     if job.has_total:
@@ -161,20 +161,20 @@ def options_for(job: Job) -> Sequence[str]:
 def _folder_for(job: Job) -> AbstractContextManager[str | Path]:
     if not (job.settings.hosts or job.settings.hostfile):
         return TemporaryDirectory(prefix="arignote-doctor-")
-    # Without a copy, the user's run needs the user's folder on each host.
+    # If copying is disabled, the user's working directory must exist on each host.
     return nullcontext(_own_folder() if job.settings.copy_gb else Path.cwd())
 
 
 def _own_folder() -> Path:
-    """Return the folder that is copied instead of the user's.
+    """Return a small directory to copy to the remote hosts instead of the working directory.
 
-    It is always the same one, so that the other hosts keep one small mirror for all checks.
+    The path is fixed, so each remote host keeps a single copy for all doctor runs.
     """
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     folder = cache / "arignote" / "doctor"
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        # A changed file has to travel, which tries rsync or tar.
+        # Rewriting the file forces a transfer, which tests rsync or tar.
         (folder / "README").write_text("`arignote doctor` copies this directory to other hosts.\n")
     except OSError as error:
         raise UserError(
@@ -187,6 +187,6 @@ def _own_folder() -> Path:
 def _environment() -> dict[str, str]:
     environment = {name: one for name, one in os.environ.items() if name not in _OF_THE_USERS_RUN}
     if folders := environment.get("PYTHONPATH"):
-        # The run starts in another folder.
+        # The run starts in another directory.
         environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, folders.split(os.pathsep)))
     return environment

@@ -1,4 +1,4 @@
-"""The model with which `arignote doctor --train` tries the default settings."""
+"""The small test model that `arignote doctor --train` trains."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from arignote.models.base import Model
 
 
 def network() -> nn.Module:
-    """Return a network for images of 3 x 16 x 16 whose gradients fill two buckets.
+    """Return a small CNN for 3x16x16 images, sized so that its gradients span two buckets.
 
-    It is smooth, so that the rounding of bf16 changes its gradients only slightly.
+    The network is smooth, so bf16 rounding changes its gradients only slightly.
     """
     return nn.Sequential(
         *(nn.Conv2d(3, 8, 3), nn.Tanh(), nn.AvgPool2d(2), nn.Flatten()),
@@ -21,8 +21,8 @@ def network() -> nn.Module:
 
 
 class Probe(Model):
-    """A convolution and three dense layers."""
+    """A test model with one convolution and three linear layers."""
 
     def build(self) -> nn.Module:
-        """See `network`."""
+        """Return a new instance of the test network."""
         return network()

@@ -1,7 +1,7 @@
-"""`arignote doctor` for the hosts of a run over ssh, with and without --train.
+"""The checks of `arignote doctor` and `arignote doctor --train` for hosts reached over ssh.
 
-Only what would stop that run, or keep it from its GPUs, is advice and gives the exit code 1. What
-makes it slower, and whatever is wrong with MPI, is a note.
+Only problems that would stop a run or keep it from using its GPUs are reported as advice, with exit
+code 1. Performance issues and MPI problems are reported as notes.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from arignote.tools.doctor.launching import Outcome, announce, run_probe, say_pr
 from arignote.tools.doctor.self_test import Trial
 
 _RULE = "qsgd:bits=32"
-"""It gets one worker for each GPU, as auto does, but has no kernels to compile."""
+"""Like auto, this rule starts one worker per GPU, but it has no kernels to compile."""
 _HOSTS_AT_ONCE = 16
 _NOT_NEEDED = "`arignote run --rule auto` does not need MPI."
 
 
 def examine(job: Job, *, timeout_seconds: float, link_seconds: float) -> Diagnosis:
-    """Look at the job's hosts through a run, and then at MPI if it is installed."""
+    """Check the job's hosts with a test run, and then check MPI if it is installed."""
     announce(job)
     outcome = run_probe(job, _RULE, timeout_seconds=timeout_seconds, link_seconds=link_seconds)
     results, advice = outcome.results(), outcome.errors()
@@ -60,7 +60,7 @@ def examine(job: Job, *, timeout_seconds: float, link_seconds: float) -> Diagnos
 
 
 def _one_by_one(job: Job, timeout_seconds: float) -> dict[str, Any]:
-    """Return the facts of each host that can run alone, after the run on all has not started."""
+    """Probe each host separately and return its facts, after the joint test run failed to start."""
 
     def ask(host: Host) -> dict[str, Any]:
         changes = {"hosts": [f"{host.name}:1"], "hostfile": "", "workers": 1, "devices": []}
@@ -80,7 +80,7 @@ def _way(outcome: Outcome) -> str:
 
 
 def _notes(found: Diagnosis, facts: Mapping[str, HostFacts], shares: str) -> Iterator[str]:
-    """Yield what does not stop a run, but may explain a slow or a strange one."""
+    """Yield notes about issues that do not prevent a run, but may make it slow or surprising."""
     if not facts:
         return
     without_mpi = {
@@ -107,7 +107,7 @@ def _notes(found: Diagnosis, facts: Mapping[str, HostFacts], shares: str) -> Ite
 def _examine_mpi(
     settings: Launch, names: Sequence[str], results: Mapping[str, Any], timeout_seconds: float
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return the facts of a small MPI job and the notes about it; nothing if MPI is missing."""
+    """Run a small MPI job and return its facts and notes, which are empty if MPI is missing."""
     try:
         if find_mpirun(settings) is None:
             return {}, []
@@ -139,10 +139,10 @@ def _for_mpi(settings: Launch) -> Launch:
 
 
 def try_training(job: Job, *, timeout_seconds: float) -> tuple[Trial, dict[str, str]]:
-    """Compare the kernels and train with auto, and then run `self_test.py` if MPI can.
+    """Test the kernels and training with `auto`, then run the MPI self-test if MPI works.
 
     Returns:
-        The results, and further texts for a bug report by their headings.
+        The results, and extra sections for a bug report, keyed by heading.
     """
     announce(job)
     outcome = run_probe(job, "auto", timeout_seconds=timeout_seconds, trains=True)
@@ -150,7 +150,7 @@ def try_training(job: Job, *, timeout_seconds: float) -> tuple[Trial, dict[str, 
     trial = Trial(machines=results.get("machines", {}), runs=results.get("runs", {}))
     if way := _way(outcome):
         trial.notes.append(f"the workers connect {way}")
-    # If auto has not handed over, its own line says why.
+    # If auto did not switch to trickle, its own message explains why.
     trial.notes += re.findall(rf"(?m)^arignote: (.*(?:{wording.KEEPS_QSGD}).*)", outcome.err)
     trial.problems += results.get("problems", [])
     for name, row in trial.runs.items():
@@ -170,7 +170,7 @@ def try_training(job: Job, *, timeout_seconds: float) -> tuple[Trial, dict[str, 
 def _train_over_mpi(
     job: Job, results: Mapping[str, Any], trial: Trial, timeout_seconds: float
 ) -> dict[str, str]:
-    """Add the results of `self_test.py`, or a note on why MPI cannot train; return the details."""
+    """Run the MPI self-test, add its results to `trial`, and return details for a bug report."""
     names = [host.name for host in job.hosts][: trial.machines["hosts"]]
     facts, notes = _examine_mpi(job.settings, names, results, timeout_seconds)
     trial.notes += notes
@@ -181,7 +181,7 @@ def _train_over_mpi(
     except ArignoteError as error:
         theirs, details = Trial(problems=[str(error)]), {}
     if not theirs.routes:
-        # Its workers have not started, as when the hosts do not share this folder.
+        # The workers did not start, for example because the hosts do not share this directory.
         trial.notes += [
             sentences(f"training over MPI did not start: {one}", _NOT_NEEDED)
             for one in theirs.problems

@@ -1,4 +1,4 @@
-"""Time the pass of trickle, and a fused AdamW step over as many weights."""
+"""Benchmark the `trickle` rule's update against a fused AdamW step, for doctor's report."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _ONE_IN = 63
 
 
 def describe(device: torch.device) -> str:
-    """Return a phrase with both times, for two senders and a delay of 2."""
+    """Time a `trickle` update and a fused AdamW step, and return a sentence that compares them."""
     count = _CPU_WEIGHTS
     means = "Numba"
     if accelerator.is_gpu(device):

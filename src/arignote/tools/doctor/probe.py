@@ -1,4 +1,4 @@
-"""The script that `arignote doctor` starts with `arignote run`. Its argument is a `Task` as JSON.
+"""The test script that `arignote doctor` runs on each worker. It takes a `Task` as JSON.
 
 Worker 0 prints each result as soon as it is known, so a later failure does not lose it.
 """
@@ -36,7 +36,7 @@ _WORK_SECONDS = 240.0
 
 
 class Task(NamedTuple):
-    """What the probe does."""
+    """The options of doctor's test script, which are passed as JSON on its command line."""
 
     names: Sequence[str]
     """The hosts as the user has named them, in the order of their node ranks."""
@@ -46,9 +46,9 @@ class Task(NamedTuple):
 
 
 def main(task: Task) -> None:
-    """Join the run, and examine the hosts or the training."""
+    """Connect to the other workers, then inspect the hosts or run the training test."""
     seconds = task.timeout_seconds + task.link_seconds + _WORK_SECONDS
-    # If a driver holds up all workers, none of them is left to notice a missed deadline.
+    # If a driver hangs all workers, none of them is left to notice a timeout.
     faulthandler.dump_traceback_later(3 * seconds, exit=True)
     host = task.names[int(os.environ["GROUP_RANK"])]
     has_one_host = os.environ["LOCAL_WORLD_SIZE"] == os.environ["WORLD_SIZE"]
@@ -76,7 +76,7 @@ def main(task: Task) -> None:
 
 
 def _pose_as_own_host() -> None:
-    """Let this worker count as a host, because auto leaves a model on one host to plain DDP."""
+    """Give this worker a unique hostname, because `auto` uses plain DDP on a single host."""
     name = f"{platform.node()}-{os.environ['RANK']}"
     registry.replace(platform, "node", lambda: name)
     # The torchrun of a single host has no relay, and these "hosts" need none to stay on loopback.
@@ -85,7 +85,7 @@ def _pose_as_own_host() -> None:
 
 
 def _join(timeout: timedelta, *, has_gpu: bool) -> tuple[Communicator, torch.device, str]:
-    """Return all workers, this one's device, and the backend on which they agree; collective."""
+    """Connect, and return the communicator, device and backend. All ranks must call this."""
     if devices := os.environ.get(DEVICES_VARIABLE):
         has_gpu = has_gpu and any_accelerator(devices.split(","))
     has_nccl = has_gpu and bool(accelerator.nccl_version())
@@ -97,7 +97,7 @@ def _join(timeout: timedelta, *, has_gpu: bool) -> tuple[Communicator, torch.dev
     local_rank = int(os.environ["LOCAL_RANK"])
     device = torch.device(ACCELERATOR, local_rank % accelerator.count())
     accelerator.use(device)
-    # NCCL refuses two workers on one GPU, but our backend takes its place behind the master port.
+    # NCCL rejects two workers on one GPU, but our backend replaces it if traffic is forwarded.
     suits_nccl = has_nccl and (comm.is_forwarded or local_rank < accelerator.count())
     return comm, device, "nccl" if all(comm.allgather_object(suits_nccl, _WHAT)) else "gloo"
 
@@ -105,9 +105,9 @@ def _join(timeout: timedelta, *, has_gpu: bool) -> tuple[Communicator, torch.dev
 def _examine(
     task: Task, comm: Communicator, host: str, gpu_problem: str
 ) -> Iterator[dict[str, Any]]:
-    """Yield the hosts' facts, their links and their speeds; collective."""
+    """Yield host facts, network measurements and worker speeds. All ranks must call this."""
     is_first = os.environ["LOCAL_RANK"] == "0"
-    # The first worker of each host speaks for it.
+    # Local rank 0 reports for its host.
     firsts = comm.split(int(is_first))
     if is_first:
         facts = collect_facts(others=[name for name in task.names if name != host])

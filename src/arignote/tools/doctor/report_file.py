@@ -17,23 +17,23 @@ _SHOWN = (
     *("NCCL_", "TORCH_NCCL_", "PYTORCH_", "CUBLAS_", "CUDNN_", "HIP_", "ROCR_", "OMP_"),
     *("OMPI_MCA_", "UCX_", "FI_", "I_MPI_", "MPICH_"),
 )
-"""The prefixes of the variables that change how GPUs and MPI work. The file has no others."""
+"""Prefixes of the GPU and MPI environment variables, the only ones that the report lists."""
 _COMMAND_NAME = re.compile(
     r"_(agent|exec|args|argv|cmd|command|debugger|gtool)(_|$)", re.IGNORECASE
 )
 _OPTION = re.compile(r"\s-")
 _LINES = 300
-"""Of a longer text, the file has the end."""
+"""The report keeps only this many lines from the end of each section."""
 _LEAST_SECRET = 6
-"""A shorter value would be found in many places that have nothing to do with it."""
+"""The minimum length of a secret to redact. Shorter values would match unrelated text."""
 _ACCOUNT = re.compile(r"://[^/\s]*@")
 
 
 def write_report(results: str, details: Mapping[str, str]) -> Path:
-    """Write a new Markdown file in the current folder, and return its path.
+    """Write a new Markdown report in the working directory, and return its path.
 
     Args:
-        details: texts by their headings, such as what a run has printed.
+        details: extra sections keyed by heading, such as the output of a run.
 
     Raises:
         UserError: the file cannot be written.
@@ -59,15 +59,15 @@ def write_report(results: str, details: Mapping[str, str]) -> Path:
 
 
 def _holds_command(name: str, value: str) -> bool:
-    """Return whether a variable holds a command or its arguments, which may have a password."""
+    """Return whether an environment variable holds a command line, which may contain a password."""
     return name.startswith(_SHOWN) and bool(_COMMAND_NAME.search(name) or _OPTION.search(value))
 
 
 def _without_secrets(text: str) -> str:
-    """Remove secret values and commands of variables, the accounts in URLs, and the home folder."""
+    """Redact secret environment values, commands, URL credentials and the home path in `text`."""
     secrets = [value for name, value in os.environ.items() if is_secret(name, value)]
     secrets += [value for name, value in os.environ.items() if _holds_command(name, value)]
-    # The shell's folders only look like a password by their name.
+    # PWD and OLDPWD only look like passwords because of their names.
     folders = {os.environ.get("PWD"), os.environ.get("OLDPWD")}
     for value in sorted(set(secrets) - folders, key=len, reverse=True):
         if len(value) >= _LEAST_SECRET:

@@ -1,4 +1,7 @@
-"""`arignote doctor --train`: run `self_test_worker.py` and `whole_runs.py`, and check them."""
+"""The MPI self-test of `arignote doctor --train`, which launches test runs and checks them.
+
+`self_test_worker.py` tests each route (all-reduce algorithm), and `whole_runs.py` runs end to end.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +28,14 @@ TOLERANCE = 1e-4
 
 @dataclass
 class Trial:
-    """What the workers ran on, the results of the routes and the whole runs, and what is wrong."""
+    """The results of `arignote doctor --train`: the hardware, each test's outcome and problems."""
 
     machines: dict[str, Any] = field(default_factory=dict)
     routes: dict[str, dict[str, Any]] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
     runs: dict[str, dict[str, Any]] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
-    """What is worth knowing, but does not stop a run."""
+    """Findings that do not prevent a run."""
 
     def text(self) -> str:
         """Return the report as Markdown."""
@@ -71,7 +74,7 @@ def _cells(found: dict[str, Any]) -> list[str]:
 
 
 def is_run_right(found: dict[str, Any]) -> bool:
-    """Return whether a run's difference is within its own tolerance, or else the usual one."""
+    """Return whether a test run's error is within its tolerance, or the default if it has none."""
     return bool(found["difference"] <= found.get("tolerance", whole_runs.TOLERANCE))
 
 
@@ -85,17 +88,17 @@ def _run_cells(found: dict[str, Any]) -> list[str]:
 
 
 def _notes(found: dict[str, Any]) -> list[str]:
-    """Return why a route is not available, or how it moves the memory of GPUs."""
+    """Return notes on why an all-reduce algorithm is unavailable, or how it moves GPU memory."""
     notes = found.get("notes", {})
     said = [found.get("refused"), notes.get("memory"), *notes.get("refused", {}).values()]
     return [text for text in said if text]
 
 
 def try_training(settings: Launch) -> tuple[Trial, dict[str, str]]:
-    """Train over each route on the workers of these settings, and then as users do.
+    """Test training with each all-reduce algorithm, and then run the end-to-end tests.
 
     Returns:
-        The results, and further texts for a bug report by their headings.
+        The results, and extra sections for a bug report, keyed by heading.
 
     Raises:
         UserError: the workers cannot be started.
@@ -103,7 +106,7 @@ def try_training(settings: Launch) -> tuple[Trial, dict[str, str]]:
     """
     settings = settings.model_copy(update={"servers": 0, "restarts": 0})
     trial, details = Trial(), dict[str, str]()
-    # All hosts must see the checkpoints, which rules out the folder for temporary files.
+    # All hosts must see the checkpoints, which rules out the system's temporary directory.
     try:
         temporary = TemporaryDirectory(prefix="arignote-doctor-", dir=Path.cwd())
     except OSError as error:
@@ -120,7 +123,7 @@ def try_training(settings: Launch) -> tuple[Trial, dict[str, str]]:
 
 @dataclass
 class _Attempt:
-    """What a start of workers has printed, and how it has failed."""
+    """The captured output of one launch of workers, and its error if it failed."""
 
     output: str = ""
     failure: ArignoteError | None = None
@@ -131,14 +134,14 @@ class _Attempt:
         return [json.loads(line) for line in lines if line.startswith(f'{{"{key}"')]
 
     def text(self) -> str:
-        """Return the output without those lines, and the failure."""
+        """Return the output without its JSON results, followed by the error, if any."""
         lines = [line for line in self.output.splitlines() if line and not line.startswith('{"')]
         return "\n".join([*lines, str(self.failure or "")])
 
 
 @contextmanager
 def _attempt() -> Iterator[_Attempt]:
-    """Catch the output and the failure of the workers that the block starts."""
+    """Capture the output and any `ArignoteError` of workers launched in this context."""
     attempt, printed = _Attempt(), io.StringIO()
     try:
         with redirect_stdout(printed), redirect_stderr(printed):
@@ -151,7 +154,7 @@ def _attempt() -> Iterator[_Attempt]:
 def _try_routes(
     settings: Launch, folder: str, trial: Trial, details: dict[str, str]
 ) -> dict[str, Any]:
-    """Add the results of `self_test_worker.py`; return its facts about the reference, if any."""
+    """Run `self_test_worker.py`, update `trial`, and return facts about the reference run."""
     module = "arignote.tools.doctor.self_test_worker"
     command = [sys.executable, "-m", module, folder, settings.model_dump_json()]
     with _attempt() as attempt:
@@ -188,7 +191,7 @@ def _try_routes(
 def _try_whole_runs(
     settings: Launch, folder: Path, reference: dict[str, Any], trial: Trial, details: dict[str, str]
 ) -> None:
-    """Add the results of the runs in `whole_runs.py`; each is tried even if another has failed."""
+    """Run every end-to-end test in `whole_runs.py`, even if one fails, and record the results."""
 
     def note(name: str, attempt: _Attempt, found: dict[str, Any]) -> None:
         trial.runs[name], details[f"Output of {name}"] = found, attempt.text()

@@ -1,9 +1,9 @@
-"""The workers of `arignote doctor --train`, whose arguments are FOLDER and LAUNCH.
+"""The worker script of the MPI self-test in `arignote doctor --train`.
 
-They train a tiny model over each route, once without a pause and once with a resume in the middle.
-Worker 0 also trains it alone, on the CPU, with the batches of all. It prints a line of JSON before
-and after each route, so that the launcher can name the one that crashes or hangs. Before that, it
-trains the reference for `whole_runs.py`. At the end, they check the rule trickle.
+Its arguments are a shared directory and the launch settings as JSON. Rank 0 first trains the
+single-process CPU references for this test and `whole_runs.py`. The workers then train a tiny model
+with each route (all-reduce algorithm), with and without a resume, and finally test `trickle`. Rank
+0 prints JSON before and after each route, so the launcher can tell which one crashed or hung.
 """
 
 from __future__ import annotations
@@ -54,10 +54,10 @@ _SETTINGS = {
 def trainer_for(
     given: Mapping[str, Any], groups: ProcessGroups, folder: Path, *, resume: bool = False
 ) -> Trainer:
-    """Build a trainer for workers that are already connected; collective.
+    """Build a trainer for workers that are already connected. All ranks must call this.
 
     Args:
-        given: settings by their dotted names, above the defaults of the model.
+        given: settings by their dotted names, which override the model's defaults.
     """
     comm = groups.workers
     layers = find_model(given["run.model"]).defaults, {**given, "launch.workers": comm.size}
@@ -79,7 +79,7 @@ def _weights_now(trainer: Trainer) -> torch.Tensor:
 
 
 def _train_reference(workers: int, folder: Path) -> float:
-    """Train the model of the whole runs alone on the CPU; return how far its weights move."""
+    """Train the end-to-end tests' reference model on the CPU; return how far its weights moved."""
     alone = {"train.batch_size": whole_runs.BATCH * workers, "launch.devices": ["cpu"]}
     given = whole_runs.settings_for(workers) | alone
     trainer = trainer_for(given, form_groups(SerialCommunicator(), 0), folder)
@@ -90,7 +90,7 @@ def _train_reference(workers: int, folder: Path) -> float:
 def _check(
     given: Mapping[str, Any], groups: ProcessGroups, folder: Path, alone: torch.Tensor | None
 ) -> dict[str, Any]:
-    """Train with one route; on worker 0, `alone` are the weights of one process."""
+    """Test training and resuming with one all-reduce algorithm against the reference `alone`."""
     try:
         trainer = trainer_for(given, groups, folder / "whole")
     except UserError as error:
@@ -115,7 +115,7 @@ def _check(
 def _check_trickle(
     given: Mapping[str, Any], groups: ProcessGroups, folder: Path, device: torch.device
 ) -> dict[str, Any]:
-    """Train with trickle on the workers' devices and on their CPUs, and time its pass."""
+    """Compare `trickle` training on the workers' devices and on CPUs, and time its update."""
     given = {**given, "run.rule": "trickle:one_in=3,delay=2", "train.steps": 2 * _STEPS}
     weights = weights_of(trainer_for(given, groups, folder / "devices"))
     on_cpus = trainer_for({**given, "launch.devices": ["cpu"]}, groups, folder / "cpus")
@@ -132,7 +132,7 @@ def _check_trickle(
 
 
 def main(folder: Path, launch: Launch) -> None:
-    """Check every route; if a worker fails, report that and exit."""
+    """Test every all-reduce algorithm and `trickle`. On failure, report the error and exit."""
     die_with_parent()
     note_exits()
     rank = 0

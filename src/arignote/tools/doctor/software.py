@@ -1,4 +1,4 @@
-"""The software of a worker, for the report of `arignote doctor --train`."""
+"""Collect a worker's software versions for the report of `arignote doctor --train`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Measure the links and the workers of hosts that have met without MPI."""
+"""Measure network bandwidth, latency and worker speed for `arignote doctor`, without MPI."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ _MOST_BYTES = 1 << 26
 _MESSAGE_SECONDS = 0.5
 _COMPUTE_SECONDS = 2.0
 _INTERVALS = 8
-"""The speeds in so many parts of that time show the noise."""
+"""The compute benchmark is split into this many intervals to estimate its noise."""
 _TOLERANCE = 0.12
-"""Shares need not follow a difference below this part of a speed."""
+"""Relative speed differences below this are ignored when suggesting `--shares`."""
 _CPU_WIDTH = 512
 _GPU_WIDTH = 4096
 
 
 class Speed(NamedTuple):
-    """One worker's GFLOP/s: the mean, and those of its slowest and its fastest interval."""
+    """A worker's throughput in GFLOP/s: the mean, minimum and maximum over the timed intervals."""
 
     mean: float
     least: float
@@ -43,17 +43,18 @@ class Speed(NamedTuple):
 
     @staticmethod
     def of(rates: Sequence[float]) -> Speed:
-        """Summarize the rates of the intervals."""
+        """Build a `Speed` from the GFLOP/s measured in each interval."""
         return Speed(fmean(rates), min(rates), max(rates))
 
 
 def measure_links(
     comm: Communicator, seconds: float, names: Sequence[str] = ()
 ) -> list[LinkReport]:
-    """Measure one pair of hosts after the other, and begin none after `seconds`; collective.
+    """Measure bandwidth and latency between each pair of hosts. All ranks must call this.
 
     Args:
-        names: the name of each rank's host, if the user knows it by another than its own.
+        seconds: the time limit, after which no further pair is started.
+        names: the display name of each rank's host. Defaults to the hostnames.
     """
     names = names or [peer.host for peer in comm.peers]
     links = []
@@ -80,7 +81,7 @@ def _mbit(comm: Communicator, source: int, target: int, round_trip: float) -> fl
 
 
 def _transfer(comm: Communicator, source: int, target: int, size: int) -> float:
-    """Return the seconds from sending `size` bytes to their acknowledgment; collective."""
+    """Time sending `size` bytes and receiving an acknowledgment. All ranks must call this."""
     message = torch.zeros(size, dtype=torch.uint8)
     answer = torch.zeros(1, dtype=torch.uint8)
     arrival = [comm.receive(message, source, _TAG)] if comm.rank == target else []
@@ -95,7 +96,7 @@ def _transfer(comm: Communicator, source: int, target: int, size: int) -> float:
 
 
 def measure_workers(count: int) -> dict[str, Any]:
-    """Return the device and the `Speed` of each of this host's workers, while all of them compute.
+    """Benchmark `count` workers concurrently on this host, and return their devices and speeds.
 
     If the host has a GPU that does not work, `gpu_problem` says why, and nothing is measured.
     """
@@ -129,7 +130,7 @@ def _measure_cpus(count: int) -> dict[str, Any]:
 
 
 def _gflops(device: torch.device) -> list[float]:
-    """Return each interval's GFLOP/s, in the precision in which such a device trains."""
+    """Benchmark matrix multiplication on `device`, and return the GFLOP/s of each interval."""
     width = _CPU_WIDTH
     dtype = torch.float32
     if accelerator.is_gpu(device):
@@ -156,7 +157,7 @@ def _gflops(device: torch.device) -> list[float]:
 
 
 def without_noise(speeds: Sequence[Speed]) -> list[float]:
-    """Return the mean speeds, with one for all workers that the noise does not tell apart."""
+    """Return each worker's mean speed, averaged over workers that differ only by noise."""
     alike: list[list[Speed]] = []
     for speed in sorted(speeds, key=lambda one: one.least):
         if not alike or speed.least > (1 + _TOLERANCE) * max(one.most for one in alike[-1]):
@@ -167,7 +168,7 @@ def without_noise(speeds: Sequence[Speed]) -> list[float]:
 
 
 def unequal_shares(by_host: Sequence[Sequence[Speed]]) -> str:
-    """Return the shares for these workers, or nothing unless their speeds clearly differ."""
+    """Return a `--shares` value that fits the workers' speeds, or "" if they are about equal."""
     if not all(by_host):
         return ""
     shares = shares_for(without_noise([one for its in by_host for one in its]))
@@ -175,7 +176,7 @@ def unequal_shares(by_host: Sequence[Sequence[Speed]]) -> str:
 
 
 def shares_for(speeds: Sequence[float]) -> list[int]:
-    """Return the smallest whole numbers that are within 12 % of the ratio of these speeds."""
+    """Return the smallest integers that are proportional to `speeds`, to within 12%."""
     least = 1
     while True:
         exact = [least * speed / min(speeds) for speed in speeds]

@@ -1,7 +1,7 @@
-"""Start the runs of `arignote doctor --train` as users start theirs, with the default settings.
+"""The end-to-end tests of `arignote doctor --train`, launched the same way as a user's run.
 
-A run's `difference` is the distance of its weights from those of one process on a CPU, divided by
-the distance that the weights have moved in that process.
+A run's `difference` is the distance between its weights and the weights of a single-process CPU
+reference run, divided by how far the reference weights moved during training.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from arignote.recorder.events import read_events
 TOLERANCE = 0.05
 """bf16 stays far below this. A lost step, or a missing gradient of one worker, is far above it."""
 REFERENCE = "reference"
-"""The folder of the run of one process."""
+"""The directory of the single-process reference run."""
 SCRIPTS = {"a DDP script": "ddp_script", "an FSDP script": "fsdp_script"}
 BATCH = 4
 _STEPS, _KILLED_AT = 8, 4
 
 
 def settings_for(workers: int) -> dict[str, Any]:
-    """Return the settings by their dotted names. Whatever depends on the device is left unset."""
+    """Return the test run's settings by dotted name, leaving device-dependent settings unset."""
     return {
         "run.model": "arignote.tools.doctor.model:Probe",
         "run.data": f"synthetic:3x16x16,10,train={_STEPS * BATCH * workers},validation={workers}",
@@ -47,11 +47,11 @@ def settings_for(workers: int) -> dict[str, Any]:
 
 
 def try_defaults(launch: Launch, folder: Path, moved: float, *, kills: bool) -> dict[str, Any]:
-    """Run `arignote train`, and return its `difference`, and `how` it has trained or gone on.
+    """Test `arignote train`, and return a report row with its error against the reference run.
 
     Args:
-        folder: a new folder beside `REFERENCE`.
-        moved: how far the weights have moved there.
+        folder: a new directory next to `REFERENCE`.
+        moved: how far the weights moved in the reference run.
         kills: whether the last worker is killed in the middle.
 
     Raises:
@@ -85,7 +85,7 @@ def try_defaults(launch: Launch, folder: Path, moved: float, *, kills: bool) -> 
 
 
 def try_script(name: str, launch: Launch, devices: Sequence[str]) -> None:
-    """Run a script of this folder as `arignote run --rule bsp` does; it prints its difference.
+    """Run one of doctor's test scripts as `arignote run --rule bsp` would.
 
     Raises:
         ArignoteError: the run has failed.
@@ -97,7 +97,7 @@ def try_script(name: str, launch: Launch, devices: Sequence[str]) -> None:
 
 
 def check_exit(code: int) -> None:
-    """Raise an error unless a run's exit code is 0; a KeyboardInterrupt if it was stopped."""
+    """Raise an error for a nonzero exit code, or KeyboardInterrupt if a signal ended the run."""
     if code >= 128:
         raise KeyboardInterrupt
     if code:

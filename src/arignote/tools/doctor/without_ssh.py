@@ -1,4 +1,4 @@
-"""`arignote doctor --nnodes`: one process on each host, which meet as torchrun's workers do."""
+"""The checks of `arignote doctor --nnodes`, which the user starts on each host like torchrun."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ _FAST_MBIT = 5000
 
 
 class Findings(BaseModel):
-    """What the hosts have found together. It is the same on all of them."""
+    """The combined results of `arignote doctor --nnodes`, which every host receives."""
 
     hosts: dict[str, dict[str, Any]] = {}
     links: list[LinkReport] = []
     links_left_out: int = 0
     variables: dict[str, dict[str, str]] = {}
-    """What to set on each host."""
+    """The environment variables to set on each host."""
     tunnels: dict[str, str] = {}
     """The command that must keep running on each host that comes through a tunnel."""
     advice: list[str] = []
@@ -64,7 +64,7 @@ def examine_together(
     timeout_seconds: float,
     link_seconds: float,
 ) -> Findings:
-    """Meet the other hosts, check the ways between them, and measure them; collective.
+    """Connect to the other hosts, then test the network and speeds. All hosts must call this.
 
     Args:
         master: the address and the port of the first host.
@@ -154,7 +154,7 @@ def _through_ssh(host: str, port: int) -> str:
 
 
 def _describe(found: Findings, members: Members, endpoints: Sequence[Endpoint] | None) -> None:
-    """Add what each host has, and how the hosts differ."""
+    """Add each host's versions and network interface to `found`, with advice on any mismatches."""
     notes = members.notes
     for note, peer in zip(notes, members.peers, strict=True):
         name = f"{peer.host} (node {peer.rank})" if peer.host in found.hosts else peer.host
@@ -178,7 +178,7 @@ def _describe(found: Findings, members: Members, endpoints: Sequence[Endpoint] |
 
 
 def _missing_gpus(found: Findings) -> Iterator[str]:
-    """Yield a line for each host whose GPU does not work, or that lacks one while others don't."""
+    """Yield advice for each host whose GPU does not work, or that has no GPU while others do."""
     with_gpus = [host for host, facts in found.hosts.items() if set(facts["devices"]) - {CPU}]
     for host, facts in found.hosts.items():
         if problem := facts.get("gpu_problem"):
@@ -195,7 +195,7 @@ def _has_nccl() -> bool:
 
 
 def _examine_nccl(found: Findings, comm: Communicator) -> None:
-    """Add NCCL's versions and interfaces, if all hosts would use it; collective."""
+    """Record NCCL's versions and interfaces if all hosts have NCCL. All ranks must call this."""
     what = "the trial of NCCL's interfaces"
     if not all(comm.allgather_object(_has_nccl(), what)):
         return
@@ -208,9 +208,10 @@ def _examine_nccl(found: Findings, comm: Communicator) -> None:
 
 
 def _rule(found: Findings, given: str, most_workers: int) -> str:
-    """Return the user's rule or one that slow links need, with one sender for each host."""
+    """Return the rule to suggest: the user's choice, or else `auto` if the network is slow."""
     is_slow = any(min(link.there_mbit, link.back_mbit) < _FAST_MBIT for link in found.links)
     rule = given or (AUTO_RULE if is_slow else "")
+    # With bsp inside each host, only one worker per host sends trickle's updates.
     if most_workers > 1 and rule.partition(":")[0] == "trickle":
         return f"bsp/{rule}"
     return rule
@@ -231,7 +232,7 @@ def _suggest_variables(
 
 
 def _suggest_forwarding(found: Findings, comm: Communicator, master: tuple[str, int]) -> None:
-    """Add the setting that saves the trial, or that closes the port behind a tunnel; collective."""
+    """Suggest tunnels and a connection mode for forwarded traffic. All ranks must call this."""
     (_, first_port), *others = comm.allgather_object(master, "the master addresses")
     first, *hosts = found.hosts
     for host, (address, port) in zip(hosts, others, strict=True):
