@@ -1,6 +1,6 @@
-"""The rule auto, which begins as qsgd, and hands over to `trickle` if the steps still wait.
+"""The `auto` rule: start with `qsgd`, and switch to `trickle` if the network is still too slow.
 
-`trial.py` has the votes, and says why they cannot deadlock. `eligibility.py` lists what a plain
-step is. `handover.py` then replaces the live reducers. For a later wrapper, `fallback.py` returns
-to qsgd.
+`trial.py` makes the decision by a vote among the workers. `eligibility.py` checks whether switching
+is safe for the script, `handover.py` replaces the DDP reducers, and `fallback.py` returns to `qsgd`
+if the script later creates another DDP wrapper.
 """

@@ -1,14 +1,14 @@
-"""Watch a script's first steps, to see whether they are plain enough for `trickle`.
+"""Monitor a script's first training steps to check whether `auto` can safely switch to `trickle`.
 
-We list what is known to be safe, and `auto` stays with qsgd for all else. In a plain step,
+`auto` switches only if the steps meet all of these conditions, and otherwise stays on `qsgd`:
 
 - a synchronizing backward pass is followed by one step of each of the model's optimizers,
 - these are of the classes below, have only the model's parameters, and are called directly,
 - nothing but their updates changes the weights, not even a step hook or a closure, and
 - the script's collectives are small, carry no weight or gradient, and lie outside of the update.
 
-An *obstacle* is a text that says which of these conditions a script breaks. It completes the line
-"auto keeps the model with qsgd, because ...". `step_hooks.py` reports the steps to `Watch`.
+An *obstacle* is a string that explains which condition a script violates. It is shown to the user
+as the reason for staying on `qsgd`. `step_hooks.py` reports the steps to `Watch`.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ _KNOWN = (*_WITH_ANY_DECAY, "Adam", "Adamax", "NAdam", "RAdam", "Adagrad", "Adad
 decay, which is added to the gradient; see `session/coupled_decay.py`."""
 _PACKAGES = ("torch.optim", "transformers.optimization")
 _STEPS = 2
-"""A hand-over needs this many whole steps, because a script's first step may be special."""
+"""Switching requires this many complete steps, because a script's first step may be atypical."""
 _SMALL_PART = 1 / 8
-"""Collectives with this part of the gradients' bytes load the link as much as 4 bits do."""
+"""Collectives that send this fraction of the gradients' bytes cost as much as 4-bit gradients."""
 _SMALL_BYTES = 1000
 _SAMPLED = 8
 """We compare this many elements of each parameter to see whether the script changes it."""
 
 
 class Watch:
-    """Follows the steps of one model, up to the first obstacle.
+    """Monitors a model's training steps and records the first reason not to switch to `trickle`.
 
     Args:
         parameters: the model's trained parameters, as the optimizers hold them.
@@ -87,16 +87,16 @@ class Watch:
 
     @property
     def has_seen_enough(self) -> bool:
-        """Whether we know with which optimizer a step ends."""
+        """Whether enough steps were observed to know how many optimizer calls make up a step."""
         return self.steps >= _STEPS
 
     @property
     def is_step_complete(self) -> bool:
-        """Whether as many optimizers have stepped since the last pass as ever."""
+        """Whether all expected optimizer steps have run since the last backward pass."""
         return self._calls == self._most_calls
 
     def on_pass(self) -> None:
-        """Note that a synchronizing backward pass begins, which ends the previous step."""
+        """Record a backward pass that synchronizes gradients, which ends the previous step."""
         if self._calls:
             self.steps += 1
             if self._calls < self._most_calls:
@@ -107,13 +107,13 @@ class Watch:
         self._stepped.clear()
 
     def before_step(self, optimizer: Optimizer, *, has_closure: bool) -> None:
-        """Note that an optimizer begins a step, even if it belongs to another model."""
+        """Record the start of an optimizer step, even if the optimizer belongs to another model."""
         # A closure runs the forward pass and the framework's logging, whose collectives are fine.
         if not has_closure:
             self._updating = threading.get_ident(), type(optimizer).__name__
 
     def before_update(self, optimizer: Optimizer) -> None:
-        """Check that the weights are as the last update left them.
+        """Check that the weights have not changed since the last optimizer update.
 
         This is called for known optimizers, after their pre-hooks and their closure.
         """
@@ -131,17 +131,17 @@ class Watch:
             self._weights = self.weights()
 
     def after_step(self, optimizer: Optimizer) -> None:
-        """Count an optimizer's finished step, and look for obstacles in it."""
+        """Count a finished optimizer step, and check whether it rules out `trickle`."""
         self._updating = None
         self._obstacle = self._obstacle or next(self._obstacles_of_step(optimizer), "")
-        # One worker alone may train something else, and must not wait for a vote there.
+        # A single worker may train another model, and must not wait for a vote in that step.
         if not self.ids.isdisjoint(_ids_in(optimizer)):
             self._calls += 1
         self._stepped.add(optimizer)
 
     def on_collective(self, collective: Collective) -> None:
-        """Count the bytes of a collective of the script, and check what it carries and when."""
-        # Torch builds the other single transfers from `isend`.
+        """Count the bytes of a collective that the script calls, and check that it is safe."""
+        # PyTorch implements the other point-to-point transfers with `isend`.
         if self._obstacle or (collective.is_among_some and collective.name != ISEND):
             return
         payload = payload_of(collective, torch.distributed.get_world_size())
@@ -169,17 +169,17 @@ class Watch:
         return any(dense_values(candidate).data_ptr() == tensor.data_ptr() for candidate in own)
 
     def obstacle(self) -> str:
-        """Return the first obstacle so far, or an empty text."""
+        """Return the first reason found so far not to switch to `trickle`, or an empty string."""
         if not (self._obstacle or self.steps or self.own_optimizers()):
             return "no torch.optim.Optimizer holds the model's parameters"
         return self._obstacle
 
     def last_obstacle(self) -> str:
-        """Return the first obstacle, including those that only show when a step is complete."""
+        """Return the first reason not to switch, including checks that need a completed step."""
         return self.obstacle() or next(self._obstacles_at_end(), "")
 
     def weights(self) -> Tensor:
-        """Return a sample of the weights on the CPU, which waits for their devices."""
+        """Return a sample of the weights as a CPU tensor. This synchronizes with the GPU."""
         tensors = (dense_values(parameter).detach() for parameter in self._parameters)
         parts = [sample(tensor, _SAMPLED) for tensor in tensors if tensor.numel()]
         if not parts:
@@ -239,7 +239,7 @@ class Watch:
         addresses = [part.data_ptr() for part in parts if part.numel()]
         if len(set(addresses)) < len(addresses):
             yield "two of the model's parameters share memory"
-        # The median ignores an evaluation.
+        # Use the median so that an occasional evaluation does not count.
         carried = median_low(self._bytes)
         gradients = sum(
             parameter.numel() * parameter.element_size() for parameter in self._parameters
@@ -248,7 +248,7 @@ class Watch:
             yield f"the script's own collective calls send {carried:,} bytes per step"
 
     def learning_rate(self) -> float:
-        """Return the sum of the rates of the optimizers that have just stepped."""
+        """Return the sum of the learning rates of the optimizers that have just stepped."""
         groups = (group for optimizer in self._stepped for group in optimizer.param_groups)
         return math.fsum(float(group.get("lr") or 0) for group in groups)
 
@@ -263,13 +263,13 @@ def _is_ordinary(parameter: Tensor) -> bool:
 
 
 def is_known(optimizer: object) -> bool:
-    """Return whether we know how an optimizer steps. A subclass may step differently."""
+    """Return whether the optimizer's exact class is known to work with `trickle`."""
     kind = type(optimizer)
     return kind.__name__ in _KNOWN and kind.__module__.startswith(_PACKAGES)
 
 
 def has_coupled_decay(name: str, group: Mapping[str, Any]) -> bool:
-    """Return whether the optimizer class `name` normalizes weight decay with the gradient."""
+    """Return whether a parameter group adds weight decay to the gradient, unlike AdamW."""
     is_decoupled = name in _WITH_ANY_DECAY or group.get("decoupled_weight_decay")
     return bool(group.get("weight_decay")) and not is_decoupled
 

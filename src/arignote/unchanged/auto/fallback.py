@@ -1,11 +1,11 @@
-"""After a hand-over, let a new wrapper begin with qsgd again, so that `auto` judges it anew.
+"""Return to `qsgd` when a script creates a new DDP wrapper after `auto` switched to `trickle`.
 
-When a script wraps a module, nothing tells whether it will train its earlier model again. So that
-model keeps its session, unless the new one has some of its parameters. If it does train on, the new
-trial sees that, and hands over too (`trial.py`).
+We cannot know whether the script will train its earlier model again, so that model stays on
+`trickle` unless it shares parameters with the new model. If the earlier model does keep training,
+`trial.py` detects this and switches the new model too.
 
-qsgd only averages gradients, so equal weights stay equal only if all workers update alike. Under
-`trickle`, their scalers and their optimizers' states have come apart. So both are made equal here.
+`qsgd` only averages gradients, so all workers must apply identical updates. Their GradScaler and
+optimizer states have diverged under `trickle`, so this module synchronizes them again.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ _WHAT = "the broadcast of optimizer state after trickle"
 _left: WeakSet[Optimizer] = WeakSet()
 """The optimizers of the sessions that we have ended. Their states differ between the workers."""
 _has_left = False
-"""Whether we have ended a session. Unlike `_left`, this is alike on all workers."""
+"""Whether a session has been ended. Unlike `_left`, this is the same on all workers."""
 
 
 def before_wrapper(module: nn.Module, group: Any) -> None:
-    """Go back to qsgd for the wrapper that the script is building; collective."""
+    """Return to `qsgd` for the DDP wrapper that is being created. All ranks must call this."""
     global _has_left
     from arignote.session.start import detach, end_dropped
 
     here = process()
-    # All sharded models have one rule. And the other workers would not see a wrapper of only some.
+    # All FSDP models share one rule, and workers outside a subgroup would not see its wrapper.
     if sharding.meshes or (group is not None and group.size() != here.groups.workers.size):
         return
     device = next((parameter.device for parameter in module.parameters()), torch.device("cpu"))
@@ -61,11 +61,11 @@ def before_wrapper(module: nn.Module, group: Any) -> None:
 
 
 def _level_scalers() -> None:
-    """Give all GradScalers the state with the least scale, if the workers differ; collective.
+    """If GradScaler states differ between workers, load the state with the smallest loss scale.
 
-    Under qsgd, each worker divides the same gradients by its scale.
+    Under `qsgd`, each worker unscales the same gradients. All ranks must call this.
     """
-    # A scaler registers nowhere. `isinstance` would wake up lazy modules.
+    # There is no registry of scalers, and `isinstance` would trigger the import of lazy modules.
     found = (candidate for candidate in gc.get_objects() if issubclass(type(candidate), GradScaler))
     states = {scaler: state for scaler in found if (state := scaler.state_dict())}
     of_all = process().groups.workers.allgather_object(sorted(states.values(), key=str), _WHAT)
@@ -77,10 +77,10 @@ def _level_scalers() -> None:
 
 
 def before_first_pass(parameters: list[nn.Parameter]) -> None:
-    """Give all workers worker 0's state of an optimizer that goes on under qsgd; collective.
+    """Broadcast rank 0's state for optimizers that return from `trickle` to `qsgd`.
 
-    By now the script has dropped the optimizers that it has replaced, so their state stays off the
-    link.
+    All ranks must call this. By the first backward pass, the script has dropped any optimizers that
+        it replaced, so their state is not sent.
     """
     if not _has_left:
         return

@@ -1,4 +1,4 @@
-"""Whether `trickle` can take over the live DDP wrappers of a process, and how it does so."""
+"""Check whether the existing DDP wrappers support `trickle`, and switch them to it for `auto`."""
 
 from __future__ import annotations
 
@@ -22,33 +22,33 @@ trained: WeakSet[Any] = WeakSet()
 
 
 class LiveWrapper:
-    """See `trial.Model`."""
+    """Adapts a DDP wrapper to the `trial.Model` interface, so that `auto` can switch its rule."""
 
     def __init__(self, wrapper: Wrapper, patch: Callable[[], None]) -> None:
         self._patch = patch
         self._wrapper = wrapper
 
     def obstacle(self) -> str:
-        """See `trial.Model.obstacle`."""
+        """Return why this DDP model cannot switch to `trickle`, or an empty string."""
         ddp = self._wrapper.ddp
-        # A session would leave out the layers that are frozen just now, as in a GAN's turns.
+        # A session would omit layers that are temporarily frozen, as in GAN training.
         if not reducer.has_same_parameters(ddp):
             return "the script freezes, unfreezes or replaces layers"
         # A worker that has run out of batches would not come to the vote after a step.
         return "the script uses join()" if reducer.has_joined(ddp) else ""
 
     def has_spare_buckets(self) -> bool:
-        """See `trial.Model.has_spare_buckets`."""
+        """Return whether DDP keeps separate gradient buckets, which switching would free."""
         ddp = self._wrapper.ddp
         # Lazy buckets are gone after the pass, so the peak of a step may not include them.
         return not (ddp.gradient_as_bucket_view or getattr(ddp, "lazy_bucket_allocation", False))
 
     def extra_seconds(self) -> float:
-        """See `trial.Model.extra_seconds`."""
+        """Return 0, because `trickle` adds nothing to a DDP step beyond its own weight update."""
         return 0.0
 
     def hand_over(self, rule: str) -> None:
-        """See `trial.Model.hand_over`."""
+        """Replace DDP's reducers with Arignote's and start `rule`. All ranks must call this."""
         from arignote.unchanged.checks import weight_check
         from arignote.unchanged.shares import weighted_gradients
 
@@ -64,19 +64,22 @@ class LiveWrapper:
         for check in list(weight_check.mail().checks):
             check.close()
         self._wrapper.ddp.reducer.ours.take_over()
-        # Until now they have kept the loaders divided.
+        # These objects were still needed to split the data loaders' batches until now.
         weighted_gradients.close_all()
 
 
 def use_sessions(rule: str) -> None:
-    """Make `rule` the running rule of the process. Its sessions record the steps from now on."""
+    """Make `rule` the active synchronization rule, and end `qsgd`'s progress recording."""
     if (recorder := progress()) is not None:
         recorder.end()
     rule_names.hand_over_to(rule)
 
 
 def obstacle_beside(parameters: Sequence[Tensor]) -> str:
-    """Return an obstacle in any wrapper. Beside that of `parameters`, none may be trained."""
+    """Return why the process's DDP wrappers prevent a switch to `trickle`, or an empty string.
+
+    Only one wrapper may be trained, namely the wrapper that holds `parameters`.
+    """
     own = set(map(id, parameters))
     optimized = set().union(*map(parameter_ids, list(optimizers.created)))
     if obstacle := refused_feature():
@@ -92,12 +95,12 @@ def obstacle_beside(parameters: Sequence[Tensor]) -> str:
 
 
 def refused_feature() -> str:
-    """Return something in any wrapper with which `trickle` would stop the run."""
+    """Describe a feature of any DDP wrapper that `trickle` does not support, or return `""`."""
     return next(filter(None, map(_obstacle_of, reducer.live_wrappers())), "")
 
 
 def replace_reducers() -> None:
-    """Give our reducer to all wrappers, once DDP is patched. None of them has a session yet."""
+    """Give every DDP wrapper Arignote's reducer. DDP must already be patched."""
     for ddp in reducer.live_wrappers():
         reducer.build_reducer_anew(ddp)
 

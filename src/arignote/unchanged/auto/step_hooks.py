@@ -1,4 +1,4 @@
-"""The optimizer hooks through which the trials of `trial.py` see a script's steps.
+"""Optimizer hooks that let `auto` observe a script's steps while it chooses a rule (`trial.py`).
 
 optimizer.step()
     `_before_step`              our global pre-hook
@@ -39,7 +39,10 @@ _update_hooks: dict[int, list[RemovableHandle]] = {}
 
 
 def install() -> None:
-    """Register the global hooks. They stay, because torch iterates over them when a trial ends."""
+    """Register the global optimizer step hooks.
+
+    They are never removed, because PyTorch is iterating over them when a trial ends.
+    """
     register_optimizer_step_pre_hook(_before_step)
     register_optimizer_step_post_hook(_after_step)
 
@@ -57,9 +60,9 @@ def _before_step(optimizer: Optimizer, arguments: Sequence[Any], options: dict[s
 
 
 def _enclose_update(optimizer: Optimizer) -> None:
-    """Give this step a last hook before its update, and a first one after it.
+    """Register hooks that run immediately before and after this step's weight update.
 
-    So whatever other hooks do to the weights lies between two updates, where the watches see it.
+    Any change that other hooks make to the weights then falls between two updates and is detected.
     """
     _remove_update_hooks(optimizer)  # The last step may have raised an error.
     last = optimizer.register_step_pre_hook(_last_pre_hook)

@@ -1,24 +1,25 @@
-"""auto: begin as qsgd, and hand over to `trickle` if that pays and the script is plain.
+"""Decide whether the `auto` rule switches from `qsgd` to `trickle`.
+
+The decision process for one model is called a *trial*. It switches if `trickle` is faster and safe:
 
     passes 1 to 5       are timed with 4 bits, or only three        qsgd/decision.py
-    their steps         show whether the script is plain            eligibility.py, step_hooks.py
-    the next pass       the workers vote: stay, or hand over        `Trial.after_pass`
+    their steps         show whether switching is safe              eligibility.py, step_hooks.py
+    the next pass       the workers vote: stay, or switch           `Trial.after_pass`
     its step            they vote again, check that `trickle` fits  `Trial.after_step`
                         and is fast enough, and hand over
 
-The first vote lies in the backward pass, because only that surely runs on all workers. A worker may
-skip the optimizer's step, and wait for the others in a collective of the script. So before the
-second vote, the workers check with a deadline that all have come to the step (`_call_roll`).
+The first vote happens in the backward pass, because only that is certain to run on all workers. A
+worker may skip the optimizer step and wait in one of the script's collectives. Before the second
+vote, the workers therefore check, with a timeout, that all have reached the step (`_call_roll`).
 
-**Invariant: all workers hand over after the same step, or none does.** The phase decides which
-collective comes next. So a worker never acts alone on its own clock or on an obstacle that it has
-found: it puts that into a vote, and all derive the next phase from the same votes.
+**Invariant: all workers switch after the same step, or none does.** The phase determines which
+collective comes next, so a worker never acts alone on its own timings or findings. It submits them
+in a vote, and all workers derive the next phase from the same votes.
 
-Each model has a trial of its own. A DeepSpeed engine switches alone. Otherwise a hand-over is for
-all wrappers of the process, which from then on run as if the user had named that rule. A later
-wrapper begins with qsgd again (`fallback.py`). If an earlier model then goes on under `trickle`,
-the new one follows it there, since whatever joins the two, such as clipping, would let its weights
-differ too.
+A DeepSpeed engine switches on its own. Otherwise, the switch applies to all wrappers in the
+process, which then run as if the user had selected that rule. A later wrapper starts with `qsgd`
+again (`fallback.py`). If an earlier model keeps training under `trickle`, the new model switches
+too, because anything that couples the two, such as clipping, would make its weights diverge.
 """
 
 from __future__ import annotations
@@ -63,32 +64,35 @@ _RATE_TOLERANCE = 0.01
 _LATE_SECONDS = 10.0
 """We assume that a worker has skipped a step if it is late by one step plus this time."""
 _MOST_ROLL_CALLS = 3
-"""A roll call also fails if the link is away, so it is repeated if all have come to the step."""
+"""A roll call also fails in a network outage, so it is retried if all workers reached the step."""
 _NAP_SECONDS = 0.001
 _WHAT = "the decision of the rule auto"
 
 
 class Model(Protocol):
-    """What a trial needs from a DDP wrapper, an FSDP model or a DeepSpeed engine."""
+    """The interface through which `auto` switches a DDP, FSDP or DeepSpeed model to `trickle`."""
 
     def obstacle(self) -> str:
-        """Return why `trickle` cannot take the model over now, or an empty text."""
+        """Return why the model cannot switch to `trickle` now, or an empty string."""
 
     def has_spare_buckets(self) -> bool:
-        """Return whether the model keeps a copy of the gradients, which `hand_over` frees."""
+        """Return whether the model keeps an extra copy of the gradients that switching frees."""
 
     def extra_seconds(self) -> float:
-        """Return what `trickle` adds to a step apart from its update pass; collective."""
+        """Return the seconds that `trickle` adds to a step, excluding its own weight update.
+
+        All ranks must call this.
+        """
 
     def hand_over(self, rule: str) -> None:
-        """Stop averaging gradients, and start this rule; collective."""
+        """Stop averaging gradients and switch to `rule`. All ranks must call this."""
 
 
 class _Phase(Enum):
     TIMING = auto()
     """The passes are being timed with 4 bits."""
     WATCHING = auto()
-    """A hand-over would pay, but the trial has seen too few optimizer steps."""
+    """Switching would be faster, but too few optimizer steps have been observed."""
     DUE = auto()
     """The workers will vote for the last time when this optimizer step ends."""
     DECIDED = auto()
@@ -108,7 +112,7 @@ _numbers = itertools.count()
 def trial_for(
     parameters: Sequence[Tensor], model: Model, choice: Choice, report: Report, watch: Watch | None
 ) -> Trial | None:
-    """Return a trial for a model that all workers train, if the rule is auto."""
+    """Start deciding whether a model should switch to `trickle`, if the rule is `auto`."""
     if not rule_names.is_auto(rule_names.running_rule()):
         return None
     _watch_steps()
@@ -119,7 +123,7 @@ def trial_for(
 
 
 def end_trials_of(parameters: Iterable[Tensor]) -> None:
-    """End the trials of parameters that get a new wrapper.
+    """Cancel `auto`'s pending decisions for parameters that are being wrapped again.
 
     The old wrapper must not vote, because some workers may have collected it as garbage.
     """
@@ -130,14 +134,14 @@ def end_trials_of(parameters: Iterable[Tensor]) -> None:
 
 
 def stay(report: Report, obstacle: str) -> None:
-    """Let the line with a model's bits say that it stays with qsgd."""
+    """Record why `auto` stays on `qsgd`, so that the bit-width message can give the reason."""
     report.obstacle = obstacle
     process().last_words.append(report.at_end)
 
 
 @internals.not_compiled
 class Trial:
-    """Decides once whether a model stays with qsgd or is handed over, alike on all workers.
+    """Decides once, identically on all workers, whether a model switches from `qsgd` to `trickle`.
 
     Args:
         parameters: the model's trained parameters, as the optimizers hold them.
@@ -164,7 +168,7 @@ class Trial:
         self._roll: Notes | None = None
         self._roll_calls = 0
         self.collectives = 0
-        """Those of the script since the last pass."""
+        """The number of collectives that the script has called since the last backward pass."""
         self._missed_after: int | None = None
         """If a roll call has failed since the last pass, the `collectives` before it."""
         self._earlier_steps = _steps_of_sessions()
@@ -175,9 +179,9 @@ class Trial:
         self._uses_host_memory = False
 
     def after_pass(self, timer: Timer) -> bool:
-        """Vote if that is due, and return whether the trial is still deciding; collective.
+        """Vote on switching to `trickle` if due, and return whether the decision is still open.
 
-        Call this after `timer.end_pass`.
+        All ranks must call this, after `timer.end_pass`.
         """
         if self._phase is _Phase.DECIDED:
             return False
@@ -191,12 +195,12 @@ class Trial:
                 self._timing = self._choice.explain(timing)
                 self._judge_timing(self._vote(), timer.passes)
             else:
-                # Files have filled the link. Such passes must not use up the trial.
+                # File transfers saturated the network, so these passes do not count.
                 self._passes = timer.passes
         return self in open_trials
 
     def after_step(self) -> None:
-        """Hand over after an optimizer's step, if that is due and all agree; then collective."""
+        """Switch to `trickle` after an optimizer step, if it is time and all workers agree."""
         if self._phase is not _Phase.DUE or not self.watch.is_step_complete:
             return
         if self._missed_after is not None:
@@ -221,13 +225,14 @@ class Trial:
             self._hand_over()
 
     def _call_roll(self) -> bool:
-        """Return whether all workers have come to this step; none waits long if one has not.
+        """Return whether all workers have reached this optimizer step, waiting for a limited time.
 
-        Each worker sends two notes: that it is here, and whether all others' first notes came in
-        time. It only waits for their second notes if they did, so these are sure to come.
+        Each worker sends two messages: that it has arrived, and whether everyone else's first
+            message came in time. It waits for the second messages only in that case, so they are
+            certain to come.
 
-        All who call get the same answer. If a worker never comes, all others miss it. If it comes
-        too late for only one of them, that one's second note says no to all, also to the late one.
+        All callers get the same answer. If a worker never arrives, all others time out. If only one
+            worker times out, its second message says no to everyone, including the late worker.
         """
         assert self._roll is not None
         roll, others = self._roll, self._workers.others
@@ -255,7 +260,7 @@ class Trial:
         return [_Vote(*vote) for vote in self._gather(own)]
 
     def _absence(self, votes: list[_Vote]) -> str:
-        """Return the obstacle that a failed roll call shows, or else prepare for another one."""
+        """Return the reason not to switch if workers skipped a step, or else prepare to retry."""
         places = {vote.missed_after for vote in votes}
         if places == {None}:
             return ""
@@ -275,7 +280,7 @@ class Trial:
 
     def _follow(self, votes: list[_Vote]) -> None:
         obstacles = [self._absence(votes), *(vote.obstacle for vote in votes)]
-        # Beside a model under `trickle`, staying is no safer, so unusual steps are no reason to.
+        # If another model already uses `trickle`, staying is no safer, so ignore unusual steps.
         if not self._is_beside_trickle:
             obstacles += [vote.obstacle_in_steps for vote in votes]
         obstacle = next(filter(None, obstacles), "")
@@ -306,7 +311,10 @@ class Trial:
         return own or handover.obstacle_beside(self._parameters)
 
     def _lack_of_room(self) -> str:
-        """Choose where the rule's state goes, and return why a worker has no room; collective."""
+        """Choose where to keep `trickle`'s state, and describe any worker's memory shortage.
+
+        All ranks must call this.
+        """
         from arignote.rules.trickle import placement
 
         weights = list(map(dense_values, self._parameters))
@@ -325,7 +333,10 @@ class Trial:
         return next((f"on worker {rank}, {lack}" for rank, lack in enumerate(lacks) if lack), "")
 
     def _lack_of_gain(self) -> str:
-        """Time the rule's update pass, and return an obstacle if it is too slow; collective."""
+        """Time `trickle`'s weight update, and return a reason not to switch if it is too slow.
+
+        All ranks must call this.
+        """
         from arignote.rules.trickle import cost
 
         extra = self._model.extra_seconds()
@@ -340,7 +351,7 @@ class Trial:
         stay(self._report, obstacle)
 
     def close(self) -> None:
-        """End the trial without changing the model."""
+        """Stop deciding whether to switch, and leave the model unchanged."""
         self._phase = _Phase.DECIDED
         open_trials.discard(self)
 
@@ -371,7 +382,7 @@ class Trial:
 
 
 def measure_link() -> MeasuredLink:
-    """Return the rate and the round trip between the hosts; collective."""
+    """Measure the bandwidth and round-trip time between the hosts. All ranks must call this."""
     return MeasuredLink(*measure_at_best(process().groups.workers))
 
 
@@ -380,7 +391,7 @@ def _steps_of_sessions() -> int:
 
 
 def _after_hand_over(record: logging.LogRecord) -> bool:
-    """Add to each warning that qsgd avoids it, and treat `trickle`'s amounts as details."""
+    """Filter logs after the switch: suggest `qsgd` in warnings, and hide traffic details."""
     if isinstance(record.msg, wording.AmountLine):
         return record.msg.warns or logger.level == logging.INFO
     if record.levelno >= logging.WARNING:
@@ -390,7 +401,7 @@ def _after_hand_over(record: logging.LogRecord) -> bool:
 
 @cache
 def _watch_steps() -> None:
-    """Let the trials see the optimizer steps of the script."""
+    """Install the optimizer step hooks for `auto`, once per process."""
     step_hooks.install()
 
 
