@@ -1,20 +1,21 @@
-"""The entry point for scripts that use FSDP2: it shards within each host, and a rule joins those.
+"""Support for FSDP2 scripts: shard the model within each host, and synchronize across hosts.
 
-Worker i of each host holds the same shard. These workers are *peers*, and have a session on plain
-views of their shards. All else is as for a DDP script, so this folder builds on `ddp/`.
-Under the README's command, a script passes through `sharding.py`, `training.py` and `with_qsgd.py`.
+Worker i of each host holds the same shard. These workers are called *peers*. A synchronization rule
+runs among them, in a session that sees their shards as plain tensors. Everything else works as for
+a DDP script, so this package builds on `ddp/`. With `--rule auto`, the main path is `sharding.py`,
+`training.py` and `with_qsgd.py`.
 
     fully_shard             gets the mesh of the host                     sharding.py, meshes.py
     a forward pass          the first one takes the first host's shards   training.py, first_use.py
     FSDP's reduce-scatter   shows that the backward pass synchronizes     model.py
     the end of that pass    starts a session, and averages under bsp      training.py, steps.py
-    bsp                     sends new gradients, and mends a drift        gradients.py, drift.py
-    qsgd, auto              need no session, and round each unit          with_qsgd.py, link.py
-    shards by hand          get one line, and `from_local` is made right  own_use.py, wrapping.py
+    bsp                     sends new gradients, and corrects drift       gradients.py, drift.py
+    qsgd, auto              quantize each unit, without a session         with_qsgd.py, link.py
+    direct use of shards    warns once, and corrects `from_local`         own_use.py, wrapping.py
     calls by some workers   agree without a collective                    answers.py
     loads                   reach all hosts                               loading.py, loads.py
-    saves                   take the first host's pieces                  this file, saving.py
-    what cannot work        stays plain FSDP, until it is to be trained   refusals.py
+    saves                   use the first host's shards                   this file, saving.py
+    unsupported features    use plain FSDP, and fail only if trained      refusals.py
 
 `import torch` calls `install`, so the other files are only imported when the script gets that far.
 """
@@ -34,11 +35,11 @@ _FILES = {
     "distribute_tensor": "loading",
     "load": "loading",
 }
-"""For each function of torch that we replace, the file that has ours."""
+"""Maps each patched PyTorch function to the module that contains its replacement."""
 
 
 def install() -> None:
-    """Prepare this process for `fully_shard`, if `ddp.install` has found a rule that serves it."""
+    """Patch `fully_shard` and related PyTorch functions if a synchronization rule is selected."""
     if not of_process.needs_wrapper:
         return
     internals.replace_function("dedup_save_plans", _prefer_first_host)
@@ -51,5 +52,5 @@ def _call(name: str, /, *arguments: Any, **options: Any) -> Any:
 
 
 def _prefer_first_host(original: Any, all_plans: Any, *_: Any, **__: Any) -> Any:
-    """Torch takes the pieces of peers for equal, and would save some from each host."""
+    """Save each shard from the first host, because the hosts' copies may not be identical."""
     return original(all_plans, save_to_lowest_rank=True)

@@ -1,4 +1,7 @@
-"""Let workers agree where the script need not make a call on all, so that no collective can."""
+"""Let workers agree on a value through the distributed store instead of a collective.
+
+This is needed in FSDP code paths that the script may run on only some of the workers.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +13,15 @@ from arignote.base.log import logger
 from arignote.unchanged.fsdp import hosts
 
 _LINE_SECONDS = 5.0
-"""If worker 0 comes later than that, a line merely appears twice. This is an estimate."""
+"""The estimated time to wait for rank 0. If it arrives later, a warning is just printed twice."""
 _known: dict[str, str] = {}
 
 
 def first(question: str, answer: str, *, after_seconds: float = 0.0) -> str:
-    """Return the first answer of any worker, and give `answer` if none comes within that time."""
+    """Return the first answer to `question` that any worker has stored.
+
+    Wait up to `after_seconds` for another worker's answer before proposing `answer`.
+    """
     if question not in _known:
         store = default_store()
         key = f"arignote/fsdp/{hosts.grid().token}/{question}"
@@ -28,7 +34,7 @@ def first(question: str, answer: str, *, after_seconds: float = 0.0) -> str:
 
 
 def say(subject: str, line: str) -> None:
-    """Print a line on worker 0, or on one other worker if worker 0 does not get here."""
+    """Log a warning on rank 0, or on one other rank if rank 0 does not make this call in time."""
     rank = hosts.grid().everyone.rank
     speaker = str(rank)
     # The script may have destroyed its process group.

@@ -1,7 +1,7 @@
-"""Under bsp and qsgd, shards that drift apart between the hosts take the first host's values.
+"""Detect FSDP shards that diverge between hosts, and reset them to the first host's values.
 
-Plain FSDP has one copy of each weight, so a script may change it with a worker's own random
-numbers, as stochastic rounding does. Unlike under DDP, that is no fault of the script.
+This applies to `bsp` and `qsgd`. Plain FSDP has one copy of each weight, so a script may
+legitimately modify it with per-worker random numbers, as stochastic rounding does.
 """
 
 from __future__ import annotations
@@ -29,17 +29,20 @@ from arignote.unchanged.fsdp.shards import Shard
 from arignote.unchanged.unsupported import rule_option, stop
 
 _PATIENCE = 8
-"""A small drift is mended once in so many steps, which adds an eighth to one direction's bytes."""
+"""Small drift is corrected once per this many steps, adding 1/8 to the traffic in one direction."""
 _STRICTER = 32
-"""Then the weights may differ by a 16th of their precision, and otherwise by twice that precision.
+"""When a correction is due, the tolerance is 1/16 of the weights' precision instead of twice it.
 `stochastic_rounding` in tests/unchanged/fsdp bounds the drift that these two numbers leave."""
 _STALE = 16
-"""After so many passes without an optimizer's step, the script may update its weights itself."""
+"""After this many backward passes with no optimizer step, assume that weights change manually."""
 _WHAT = "the comparison of the hosts' shards"
 
 
 class ShardDrift(DriftCheck):
-    """Mends the weights instead of ending the run. Other steps or settings are still errors."""
+    """A drift check that resynchronizes diverged weights instead of stopping the run.
+
+    Differing step counts or optimizer settings are still errors.
+    """
 
     def __init__(self, replaced: DriftCheck) -> None:
         vars(self).update(vars(replaced))
@@ -47,7 +50,7 @@ class ShardDrift(DriftCheck):
 
     @property
     def has_mended(self) -> bool:
-        """Whether this worker's shards have drifted from those of a peer."""
+        """Whether this worker's shards have ever been resynchronized between hosts."""
         return math.isfinite(self._mended_at)
 
     def _tolerance(self, rounding: float) -> float:
@@ -61,14 +64,14 @@ class ShardDrift(DriftCheck):
 
 
 class DriftReport:
-    """Says once that a shard of any worker was mended."""
+    """Warns once if any worker's shards had to be resynchronized between hosts."""
 
     def __init__(self) -> None:
         self._is_known = False
         """Whether all workers of this host know of a drift."""
 
     def after_pass(self, *, has_mended: bool) -> None:
-        """Tell it of this worker's shards; collective within the first host."""
+        """Warn if any shard was resynchronized. All ranks of the first host must call this."""
         grid = hosts.grid()
         if self._is_known or grid.peers.rank > 0:
             return
@@ -78,10 +81,10 @@ class DriftReport:
 
 
 class _Watched:
-    """The shards that one optimizer updates, or those of a model without one.
+    """Tracks drift in the shards that one optimizer updates, or in a model without an optimizer.
 
-    It holds neither between its calls, since the script may drop them to free their memory. Nor
-    may it refer to a parameter weakly: torch then refuses to swap it, as `Module.to` does.
+    It keeps no strong references between calls, because the script may want to free the memory. It
+        cannot reference parameters weakly either, because `Module.to` could then not swap them.
     """
 
     def __init__(self, owners: Sequence[Optimizer | Shard]) -> None:
@@ -99,13 +102,13 @@ class _Watched:
         self._updates = 0
 
     def take(self) -> None:
-        """Take the fingerprints after an update."""
+        """Compute fingerprints of the shards after a weight update."""
         self._updates += 1
         with self._held() as shards:
             self.drift.take(shards, self._updates)
 
     def check(self, sums: Sequence[float], peers: Communicator) -> None:
-        """See `DriftCheck.check`."""
+        """Compare the shards between hosts, given the all-reduced fingerprints in `sums`."""
         with self._held():
             self.drift.check(sums, peers)
 
@@ -142,9 +145,9 @@ class _Sent(NamedTuple):
 
 
 class Comparison:
-    """Compares the hosts without a session, for qsgd.
+    """Checks that the hosts' shards and step counts stay in sync under `qsgd`.
 
-    The numbers start with the first unit of a pass, so they have arrived when its gradients have.
+    The fingerprints are sent with the first gradients of a backward pass, to hide their latency.
     """
 
     def __init__(self) -> None:
@@ -153,15 +156,15 @@ class Comparison:
         self.has_mended = False
         self._watched = weakref.WeakKeyDictionary[Optimizer | Shard, _Watched]()
         self._updated: dict[_Watched, None] = {}
-        """Those with fingerprints that are not sent yet."""
+        """The trackers whose fingerprints have not been sent yet."""
         self._sent: _Sent | None = None
         self._steps = 0
         self._passes_since_step = 0
         self._units = 0
-        """A checksum of the gradients that have crossed the link."""
+        """A checksum of the names of the gradients that have been sent between hosts."""
 
     def after_step(self, optimizer: Optimizer) -> None:
-        """Any optimizer of the process has made a step."""
+        """Count an optimizer step and fingerprint its shards, if it updates sharded parameters."""
         if _trained_by(optimizer):
             self._steps += 1
             self._passes_since_step = 0
@@ -175,7 +178,7 @@ class Comparison:
         self._updated[watched] = None
 
     def note_unit(self, names: object) -> None:
-        """The gradients with these `names` are about to cross the link."""
+        """Record which gradients are about to be sent, and start the comparison once per pass."""
         if self._sent is None:
             self._peers.timeout_seconds = hosts.grid().everyone.timeout_seconds
             # `all_equal` needs an integer below 2**20.
@@ -188,7 +191,7 @@ class Comparison:
         self._units = zlib.crc32(repr(names).encode(), self._units)
 
     def end_pass(self, shards: Sequence[Shard]) -> None:
-        """Mend the shards that have drifted apart; collective.
+        """Resynchronize diverged shards after a backward pass. All ranks must call this.
 
         Raises:
             UserError: the hosts have made different steps, or have different settings.
@@ -202,7 +205,7 @@ class Comparison:
             self._take(shards)
 
     def _check(self, sent: _Sent) -> None:
-        # After unlike steps, the hosts may have sent unlike numbers of fingerprints.
+        # Check the step counts first: if they differ, so may the number of fingerprints.
         steps, steps_squared, units, units_squared = sent.position.wait(_WHAT)
         if not all_equal(steps, steps_squared, self._peers.size):
             stop(

@@ -1,4 +1,4 @@
-"""Let all hosts begin with the same weights, when a sharded model is first used."""
+"""Give all hosts the same initial weights when an FSDP model is first used."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from arignote.unchanged.unsupported import stop
 
 
 def agree(model: Model) -> None:
-    """Give all hosts the first one's shards, frozen ones too; only the first call is collective."""
+    """Copy the first host's shards, including frozen ones, to all hosts on a model's first use.
+
+    All ranks must make the first call. Later calls do nothing.
+    """
     if model.is_agreed:
         return
     model.is_agreed = True

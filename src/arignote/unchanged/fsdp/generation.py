@@ -1,6 +1,6 @@
-"""Let `generate` of transformers ask only this host whether all workers have finished.
+"""Patch Transformers' `generate` so that its check for finished workers stays within each host.
 
-It asks after each token, because FSDP needs all of its workers in each forward pass.
+The check runs after every token, because each forward pass needs all workers that share a model.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from arignote.unchanged.unsupported import sharding
 
 
 def install() -> None:
-    """Patch transformers for good, once the script imports it."""
+    """Permanently patch Transformers' `generate` when the script imports it."""
     replace_question_of_generate(_goes_on)
 
 

@@ -1,9 +1,11 @@
-"""Under bsp, send what hybrid sharding would: only new gradients, in the dtype of their reduction.
+"""Average FSDP gradients across hosts for the `bsp` rule (synchronous gradient averaging).
+
+Like hybrid sharding, this sends only newly reduced gradients, in FSDP's `reduce_dtype`:
 
     g <- g_earlier + mean over the peers of g_new
 
-The new gradients are packed at the front of the session's flat vectors, so that they travel in one
-piece, whichever units they belong to.
+The new gradients of all FSDP units are packed at the start of the session's flat buffers, so that
+they can be sent together.
 """
 
 from __future__ import annotations
@@ -31,21 +33,21 @@ from arignote.unchanged.unsupported import stop
 
 _CODECS: dict[torch.dtype, type[Codec]] = {torch.bfloat16: BF16, torch.float16: FP16}
 _PIECE_ELEMENTS = 1 << 24
-"""A codec works on copies, so it gets at most so many elements at once. No measurement set this."""
+"""The most elements to encode at once, because a codec makes copies. This value is not tuned."""
 
 _bytes_of_hooks = 0
-"""What `average_now` has sent, and no session has counted yet."""
+"""The bytes that `average_now` has sent and that no session has counted yet."""
 
 
 def wire_dtype(reduced_in: torch.dtype) -> torch.dtype | None:
-    """Return the dtype of two bytes in which such gradients travel, if they do."""
+    """Return the 16-bit dtype in which to send gradients, or None to use the default encoding."""
     if (os.environ.get(EXCHANGE_VARIABLE) or "auto") != "auto":
         return None  # The user has chosen a codec.
     return reduced_in if reduced_in in _CODECS else None
 
 
 def average_now(gradients: Tensor, dtype: torch.dtype | None) -> None:
-    """Average one unit's gradients within backward, through host memory; collective."""
+    """Average gradients across hosts during backward, via CPU memory. All ranks must call this."""
     global _bytes_of_hooks
     what = f"the exchange of {len(gradients):,} gradients for one of the script's hooks"
     mean = gradients.to("cpu")
@@ -74,7 +76,7 @@ def stop_for_uneven_gradient(shard: Shard) -> None:
 
 
 class NewGradients:
-    """The gradients of one session that FSDP has reduced; see `rules.bsp.updates.Selection`."""
+    """Averages newly reduced FSDP gradients across hosts. Implements `bsp.updates.Selection`."""
 
     def __init__(
         self, shards: Sequence[Shard], vectors: Sequence[Tensor], exchange: Exchange
@@ -85,7 +87,7 @@ class NewGradients:
         self._narrow: dict[torch.dtype, Exchange] = {}
 
     def checksum(self) -> int:
-        """Return a number that tells what `average` would send."""
+        """Return a checksum of which gradients `average` would send, and in which dtypes."""
         plan = [
             (shard.is_new, shard.wire_dtype, shard.earlier is None)
             for shard in self._with_gradient()
@@ -94,7 +96,7 @@ class NewGradients:
         return zlib.crc32(repr((plan, numbers)).encode()) % ((1 << 20) - 1) + 1
 
     def average(self, what: str, *, is_agreed: bool) -> int:
-        """Replace them by their means, and return the bytes that this worker sent; collective."""
+        """Average the new gradients and return the bytes sent. All ranks must call this."""
         global _bytes_of_hooks
         groups: dict[tuple[torch.dtype, torch.dtype | None], list[Tensor]] = {}
         if not is_agreed:
@@ -114,7 +116,7 @@ class NewGradients:
         return [shard for shard in self._shards if shard.parameter().grad is not None]
 
     def _choose_all(self, what: str) -> None:
-        """The hosts have reduced different units, so send the whole gradients as they are."""
+        """Select all gradients for sending, because the hosts have reduced different modules."""
         for shard in self._shards:
             shard.add_earlier()
             shard.is_new = True
@@ -146,7 +148,7 @@ class NewGradients:
         if dtype not in self._narrow:
             route = self._exchange.route
             codec = _CODECS[dtype]()
-            # With a codec the former would take asa, whose small window cannot fill a long link.
+            # With a codec, `RingOrASA` picks ASA, whose window is too small for high latency.
             if isinstance(route, RingOrASA) or {"*", codec.name}.isdisjoint(route.codecs):
                 route = _ring(route.comm)
             self._narrow[dtype] = Exchange(route, codec)

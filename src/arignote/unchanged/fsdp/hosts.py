@@ -1,4 +1,7 @@
-"""The workers as a grid: FSDP runs within a host, and the rule among the peers."""
+"""Process groups and device meshes for running FSDP within each host and a rule across hosts.
+
+Workers that hold the same shard on different hosts are called *peers*.
+"""
 
 from __future__ import annotations
 
@@ -21,17 +24,17 @@ from arignote.unchanged.tracking import collectives, workers
 from arignote.unchanged.tracking.workers import ranks_by_host
 
 meshes: dict[tuple[Any, ...], DeviceMesh] = {}
-"""Those of this host, which `fully_shard` has got in place of the script's."""
+"""The per-host meshes that are passed to `fully_shard` in place of the script's meshes."""
 kept: dict[DeviceMesh, int] = {}
-"""The script's meshes on which its parameters stay, with the dimension that lies within a host."""
+"""Maps each script mesh that keeps its parameters to its dimension that lies within a host."""
 substitutes: dict[DeviceMesh, DeviceMesh] = {}
-"""Its other meshes, with those of this host on which their parameters are instead."""
+"""Maps each of the script's other meshes to the per-host mesh that replaces it."""
 _groups: dict[tuple[Any, ...], Any] = {}
 
 
 @functools.cache
 def lies_within_hosts(mesh: DeviceMesh, dimension: int) -> bool:
-    """Return whether each row of `mesh` along this dimension has the workers of one host."""
+    """Return whether each row of `mesh` along `dimension` holds exactly one host's workers."""
     # The script may be building its model on the meta device.
     with torch.device("cpu"):
         rows = mesh.mesh.movedim(dimension, -1).reshape(-1, mesh.size(dimension)).tolist()
@@ -39,14 +42,18 @@ def lies_within_hosts(mesh: DeviceMesh, dimension: int) -> bool:
 
 
 class Grid:
-    """This worker's communicators; building it is collective."""
+    """This worker's global, intra-host and cross-host communicators.
+
+    All ranks must create it together.
+    """
 
     def __init__(self, everyone: Communicator) -> None:
         self.everyone = everyone
         self.host = everyone.split(everyone.neighbors[0])
         self.peers = everyone.split(everyone.local_rank)
         self.token = everyone.allgather_object(uuid.uuid4().hex, "fully_shard")[0]
-        """It sets our keys apart from those that a store has kept from before a restart."""
+        """A unique prefix that separates our store keys from keys left over from before a
+        restart."""
         if self.host.rank > 0:
             # Each group of peers has a first worker, and all of those would say the same.
             logger.addFilter(lambda record: not hasattr(record, "of_session"))
@@ -54,18 +61,18 @@ class Grid:
 
 @functools.cache
 def grid() -> Grid:
-    """Return the `Grid`, which exists once `mesh_for` has been called."""
+    """Return this worker's communicators. All ranks must make the first call together."""
     return Grid(process().groups.workers)
 
 
 def say(line: str) -> None:
-    """Print a line on worker 0."""
+    """Log a warning on rank 0 only."""
     if process().groups.workers.rank == 0:
         logger.warning(line)
 
 
 def before_collective(name: str) -> str:
-    """Announce that all workers are about to wait for their peers; return the place."""
+    """Report an upcoming collective to the progress tracker, and return its call site."""
     place = at_line(name)
     if collectives.progress is not None:
         collectives.progress.before_collective(place)
@@ -73,10 +80,10 @@ def before_collective(name: str) -> str:
 
 
 def mesh_for(given: DeviceMesh, dimension: int, *, is_kept: bool) -> DeviceMesh:
-    """Return the mesh of this host, named like the sharding dimension of `given`; collective.
+    """Return the per-host device mesh to use in place of `given`. All ranks must call this.
 
     Args:
-        is_kept: whether that dimension has this host's workers.
+        is_kept: whether the sharding dimension of `given` already spans exactly this host.
     """
     # A script may destroy its process group, and create another one.
     kind = dist.group.WORLD, given.device_type
@@ -94,7 +101,7 @@ def mesh_for(given: DeviceMesh, dimension: int, *, is_kept: bool) -> DeviceMesh:
 
 
 def host_mesh_of(mesh: DeviceMesh) -> DeviceMesh:
-    """Return the mesh on which FSDP runs for one that is `kept`."""
+    """Return the per-host submesh of a script's mesh that already shards within each host."""
     return _mesh_of(mesh.get_group(kept[mesh]), mesh, kept[mesh])
 
 
@@ -118,7 +125,10 @@ def _group_of_host(backend: str) -> Any:
 
 
 def group_of_peers(backend: str) -> Any:
-    """Create a group of the workers that hold each shard, and return this one's; collective."""
+    """Create a cross-host process group for each local rank, and return this worker's group.
+
+    All ranks must call this.
+    """
     group = _new_groups(list(zip(*ranks_by_host(), strict=True)), backend)[grid().host.rank]
     collectives.groups_of_fsdp.add(group)
     return group
@@ -133,11 +143,11 @@ def _new_groups(members: Sequence[Sequence[int]], backend: str) -> list[Any]:
 
 
 def placements_on(mesh: DeviceMesh, placement: Any) -> list[Any]:
-    """Return the placements on a mesh that is `kept`, for this one within the host."""
+    """Return placements for `mesh` that use `placement` within hosts and replicate across them."""
     return [placement if number == kept[mesh] else Replicate() for number in range(mesh.ndim)]
 
 
 def is_ours(tensor: Any) -> bool:
-    """Return whether `tensor` is a DTensor on a mesh of this host, or on one that is `kept`."""
+    """Return whether `tensor` is a DTensor on a mesh that Arignote uses to shard within a host."""
     mesh = mesh_of(tensor)
     return mesh in kept or mesh in meshes.values()

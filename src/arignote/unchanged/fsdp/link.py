@@ -1,15 +1,15 @@
-"""Under qsgd, average each unit's gradients over the peers, while the backward pass goes on.
+"""Average quantized FSDP gradients across hosts (`qsgd`), overlapping with the backward pass.
 
     g <- g_earlier + sum over the hosts of round(the host's mean of g_new / the number of hosts)
 
-FSDP's hook gives us a unit's new gradients, and then adds them to `.grad`. We start the sum of a
-copy, leave zeros to FSDP, and add the sum when the pass has ended. So what earlier passes have left
-is not rounded again. If something needs the mean sooner, the hook waits for it instead.
+FSDP passes a unit's new gradients to our hook, and then adds them to `.grad`. We start summing a
+copy, give FSDP zeros, and add the sum after the pass, so that accumulated gradients are not
+quantized twice. If the mean is needed earlier, the hook waits for it instead.
 
-The peers have a group of their own, beside that of the host. That is safe for the same reason as in
-torch's hybrid sharding, whose all-reduce lies in the same place. All launches come from the thread
-of the pass, in an order that follows from the units alone, so it is the same on all workers. And
-the pass ends only after all sums, so the script's own collectives never run beside them.
+The peers (workers with the same shard) use a separate process group from the host's. This is safe
+for the same reason as in hybrid sharding, whose all-reduce runs at the same point: all collectives
+start from the backward thread, in the same order on all workers. The pass ends only after all sums
+have finished, so they never run concurrently with the script's collectives.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from arignote.unchanged.tracking.workers import ranks_by_host
 
 
 class ShardExchange:
-    """The messages of this worker's shards; building it is collective.
+    """Averages this worker's gradient shards across hosts. All ranks must create it together.
 
     Args:
-        group: that of the peers.
+        group: the process group of the workers that hold the same shards.
 
     Attributes:
         has_sent: whether a sum has begun since `finish`.
@@ -49,10 +49,10 @@ class ShardExchange:
         driver.warm_up()
 
     def average(self, gradients: Tensor, later: Reduction | None) -> None:
-        """Average a unit's new gradients, on the stream of FSDP's hook; collective.
+        """Average an FSDP unit's new gradients across hosts. All ranks must call this.
 
         Args:
-            later: where `finish` is to add the mean. Without it, `gradients` get the mean now.
+            later: where `finish` adds the mean. If None, `gradients` is averaged in place now.
         """
         self.has_sent = True
         self.report.note(gradients.expand(hosts.grid().host.size, -1))
@@ -62,7 +62,7 @@ class ShardExchange:
                 self._sums.begin(gradients.mul_(share), self.choice.bits)
                 self._sums.finish()
             else:
-                # Copying is no wait for the link, so a CPU must count it as coding.
+                # Count the copy as encoding time, so that it is not blamed on the network.
                 with self.timer.coding():
                     own = gradients * share
                     gradients.zero_()
@@ -70,7 +70,10 @@ class ShardExchange:
                 self._pending.append((own, later))
 
     def finish(self) -> None:
-        """The pass has ended, and the current stream follows FSDP's; add the means; collective."""
+        """Wait for the averaged gradients after the backward pass, and add them to `.grad`.
+
+        All ranks must call this, once the current stream is synchronized with FSDP's stream.
+        """
         self.has_sent = False
         with self.timer.waiting():
             self._sums.finish()
@@ -81,13 +84,13 @@ class ShardExchange:
         self.timer.end_pass(self.report.sent_bytes)
 
     def abandon(self) -> None:
-        """The pass has failed. If it has on all workers, the script may go on."""
+        """Discard pending gradient sums after a failed backward pass, so training can continue."""
         self._sums = Sums(self._route, self.timer)
         self._pending.clear()
 
 
 def _timing_of_hosts(seconds: Tensor) -> None:
-    """Take the least of each shard's peers, and of these the largest, for which FSDP waits."""
+    """Combine timings in place: take the minimum across hosts, then the maximum across shards."""
     hosts.before_collective("the choice of qsgd's bits")
     found = hosts.grid().everyone.allgather_object(seconds.tolist(), "the choice of qsgd's bits")
     by_host = [[found[rank] for rank in ranks] for ranks in ranks_by_host()]

@@ -1,4 +1,4 @@
-"""Let every way to load weights or an optimizer's state give all hosts the same."""
+"""Keep the hosts consistent when an FSDP script loads weights or optimizer state."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from arignote.unchanged.tracking import collectives, optimizers
 from arignote.unchanged.unsupported import is_sharded
 
 _HABITUAL = 3
-"""A script that scatters weights in so many steps in a row does not load. This is an estimate."""
+"""Scattering weights in this many consecutive steps is not a load. This is an estimate."""
 
 
 def follow(modules: Sequence[nn.Module]) -> None:
-    """See the loads of these sharded modules, also if the script loads layer by layer."""
+    """Register hooks that detect `load_state_dict` on these sharded modules or their submodules."""
     collectives.around_all = _around_collective
     layers: list[Any] = [layer for module in modules for layer in module.modules()]
     for layer in layers:
@@ -37,7 +37,7 @@ def follow(modules: Sequence[nn.Module]) -> None:
 
 
 def load(original: Any, *arguments: Any, **options: Any) -> Any:
-    """Replace `torch.distributed.checkpoint.load`, which writes into the shards."""
+    """Wrap `torch.distributed.checkpoint.load` to count the loads that all workers take part in."""
     group = options.get("process_group")
     is_collective = hosts.meshes and not options.get("no_dist")
     if is_collective and (group is None or group.size() == hosts.grid().everyone.size):
@@ -48,7 +48,7 @@ def load(original: Any, *arguments: Any, **options: Any) -> Any:
 def distribute_tensor(
     original: Any, tensor: Tensor, device_mesh: Any = None, placements: Any = None, **options: Any
 ) -> Any:
-    """Replace torch's function, whose source would reach only its own host."""
+    """Wrap `distribute_tensor` so that the source rank's values reach every host."""
     placements = placements_for(device_mesh, placements)
     has_source = options.get("src_data_rank", 0) is not None and not is_sharded(tensor)
     if has_source and _is_like_parameter(device_mesh, placements, options):
@@ -71,7 +71,7 @@ def distribute_tensor(
 
 
 def _is_like_parameter(mesh: Any, placements: Any, options: dict[str, Any]) -> bool:
-    """Return whether it goes from worker 0 to a mesh that is `kept`, alike for all hosts."""
+    """Return whether a tensor is distributed from rank 0 like a hybrid-sharded parameter."""
     if mesh not in hosts.kept or placements is None or options.get("src_data_rank", 0):
         return False
     within = placements[hosts.kept[mesh]] if len(placements) == mesh.ndim else None
@@ -79,7 +79,10 @@ def _is_like_parameter(mesh: Any, placements: Any, options: dict[str, Any]) -> b
 
 
 def _is_within_own_step() -> bool:
-    """Optimizers such as Muon scatter their updates, which each host must keep."""
+    """Return whether a host-local optimizer step or backward pass is running.
+
+    Optimizers such as Muon scatter their updates there, and each host must keep its own values.
+    """
     is_updating = any(steps.session.is_updating for steps in optimizers.open_steps())
     return (is_updating or internals.is_in_backward()) and hosts_differ()
 

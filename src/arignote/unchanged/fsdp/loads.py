@@ -1,4 +1,4 @@
-"""What the script has loaded so far. `loading.py` writes it, and a forward pass reads it."""
+"""A record of an FSDP script's weight loads, written by `loading.py` and read before forward."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 
 @dataclass
 class Loads:
-    """The loads of all sharded models of this process."""
+    """Tracks when weights were loaded into this process's sharded models."""
 
     common: int = 0
     """How often all workers have loaded something together."""
     has_broadcast: bool = False
-    """Whether they have made a broadcast since the last forward pass. It may belong to a load."""
+    """Whether a broadcast or scatter, possibly for a load, has run since the last forward pass."""
     scattered_at: set[float] = field(default_factory=set)
     """The steps in which `distribute_tensor` has overwritten the other hosts' values."""
 

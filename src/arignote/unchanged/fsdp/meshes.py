@@ -1,4 +1,4 @@
-"""How the script's mesh divides the workers, and what becomes of it.
+"""Analyze the script's device mesh, and run `fully_shard` on a per-host mesh instead.
 
 FSDP always runs on a mesh of this host. If the script's mesh already shards within the hosts, the
 parameters are put back on it, and the script sees no difference. Otherwise they stay on the host's.
@@ -25,12 +25,12 @@ _has_said = False
 
 
 class Layout:
-    """The arguments `mesh` and `dp_mesh_dims` of `fully_shard`.
+    """Describes the sharding that the `mesh` and `dp_mesh_dims` arguments of `fully_shard` request.
 
     Attributes:
         shards: the number of shards that plain FSDP would make.
-        workers: the number of workers with other data.
-        dimension: the one along which it shards, or the longest of them.
+        workers: the data-parallel world size.
+        dimension: the mesh dimension to shard along, or the largest if there are several.
     """
 
     def __init__(self, mesh: DeviceMesh, named: Any = None) -> None:
@@ -48,18 +48,18 @@ class Layout:
         self.dimension = max(along, key=mesh.size, default=mesh.ndim - 1)
 
     def is_replicated(self, parameter: Any) -> bool:
-        """Return whether `parameter` is a whole tensor on this mesh, as `dp_mesh_dims` demands."""
+        """Return whether `parameter` is replicated on this mesh, as `dp_mesh_dims` requires."""
         if self.named is None or dtensor.mesh_of(parameter) != self.mesh:
             return False
         placed = zip(parameter.placements, self.mesh.shape, strict=True)
         return all(placement.is_replicate() or size == 1 for placement, size in placed)
 
     def annotations_in(self, modules: Sequence[nn.Module]) -> spmd.Annotations:
-        """Return the annotations of spmd_types that stand for whole tensors on this mesh."""
+        """Return the `spmd_types` annotations of unsharded parameters, if using `dp_mesh_dims`."""
         return {} if self.named is None else spmd.of_whole_parameters(modules)
 
     def shards_within_hosts(self) -> bool:
-        """Return whether each worker gets the same shard as on the mesh of its host."""
+        """Return whether the script's mesh already shards across exactly each host's workers."""
         if self.mesh.size(self.dimension) != self.shards or not works("meshes of DTensors"):
             return False
         return hosts.lies_within_hosts(self.mesh, self.dimension)
@@ -72,7 +72,7 @@ def shard_on_host(
     own: Any,
     options: dict[str, Any],
 ) -> Any:
-    """Call torch's `fully_shard`, which has its module already, with the mesh `own`."""
+    """Call PyTorch's `fully_shard`, already bound to its module, with the per-host mesh `own`."""
     whole = {
         id(parameter): parameter
         for m in modules
@@ -120,7 +120,7 @@ def _along_host(original: Any, mesh: DeviceMesh, mesh_dim: Any = None) -> Any:
 
 
 def _mention_dimensions(call: str, dimension: int) -> None:
-    """Without a dimension, `size()` is valid in plain torch too, so it must keep its meaning."""
+    """Warn once that a mesh call without a dimension refers to this host's workers only."""
     global _has_said
     if _has_said:
         return

@@ -1,4 +1,4 @@
-"""The script's sharded models. Each call of `fully_shard` makes a unit, which has shards."""
+"""Track a script's FSDP models and their units (one unit for each call of `fully_shard`)."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ if TYPE_CHECKING:
     from arignote.unchanged.fsdp.steps import ShardedSteps
 
 models: WeakKeyDictionary[Model, None] = WeakKeyDictionary()
-"""In the order of their creation. One that the script has dropped may linger on some workers."""
+"""All models in creation order. A model that the script dropped may linger on some workers."""
 _units: WeakValueDictionary[int, Unit] = WeakValueDictionary()
 """By the id of a module, which the unit keeps alive through its state."""
 _requires_grad = attrgetter("requires_grad")
 
 
 class Unit:
-    """The parameters that FSDP gathers and reduces together. FSDP keeps it alive by its hook.
+    """A group of parameters that FSDP gathers and reduces together. FSDP's hook keeps it alive.
 
     Attributes:
-        divisor: what the script wants the sum of all workers' gradients to be divided by.
-        script_hook: what it has given to `set_all_reduce_hook`.
-        qsgd: what averages its gradients while `with_qsgd.is_running`.
+        divisor: the factor passed to `set_gradient_divide_factor`, if any.
+        script_hook: the hook passed to `set_all_reduce_hook`, if any.
+        qsgd: the object that averages the unit's gradients while `qsgd` is active.
     """
 
     model: Model
@@ -50,13 +50,13 @@ class Unit:
         """Under qsgd, the sum of the passes for which the script has turned the all-reduce off."""
 
     def is_due(self, *, is_finalized: bool = False) -> bool:
-        """Return whether the script expects the gradients that FSDP has reduced to be complete."""
+        """Return whether the script expects this backward pass to fully synchronize gradients."""
         state = self.state
         has_ended = is_finalized or state.is_last_backward
         return has_ended and (state.requires_all_reduce or not self._is_hybrid)
 
     def after_reduce_scatter(self, gradients: Tensor) -> None:
-        """FSDP has reduced the unit's gradients within the host, and these are this worker's."""
+        """Handle this worker's gradient shard after FSDP's reduce-scatter within the host."""
         is_first = self not in self.model.reduced
         self.model.reduced[self] = None
         if accelerator.is_gpu(gradients.device):
@@ -94,7 +94,7 @@ class Unit:
         trained = [shard for shard in self.shards if shard.parameter().requires_grad]
         dtype = wire_dtype(gradients.dtype)
         if self._has_hooks():
-            # They must see the mean of all workers, so it cannot wait for the end of the pass.
+            # Hooks must see the global mean, so averaging cannot wait for the end of the pass.
             average_now(gradients, dtype)
             return
         # If the mean does not follow at once, the script may look at `.grad` or reset it before.
@@ -111,7 +111,7 @@ class Unit:
 
 
 class Model:
-    """An outermost sharded module, with all units within it."""
+    """An outermost `fully_shard` module, together with all FSDP units nested in it."""
 
     def __init__(self, module: nn.Module, units: Sequence[Unit]) -> None:
         self.module = weakref.ref(module)
@@ -119,23 +119,24 @@ class Model:
         self.units = units
         self.shards = [shard for unit in units for shard in unit.shards]
         self.reduced: dict[Unit, None] = {}
-        """The units with reduced gradients of which no session knows yet."""
+        """The units whose reduced gradients have not been reported to the rule yet."""
         self._idle = [shard.holder for shard in self.shards]
-        """Those of the shards without a session."""
+        """FSDP's parameter objects for the shards that have no session yet."""
         self.is_agreed = False
-        """Whether the hosts have compared its first values."""
+        """Whether the hosts have synchronized the initial weights."""
         self.has_run = False
         self.loads_seen = 0
         self.steps: list[ShardedSteps] = []
-        """One for each session. Layers that are unfrozen later get a further one."""
+        """One step tracker per session. Layers that are unfrozen later get an additional
+        session."""
 
     def is_due(self, *, is_finalized: bool = False) -> bool:
-        """Return whether it has new gradients, and the script expects them to be complete now."""
+        """Return whether the model has new gradients that must be synchronized now."""
         return any(unit.is_due(is_finalized=is_finalized) for unit in self.reduced)
 
     def without_session(self) -> list[Shard]:
-        """Return the shards that are trained now, and that no rule exchanges yet."""
-        # Each step asks, so the usual answer takes no call in Python for a frozen parameter.
+        """Return the trainable shards that no rule synchronizes yet."""
+        # This runs in every step, so the fast path avoids a Python call per frozen parameter.
         if not any(map(_requires_grad, map(internals.sharded_parameter, self._idle))):
             return []
         self._idle = [shard.holder for shard in self.shards if shard.view is None]
@@ -145,7 +146,7 @@ class Model:
 
 
 def add(modules: Sequence[nn.Module], qsgd: with_qsgd.Qsgd | None, *, is_hybrid: bool) -> Unit:
-    """Follow the modules of one call of `fully_shard`, which absorb the models within them."""
+    """Register a `fully_shard` call as a unit, and merge nested units into its model."""
     layers = [layer for module in modules for layer in module.modules()]
     inner = list(dict.fromkeys(filter(None, map(unit_of, layers))))
     new: list[Any] = [
@@ -159,7 +160,7 @@ def add(modules: Sequence[nn.Module], qsgd: with_qsgd.Qsgd | None, *, is_hybrid:
     models[model] = None
     for member in model.units:
         member.model = model
-    # In the module's own order, a rule does with one worker on a host what it does under DDP.
+    # Use the module's parameter order, so that one worker per host gives the same result as DDP.
     named = [pair for module in modules for pair in module.named_parameters()]
     places = {id(parameter): (number, name) for number, (name, parameter) in enumerate(named)}
     for shard in model.shards:
@@ -169,12 +170,12 @@ def add(modules: Sequence[nn.Module], qsgd: with_qsgd.Qsgd | None, *, is_hybrid:
 
 
 def unit_of(module: nn.Module) -> Unit | None:
-    """Return the unit of a module that was given to our `fully_shard`."""
+    """Return the FSDP unit of `module`, or None if Arignote did not shard it."""
     return _units.get(id(module))
 
 
 def install() -> None:
-    """Take the settings that torch would apply to one host, or in place of our hook."""
+    """Intercept FSDP's setters for the gradient divide factor and the all-reduce hook."""
     internals.replace_method(FSDPModule, "set_gradient_divide_factor", _set_divisor)
     internals.replace_method(FSDPModule, "set_all_reduce_hook", _set_hook)
 

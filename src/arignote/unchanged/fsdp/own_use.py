@@ -1,7 +1,7 @@
-"""Tell a script once that its shards are those of a host, when it first looks at one itself.
+"""Warn once that shards are replicated across hosts when a script first accesses one directly.
 
-Whatever a script does with shards by hand, it must begin with a DTensor's local part or its mesh.
-So we watch only those, and do not try to find out what it computes.
+Any manual use of shards starts by reading a DTensor's local tensor or mesh, so we monitor only
+those accesses and do not analyze what the script computes.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ _KNOWN_RIGHT = (
     "torch.",
     "transformers.",
 )
-"""These packages take all that they need from the DTensor itself."""
+"""Packages that are known to handle shards correctly, because they use the DTensor's own mesh."""
 _FIRST_STEPS = 8
-"""A library that handles shards in each step shows that within so many. This is an estimate."""
+"""A library that accesses shards in every step does so within this many steps (an estimate)."""
 
 
 class OwnUse:
-    """Watches the DTensors on meshes that have replaced the script's."""
+    """Detects when the script accesses the local shard or mesh of a DTensor on a per-host mesh."""
 
     def __init__(self) -> None:
         self.has_happened = False
@@ -51,12 +51,16 @@ class OwnUse:
         self._undo: Callable[[], None] | None = None
 
     def watch(self) -> None:
-        """Begin, unless there is nothing more to say."""
+        """Start monitoring DTensor accesses, unless the warning has already been printed."""
         if self._undo is None and not self.has_happened:
             self._undo = dtensor.watch_reads(self._names, self._ignored, self._see)
 
     def note_step(self) -> None:
-        """Stop watching the private name, which torch reads about 20 times per tensor and step."""
+        """Count a step, and after the first few, stop the costly monitoring of `_local_tensor`.
+
+        PyTorch reads it about 20 times per tensor and step. Monitoring continues if the script's
+        source mentions it.
+        """
         self._steps += 1
         if self._steps != _FIRST_STEPS or self._undo is None or _is_named(dtensor.LOCAL_TENSOR):
             return
@@ -81,7 +85,7 @@ class OwnUse:
 
 
 def _is_named(name: str) -> bool:
-    """Return whether a file of the script has `name`, apart from installed packages."""
+    """Return whether `name` occurs in the script's source files, excluding installed packages."""
     installed = tuple(map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
     for path, module in list(sys.modules.items()):
         file = str(getattr(module, "__dict__", {}).get("__file__"))
@@ -107,7 +111,7 @@ def _is_own_use(tensor: Any, name: str, frame: FrameType) -> bool:
 
 @functools.cache
 def _lines_that_only_load(file: str) -> set[int]:
-    """Return the lines that only hand a mesh to `distribute_tensor`, which we have made right."""
+    """Return the line numbers that read `device_mesh` only to pass it to `distribute_tensor`."""
     try:
         nodes = list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
     except (SyntaxError, ValueError):

@@ -1,7 +1,7 @@
-"""Why a call of `fully_shard` cannot be taken over.
+"""Detect `fully_shard` calls that use features that Arignote does not support.
 
-Such a call stays torch's own, since its module may be frozen, as the teacher of a DDP module is.
-The script stops only when an optimizer gets those parameters (`unsupported.py`).
+Such a call runs as plain FSDP, because the module may be frozen, like a teacher model. The script
+stops with an error only when an optimizer receives those parameters (`unsupported.py`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _CONTEXT_DIMENSION = re.compile("cp|sp|(context|sequence)(_parallel)?")
 
 
 def obstacle_to(modules: Sequence[nn.Module], layout: Layout) -> Obstacle | None:
-    """Return what keeps these modules from being sharded within hosts, if anything does."""
+    """Return why these modules cannot be sharded within each host, or None if they can."""
     hosts = ranks_by_host()
     counts = [len(ranks) for ranks in hosts]
     if not works("FSDP2") or (layout.named is not None and not works("dp_mesh_dims")):
@@ -68,7 +68,7 @@ def obstacle_to(modules: Sequence[nn.Module], layout: Layout) -> Obstacle | None
 
 
 def context_parallel(original: Any, mesh: Any, *arguments: Any, **options: Any) -> Any:
-    """Replace torch's function, so that the first step of a sharded model is refused."""
+    """Wrap PyTorch's `context_parallel` to mark the run as unsupported for FSDP training."""
     if mesh.size() > 1:
         sharding.obstacle = _CONTEXT
         sharding.meshes.clear()

@@ -1,4 +1,4 @@
-"""Accept DTensors that the script has built on its own mesh, for parameters on that of the host."""
+"""Convert DTensors from the script's device mesh to the per-host mesh that the parameters use."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from arignote.unchanged.unsupported import is_sharded
 
 
 def install() -> None:
-    """Patch torch for good."""
+    """Patch `DTensor.copy_` and `Optimizer.load_state_dict` to accept DTensors on other meshes."""
     replace_method(dtensor.DTensor, "copy_", _copy)
     replace_method(Optimizer, "load_state_dict", _load_optimizer)
 
 
 def resharded(value: Any, mesh: Any) -> Any:
-    """Return a DTensor of another mesh on `mesh`, which is collective, and all else as it is."""
+    """Move a DTensor to `mesh`, which may run a collective. Return other values unchanged."""
     if not is_sharded(value) or value.device_mesh == mesh:
         return value
     if mesh in hosts.kept and value.device_mesh == hosts.host_mesh_of(mesh):
@@ -39,7 +39,10 @@ def resharded(value: Any, mesh: Any) -> Any:
 
 
 def placements_for(mesh: Any, placements: Any) -> Any:
-    """With hybrid sharding, a script may take either of the two from a parameter."""
+    """Adapt `placements` to the number of dimensions of `mesh`.
+
+    A hybrid sharding script may combine its own 2D mesh or placements with a parameter's 1D ones.
+    """
     if not hosts.meshes or mesh is None or placements is None:
         return placements
     if mesh in hosts.meshes.values():

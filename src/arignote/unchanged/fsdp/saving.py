@@ -1,7 +1,7 @@
-"""Stop a script that would save weights which it has joined from the shards of all workers.
+"""Stop a script from saving weights that it built by concatenating the shards of all workers.
 
-Such a tensor has each row once for each host. We look at what is saved, so it does not matter how
-the script has built it. Only a script that handles shards itself is checked (`own_use.py`).
+Every host holds all shards, so such a tensor contains each row once per host. We check the shapes
+of the saved tensors, and only if the script has accessed shards directly (`own_use.py`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Shape = tuple[int, ...]
 
 @functools.cache
 def install() -> None:
-    """Patch torch and safetensors for good."""
+    """Patch `torch.save`, safetensors and distributed checkpoints to reject duplicated shards."""
     internals.replace_everywhere("torch", "save", _save)
     internals.replace_everywhere("safetensors.torch", "save_file", _save)
     internals.before_checkpoint(functools.partial(check, call="the checkpoint"))
@@ -39,7 +39,7 @@ def _save(original: Any, *arguments: Any, **options: Any) -> Any:
 
 
 def check(saved: Any, call: str) -> None:
-    """Raise a UserError if `saved` has a parameter, or a state of one, in a joined shape."""
+    """Raise a UserError if a saved tensor has the shape of shards concatenated across hosts."""
     found = list(_shapes_in(saved, ".", set()))
     if not found:
         return
@@ -71,9 +71,9 @@ def check(saved: Any, call: str) -> None:
 
 
 def _is_other_model(found: dict[str, Shape], before: str, after: str, shards: list[Shard]) -> bool:
-    """Return whether these keys belong to a wider model with the same names, such as a teacher.
+    """Return whether the saved keys belong to a different model with the same parameter names.
 
-    It shows by a tensor that differs from its namesakes along a dimension that no join changes.
+    Such a model, like a wider teacher, has a tensor that differs along an unsharded dimension.
     """
     fits: dict[str, bool] = {}
     for shard in shards:
@@ -87,7 +87,7 @@ def _is_other_model(found: dict[str, Shape], before: str, after: str, shards: li
 
 
 def _shapes_in(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Shape]]:
-    """Yield the shape of each tensor, after its keys, which have a dot on both sides."""
+    """Yield the dot-delimited key path and the shape of each tensor in a nested container."""
     if isinstance(value, torch.Tensor):
         if not value.is_nested:
             yield path, tuple(value.shape)
@@ -104,7 +104,7 @@ def _right_shapes(shard: Shard) -> set[Shape]:
 
 
 def _joined_shapes(shard: Shard) -> set[Shape]:
-    """Return what the shards of all workers, or along the script's mesh, would add up to."""
+    """Return the incorrect shapes that concatenating this shard across hosts could produce."""
     grid = hosts.grid()
     parameter: Any = shard.parameter()
     shape = tuple(parameter.shape)

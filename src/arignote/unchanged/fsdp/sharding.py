@@ -1,4 +1,7 @@
-"""Our `fully_shard`. The script keeps its own mesh, from which its sampler may take the ranks."""
+"""Arignote's replacement for `fully_shard`, which shards the model within each host.
+
+The script's own mesh is left unchanged, because its sampler may read ranks from it.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ from arignote.unchanged.unsupported import rule_option, sharding
 
 
 def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any) -> Any:
-    """Shard a module, or a list of them, within this host; the first call is collective."""
+    """Shard one or more modules within this host. All ranks must make the first call together."""
     patches.watch_script()  # qsgd needs none of that for DDP.
     if mesh is None:
         if not dist.is_initialized():
@@ -85,14 +88,17 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
 
 @functools.lru_cache(maxsize=1)
 def _default_mesh(world: Any) -> Any:
-    """Return the mesh that torch would build, which also chooses this worker's GPU."""
+    """Return PyTorch's default device mesh. Creating it also selects this worker's GPU."""
     device = torch.accelerator.current_accelerator() or torch.device("cpu")
     return init_device_mesh(device.type, (world.size(),))
 
 
 @functools.lru_cache(maxsize=1)
 def _average_is_sum(world: Any) -> bool:
-    """Return whether a reduce-scatter forgets to divide, as gloo's in torch 2.8; collective."""
+    """Return whether an averaging reduce-scatter wrongly sums, as it does on gloo in torch 2.8.
+
+    All ranks must call this.
+    """
     ones = torch.ones(world.size(), dtype=torch.float32, device="cpu")
     mean = ones[:1].clone()
     reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
@@ -125,7 +131,7 @@ def _patch_torch() -> None:
 
 
 def _note_cost(shards: int, asked: int) -> None:
-    """This must come before the shards are allocated, which may fail."""
+    """Prepare the explanation for an out-of-memory error. Call this before allocating shards."""
     part = f"1/{shards}" if shards > 1 else "all"
     memory = "as much memory as"
     if asked != shards:

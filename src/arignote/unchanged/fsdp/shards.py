@@ -1,4 +1,4 @@
-"""This worker's shards as plain parameters, which is all that a session sees of the model."""
+"""Expose this worker's FSDP shards as plain parameters, so that a rule can synchronize them."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from arignote.unchanged.unsupported import refuse
 
 
 class Shard:
-    """This worker's part of one parameter.
+    """This worker's shard of one FSDP parameter.
 
     Attributes:
-        holder: FSDP's object for it.
+        holder: FSDP's internal object for the parameter.
         parameter: returns the DTensor, also while the module holds the gathered parameter.
-        number, name: its place among the parameters of its model.
-        view: None until a session has it.
+        number, name: the parameter's index and name in its model.
+        view: a plain parameter that shares the shard's memory, or None until a session starts.
         is_new: whether it has a gradient that bsp is yet to average.
         wire_dtype: see `gradients.wire_dtype`.
         has_mean: whether bsp has averaged its gradient since the last step.
@@ -43,7 +43,7 @@ class Shard:
         self.earlier: Tensor | None = None
 
     def current_view(self) -> nn.Parameter:
-        """Return the view, after following a shard that FSDP has padded, pinned or loaded."""
+        """Return a plain parameter that views the shard, updating it if FSDP moved the storage."""
         parameter = self.parameter()
         values = local_tensor(parameter)
         if self.view is None:
@@ -57,7 +57,7 @@ class Shard:
         return self.view
 
     def refuse_subclass(self) -> None:
-        """Stop the run unless its values are a plain tensor."""
+        """Stop with an error if the local shard is an unsupported tensor subclass."""
         values = local_tensor(self.parameter())
         if is_wrapper(values):
             feature = f"FSDP with trainable weights of the tensor subclass {type(values).__name__}"
@@ -67,17 +67,17 @@ class Shard:
             )
 
     def is_on_substitute(self) -> bool:
-        """Return whether its mesh is not the script's."""
+        """Return whether the parameter is on a per-host mesh that replaced the script's mesh."""
         return mesh_of(self.parameter()) in hosts.substitutes.values()
 
     def set_earlier_aside(self) -> None:
-        """Keep FSDP from adding to the mean of earlier passes, which the link would round."""
+        """Move an already averaged gradient out of `.grad`, so that it is not rounded twice."""
         parameter = self.parameter()
         if self.has_mean and self.wire_dtype not in (None, parameter.dtype):
             self.earlier, parameter.grad = parameter.grad, None
 
     def add_earlier(self) -> None:
-        """Undo `set_earlier_aside`, and add the new gradient."""
+        """Restore the gradient that `set_earlier_aside` saved, and add the new gradient to it."""
         if self.earlier is None:
             return
         parameter = self.parameter()
@@ -87,12 +87,12 @@ class Shard:
 
 
 class Places:
-    """Tells whether any of some shards has moved, without a call in Python for each."""
+    """Cheaply detects whether any shard's parameter was replaced or its storage moved."""
 
     def __init__(self, shards: Sequence[Shard]) -> None:
         self._holders = [shard.holder for shard in shards]
         self._parameters: list[Tensor] = []
-        """They are kept, so that no other object gets one of their ids."""
+        """Holding the parameters prevents other objects from reusing their ids."""
         self._places: list[int] = []
 
     def have_changed(self) -> bool:
@@ -106,7 +106,7 @@ class Places:
 
 
 class ShardedModel(nn.Module):
-    """Has the views of `shards` as its parameters, under the names that the script knows."""
+    """A module whose parameters are plain views of the shards, under their original names."""
 
     def __init__(self, shards: Sequence[Shard]) -> None:
         super().__init__()

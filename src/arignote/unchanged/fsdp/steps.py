@@ -1,4 +1,7 @@
-"""A session among peers, and the backward passes and steps of its shards."""
+"""Run a synchronization rule on FSDP shards, driven by backward passes and optimizer steps.
+
+The rule runs in a session among *peers*, the workers that hold the same shard on different hosts.
+"""
 
 from __future__ import annotations
 
@@ -45,12 +48,12 @@ def _between_hosts(text: str) -> RuleSpec:
 
 
 def hosts_differ() -> bool:
-    """Return whether each host steps with its own gradient."""
+    """Return whether the rule lets each host update its weights with its own gradients."""
     return not rule_names.is_qsgd(rule_names.running_rule()) and start.exchanges_weights(_rule())
 
 
 class ShardedSteps(Steps):
-    """Starts a session for `shards`; all workers must build it together."""
+    """Synchronizes `shards` across hosts during training. All ranks must create it together."""
 
     def __init__(self, shards: Sequence[Shard], loads: int) -> None:
         grid = hosts.grid()
@@ -98,17 +101,20 @@ class ShardedSteps(Steps):
 
     @property
     def steps(self) -> Steps | None:
-        """See `ddp.reducer.Reducer.steps`."""
+        """This step tracker, or None after the rule has stopped. Mirrors `Reducer.steps`."""
         return None if self.session.is_closed else self
 
     def follow_shards(self) -> None:
-        """Let the session see the memory that the shards have now."""
+        """Update the views of the shards if their storage has moved."""
         if self._places.have_changed():
             for shard in self.shards:
                 shard.current_view()
 
     def after_loads(self, loads: int) -> None:
-        """All workers have loaded together so many times; collective if that number has grown."""
+        """Notify the rule if the workers have loaded new weights since the last call.
+
+        All ranks must call this.
+        """
         replaced = self.session.replaced
         # Within a closure, the step has judged the weights already.
         if loads != self._loads and replaced is not None and not self.session.is_updating:
@@ -122,9 +128,9 @@ class ShardedSteps(Steps):
         super().before_forward(inputs)
 
     def before_backward(self) -> None:
-        """Let the session read the weights, ahead of the work that this pass queues on the GPU.
+        """Start reading the weights before the backward pass queues its GPU work.
 
-        The step waits for that reading, and would otherwise wait for the whole pass.
+        The optimizer step waits for this read, and would otherwise wait for the whole pass.
         """
         if self._has_read:
             return
@@ -134,14 +140,14 @@ class ShardedSteps(Steps):
             self.session.weights.before_backward()
 
     def note_pass(self) -> None:
-        """A backward pass has reduced gradients within the host."""
+        """Record that a backward pass has reduced gradients within the host."""
         self.before_backward()  # We may not have seen it begin, as before the session started.
         self._has_read = False
         self.expect_backward()
         self.on_pass()
 
     def average(self) -> None:
-        """Replace the gradients by their means over the peers, if the rule does so; collective."""
+        """Average the gradients across hosts if the rule requires it. All ranks must call this."""
         backward = self.session.backward
         if backward is None:
             return
@@ -214,5 +220,5 @@ class ShardedSteps(Steps):
     def after_rule(self) -> None:
         super().after_rule()
         if self._progress is not None and self._slots is None and self.number >= 0:
-            # A host that has skipped this step waits to hear of it, and FSDP's waits tell nothing.
+            # A host that skipped this step is waiting for our step count, so send it explicitly.
             self._progress.tell_steps()

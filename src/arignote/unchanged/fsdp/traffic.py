@@ -1,4 +1,4 @@
-"""Say what it has cost to send weights over the link, and how the script can avoid that."""
+"""Measure the cost of broadcasting FSDP weights between hosts, and suggest how to avoid it."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from arignote.rules.first_values import broadcast_differing_
 from arignote.unchanged.fsdp import hosts
 
 _LEAST_PART = 0.5
-"""So much of a model counts as a load of it. No measurement set this."""
+"""Sending this fraction of a model counts as loading it. This value is not tuned."""
 
 
 class Traffic:
-    """What the first host has sent to the others since the last forward pass."""
+    """Counts the weight traffic from the first host to the others since the last forward pass."""
 
     def __init__(self) -> None:
         self._bytes = 0
@@ -25,12 +25,15 @@ class Traffic:
         self._has_reported = False
 
     def note(self, size: int, begun: float) -> None:
-        """Count a transfer of so many bytes, which began at this `time.perf_counter`."""
+        """Record a transfer of `size` bytes that started at the `perf_counter` time `begun`."""
         self._bytes += size
         self._seconds += time.perf_counter() - begun
 
     def take_first_host(self, tensors: Sequence[Tensor], what: str) -> bool:
-        """Copy the first host's shards where they differ, and return if any did; collective."""
+        """Broadcast the first host's shards where they differ, and return whether any did.
+
+        All ranks must call this.
+        """
         grid = hosts.grid()
         begun = time.perf_counter()
         parts = [part for tensor in tensors for part in plain_parts(tensor) if part.numel()]
@@ -39,7 +42,7 @@ class Traffic:
         return sent > 0
 
     def report(self, parameters: Iterable[Tensor]) -> None:
-        """A forward pass of a model with these parameters begins, so a load has ended."""
+        """Warn once if at least half of the model's size was broadcast before this forward pass."""
         if self._bytes and not self._has_reported:
             size = sum(parameter.numel() * parameter.element_size() for parameter in parameters)
             self._has_reported = self._bytes >= _LEAST_PART * size
@@ -53,7 +56,7 @@ class Traffic:
                 )
 
     def forget(self) -> None:
-        """Begin to count anew."""
+        """Reset the byte and time counters."""
         self._bytes = 0
         self._seconds = 0.0
 

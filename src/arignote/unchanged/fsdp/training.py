@@ -1,4 +1,4 @@
-"""See the script's passes and steps, and give the shards that it trains a session.
+"""Hook into an FSDP script's training loop, and start synchronizing the shards that it trains.
 
 Scripts load and freeze weights after `fully_shard`, and some sharded models are never trained. So a
 session starts only at the end of a backward pass, or in a step whose closure will make that pass.
@@ -31,7 +31,7 @@ from arignote.unchanged.unsupported import equal_weights_rule, is_sharded, refus
 
 
 def install() -> None:
-    """Patch torch for good."""
+    """Install the hooks for FSDP's forward pass, the backward pass and optimizer steps."""
     internals_fsdp.before_outermost_forward(_before_forward)
     internals_fsdp.replace_method(FSDPModule, "unshard", _unshard)
     internals_fsdp.after_reductions(_after_reductions)
@@ -63,7 +63,7 @@ def _before_forward(module: nn.Module, inputs: Any) -> None:
 
 
 def _complete_loads(model: Model) -> None:
-    """A forward pass begins; collective at first, and if all workers have loaded together."""
+    """Synchronize initial or newly loaded weights before forward. All ranks must call this."""
     loads.has_broadcast = False
     first_use.agree(model)
     if not model.has_run or model.loads_seen != loads.common:
@@ -113,7 +113,7 @@ def _after_reductions(root: nn.Module) -> None:
 
 
 def _end_pass(reached: Sequence[Model]) -> None:
-    """Tell the sessions of the gradients that FSDP has reduced; collective."""
+    """Pass the gradients that FSDP has reduced to the rule. All ranks must call this."""
     if not reached:
         return
     for model in reached:
@@ -122,7 +122,7 @@ def _end_pass(reached: Sequence[Model]) -> None:
         for qsgd in with_qsgd.rules.values():
             qsgd.end_pass(_name_of(reached), [shard for model in reached for shard in model.shards])
         return
-    # The first start tries torch with backward passes of its own, which must find nothing due.
+    # The first start runs self-test backward passes, so `reduced` must already be empty.
     _start(reached)
     for steps in _steps_of(reached):
         steps.note_pass()
@@ -160,7 +160,7 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
 
 
 def _look_for_late_adapters(optimizer: Optimizer) -> None:
-    """Say so if all that is trained was added to a model after its sharding."""
+    """Warn if the optimizer trains only parameters that were added after the model was sharded."""
     own = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
     layers = (model.module() for model in models if model.has_run and not model.without_session())
     if any(
@@ -187,7 +187,7 @@ def _updated_by(optimizer: Optimizer, some: Sequence[Model]) -> list[Model]:
 
 
 def _start(some: Sequence[Model]) -> None:
-    """Give their trained shards a session; models with the same optimizer share one."""
+    """Start synchronizing the models' trainable shards, grouping models by shared optimizer."""
     waiting = [model for model in some if model.without_session()]
     while waiting:
         together = {waiting[0]}

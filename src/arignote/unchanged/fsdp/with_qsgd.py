@@ -1,6 +1,8 @@
-"""qsgd and auto under FSDP. There is no session, unless auto hands over to `trickle`.
+"""Run the `qsgd` (gradient quantization) and `auto` rules on FSDP models.
 
-a unit is reduced    its gradients start over the link            link.py
+No session is created unless `auto` switches to `trickle`.
+
+a unit is reduced    start sending its gradients between hosts    link.py
 the pass has ended   they are added, and the hosts are compared   link.py, drift.py
                      the workers choose the bits, or auto votes   auto/trial.py
 """
@@ -36,16 +38,19 @@ from arignote.unchanged.tracking.collectives import watched
 from arignote.unchanged.unsupported import sharding
 
 rules: dict[tuple[Any, ...], Qsgd] = {}
-"""A script has one, unless it shards on several kinds of devices, or in several default groups."""
+"""Usually one entry, unless the script uses several device types or default process groups."""
 
 
 def is_running() -> bool:
-    """Return whether the rule is qsgd, or an auto that has not handed over."""
+    """Return whether the rule is `qsgd`, or `auto` before it has switched to `trickle`."""
     return rule_names.is_qsgd(rule_names.running_rule())
 
 
 def rule_for(mesh: Any, dimension: int) -> Qsgd | None:
-    """Return what averages the units of the script's `mesh`, if qsgd does; collective."""
+    """Return the `Qsgd` instance for `mesh`, or None under other rules.
+
+    All ranks must call this.
+    """
     if not is_running():
         return None
     key = dist.group.WORLD, mesh.device_type, rule_names.running_rule()
@@ -61,7 +66,7 @@ def rule_for(mesh: Any, dimension: int) -> Qsgd | None:
 
 
 class Qsgd:
-    """All sharded models share the link, so they get the same bits, and one decision of auto.
+    """Quantizes and averages the gradients of all FSDP models, with one shared bit width.
 
     Attributes:
         sees_end: whether the running pass is one after which `end_pass` follows at once.
@@ -76,12 +81,12 @@ class Qsgd:
         self._has_begun = False
         self._meter = meter()
         self._shards: WeakSet[Shard] = WeakSet()
-        """Until auto has decided, those of all models that passes have reached."""
+        """The shards of all models that have run a backward pass while `auto` is deciding."""
         self._first: set[int] = set()
         """The ids of the parameters that were trained in the first pass."""
 
     def average(self, gradients: Tensor, names: object, later: Reduction | None) -> None:
-        """See `ShardExchange.average`; `names` tells these gradients from others of one size."""
+        """Start averaging an FSDP unit's gradients. `names` is used to detect host mismatches."""
         self._comparison.note_unit(names)
         average = functools.partial(self.link.average, gradients, later if self.sees_end else None)
         if not self.link.has_sent and collectives.stalls is not None:
@@ -89,7 +94,7 @@ class Qsgd:
         self._meter.timed("exchange", functools.partial(watched, stalls.PASS, average))
 
     def end_pass(self, name: str, shards: Sequence[Shard]) -> None:
-        """A backward pass has reached the models with these shards; collective."""
+        """Finish averaging after a backward pass through `shards`. All ranks must call this."""
         if self.link.has_sent:
             end = functools.partial(self._end_pass, name, shards)
             self._meter.timed("exchange", functools.partial(watched, stalls.PASS, end))
@@ -121,7 +126,7 @@ class Qsgd:
         self.link.driver.start_trial(parameters, self)
 
     def obstacle(self) -> str:
-        """See `trial.Model.obstacle`."""
+        """Return why the FSDP models cannot switch to `trickle`, or an empty string."""
         parameters = [shard.parameter() for shard in self._shards]
         if {id(parameter) for parameter in parameters if parameter.requires_grad} != self._first:
             return "the script trains several models, or freezes, unfreezes or replaces layers"
@@ -132,15 +137,15 @@ class Qsgd:
         return ""
 
     def has_spare_buckets(self) -> bool:
-        """See `trial.Model.has_spare_buckets`."""
+        """Return False, because FSDP keeps no gradient buckets that switching would free."""
         return False
 
     def extra_seconds(self) -> float:
-        """See `trial.Model.extra_seconds`."""
+        """Return 0, because `trickle` adds nothing to an FSDP step beyond its own weight update."""
         return 0.0
 
     def hand_over(self, rule: str) -> None:
-        """The next backward pass starts a session, as the first one does under that rule."""
+        """Switch from `qsgd` to `rule`, which starts running at the next backward pass."""
         handover.use_sessions(rule)
         patches.prepare_for_sessions()
         handover.replace_reducers()

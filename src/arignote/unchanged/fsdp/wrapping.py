@@ -1,8 +1,8 @@
-"""Let `DTensor.from_local` on the script's mesh make the right tensor from a host's shards.
+"""Make `DTensor.from_local` work when a script wraps a per-host shard with its own global mesh.
 
-A script may also wrap pieces that it has cut for its own mesh, or a batch. So a piece moves to the
-host's mesh only if the shape of the whole is known, and fits nothing else. If that leaves a wrong
-tensor, `saving.py` keeps it out of checkpoints.
+A script may also wrap a batch, or tensors that it split for its own mesh. We therefore use the
+per-host mesh only if the full shape is known and matches only that mesh. If the result is still
+wrong, `saving.py` keeps it out of checkpoints.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from arignote.unchanged.tracking import collectives
 from arignote.unchanged.unsupported import stop
 
 _ANSWER_SECONDS = 30.0
-"""So long a worker waits for one that can tell the layout from its piece. This is an estimate."""
+"""The estimated time to wait for another worker whose local tensor reveals the layout."""
 
 _shapes: set[tuple[int, ...]] = set()
-"""Those of the parameters."""
+"""The full shapes of the sharded parameters."""
 _owners: dict[int, tuple[Any, set[tuple[int, ...]]]] = {}
-"""By its id, a placement that FSDP has made, and the shapes of the parameters that have it."""
+"""Maps the id of each FSDP placement to that placement and the shapes of its parameters."""
 _compared: set[str] = set()
 
 
 def follow(parameters: Iterable[Any]) -> None:
-    """Recognize the shards of these parameters from now on."""
+    """Register parameters so that `DTensor.from_local` can recognize their shards."""
     for parameter in parameters:
         placement = parameter.placements[-1]
         _shapes.add(tuple(parameter.shape))
@@ -41,7 +41,7 @@ def follow(parameters: Iterable[Any]) -> None:
 
 
 def install() -> None:
-    """Patch torch for good."""
+    """Permanently patch `DTensor.from_local`."""
     replace_from_local(_from_local)
 
 
@@ -74,7 +74,7 @@ def _from_local(
 def _is_shard_of_host(
     piece: Tensor, mesh: Any, placements: Sequence[Any], options: dict[str, Any]
 ) -> bool:
-    """All workers get the same answer, or one of them stops the run."""
+    """Return whether `piece` is a per-host shard. All workers agree, or one raises an error."""
     grid = hosts.grid()
     shape = options.get("shape")
     along = [number for number, placement in enumerate(placements) if not placement.is_replicate()]
@@ -112,7 +112,7 @@ def _is_shard_of_host(
 
 
 def _agree_on_layout(kind: Any, *, fits_host: bool, fits_mesh: bool) -> bool:
-    """Return whether the pieces of this kind that this line wraps are the host's shards."""
+    """Agree with the other workers on whether this `from_local` call wraps per-host shards."""
     question = f"{collectives.place_of('from_local')} {kind}"
     if fits_host == fits_mesh:
         seconds = _ANSWER_SECONDS if own_use.has_happened else 0.0
@@ -124,7 +124,7 @@ def _agree_on_layout(kind: Any, *, fits_host: bool, fits_mesh: bool) -> bool:
 
 
 def _compare_replicas(piece: Tensor, shape: tuple[int, ...], position: int) -> None:
-    """Workers of a host with one position in the mesh have equal pieces, but other shards."""
+    """Stop with an error if workers that the mesh treats as replicas pass different tensors."""
     host = hosts.grid().peers.rank
     question = f"{collectives.place_of('from_local')} {shape} {host} {position}"
     if question in _compared or piece.is_meta or not piece.numel():
@@ -139,7 +139,7 @@ def _compare_replicas(piece: Tensor, shape: tuple[int, ...], position: int) -> N
 
 
 def _lengths(total: int, parts: int) -> list[int]:
-    """Return those of the pieces of `torch.chunk`, with the empty ones."""
+    """Return the chunk sizes that `torch.chunk` produces, padded with zeros to `parts` entries."""
     longest = -(-total // parts)
     return [max(0, min(longest, total - number * longest)) for number in range(parts)]
 
