@@ -1,19 +1,19 @@
-"""qsgd: DDP's mean of the gradients, of which only 8 or 4 bits each cross the link.
+"""The `qsgd` rule: average gradients across hosts, quantized to 8 or 4 bits.
 
     g = sum over the hosts of round(the sum of the host's gradients / the number of workers)
 
-`round` is random, and its mean is exact. All workers decode the same bytes in the same order, so
-they get the same g, and keep identical weights. It is a communication hook on torch's own reducer,
-so a script means what it means under DDP.
+`round` is unbiased stochastic rounding. All workers decode the same bytes in the same order, so
+they get the same gradient g and keep identical weights. With DDP, `qsgd` is a communication hook on
+PyTorch's own reducer, so scripts keep DDP's semantics.
 
     sums.py       a bucket's pieces and their seeds; FSDP's units come here too
     route.py      the messages of one piece of a bucket, within a host and between the hosts
-    over_gloo.py  how those between the hosts travel on CPUs under gloo
+    over_gloo.py  point-to-point messages between hosts, for CPUs with gloo
     pipeline.py   when each message starts, and why that order is safe
-    code.py       the rounding, with torch's operations; fastest.py takes Numba or Triton for it
-    step.py       which part of a step the link is to blame for
-    choice.py     how many bits the link allows, from the timings of timer.py
-    decision.py   whether the rule auto gains by handing over to `trickle`
+    code.py       the reference codec; fastest.py selects a Numba or Triton version
+    step.py       how much of the step time the network causes
+    choice.py     selection of the bit width, from the timings of timer.py
+    decision.py   whether `auto` gains by switching to `trickle`
     start.py      the size of the buckets, and the tensors that DDP's constructor sends
 
 Start reading at `ddp/hook.py`, which follows a backward pass from a bucket to its future. DDP,

@@ -1,9 +1,9 @@
-"""Find the most bits with which the steps hardly wait longer than with fewer.
+"""Select the highest gradient bit width that does not noticeably slow down training.
 
-A *survey* tries 4, 8 and 32 bits for a few passes each, and stops where they clearly cost more.
-It begins with 4 bits, so a slow link never has to carry 32. A new survey follows if the wait has
-grown, and also now and then, in case the link has become faster. More bits count as costly only
-as far as the link explains their wait (`step.py`).
+A *survey* tries 4, 8 and 32 bits for a few backward passes each, and stops once more bits are
+clearly slower. It starts with 4 bits, so a slow network never has to carry 32. The survey is
+repeated if the wait grows, and periodically in case the network has become faster. Only the waiting
+time that the network can explain counts against a bit width (`step.py`).
 
 All workers give `Choice` the same timings, so they change their bits in the same pass.
 """
@@ -32,11 +32,11 @@ dozen steps, which is 2 % of this many windows."""
 
 
 class Choice:
-    """Chooses the bits for the next passes from the timings of the last ones.
+    """Chooses the gradient bit width from the timings of recent backward passes.
 
     Args:
         fixed: the bits that the user has set, if any.
-        measure: measures the link; collective. Without it, the link may explain any wait.
+        measure: a collective that measures the network. If None, any wait may be due to it.
 
     Attributes:
         passes: how many passes the next timing should cover.
@@ -59,7 +59,7 @@ class Choice:
         self._windows = 0
 
     def explain(self, timing: Timing) -> Timing:
-        """Return `timing` with the wait that the link explains; collective."""
+        """Return `timing` with estimates of the network delay. All ranks must call this."""
         if self._measure is None:
             return timing
         self._link = self._link or self._measure()
@@ -68,7 +68,7 @@ class Choice:
         return timing._replace(explained=self._link.explains(size), transfer=transfer)
 
     def observe(self, timing: Timing) -> None:
-        """Update `bits` and `passes` from the timing since the last call; collective."""
+        """Update the bit width from the latest timing. All ranks must call this."""
         timing = self.explain(timing)
         if self.is_fixed:
             self.settled, self.passes = timing, math.inf
@@ -89,7 +89,7 @@ class Choice:
             self._survey()
 
     def _most_saved(self, timing: Timing) -> float:
-        """Fewer bits save a short message no round trip, however distant the host is."""
+        """Return an upper bound on the waiting time that using fewer bits could save."""
         near = self._link and self._link._replace(round_trip_seconds=0.0)
         return 0.0 if near and not near.explains(timing.sent_bytes) else timing.explained
 

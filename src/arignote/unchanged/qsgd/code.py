@@ -1,4 +1,4 @@
-"""The rounding of gradients to 8 or 4 bits, with torch's operations.
+"""The reference codec that quantizes gradients to 8 or 4 bits, written in plain PyTorch.
 
 A block has 64 elements, and m is their largest magnitude. An element x becomes
 
@@ -11,8 +11,8 @@ NaN becomes NaN. The random numbers are a hash of the position, so no generator 
 A block becomes a row of bytes: m as a bfloat16, and then h + sign(x) * k for each element. With 4
 bits, elements j and j + 32 share a byte.
 
-This file is the reference. Every operation is rounded separately, and the faster codes give the
-same bits, so workers with unlike hardware keep identical weights.
+Every floating-point operation is rounded separately, and the faster codecs give bitwise identical
+results, so workers with different hardware keep identical weights.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from torch import Tensor
 BLOCK = 64
 SCALE_BYTES = 2
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
-"""Gradients of other dtypes travel as they are."""
+"""Gradients of other dtypes are sent unquantized."""
 
 # The three scales below are given as the bits of bfloat16 numbers.
 LEAST_SCALE = 17 << 7
@@ -39,26 +39,26 @@ MIXERS = (0x61C88647, 0x7FEB352D, 0x2C1B3C6D)
 
 
 class Code(Protocol):
-    """Turns a vector into one row for each block, and sums such messages."""
+    """A gradient codec, which encodes a vector in blocks, and decodes and sums such messages."""
 
     row_bytes: int
     dtype: torch.dtype
     """The dtype of a message."""
 
     def encode(self, values: Tensor, rows: int, seed: int, out: Tensor | None = None) -> Tensor:
-        """Return the message for `values`, which are padded with zeros to `rows` blocks.
+        """Encode `values` as a message, padding them with zeros to `rows` blocks.
 
         Args:
-            seed: a number of 31 bits, from which the rounding follows.
+            seed: a 31-bit seed for stochastic rounding.
             out: where to write the message; by default, into a new tensor.
         """
 
     def decode(self, messages: Tensor, out: Tensor) -> None:
-        """Sum the `messages` in at least float32, and write the start of that sum to `out`."""
+        """Decode and sum `messages` in at least float32, and write the unpadded sum to `out`."""
 
 
 class Exact:
-    """The code for 32 bits, which sends the values unrounded, in the dtype of the gradients."""
+    """The codec for `bits=32`, which sends gradients unquantized in their own dtype."""
 
     def __init__(self, dtype: torch.dtype) -> None:
         self.dtype = dtype
@@ -74,7 +74,7 @@ class Exact:
 
 
 class Rounded:
-    """The reference code for 8 or 4 bits, which runs on any device."""
+    """The reference codec for 8-bit or 4-bit quantization, which runs on any device."""
 
     dtype = torch.uint8
 
@@ -136,7 +136,7 @@ def _as_float(scale: Tensor) -> Tensor:
 
 
 def _noise(largest: Tensor, seed: int) -> Tensor:
-    """Return a number from [0, 1) for each element of the blocks.
+    """Return uniform noise in [0, 1) for the stochastic rounding of each element.
 
     The numbers also depend on the block's values, because a CUDA graph replays one seed forever.
     """

@@ -1,4 +1,4 @@
-"""Choose what rounds the gradients: Numba's loops, Triton's kernels or torch's operations."""
+"""Select the fastest implementation of gradient quantization: Numba, Triton or plain PyTorch."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from arignote.unchanged.qsgd.with_numba import NumbaCode
 
 @cache
 def code_for(bits: int, dtype: torch.dtype, device: torch.device) -> Code:
-    """Return the fastest code for gradients of this dtype on this device."""
+    """Return the fastest codec for gradients of this bit width, dtype and device."""
     if bits == 32 or dtype not in DTYPES:
         return Exact(dtype)
     if device.type == "cpu":
@@ -30,7 +30,7 @@ def code_for(bits: int, dtype: torch.dtype, device: torch.device) -> Code:
 
 @cache
 def has_kernels(device: torch.device) -> bool:
-    """Return whether the Triton kernels give the reference's bits on a GPU; if not, say so."""
+    """Return whether the Triton kernels match the reference codec on this GPU; log a failure."""
     try:
         from arignote.unchanged.qsgd.with_triton import TritonCode
 

@@ -1,4 +1,4 @@
-"""Parse the options of qsgd and auto, and refuse the settings that these rules cannot serve."""
+"""Parse and validate the options of the `qsgd` and `auto` rules."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ class AutoOptions(Options):
 
 
 def checked_options(rule: str, exchange: str | None) -> QsgdOptions:
-    """Return the options of qsgd for the text of the rule, which is qsgd or auto.
+    """Parse a `qsgd` or `auto` rule string and return the `qsgd` options.
 
     Raises:
-        UserError: an option is wrong, or the run has an exchange.
+        UserError: an option is invalid, or an exchange strategy is also selected.
     """
     spec = parse_spec(rule)
     if spec.name == AUTO_RULE and (spec.arguments or spec.options):

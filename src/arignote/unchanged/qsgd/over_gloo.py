@@ -4,11 +4,11 @@ gloo only sends a message after the receiver has announced its receive. Its all-
 so the later worker's announcement queues behind its own message, and the two directions of the
 link take turns. Here a worker announces its receives before it sends.
 
-An announcement also crosses the link, which would double the latency of a pass's last message, and
-no computation hides that one. So the *head* of each message goes into a receive that was announced
-many messages earlier, as in MPI's eager protocol. The rest is announced while the head travels.
-A head blocks the connection if its channel is gone, so the workers must not drop a wrapper after a
-backward pass that has failed at different buckets.
+An announcement also crosses the network, which would double the latency of the last message of a
+backward pass, where no computation hides it. So the *head* (first bytes) of each message goes into
+a receive that was posted many messages earlier, as in MPI's eager protocol. The receive for the
+rest is posted while the head is in flight. A head blocks the connection if its channel is gone, so
+the workers must not drop a wrapper after a backward pass that has failed at different buckets.
 """
 
 from __future__ import annotations
@@ -26,15 +26,18 @@ from torch import Tensor
 from arignote.base.internals import unprofiled
 
 _HEAD_BYTES = 1 << 20
-"""The heads for all peers together. At 300 Mbit/s, they last for a latency of 28 ms."""
+"""The total size of the heads for all peers. At 300 Mbit/s, this covers a latency of 28 ms."""
 _AHEAD = 16
-"""The receives for so many heads are open, which is more than a pass usually has buckets."""
+"""The number of receives posted in advance, which exceeds the usual number of buckets per pass."""
 _free_tag = int.from_bytes(b"qsgd", "big")
 """Our tags lie apart from the script's. gloo cannot cancel a receive, so none is used again."""
 
 
 def connect(group: Any, peers: Sequence[int], device: torch.device) -> Channel | None:
-    """Return a channel if `group` is gloo's and all send from CPUs; collective under gloo."""
+    """Return a point-to-point channel if `group` uses gloo and only CPUs, or else None.
+
+    With gloo, all ranks of the group must call this.
+    """
     global _free_tag
     if f"{device.type}:gloo" not in dist.get_backend_config(group):
         return None
@@ -47,14 +50,17 @@ def connect(group: Any, peers: Sequence[int], device: torch.device) -> Channel |
 
 
 class _Head(NamedTuple):
-    """An open receive. gloo accepts a message that is shorter than its buffer."""
+    """A receive posted in advance for the start of a message. It need not fill the buffer."""
 
     work: Any
     buffer: Tensor
 
 
 class Channel:
-    """The messages of a route. The heads have `tag` and the rests the next one, each in order."""
+    """Exchanges tensors with a fixed set of peers, using gloo's point-to-point operations.
+
+    Message heads use `tag`, and the remainders use `tag + 1`.
+    """
 
     def __init__(self, group: Any, peers: Sequence[int], tag: int) -> None:
         self._group = group
@@ -73,7 +79,7 @@ class Channel:
         return heads
 
     def exchange(self, leaving: Tensor, arriving: Tensor, *, is_eager: bool = True) -> Exchange:
-        """Start to send one part of `leaving` to each peer, and to fill one of `arriving`.
+        """Start sending one slice of `leaving` to each peer, and receiving into `arriving`.
 
         Args:
             is_eager: whether the messages have heads; it must be the same for all peers.
@@ -100,7 +106,7 @@ class Channel:
 
 
 class Exchange(threading.Thread):
-    """Acts as the `Work` of one message to each peer, and one from each.
+    """A `Work`-like handle for one send to, and one receive from, each peer.
 
     gloo's works of single messages are never complete before their `wait`, so this thread waits
     for them. It starts no message. It is no daemon, because a daemon that returns from torch while
@@ -122,7 +128,7 @@ class Exchange(threading.Thread):
         self.start()
 
     def run(self) -> None:
-        """Wait for the messages, and then let go of their memory."""
+        """Wait for all sends and receives, and then release their buffers."""
         try:
             if self._earlier is not None:
                 self._earlier.wait()

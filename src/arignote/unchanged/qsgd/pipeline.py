@@ -1,4 +1,4 @@
-"""Overlap the sums with the backward pass, and start their collectives in one order everywhere.
+"""Overlap gradient reductions with the backward pass, in the same order on all workers.
 
 Why these collectives cannot race or deadlock:
 
@@ -35,7 +35,7 @@ A longer lag would leave more messages for the end of the pass, where nothing hi
 
 
 class _Paused(NamedTuple):
-    """A sum that has started a message over the link, and the work of that message."""
+    """An in-flight gradient reduction, with the `Work` handle of its pending message."""
 
     sum: Sum
     stream: SideStream
@@ -44,7 +44,7 @@ class _Paused(NamedTuple):
 
 
 class Pipeline:
-    """Advances the sums that have begun. On a GPU, their waits hold up only a side stream."""
+    """Schedules in-flight gradient reductions. On a GPU, they block only a side stream."""
 
     def __init__(self, route: Route) -> None:
         self._has_host_group = route.host_group is not None
@@ -56,7 +56,7 @@ class Pipeline:
         """The sums whose last message over the link has started."""
 
     def begin(self, summation: Sum, device: torch.device) -> None:
-        """Start a sum of values that the work on the current stream computes."""
+        """Start a reduction of gradients that are computed on the current stream."""
         stream = self._stream_of(device)
         self._used_streams.add(stream)
         stream.follow()
@@ -74,7 +74,7 @@ class Pipeline:
                 self._resume_first(self._arriving)
 
     def finish(self) -> None:
-        """End all sums, and let the current stream follow them."""
+        """Finish all reductions, and make the current stream wait for them."""
         # A sum moves from the first queue to the second, and never back.
         for queue in (self._sending, self._arriving):
             while queue:
@@ -87,7 +87,7 @@ class Pipeline:
         self._advance(paused.sum, paused.stream)
 
     def _advance(self, summation: Sum, stream: SideStream) -> None:
-        """Run a sum up to its next pause, or to its end."""
+        """Run a reduction until it has started its next message between hosts, or has finished."""
         with stream.inside():
             pause, work = next(summation, (None, None))
         if pause is not None:

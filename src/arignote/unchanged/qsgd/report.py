@@ -1,4 +1,4 @@
-"""Count the bytes of a pass, and print the one line with the choice of qsgd and auto."""
+"""Count the bytes that `qsgd` sends, and report the chosen bit width and rule to the user."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from arignote.unchanged.qsgd.fastest import code_for
 
 
 class Report:
-    """Prints a line when the bits are chosen, and another only if the rounding begins or ends.
+    """Prints a message when the bit width is chosen, and when quantization is turned on or off.
 
     Attributes:
-        obstacle: None unless auto stays with qsgd. It is empty if a hand-over would not pay.
+        obstacle: why `auto` stays on `qsgd` (empty if switching is not faster), or else None.
     """
 
     total_bytes = 0.0
-    """What this host has sent for all models, without sparse gradients."""
+    """The bytes that this host has sent for all models, excluding sparse gradients."""
     _models = 0
     """The messages only name a model if there are several."""
 
@@ -41,14 +41,14 @@ class Report:
         return self.name if Report._models > 1 else ""
 
     def note(self, bucket: Tensor) -> None:
-        """Count a bucket of the running pass."""
+        """Add a gradient bucket to the bytes sent in the current backward pass."""
         row_bytes = code_for(self._choice.bits, bucket.dtype, bucket.device).row_bytes
         rows = math.inf if bucket.is_sparse else bucket.numel() / BLOCK
         self.sent_bytes += (size := self._copies * rows * row_bytes)
         Report.total_bytes += size if size < math.inf else 0
 
     def end_pass(self) -> None:
-        """Print the line if it is due."""
+        """Reset the byte count, and print the bit width if there is a new choice to report."""
         choice, self.sent_bytes = self._choice, 0.0
         if self._prints and choice.settled and (choice.bits < 32) != self._was_rounded:
             self._was_rounded = choice.bits < 32
@@ -56,6 +56,6 @@ class Report:
             say(wording.gradients_travel(*facts, is_fixed=choice.is_fixed))
 
     def at_end(self) -> None:
-        """Print the choice of auto if the training has ended before that of the bits."""
+        """Print `auto`'s decision if training ended before a bit width was chosen."""
         if self._prints and self._was_rounded is None:
             say(wording.ended_before_choice(self._shown_name, self.obstacle))

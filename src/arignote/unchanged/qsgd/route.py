@@ -1,4 +1,4 @@
-"""Sum a vector over all workers, so that its bytes cross the link once for each host.
+"""A hierarchical all-reduce for quantized gradients that sends only one copy from each host.
 
 The vector is cut into *lanes*, as many as the smallest host has workers. Worker i of each host
 carries lane i over the link. With one worker on each host, only the middle stages remain.
@@ -9,9 +9,9 @@ carries lane i over the link. With one worker on each host, only the middle stag
     within a host       all-gather: each worker has all messages, and decodes them
 
 Each stage is an all-to-all in which a worker sends nothing to most others. So it needs no group of
-its own, and serves any group of the script. Between the hosts, a worker sends nothing to itself.
+its own, and supports any group of the script. Between the hosts, a worker sends nothing to itself.
 On CPUs under gloo, single messages replace the all-to-alls between the hosts (`over_gloo.py`).
-Through the master port, our own backend stands in for NCCL, and its `swap` replaces them.
+Through the master port, Arignote's backend is used instead of NCCL, and its `swap` replaces them.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from arignote.unchanged.qsgd.code import BLOCK, Code, Exact
 
 
 class Pause(Enum):
-    """What a sum will do after the message that it has just started over the link."""
+    """The next stage of a reduction that is waiting for a message between hosts."""
 
     WILL_SEND_AGAIN = auto()
     """The sum will send a second message over the link."""
@@ -47,7 +47,7 @@ _Stages = Generator[tuple[Pause, Any], None, Tensor]
 
 
 class Route:
-    """Knows with whom this worker exchanges messages in each stage, and runs the stages.
+    """Runs the stages of the hierarchical all-reduce, and tracks this worker's partners in each.
 
     Args:
         hosts: the host of each member of `group`.
@@ -73,22 +73,22 @@ class Route:
         self._place = self._peers.index(self.rank) if self._carries else 0
         self._neighbors = neighbors if host_group is None else list(range(len(neighbors)))
         self.is_eager = False
-        """Whether a message may leave before its receiver has come (`over_gloo.py`); all workers
-        must change this in the same pass. It lets them take turns in waiting for the latency, which
-        the least wait of a pass does not show. So it is off while the rule or the bits are chosen.
-        """
+        """Whether a message may be sent before its receiver is ready (`over_gloo.py`). All workers
+        must change this in the same pass. Eager sends let workers alternate in absorbing the
+        latency, which hides it from the timings, so this is off while the rule or bit width is
+        being chosen."""
         self._is_connected = False
         self._channel: over_gloo.Channel | None = None
         """The workers agree before their first message whether `over_gloo` suits."""
 
     def all_reduce_(self, values: Tensor) -> Sum:
-        """Sum `values` without rounding them, with one all-reduce as DDP does."""
+        """Sum `values` in place with a single unquantized all-reduce, as DDP does."""
         work: Any = dist.all_reduce(values, group=self.group, async_op=True)
         yield Pause.WILL_END_ALONE, work
         work.wait()
 
     def sum_(self, values: Tensor, code: Code, seed: Callable[[], int]) -> Sum:
-        """Replace the vector `values` by its sum, which has the same bits on all workers."""
+        """Sum `values` over all workers in place, with a bitwise identical result on each."""
         parts = self.hosts if self.hosts > 2 else 1
         rows = parts * -(-len(values) // (BLOCK * self._lanes * parts))
         between_hosts = self._sum_in_parts if self.hosts > 2 else self._swap
@@ -100,7 +100,7 @@ class Route:
             code.decode(summands, out)
 
     def _swap(self, values: Tensor, rows: int, code: Code, seed: Callable[[], int]) -> _Stages:
-        """Swap the rounded lane with the other host, and return the two summands."""
+        """Exchange this worker's encoded slice with the other host, and return both messages."""
         # Both messages lie where `decode` reads them, in the order of the ranks, so none is copied.
         shape = 2, rows, code.row_bytes // code.dtype.itemsize
         pair = torch.empty(shape, dtype=code.dtype, device=values.device)
@@ -115,7 +115,7 @@ class Route:
     def _sum_in_parts(
         self, values: Tensor, rows: int, code: Code, seed: Callable[[], int]
     ) -> _Stages:
-        """Let each host sum one part of the lane, and return the rounded sum as one summand."""
+        """Reduce-scatter and all-gather this worker's slice, and return the encoded sum."""
         part_rows = rows // self.hosts
         message = code.encode(self._own_lane(values, rows), rows, seed())
         width = message.shape[1]
@@ -147,7 +147,7 @@ class Route:
         return Pause.WILL_GATHER if self._has_neighbors else Pause.WILL_END_ALONE
 
     def _own_lane(self, values: Tensor, lane_rows: int) -> Tensor:
-        """Return this host's unrounded sum of the lane that this worker carries."""
+        """Return this host's unquantized sum of the slice that this worker sends between hosts."""
         if not self._has_neighbors:
             return values
         exact = Exact(values.dtype)
@@ -156,7 +156,7 @@ class Route:
         return _decoded(exact, self._within_host(lanes, self._neighbors[: self._lanes], senders))
 
     def _gather_within_host(self, lane: Tensor) -> Tensor:
-        """Give the messages of this worker's lane to its host, and return those of all lanes."""
+        """All-gather the encoded slices among the workers of this host."""
         receivers = self._neighbors if self._carries else []
         copies = lane.expand(len(receivers), *lane.shape[1:])
         return self._within_host(copies, receivers, self._neighbors[: self._lanes])
@@ -190,7 +190,7 @@ def _decoded(code: Code, messages: Tensor) -> Tensor:
 def _start_all_to_all(
     group: Any, leaving: Tensor, arriving: Tensor, receivers: list[int], senders: list[int]
 ) -> Any:
-    """Start to send one part to each receiver and to get one from each sender; return the work."""
+    """Start an all-to-all with only the given receivers and senders, and return its `Work`."""
     size = leaving.shape[1:].numel()
     sent = [size if rank in receivers else 0 for rank in range(group.size())]
     received = [size if rank in senders else 0 for rank in range(group.size())]

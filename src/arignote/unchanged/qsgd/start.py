@@ -1,4 +1,4 @@
-"""What changes in DDP's constructor: the size of the buckets, and the tensors that it sends."""
+"""Tune DDP's constructor for `qsgd`: choose the bucket size, and skip redundant broadcasts."""
 
 from __future__ import annotations
 
@@ -21,28 +21,28 @@ _MB_OF_DDP = 25
 
 
 def bucket_megabytes(module: nn.Module, hosts: int) -> float | None:
-    """Return a `bucket_cap_mb` with which the module overlaps; None if DDP's default does."""
+    """Return a `bucket_cap_mb` that lets communication overlap, or None to use DDP's default."""
     trained = (parameter for parameter in averaged_parameters(module) if not is_lazy(parameter))
     megabytes = sum(parameter.numel() * parameter.element_size() for parameter in trained) / 2**20
     return cap_for(megabytes, hosts)
 
 
 def cap_for(megabytes: float, hosts: int) -> float | None:
-    """Return the `bucket_cap_mb` for gradients of this size. No timing may change it."""
+    """Return the `bucket_cap_mb` for gradients of this total size, or None for DDP's default."""
     # From three hosts on, a bucket takes two messages, one after the other.
     size = max(megabytes / _MESSAGES, _LEAST_MB) * (2 if hosts > 2 else 1)
     return size if size < _MB_OF_DDP else None
 
 
 def differing(tensors: Sequence[Tensor], group: Any) -> list[Tensor]:
-    """Return the tensors that are not equal on all members of `group`; collective.
+    """Return the tensors that differ between the ranks of `group`. All ranks must call this.
 
     Seeded or pretrained tensors are equal already, and a slow link would need minutes for them.
     """
     if not tensors:
         return []
     own = [checksum_of([tensor]) >> 1 for tensor in tensors]
-    # One maximum also gives the minimum, as that of the negated numbers.
+    # A single MAX all-reduce also yields the minimum, from the negated values.
     both = [own, [-checksum for checksum in own]]
     bounds = torch.tensor(both, dtype=torch.int64, device=tensors[0].device)
     dist.all_reduce(bounds, dist.ReduceOp.MAX, group)

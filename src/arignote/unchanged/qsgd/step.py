@@ -1,4 +1,4 @@
-"""The model of a step, from which the bits, the hand-over and the line with the gain all follow.
+"""A model of step time, used to choose the bit width and the rule, and to estimate the speedup.
 
     step = computing + wait
     wait = coding + link + the rest
@@ -13,7 +13,7 @@ import math
 from typing import NamedTuple
 
 _MARGIN = 3
-"""A short measurement may find a link faster than it is, so it explains this many times as much."""
+"""A safety factor on the transfer time, because a short measurement may overestimate bandwidth."""
 _ROUND_TRIPS = 12
 """A pass may wait for one round trip for each of its buckets."""
 _LEAST_SECONDS = 0.004
@@ -21,15 +21,16 @@ _LEAST_SECONDS = 0.004
 
 
 class MeasuredLink(NamedTuple):
-    """What a measurement has found between the hosts."""
+    """The measured bandwidth and latency of the network between the hosts."""
 
     bytes_per_second: float
     round_trip_seconds: float
     noise_seconds: float = 0.0
-    """What busy cores add to a round trip. The link is not to blame for what drowns in that."""
+    """The delay that busy CPU cores add to a round trip. Shorter waits are not due to the
+    network."""
 
     def explains(self, sent_bytes: float) -> float:
-        """Return the longest wait that this link can cause, if a host sends so much in a pass."""
+        """Return the longest wait that the network can cause when a host sends `sent_bytes`."""
         least = _LEAST_SECONDS + self.noise_seconds
         seconds = _MARGIN * sent_bytes / self.bytes_per_second
         if self.round_trip_seconds >= least:
@@ -38,7 +39,7 @@ class MeasuredLink(NamedTuple):
 
 
 class Timing(NamedTuple):
-    """How long a typical step and its parts take, in seconds."""
+    """The duration of a typical training step and its parts, in seconds."""
 
     wait: float
     """The time for which the exchange holds up the computation. On a CPU, coding does so too."""
@@ -55,5 +56,5 @@ class Timing(NamedTuple):
 
     @property
     def link(self) -> float:
-        """The part of `wait` for which the link is to blame."""
+        """The part of the waiting time that the network causes."""
         return min(self.wait - self.coding, self.explained)

@@ -1,4 +1,4 @@
-"""Sum a bucket of DDP or a unit of FSDP over the workers, with 4, 8 or 32 bits."""
+"""All-reduce the gradients of a DDP bucket or an FSDP unit, using 4, 8 or 32 bits."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _PIECE_ELEMENTS = 1 << 23
 
 
 class Sums:
-    """Starts and ends the sums of gradients on one route.
+    """Starts and finishes asynchronous, optionally quantized all-reduces of gradients.
 
     All workers of the route must make the same calls, and make them within `timer.waiting`.
     """
@@ -29,7 +29,7 @@ class Sums:
         self._roundings = 0
 
     def begin(self, gradients: Tensor, bits: int) -> None:
-        """Start to replace `gradients` by their sum."""
+        """Start summing `gradients` over the workers in place."""
         route, device = self._route, gradients.device
         code = code_for(bits, gradients.dtype, device)
         # Unless the hosts have groups, nothing is faster than the backend's own all-reduce.
@@ -42,10 +42,10 @@ class Sums:
             self._pipeline.begin(route.sum_(piece, timed, self._next_seed), device)
 
     def finish(self) -> None:
-        """End all sums, and let the current stream follow them."""
+        """Finish all reductions, and make the current stream wait for them."""
         self._pipeline.finish()
 
     def _next_seed(self) -> int:
-        """Return a new seed for each message of each worker, so that the errors cancel."""
+        """Return a distinct seed for each message and worker, so rounding errors average out."""
         self._roundings += 1
         return xxhash.xxh32_intdigest(self._roundings.to_bytes(8, "little"), self._route.rank) >> 1

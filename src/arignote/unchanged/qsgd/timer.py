@@ -1,4 +1,4 @@
-"""Time how long the exchange holds up each backward pass."""
+"""Measure how long gradient communication delays each backward pass under `qsgd`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from arignote.unchanged.qsgd.step import Timing
 _Spans = list[tuple[Any, Any]]
 """The readings of a clock at the start and at the end of some intervals."""
 _DISTURBED = [-(2.0**100)] * 5
-"""The times that stand for a pass that does not count. They win the minimum over the workers."""
+"""Sentinel timings for a pass that must be ignored. They win the minimum over the workers."""
 
 
 class _Pass(NamedTuple):
@@ -32,16 +32,16 @@ class _Pass(NamedTuple):
     codings: _Spans
     sent_bytes: float
     is_disturbed: bool
-    """Whether files have filled the link."""
+    """Whether file transfers saturated the network during the pass."""
 
 
 class Timer:
-    """Times the waits and the coding of each pass.
+    """Measures the time that each backward pass spends on communication and quantization.
 
     On a GPU, the timer records events, and only `agree` waits for them.
 
     Args:
-        least: replaces a tensor on `device` by its minimum over the workers; collective.
+        least: a collective that replaces a tensor on `device` by its minimum over the workers.
     """
 
     def __init__(self, least: Callable[[Tensor], object], device: torch.device) -> None:
@@ -58,29 +58,32 @@ class Timer:
 
     @property
     def passes(self) -> int:
-        """The number of passes that have been timed since `agree`."""
+        """The number of timed backward passes that `agree` has not yet consumed."""
         return len(self._passes)
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Count the time of the block as time for which the exchange holds up the pass."""
+        """Record the duration of the `with` block as communication overhead."""
         begun = self._clock.now()
         yield
         self._waits.append((begun, self._clock.now()))
 
     @contextmanager
     def coding(self) -> Iterator[None]:
-        """Count the time of the block as coding. The block must lie within `waiting`."""
+        """Record the `with` block as encoding or decoding time. Use this inside `waiting`."""
         begun = self._clock.now()
         yield
         self._codings.append((begun, self._clock.now()))
 
     def timed(self, code: Code) -> Code:
-        """Return `code` with its calls timed, except on a GPU, which codes on a side stream."""
+        """Wrap a codec to time its calls, except on a GPU, where it runs on a side stream."""
         return code if accelerator.is_gpu(self._device) else _TimedCode(code, self)
 
     def end_pass(self, sent_bytes: float = 0.0) -> None:
-        """End a pass. The first is not timed, because it compiles, and DDP gives it one bucket."""
+        """Record the end of a backward pass.
+
+        The first pass is not timed, because it includes compilation and DDP uses a single bucket.
+        """
         is_disturbed = self._traffic.has_disturbed()
         if self._last_end is not None:
             self._passes.append(
@@ -91,10 +94,10 @@ class Timer:
         self._codings = []
 
     def agree(self, *, keeps_passes: bool = False) -> Timing | None:
-        """Return the median timing of the recorded passes, alike on all workers; collective.
+        """Return the median timing of the recorded backward passes. All ranks must call this.
 
-        All workers forget a pass in which any has seen files fill the link. If too few passes are
-        left, they are kept for the next call, and the result is None.
+        The result is the same on all workers. Passes that a file transfer disturbed on any worker
+            are dropped. If too few remain, they are kept for the next call, and the result is None.
         """
         rows = []
         for begun, waits, codings, sent_bytes, is_disturbed in self._passes:
@@ -105,7 +108,7 @@ class Timer:
             # The longest overlap of any worker counts, so it enters the minimum negated.
             rows.append(_DISTURBED if is_disturbed else [wait, step, link, sent_bytes, -overlap])
         seconds = torch.tensor(rows, dtype=torch.float32, device=self._device)
-        # Take the minimum: the slowest worker waits only for the link, and the others also for it.
+        # Take the minimum, because only the slowest worker waits for nothing but the network.
         self._least(seconds)
         rows = seconds.tolist()
         are_valid = [row != _DISTURBED for row in rows]

@@ -1,4 +1,4 @@
-"""The code of `code.py` for CPUs, with one pass over the memory."""
+"""A Numba implementation of the gradient codec in `code.py`, for CPUs."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _u32: Any = np.uint32
 
 
 class NumbaCode(Rounded):
-    """The code for tensors on the CPU, in loops that Numba compiles."""
+    """A gradient quantization codec for CPU tensors, compiled with Numba."""
 
     def __init__(self, bits: int) -> None:
         super().__init__(bits)
@@ -48,7 +48,7 @@ class NumbaCode(Rounded):
 
 
 def compile_loops() -> None:
-    """Call the loops as a step does, which compiles them; see `base/precompile.py`."""
+    """Compile the Numba loops by running them on a small input; see `base/precompile.py`."""
     code, values = NumbaCode(4), torch.zeros(2 * BLOCK, dtype=torch.float32, device="cpu")
     code.decode(code.encode(values, 2, 0)[None], values)
 

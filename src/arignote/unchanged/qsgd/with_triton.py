@@ -1,4 +1,4 @@
-"""The code of `code.py` for GPUs, with one kernel to encode and one to decode."""
+"""A Triton implementation of the gradient codec in `code.py`, for GPUs."""
 
 # mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
 from __future__ import annotations
@@ -13,7 +13,7 @@ from arignote.base import accelerator
 from arignote.unchanged.qsgd import code
 
 OPTIONS = {"enable_fp_fusion": False}
-"""A fused multiply-add would give a sum other bits than it has on a CPU."""
+"""Fused multiply-adds would make the results differ from the CPU codec's."""
 _ROWS = tl.constexpr(16)
 """The number of blocks that one Triton program codes."""
 _BLOCK = tl.constexpr(code.BLOCK)
@@ -27,7 +27,7 @@ _MIXER_0, _MIXER_1, _MIXER_2 = map(tl.constexpr, code.MIXERS)
 
 
 class TritonCode(code.Rounded):
-    """The code for tensors on a GPU, whose kernels it queues on the current stream.
+    """A gradient quantization codec for GPU tensors, whose kernels run on the current stream.
 
     The kernels only know float32, so torch converts gradients of other dtypes.
     """
@@ -50,14 +50,14 @@ class TritonCode(code.Rounded):
 
 
 def launch(kernel: Any, programs: int, *arguments: Any) -> None:
-    """Start a kernel. The simulated GPUs of the tests replace this function."""
+    """Launch a Triton kernel. The CUDA emulator in the tests replaces this function."""
     kernel[(programs,)](*arguments, **OPTIONS)
 
 
 # Triton would otherwise compile again for numbers that are 1 or multiples of 16.
 @triton.jit(do_not_specialize=["count", "rows", "seed"])
 def encode(values, message, count, rows, seed, h: tl.constexpr, row_bytes: tl.constexpr):
-    """Round `values` into `message`, as `Rounded.encode` does."""
+    """Quantize `values` into `message`, exactly as `Rounded.encode` does."""
     # Each half of a block is a tile of its own, because with 4 bits the halves share bytes.
     row = tl.program_id(0) * _ROWS + tl.arange(0, _ROWS)[:, None]
     column = tl.arange(0, _HALF)[None, :]
@@ -86,7 +86,7 @@ def encode(values, message, count, rows, seed, h: tl.constexpr, row_bytes: tl.co
 
 @triton.jit(do_not_specialize=["count", "rows", "senders"])
 def decode(messages, out, count, rows, senders, h: tl.constexpr, row_bytes: tl.constexpr):
-    """Sum the messages of all senders in registers."""
+    """Decode the messages of all senders and write their sum to `out`."""
     row = tl.program_id(0) * _ROWS + tl.arange(0, _ROWS)[:, None]
     column = tl.arange(0, _BLOCK)[None, :]
     total = tl.zeros((_ROWS, _BLOCK), tl.float32)
