@@ -1,17 +1,17 @@
-"""The entry point for DeepSpeed scripts: ZeRO stays within each host, and a rule joins the hosts.
+"""Support for DeepSpeed scripts: run ZeRO within each host, and synchronize across hosts.
 
     g = sum over the hosts of round(the host's mean of its partition / the number of hosts)
 
-Worker i of each host holds the same partition. These workers are *peers*. Their gradients cross the
-link once in a step, before DeepSpeed looks for an overflow and clips. So all hosts make the same
-update. Only ZeRO gets the group of the host, and all else still counts all workers.
+Worker i of each host holds the same partition. These workers are called *peers*. With `qsgd`, they
+average their gradients once per step, before DeepSpeed checks for overflow and clips, so all hosts
+make the same update. Only ZeRO uses the per-host group; everything else sees all workers.
 
     zero.Init, an engine     get the group of the host                    engines.py, hosts.py
-    what we do not serve     stays plain DeepSpeed, until it trains       known.py
+    unsupported features     use plain DeepSpeed, and fail if trained     known.py
     a broadcast of weights   reaches the hosts whose checksums differ     weights.py
     the optimizer's step     first averages the gradients, in pieces      mean.py, pieces.py
     some of these steps      compare the hosts' weights                   drift.py
-    a checkpoint             is that of the first host                    engines.py
+    a checkpoint             is written by the first host                 engines.py
 
 With `trickle`, each host makes its own update instead, and the peers exchange sparse changes to the
 master weights (`with_trickle.py`, `masters.py`). `switch.py` has the checks that `auto` makes
@@ -40,7 +40,7 @@ _FUNCTIONS = {
 
 
 def install() -> None:
-    """Prepare this process for DeepSpeed, if `ddp.install` has found a rule."""
+    """Patch DeepSpeed's engine and `zero.Init` if a synchronization rule is selected."""
     if of_process.needs_wrapper:
         for method, wrapper in _FUNCTIONS.items():
             deepspeed.replace(method, partial(_call, wrapper))

@@ -1,7 +1,7 @@
-"""Stop the run if the hosts' weights drift apart, which under plain ZeRO they could not.
+"""Stop a DeepSpeed run if the weights diverge between hosts, which cannot happen in plain ZeRO.
 
-Before the steps 1, 2, 4 and so on, the peers reduce a sample of their weights to its largest and
-its least values. They look at these a step later, so nobody waits for a GPU.
+Before steps 1, 2, 4 and so on, the workers all-reduce the minimum and maximum of a sample of their
+weights. They read the result one step later, to avoid a GPU synchronization.
 
 Under `trickle`, the trained weights differ by design, so the rule's common weights are compared.
 """
@@ -31,7 +31,7 @@ _COMMON_ELEMENTS = 4096
 
 
 class Drift:
-    """Compares the weights of one module among the members of `group`."""
+    """Checks that a module's weights stay equal across the ranks of `group`."""
 
     def __init__(self, group: Any, device: torch.device) -> None:
         self._group = group
@@ -41,7 +41,7 @@ class Drift:
         self._first: tuple[Layout, Values] | None = None
 
     def before_step(self, module: nn.Module, trickling: Trickling | None = None) -> None:
-        """Look at the last sample, and take another one if that is due; collective."""
+        """Check the previous weight sample, and take a new one if due. All ranks must call this."""
         if self._taken is not None:
             self._compare(*self._taken)
         self._steps = steps = self._steps + 1
@@ -72,7 +72,7 @@ class Drift:
         moved = [part.float().to(self._device, non_blocking=True) for part in parts.values()]
         rounds = torch.full((1,), trickling.slots.rounds if trickling else 0, device=self._device)
         own = torch.cat([*moved, rounds]).nan_to_num_(0, 0, 0)
-        # One maximum also gives the minimum, as that of the negated numbers.
+        # A single MAX all-reduce also yields the minimum, from the negated values.
         bounds = torch.stack([own, -own])
         dist.all_reduce(bounds, dist.ReduceOp.MAX, self._group)
         return layout, Reading(bounds)

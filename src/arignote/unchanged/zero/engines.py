@@ -1,7 +1,7 @@
-"""Decide for each engine and each `zero.Init` whether it stays within the hosts, and prepare it.
+"""Patch DeepSpeed engines and `zero.Init` to partition models within each host where supported.
 
-What we cannot serve stays plain DeepSpeed, and is refused only when it trains. So a script that
-evaluates, or an engine that only runs a teacher, works under every rule.
+An unsupported engine runs as plain DeepSpeed, and causes an error only if it is trained. Evaluation
+scripts and frozen teacher models therefore work under every rule.
 """
 
 from __future__ import annotations
@@ -31,19 +31,19 @@ from arignote.unchanged.zero.mean import Mean
 _obstacles: WeakKeyDictionary[Any, Obstacle] = WeakKeyDictionary()
 """For each engine that must not train, the reason."""
 _means: WeakKeyDictionary[Any, Mean] = WeakKeyDictionary()
-"""The mean of each engine that we serve. Its optimizer is a key too, if that has partitions."""
+"""The synchronizer of each supported engine. A ZeRO optimizer with partitions is also a key."""
 _building: list[bool] = []
 """While an engine is being built, whether it stays within the hosts."""
 
 
 def _trickle() -> str:
-    """Return `trickle` with its options if the user has chosen it, also as in `bsp/trickle`."""
+    """Return the `trickle` part of the selected rule with its options, or an empty string."""
     outer = os.environ.get(rule_names.RULE_VARIABLE, "").rpartition("/")[2]
     return outer if rule_names.rule_name(outer) == "trickle" else ""
 
 
 def _rule_applies(*, may_train: bool) -> bool:
-    """Return whether the rule may keep a model within the hosts.
+    """Return whether the selected rule allows partitioning a model within each host.
 
     Under trickle, a DDP script may use ZeRO-3 to spread a frozen teacher over all hosts. That model
     is left alone if it has no optimizer, or if DDP is already running.
@@ -54,7 +54,7 @@ def _rule_applies(*, may_train: bool) -> bool:
 
 
 def begin_init(original: Callable[..., None], /, *arguments: Any, **options: Any) -> None:
-    """Replace the constructor of `zero.Init`."""
+    """Wrap `zero.Init.__init__` to partition parameters within each host where supported."""
     given = deepspeed.arguments_of(original, *arguments, **options)
     if _rule_applies(may_train=True) and given.get("enabled", True) and all(_building):
         deepspeed.create_default_group()
@@ -65,7 +65,7 @@ def begin_init(original: Callable[..., None], /, *arguments: Any, **options: Any
 
 
 def build(original: Callable[..., None], engine: Any, /, *arguments: Any, **options: Any) -> None:
-    """Replace the constructor of an engine."""
+    """Wrap `DeepSpeedEngine.__init__` to run ZeRO within each host and apply the selected rule."""
     given = deepspeed.arguments_of(original, engine, *arguments, **options)
     of_process.has_wrapper = True
     is_trained = any(parameter.requires_grad for parameter in given["model"].parameters())
@@ -94,7 +94,7 @@ def build(original: Callable[..., None], engine: Any, /, *arguments: Any, **opti
 
 
 def train(original: Callable[..., Any], engine: Any, /, *arguments: Any, **options: Any) -> Any:
-    """Replace the methods with which an engine trains."""
+    """Wrap an engine's training methods to stop with an error if the engine is unsupported."""
     if engine in _obstacles:
         refuse(*_obstacles[engine])
     if not (of_process.is_taken_over or hosts.are_several()):
@@ -141,7 +141,7 @@ def _prepare(*, has_zero: bool) -> None:
 
 
 def _forget_replaced(module: Any) -> None:
-    """Before a new engine allocates its memory, let go of the engines that it replaces."""
+    """Release the engines that a new engine replaces, before the new engine allocates memory."""
     if hosts.trained_engines:
         gc.collect()
     for engine in list(hosts.trained_engines):
@@ -155,7 +155,7 @@ def _forget_replaced(module: Any) -> None:
 
 @functools.cache
 def _warn_about(*keys: str) -> None:
-    """Name untested config keys, only once even if the script builds several engines."""
+    """Warn about untested config keys, only once even if the script builds several engines."""
     if keys and not of_process.rank:
         say(
             f"your DeepSpeed config has keys that Arignote does not recognize: "
@@ -243,7 +243,10 @@ def _all_reduce(original: Callable[..., None], engine: Any, gradients: Any, *mor
 
 
 def _place_model(original: Callable[..., None], engine: Any, model: Any) -> None:
-    """A host's only worker gathers its partitions without a copy, and may have written to them."""
+    """Set up the engine's model, and then copy the first host's ZeRO-3 partitions to all hosts.
+
+    A host's only worker gathers partitions without a copy, so it may have modified them.
+    """
     original(engine, model)
     parts = [deepspeed.stored_part(one) for one in model.parameters() if deepspeed.group_of(one)]
     if _building and _building[-1] and parts:

@@ -1,4 +1,4 @@
-"""The process groups of this worker's host and of its peers."""
+"""Process groups for DeepSpeed: one within each host, and one across hosts for each partition."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from arignote.unchanged.tracking.workers import ranks_by_host
 
 T = TypeVar("T")
 _grids: dict[Any, Grid] = {}
-"""A script may destroy its default group, and create another one."""
+"""Keyed by the default process group, because a script may destroy and recreate it."""
 trained_engines: WeakSet[Any] = WeakSet()
 """The engines that have made a step, and that the script has not replaced."""
 
 
 def are_several() -> bool:
-    """Return whether the default group is that of the run, and has more than one host."""
+    """Return whether the default process group contains all workers and spans multiple hosts."""
     has_joined = dist.is_initialized() and of_process.rank is not None
     workers = process().groups.workers if has_joined else None
     return workers is not None and workers.host_count > 1 and workers.size == dist.get_world_size()
@@ -35,11 +35,11 @@ def sizes() -> list[int]:
 
 
 class Grid:
-    """This worker's groups; building it is collective.
+    """This worker's intra-host and cross-host process groups. All ranks must create it together.
 
     Attributes:
-        ranks: those of each host, beginning with the host of worker 0.
-        peers: None if the hosts have unequal numbers of workers.
+        ranks: the ranks on each host, starting with rank 0's host.
+        peers: the cross-host group, or None if the hosts have different numbers of workers.
     """
 
     def __init__(self) -> None:
@@ -58,14 +58,14 @@ def _own_group(members: Sequence[Sequence[int]]) -> Any:
 
 
 def grid() -> Grid:
-    """Return the `Grid`; the first call is collective."""
+    """Return this worker's process groups. All ranks must make the first call together."""
     if dist.group.WORLD not in _grids:
         _grids[dist.group.WORLD] = Grid()
     return _grids[dist.group.WORLD]
 
 
 def has_grid() -> bool:
-    """Return whether an earlier model or engine has been kept within the hosts."""
+    """Return whether the per-host process groups have already been created."""
     return dist.group.WORLD in _grids
 
 
@@ -76,12 +76,12 @@ def is_replaced(engine: Any, module: Any) -> bool:
 
 
 def is_of_host(group: Any) -> bool:
-    """Return whether `group` is the one that we have created for this host."""
+    """Return whether `group` is the process group that Arignote created for this host."""
     return has_grid() and group is grid().host
 
 
 def together(name: str, call: Callable[[], T]) -> T:
-    """Return `call()`, which all workers make. If some never come, a line says who waits where."""
+    """Run the collective operation `call`, with a warning if some ranks do not join it."""
     if collectives.stalls is not None:
         collectives.stalls.begin(name)
     with collectives.of_rule():

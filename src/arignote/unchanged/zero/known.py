@@ -1,6 +1,6 @@
-"""What we know to be right if ZeRO stays within each host. Each function returns an obstacle.
+"""Check whether a DeepSpeed configuration is supported when ZeRO runs within each host.
 
-An obstacle names what the script uses, and is empty if there is none.
+Each `of_*` function returns a description of an unsupported feature, or an empty string.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ _FEATURES = {
 
 
 def of_run() -> str:
-    """Look at DeepSpeed's version, and at the options of the run."""
+    """Describe an unsupported DeepSpeed version or run option, or return an empty string."""
     version = deepspeed.version()
     if _release(version) < _LOWEST:
         return (
@@ -92,7 +92,7 @@ def of_run() -> str:
 
 
 def of_init(given: dict[str, Any]) -> str:
-    """Look at the arguments of `zero.Init`."""
+    """Describe an unsupported argument of `zero.Init`, or return an empty string."""
     group = given.get("data_parallel_group")
     if group is not None and group.size() != sum(hosts.sizes()):
         return "zero.Init on a subset of the workers"
@@ -104,7 +104,7 @@ def of_init(given: dict[str, Any]) -> str:
 
 
 def of_engine(given: dict[str, Any]) -> str:
-    """Look at the arguments of an engine's constructor."""
+    """Describe an unsupported feature in an engine's arguments, or return an empty string."""
     config, layers = given["config_class"], list(given["model"].modules())
     settings = deepspeed.settings_of(config)
     modules = {kind.__module__ for one in {*map(type, layers)} for kind in one.__mro__}
@@ -127,7 +127,10 @@ def of_engine(given: dict[str, Any]) -> str:
 
 
 def of_optimizer(name: str) -> str:
-    """These optimizers act on the gradients before our mean, or send them themselves."""
+    """Describe the optimizer if it is unsupported (1-bit or Muon), or return an empty string.
+
+    These optimizers process or send gradients before Arignote can average them.
+    """
     if re.search("onebit|zeroone", name.lower()):
         return f"DeepSpeed's 1-bit optimizers ({name})"
     return "DeepSpeed with Muon" if "muon" in name.lower() else ""
@@ -139,7 +142,7 @@ def is_listed(key: str) -> bool:
 
 
 def untested_keys(settings: dict[str, Any]) -> list[str]:
-    """Return the unlisted keys of a config, if this DeepSpeed is so new that it may read them."""
+    """Return the unrecognized config keys if DeepSpeed is newer than the last tested version."""
     is_newer = _release(deepspeed.version()) > _release(NEWEST_TESTED)
     return [key for key in settings if is_newer and not is_listed(key)]
 

@@ -51,7 +51,7 @@ def _torch_equivalent(optimizer: Any) -> type[Optimizer] | None:
 
 
 class Masters(Replica):
-    """The master weights of an engine that has no `unsupported_feature`.
+    """Exposes a DeepSpeed engine's ZeRO master weights as a model replica for `trickle`.
 
     The views only exist between `attach` and `detach`, so that DeepSpeed can move or free its
     tensors between steps.
@@ -77,7 +77,7 @@ class Masters(Replica):
         self.detach()
 
     def attach(self) -> list[Tensor]:
-        """Create and return the views, and read the optimizer's current hyperparameters."""
+        """Create and return per-parameter views of the master weights; refresh hyperparameters."""
         inner = self._zero.optimizer
         groups = [{"amsgrad": False, **group, "params": []} for group in inner.param_groups]
         flats = deepspeed_masters.flat_tensors(self._zero)
@@ -93,7 +93,7 @@ class Masters(Replica):
         return self._views
 
     def update(self) -> None:
-        """Expose the moments from the step that DeepSpeed has just made."""
+        """Expose the optimizer's moment estimates from DeepSpeed's latest step to the rule."""
         views = iter(self._views)
         flats = deepspeed_masters.flat_tensors(self._zero)
         for flat, (_, spans) in zip(flats, self._partitions, strict=True):
@@ -113,7 +113,7 @@ class Masters(Replica):
         self._known = Groups((), ())
 
     def copy_to_model(self) -> None:
-        """See `deepspeed_masters.copy_to_model`."""
+        """Copy the master weights into the model's parameters."""
         with torch.no_grad():
             deepspeed_masters.copy_to_model(self._zero)
 

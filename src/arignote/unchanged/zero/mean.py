@@ -1,4 +1,4 @@
-"""Synchronize one engine between the hosts: with qsgd's mean of the gradients, or with trickle."""
+"""Synchronize a DeepSpeed engine across hosts, by averaging gradients or with `trickle`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 @internals.not_compiled
 class Mean:
-    """Averages an engine's gradients once in a step. It connects the workers at its first use.
+    """Synchronizes a DeepSpeed engine's gradients or weights across hosts once per step.
 
     Args:
         rule: `trickle` with its options, which then replaces the mean. `auto` may set it later.
@@ -58,10 +58,10 @@ class Mean:
         self._was_read = False
         """Whether the script has read the gradients since the last backward pass."""
         self._is_ready = False
-        """Whether that reading has already averaged all that the next step will use."""
+        """Whether that read has already averaged all gradients that the next step will use."""
 
     def step(self, update: Callable[[], T]) -> T:
-        """Return `update()`, which is the step of a ZeRO optimizer; collective."""
+        """Run the ZeRO step `update` under the selected rule. All ranks must call this."""
         if not self._has_begun:
             hosts.together("the first step of DeepSpeed", self._begin)
         if self._rule:
@@ -94,16 +94,19 @@ class Mean:
         self._running_rule()
 
     def before_load(self) -> None:
-        """End the rule, which would mistake loaded weights for an update. A step restarts it."""
+        """Stop `trickle` until the next step, so it does not treat loaded weights as an update."""
         if self._trickling is not None and not self._trickling.is_closed:
             self._trickling.close()
 
     def after_backward(self) -> None:
-        """The partitions have got new gradients."""
+        """Record that the partitions have new gradients, which have not been averaged yet."""
         self._was_read = self._is_ready = False
 
     def before_reading(self) -> None:
-        """The script asks for a whole gradient, which is the mean of all workers; collective."""
+        """Average gradients across hosts before the script reads one, or warn under `trickle`.
+
+        All ranks must call this.
+        """
         self._has_read = True
         if self._rule:
             _warn_once(wording.reads_local_gradients(equal_weights_rule()))
@@ -112,17 +115,17 @@ class Mean:
             self._was_read, self._is_ready = True, self._engine.is_gradient_accumulation_boundary()
 
     def before_step(self) -> None:
-        """The optimizer is about to look at its partitions; collective."""
+        """Average the gradients before the ZeRO step if still needed. All ranks must call this."""
         if not (self._is_ready or self._rule):
             self._of_partitions()
         self.after_backward()
         self._count_step()
 
     def shared_overflow(self, overflow: bool) -> bool:
-        """Under trickle in fp16, return whether any host has an overflow; then collective.
+        """Return the overflow flag, combined across hosts if `trickle` is running in fp16.
 
-        Otherwise the hosts' learning rate schedules would drift apart, and a script that calls a
-        collective only after a skipped step would hang.
+        All ranks must call this. Without it, the hosts' learning rate schedules would diverge, and
+            a script that calls a collective only after a skipped step would hang.
         """
         if not (self._rule and self._engine.fp16_enabled()):
             return overflow
@@ -132,16 +135,16 @@ class Mean:
         return bool(flag)
 
     def after_verdict(self) -> None:
-        """The optimizer has decided whether it skips this step.
+        """Clear the gradient partitions if the optimizer has detected an overflow.
 
-        The rounding spreads a NaN over its block, which may include padding and unused parameters.
-        Nothing overwrites those, so they would let every later step overflow.
+        Quantization spreads a NaN over its block, which may include padding and unused parameters.
+            Nothing overwrites those elements, so every later step would overflow too.
         """
         if self._engine.optimizer.overflow:
             deepspeed.Partitions(self._engine.optimizer).clear()
 
     def of_whole(self, gradients: Sequence[Any]) -> None:
-        """Take the place of DeepSpeed's all-reduce, as under stage 0; collective."""
+        """Average unpartitioned gradients, as in ZeRO stage 0. All ranks must call this."""
         if not all(isinstance(gradient, Tensor) for gradient in gradients):
             refuse("DeepSpeed with sparse gradients")
         self._average([gradients], self._engine.communication_data_type)
@@ -214,7 +217,7 @@ class Mean:
             self._candidate = Candidate(self._engine, driver, self._switch, lambda: self._has_read)
 
     def _count_step(self) -> None:
-        """ZeRO calls the step of torch's optimizer for each group, so its hooks cannot count."""
+        """Count a training step. ZeRO fires optimizer hooks once per group, so they overcount."""
         if self._has_begun and not self._rule:
             self._driver.estimate_speedup(takes_shares=False)
         meter().after_step(self)

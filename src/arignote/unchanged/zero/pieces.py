@@ -1,7 +1,7 @@
-"""Average a list of tensors in place, a piece at a time, so that they never have a second copy.
+"""Average DeepSpeed's gradients in place, in chunks, to avoid a second full copy in memory.
 
-Small tensors share a piece, and large ones are cut. A piece is copied only if it has several
-tensors or must go to the device. While one piece travels, the next ones are being rounded.
+Small tensors share a chunk (a *piece*), and large tensors are split. A piece is copied only if it
+contains several tensors or needs converting. Quantization overlaps with sending earlier pieces.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from arignote.unchanged.qsgd.sums import Sums
 from arignote.unchanged.qsgd.timer import Timer
 
 _AT_ONCE = 4
-"""So many pieces travel at the same time, which bounds the temporaries."""
+"""The number of pieces in flight at once, which limits temporary memory."""
 _PIECES = 32
 _ELEMENTS = 1 << 18, 1 << 23
-"""We aim at `_PIECES` pieces in a step, but one has this many elements at least and at most."""
+"""The minimum and maximum elements per piece. Within these limits, we aim for `_PIECES` pieces."""
 
 
 def pieces_of(tensors: Sequence[Tensor], elements: int) -> Iterator[list[Tensor]]:
-    """Yield lists of views that cover `tensors`. The cuts follow from the shapes alone."""
+    """Split and group `tensors` into chunks of about `elements` elements, based only on shapes."""
     shared: list[Tensor] = []
     size = 0
     for tensor in filter(Tensor.numel, tensors):
@@ -53,7 +53,7 @@ class _Begun(NamedTuple):
 
 
 class Averager:
-    """Averages over the members of a route, which must all make the same calls."""
+    """Averages tensors across workers in pipelined chunks. All ranks must make the same calls."""
 
     def __init__(self, route: Route, timer: Timer, device: torch.device) -> None:
         self._share = 1 / route.group.size()
@@ -64,7 +64,7 @@ class Averager:
     def average_(
         self, groups: Sequence[Sequence[Tensor]], dtype: torch.dtype, bits: int, *, measures: bool
     ) -> list[Tensor]:
-        """Replace all tensors by their means. If it `measures`, return each group's norm."""
+        """Average all tensors in place. If `measures` is true, return the norm of each group."""
         total = sum(tensor.numel() for group in groups for tensor in group)
         elements = min(max(total // _PIECES, _ELEMENTS[0]), _ELEMENTS[1])
         squares = None
@@ -103,6 +103,6 @@ class Averager:
 
 
 def common_dtype(groups: Sequence[Sequence[Tensor]], least: torch.dtype) -> torch.dtype:
-    """Return the dtype that loses nothing of these tensors, nor of the dtype `least`."""
+    """Return the dtype obtained by promoting `least` with the dtypes of all the tensors."""
     dtypes = {tensor.dtype for group in groups for tensor in group}
     return functools.reduce(torch.promote_types, dtypes, least)

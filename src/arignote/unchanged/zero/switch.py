@@ -1,4 +1,4 @@
-"""What `auto` checks before it switches a DeepSpeed engine to `trickle` (see `auto/trial.py`)."""
+"""Check whether `auto` can switch a DeepSpeed engine to `trickle` (see `auto/trial.py`)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from arignote.unchanged.zero.masters import Masters, unsupported_feature
 
 
 class EngineWatch(Watch):
-    """Applies DDP's checks to the master weights, treating a whole ZeRO step as one update.
+    """Monitors ZeRO steps and master weights to check whether switching to `trickle` is safe.
 
     ZeRO calls the underlying optimizer once per parameter group, so its hooks do not mark steps.
     """
@@ -48,14 +48,14 @@ class EngineWatch(Watch):
         self._updating = None
 
     def after_zero_step(self) -> None:
-        """Count the step, and note its learning rates."""
+        """Count the finished ZeRO step, and record its learning rates."""
         super().after_update()
         self._masters.attach()
         self._stepped.add(self._masters.optimizer)
         self._calls += 1
 
     def release(self) -> None:
-        """Drop the views until the next step, so that `offload_states` can free their memory."""
+        """Drop the views of the master weights, so that `offload_states` can free their memory."""
         self._masters.detach()
         for weight in self._parameters:
             weight.data = weight.new_empty(0)
@@ -65,7 +65,7 @@ class EngineWatch(Watch):
 
 
 class Candidate:
-    """An engine that `auto` may switch; see `trial.Model`.
+    """Adapts a DeepSpeed engine to the `trial.Model` interface, so that `auto` can switch its rule.
 
     Args:
         start: switches the engine to the rule that it is given.
@@ -92,7 +92,7 @@ class Candidate:
         driver.start_trial(weights, self, self.watch)
 
     def obstacle(self) -> str:
-        """See `trial.Model.obstacle`."""
+        """Return why this engine cannot switch to `trickle`, or an empty string."""
         if self._feature:
             return f"the script uses {self._feature}"
         if len(hosts.trained_engines) > 1:
@@ -100,11 +100,11 @@ class Candidate:
         return "the script reads the averaged gradients" if self._has_read() else ""
 
     def has_spare_buckets(self) -> bool:
-        """See `trial.Model.has_spare_buckets`."""
+        """Return False, because switching frees no gradient buckets under DeepSpeed."""
         return False
 
     def extra_seconds(self) -> float:
-        """Time the second copy of the master weights to the model, which changes nothing now."""
+        """Time the extra copy of master weights to the model that `trickle` needs in each step."""
         start = self._idle_time()
         self._masters.copy_to_model()
         return self._idle_time() - start
@@ -115,5 +115,5 @@ class Candidate:
         return time.perf_counter()
 
     def hand_over(self, rule: str) -> None:
-        """See `trial.Model.hand_over`. ZeRO already synchronizes the workers within each host."""
+        """Switch to the cross-host part of `rule`, since ZeRO already synchronizes each host."""
         self._start(rule.rpartition("/")[2])

@@ -1,4 +1,4 @@
-"""Let the weights that one worker has written reach all hosts.
+"""Extend DeepSpeed's weight broadcasts to all hosts when ZeRO runs within each host.
 
 DeepSpeed broadcasts them over the group that partitions them: in an engine's constructor, under
 `zero.Init` and its `Module.apply`, and at the end of `GatheredParameters`. Under plain DeepSpeed
@@ -30,7 +30,7 @@ _WHAT = "DeepSpeed's broadcast of weights"
 _writers: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 """The `modifier_rank` of each `GatheredParameters` whose parameters lie within the hosts."""
 _writer: list[int] = []
-"""That of the one which is ending."""
+"""The `modifier_rank` of the `GatheredParameters` context that is currently exiting."""
 _checksums: WeakKeyDictionary[Any, list[int]] = WeakKeyDictionary()
 """Under `trickle`, the checksums of the parameters that each context has gathered on the source."""
 _unmodified: set[int] = set()
@@ -39,7 +39,7 @@ _unmodified: set[int] = set()
 
 @functools.cache
 def install() -> None:
-    """Make the patches, because something is about to be partitioned within the hosts."""
+    """Patch DeepSpeed's `broadcast` and `GatheredParameters` for per-host partitioning."""
     deepspeed.replace("broadcast", _broadcast)
     deepspeed.replace("GatheredParameters.__init__", _gather)
     deepspeed.replace("GatheredParameters.__enter__", _start_gathering)
@@ -47,7 +47,10 @@ def install() -> None:
 
 
 def take_from_(source: int, tensors: Sequence[Tensor], device: torch.device) -> None:
-    """Give `tensors` the values of the peer with the rank `source`; collective among the peers."""
+    """Broadcast differing `tensors` from rank `source` to the same local rank on the other hosts.
+
+    All ranks of that cross-host group must call this.
+    """
     if not tensors:
         return
     peers = hosts.grid().peers
@@ -70,7 +73,7 @@ def _broadcast(
     if not hosts.is_of_host(group):
         return original(tensor, src, group, *more, **named)
     grid = hosts.grid()
-    # DeepSpeed names this host's first worker where it means worker 0.
+    # DeepSpeed passes this host's first rank where it means global rank 0.
     source = _writer[-1] if _writer else 0 if src == grid.own[0] else src
     place = _place_of(source)
     is_carrier = grid.own[place] == dist.get_rank() and tensor.data_ptr() not in _unmodified
@@ -91,7 +94,7 @@ def _gather(
     fwd_module: Any = None,
     enabled: bool = True,
 ) -> None:
-    """The script counts `modifier_rank` among all workers, and DeepSpeed within the group."""
+    """Wrap `GatheredParameters.__init__` to convert the global `modifier_rank` to a local rank."""
     if enabled and modifier_rank:
         params = [params] if isinstance(params, Tensor) else list(params)
         if any(hosts.is_of_host(deepspeed.group_of(parameter)) for parameter in params):

@@ -1,4 +1,4 @@
-"""Run `trickle` on the master weights of a DeepSpeed engine, among the peers that hold a partition.
+"""Run `trickle` (local steps with sparse, asynchronous updates) on ZeRO's master weights.
 
 Each host makes its own ZeRO step. The rule then updates the master weights, which are copied to the
 model again. A step that DeepSpeed skips after an overflow is still a round of the rule.
@@ -38,7 +38,7 @@ T = TypeVar("T")
 
 
 class Trickling:
-    """The rule of one engine. All ranks must create it together.
+    """Runs the `trickle` rule for one DeepSpeed engine. All ranks must create it together.
 
     Args:
         text: the rule, such as `trickle:delay=2`.
@@ -80,7 +80,7 @@ class Trickling:
         meter().begin(Source(engine.device, remedies, waits, unsettled_steps=UNSETTLED_STEPS))
 
     def step(self, check: Callable[[], None], update: Callable[[], T]) -> T:
-        """Return `update()`, which is ZeRO's step, and run the rule. All ranks must call this.
+        """Run the ZeRO step `update`, then `trickle`'s update. All ranks must call this.
 
         Args:
             check: compares the hosts' weights before the update.
@@ -140,7 +140,7 @@ class Trickling:
 
 
 def end_replaced(module: torch.nn.Module) -> None:
-    """End the rules of engines that the script has dropped, or whose `module` gets a new engine.
+    """Stop `trickle` for engines that were dropped, or that a new engine for `module` replaces.
 
     All ranks must call this. Garbage is collected at different times on each, so they vote.
     """
