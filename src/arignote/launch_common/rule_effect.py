@@ -1,4 +1,4 @@
-"""The check, after a script has ended, that its rule has trained something."""
+"""Check, after a script has finished, that the selected `--rule` was actually used for training."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def check_rule_had_effect(
     has_divided: bool,
     weights_agree: bool | None,
 ) -> None:
-    """Raise a UserError if a script has ended well, but its rule has trained nothing.
+    """Raise a UserError if the script exited successfully but the rule had no effect.
 
     Args:
         weights_agree: None unless the script has exchanged tensors itself.

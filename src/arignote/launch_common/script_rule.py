@@ -1,4 +1,4 @@
-"""`arignote run --rule R --exchange E`: check both, and name them in the workers' variables."""
+"""Validate `--rule` and `--exchange`, and pass them to the workers in environment variables."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
 
 
 def rule_variables(rule: str | None, exchange: str | None, settings: Launch) -> dict[str, str]:
-    """Return the variables that give a script this rule and exchange; none if it gets no rule.
+    """Return the environment variables that select the rule and exchange strategy, if any.
 
     Args:
-        rule, exchange: the flags. Without a flag, the launcher's own variable counts.
+        rule, exchange: the command-line values. If None, the launcher's environment is used.
 
     Raises:
-        UserError: one is unknown, they do not suit each other, or a script cannot use the rule.
+        UserError: a value is unknown, the two are incompatible, or scripts cannot use the rule.
     """
     if rule is None:
         rule = os.environ.get(RULE_VARIABLE) or None
@@ -58,7 +58,7 @@ def rule_variables(rule: str | None, exchange: str | None, settings: Launch) -> 
 
 
 def check_shares(text: str | None, settings: Launch, *, knows_workers: bool = True) -> None:
-    """Raise a UserError unless `text` is empty, or has a share for each worker of the whole run."""
+    """Validate `--shares`, if given: it needs one share per worker and a fixed worker count."""
     if not text:
         return
     shares = Shares.parse(text, settings.workers if knows_workers else text.count(",") + 1)
@@ -69,7 +69,7 @@ def check_shares(text: str | None, settings: Launch, *, knows_workers: bool = Tr
 
 
 def _refuse_unsuited(rule: RuleSpec) -> None:
-    """Raise a UserError if the rule needs more of a script than its gradients and weights."""
+    """Raise a UserError if the rule cannot work with an unmodified training script."""
     options = rule.options
     if options.asynchronous:
         raise UserError(
@@ -88,7 +88,7 @@ def _refuse_unsuited(rule: RuleSpec) -> None:
 
 
 def _with_full_path(text: str, name: str, *, separators: str) -> str:
-    """Return `text` with the full path of its FILE.py:Class, since a script may change directory.
+    """Make the path in a `FILE.py:Class` plug-in absolute, since the script may change directory.
 
     Args:
         name: the rule or codec that `text` begins with.
@@ -108,7 +108,7 @@ def _with_full_path(text: str, name: str, *, separators: str) -> str:
 
 
 def _module_variables(names: tuple[str, ...]) -> dict[str, str]:
-    """Make each package.module:Class of this folder importable, here and in the workers."""
+    """Make plug-in modules in the working directory importable by the launcher and the workers."""
     modules = [name.rpartition(":")[0] for name in names]
     tops = [one.partition(".")[0] for one in modules if one and not one.endswith(".py")]
     if not any(Path(top).is_dir() or Path(f"{top}.py").is_file() for top in tops):
