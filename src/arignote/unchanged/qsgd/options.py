@@ -20,7 +20,7 @@ class QsgdOptions(Options):
 
 
 class AutoOptions(Options):
-    """`auto` has no options. To fix something, name the rule that it has chosen."""
+    """The `auto` rule has no options. To set options, select `qsgd` or `trickle` directly."""
 
 
 def checked_options(rule: str, exchange: str | None) -> QsgdOptions:
