@@ -133,7 +133,7 @@ class OutsidePaths:
             if name in copies.names and copies.outside.covers(path):
                 within = copies.outside.relative(path)
                 folder = f"{within}/" if is_folder(path) else parent_of(within)
-                # The filter may have left out a directory on the way.
+                # A parent directory may have been excluded from the copy.
                 is_listed = folder in copies.tree or copies.outside.scope.sibling_of(within)
                 if is_listed or not os.path.lexists(path):
                     return str(Path(copies.paths[name], within))
@@ -162,7 +162,7 @@ class OutsidePaths:
         self.why_never = {path: privacy.why_never(path) for path in named.values()}
         if not named:
             return
-        # A link on the way to a path may lead elsewhere on each host.
+        # Also ask for each path as typed, since its symlinks may resolve differently on each host.
         asked = [*((str(path), path) for path in self.why_never), *named.items()]
         texts = [text for text, _ in asked]
 
@@ -324,7 +324,7 @@ class OutsidePaths:
             for path, why in self.why_never.items()
             if not (why or self.in_copy(name, path))
         }
-        # Native code still finds the host's own directory under the usual name of a copy.
+        # Native code bypasses the redirection, so it may have written to the host's own directory.
         paths |= {there: path for path, there in host.hidden.items()}
         for word, named in zip(self.named.words, self.named.arguments, strict=True):
             for argument in named:

@@ -90,7 +90,7 @@ class HostPaths:
                 (own,) = agent.real_paths([there])
                 if own and (agent.has_files([own]) or not has_files([str(real)])):
                     continue
-                # A pattern stands for its matches, since their directory may have private files.
+                # Suggest only a glob's matches, since their directory may also hold private files.
                 paths = [path / match.name for match in argument.matches] or [path]
                 if len(paths) <= _MOST_MATCHES:
                     found |= dict.fromkeys(filter(os.path.exists, paths), text)
@@ -115,7 +115,7 @@ class HostPaths:
             ]
             for text in usual:
                 is_inside = any(map(Path(text).is_relative_to, (names.folder, self._root)))
-                # A name beside the mirror must not hide the mirror itself.
+                # Never redirect the working directory's copy, its contents or its parents.
                 if there and text != there and not (is_inside or names.folder.is_relative_to(text)):
                     found[text] = there
         return found

@@ -50,7 +50,7 @@ class OutsideMirrors(MirrorSet):
         watch = self.watch_anew()
 
         def follow(folder: str) -> None:
-            # inotify would give a directory that has two names only one of them.
+            # inotify reports a directory under only one path, so do not watch it via a symlink.
             if not scan.is_behind_symlink(folder[:-1]):
                 watch.follow(folder)
 
@@ -63,7 +63,7 @@ class OutsideMirrors(MirrorSet):
         """Prepare copies on these hosts. Return an error message, or "" on success.
 
         Args:
-            found: the tree of `measure`.
+            found: the directory tree that `measure` returned.
             folders: the working directory of each host.
         """
         self.names = names

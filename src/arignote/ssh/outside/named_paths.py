@@ -38,7 +38,7 @@ class NamedPaths:
     def __init__(self, root: Path, words: Sequence[str], asked: Sequence[Path]) -> None:
         self.root, self.words = root, words
         self.arguments = [list(paths_in(word, root)) for word in words]
-        # A script needs the modules beside it, so one that lies outside is not copied alone.
+        # Do not copy a script from outside the directory, since it needs the modules next to it.
         self.arguments[0] = [one for one in self.arguments[0] if one.path.is_relative_to(root)]
         self.asked = {path: real_path(path, root) for path in asked}
         self.symlinks: dict[tuple[str, str], Path] = {}

@@ -29,7 +29,7 @@ def counts(path: Path, *, is_output: bool, has_worker_here: bool) -> bool:
         return False
     if path.is_relative_to(home) and home.name:
         return True
-    # Each host has its own scratch files, and any text may begin with a slash.
+    # Temporary files are usually per host, and an argument that starts with "/" may not be a path.
     temporary = ("/tmp", "/var/tmp", "/dev/shm", os.path.realpath(tempfile.gettempdir()))
     is_doubtful = not folder.name or any(map(path.is_relative_to, temporary))
     return has_worker_here and (is_output or not is_doubtful)

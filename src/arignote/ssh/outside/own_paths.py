@@ -43,7 +43,7 @@ class OwnPaths:
     hidden: dict[Path, str] = field(default_factory=dict)
     """Like `real`, for the paths for which the host uses an uploaded copy instead."""
     spellings: set[str] = field(default_factory=set)
-    """The paths that the host has as the user has written them."""
+    """The paths that exist on the host in the form in which the user typed them."""
 
     @property
     def _agent(self) -> Outside:
@@ -91,7 +91,7 @@ class OwnPaths:
         found, _ = self.hosts.beside(partial(self._agent.written_at, list(paths), self.begun_ns))
         lines = []
         for here, (there, entries) in {paths[p]: (p, some) for p, some in found.items()}.items():
-            # On a shared disk, this host has the same files.
+            # Skip files that match the local ones, as they do on a shared file system.
             if files := [
                 path or here.name
                 for path, entry in entries.items()

@@ -13,15 +13,15 @@ Both ends run a `service.py` on an `endpoint.py`. Every change goes through the 
 The working directory and each copied outside directory have a separate cycle (`session_set.py`,
 `router.py`). In an outside directory, only the user's paths are synced (`worker/scope.py`).
 
-The cycle runs all the time, and barriers only wait for it (`waits.py`). `session.py` sets it
-up: for the workers, and before them for what a killed run has left. `final_merge.py` ends it.
+The cycle runs continuously, and barriers only wait for it (`waits.py`). `session.py` sets it up,
+both for the workers and to recover a killed run's files. `final_merge.py` ends it.
 
 A *disk* is the local directory or a mirror, identified by a number. Several hosts may share a disk.
 A *version* is a closed file, symlink or directory. The *head* is the version that all disks should
 have at a path. A version that is not the head is backed up to `.arignote/aside`.
 
-A mirror is only a cache, so its deletions are examined first (`deletions.py`). The user's other
-work must not hold up the run (`unknown.py`).
+A mirror is only a cache, so its deletions are checked before they are applied (`deletions.py`).
+Files that unrelated local programs write must not stall the run (`unknown.py`).
 
 Open files are the exception. `logs.py` appends new lines in place, and a barrier takes snapshots of
 memory-mapped files and of text files that end with a complete line.

@@ -65,7 +65,7 @@ class AbsoluteWrites:
                 if there.is_symlink() and there.readlink() == ours:
                     self._made.append(there)
                     return
-            # A link that leads elsewhere may be another run's.
+            # A path that resolves elsewhere may go through another run's symlink, so skip it.
             if there.resolve() == there and there not in self._existing:
                 self._old_names.update(there.iterdir())
                 self._existing[there] = folder, 0

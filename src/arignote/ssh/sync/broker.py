@@ -1,9 +1,10 @@
 """Track the current version (head) of each synced file and the hosts that still need it.
 
 The broker runs in the launcher and turns the decisions of `reconcile.py` into tasks for `flow.py`.
-A task refers to a path, not a version, so a slow disk (a copy of the directory) skips old heads.
+A *disk* is one copy of the directory: the local one (`HOME`) or a remote host's cache (a *mirror*).
+A task refers to a path, not a version, so a slow disk skips outdated versions.
 
-The data of a loser (a version that lost a conflict), or of a head that has not reached the local
+The data of a *loser* (a version that lost a conflict), or of a head that has not reached the local
 host, may exist on only one disk. `Broker.kept` lists both, so that they are not deleted.
 """
 
@@ -26,7 +27,7 @@ from arignote.ssh.sync.reconcile import Outcome, decide, decide_excluded, preced
 from arignote.ssh.sync.unknown import TOO_MUCH, UnknownFiles
 
 _REMEMBERED_SECONDS = 30.0
-"""A host may need this long to notice a write. Its report may come much later, after an outage."""
+"""Extra time to remember renames and deletions, since a host may notice a write this late."""
 
 
 @dataclass(eq=False)
@@ -36,9 +37,9 @@ class Task:
     number: int
     """The task's sequence number among all changes."""
     since: int
-    """The number of the oldest task that it has replaced, for which a barrier may be waiting."""
+    """The number of the oldest task that this one replaced, which a barrier may be waiting for."""
     problem: Problem = ""
-    """Why the last try has failed."""
+    """Why the last attempt failed."""
     retry_at: float = 0.0
     failures: int = 0
 
@@ -47,14 +48,14 @@ class Broker:
     """Orders the file changes from all hosts and schedules updates. Callers must hold `changed`.
 
     Args:
-        home: the local directory, whose lock `changed` shares.
+        home: the local directory's endpoint. The condition `changed` uses its lock.
         ranks: the lowest rank on each disk.
         is_lost: returns whether the connection to a disk has ended.
-        most_bytes: the limit for the files of unknown origin.
+        most_bytes: the size limit for new local files that no worker wrote.
 
     Attributes:
         tasks: for each disk, the paths whose heads it still needs.
-        seen: for each disk, how many of its changes we know.
+        seen: for each disk, how many of its changes the broker has processed.
         losers: the versions to back up at the end of the run, keyed by disk and path.
         refused: the content ids of the losers that the local directory has not accepted.
         paths: the latest path of each content id.
@@ -90,7 +91,7 @@ class Broker:
         self._reported_at = [0.0] * len(ranks)
         """When each disk's last report arrived. A disk only scans again after that time."""
         self._known_until = [0.0] * len(ranks)
-        """The time before which each disk has reported all that it has noticed."""
+        """For each disk, the time up to which all changes that it noticed have been reported."""
         self._orphans: set[str] = set()
         """The content ids of versions whose path was deleted before they arrived."""
 
@@ -103,13 +104,14 @@ class Broker:
         if report is None:
             return
         changes = [self.checked(disk, change) for change in report.changes]
-        # A rename's new name comes first, so that the losers can follow it.
+        # Process deletions last. In a rename, the losers must move to the new name before the
+        # deletion of the old name discards them.
         for change in sorted(changes, key=lambda change: change.entry is None):
             if disk == HOME or self.home.accepts(change):
                 self._decide(change)
             else:
                 self._refuse(change)
-        # Whatever is renamed to a path that we do not copy has left the directory.
+        # Treat a rename to an unsynced path as a move out of the directory (an empty target).
         scope = self.home.scanner.scope
         moves = (m if scope.covers(m.target) else m._replace(target="") for m in report.moves)
         self._note_moves(disk, (move for move in moves if scope.reaches(move.source)))
@@ -207,31 +209,32 @@ class Broker:
         """Resolve a file change against the current version and schedule the needed updates."""
         path, disk = change.path, change.disk
         if is_there and disk != HOME and (move := self._move_after(change)):
-            # One disk would have moved this write too. So the version follows the move, and its
-            # host gets whatever the old path has now.
+            # On a shared file system, the rename or deletion would have affected this file too.
+            # Apply it to this version, and send the writer whatever is now at the old path.
             self.assign(disk, path)
             self._redirect(change, move)
             return
-        # The local directory already shows its own change, which then has no rival.
+        # A local change is already in the local directory, so do not use that as the old head.
         head = self.heads.get(path, Change(path)) if disk == HOME else self.head(path)
+        # The deletion may be a cache cleanup, so upload the user's file again.
         if change.is_unannounced and head.entry and not _is_of_run(head):
             self.assign(disk, path)
             self._notices.resent(disk)
             return
-        # A host that changes a path again has given up its own earlier version.
+        # A host that changes a path again no longer needs a backup of its earlier version.
         if not change.is_unannounced:
             self._drop_loser(disk, path)
         is_excluded = disk != HOME and self.home.excludes(path)
         outcome = (decide_excluded if is_excluded else decide)(head, change, self._ranks)
         if outcome is Outcome.LOSES:
-            # Only this disk has left the head, so only it must get the head back.
+            # Only this disk differs from the head, so no other disk needs an update.
             self.lose(change)
             self.assign(disk, path)
             return
         if outcome is Outcome.WINS:
             self.lose(head)
-        # Losers share the fate of their path: they go with its removal, and follow its rename,
-        # which shows as known contents under a new name.
+        # Deleting a path discards its losers, and renaming it moves them along. A rename appears as
+        # a known content id under a new path.
         before = self.paths.get(change.content_id, path) if change.is_file else path
         for other in range(len(self.tasks)):
             if not (change.entry or change.is_unannounced):
@@ -271,7 +274,7 @@ class Broker:
                 continue  # This version is not on its way to that disk.
             if (move := self._move_after(head)) and fresh.get(move.source) == (disk, move):
                 if move.target and path not in self.tasks[HOME]:
-                    # The bytes are at home, so both names change in one cycle of the mover's flow.
+                    # The local host has the data, so both paths can be sent in one batch.
                     head = head._replace(disk=disk)
                 self._redirect(head, move, task.since)
                 self.set_head(Change(path, disk=disk), [disk])
@@ -292,7 +295,7 @@ class Broker:
                 version._replace(path=path, has_read_base=True), is_there=False, since=since
             )
         else:
-            # The version has no place left, but the mover has never seen it, so it must be kept.
+            # The version has no valid path now. Back it up, since the other host never saw it.
             self._orphans.add(version.content_id)
             self.lose(version)
 

@@ -32,7 +32,7 @@ class Contents:
     """Thread-safe access to file data. A read returns bytes of exactly one version, or fails.
 
     Attributes:
-        displaced: the files that another version has displaced, by their content ids.
+        displaced: the backup location and version of each replaced file, by content id.
     """
 
     def __init__(self, endpoint: Endpoint, staging: Staging) -> None:
@@ -167,7 +167,7 @@ class Contents:
     def _read(self, content_id: str, offset: int, size: int) -> bytes:
         with suppress(OSError), self._opened(content_id) as (handle, _):
             return os.pread(handle, size, offset)
-        # The version may have been renamed or preserved during that try.
+        # Retry once, because the file may have been renamed or preserved during the first read.
         with self._opened(content_id) as (handle, _):
             return os.pread(handle, size, offset)
 
@@ -192,7 +192,7 @@ class Contents:
                 raise _StaleError
         try:
             yield handle, version
-            # Any write before the end of our read has changed these numbers.
+            # Check after the read, so that a concurrent write shows up in the size or mtime.
             status, entry = os.fstat(handle), version.entry
             now = status.st_size, status.st_mtime_ns
             if entry and not version.is_snapshot and now != (entry.size, entry.mtime_ns):

@@ -16,7 +16,7 @@ from arignote.ssh.disk.listing import ancestors
 _SETTLE_SECONDS = 0.5
 _MOST_SETTLE_SECONDS = 5.0
 _OF_SQLITE = ("-wal", "-shm", "-journal")
-"""SQLite deletes these itself. One that came back would be replayed into a newer database."""
+"""SQLite deletes these files itself. A restored one would be replayed into a newer database."""
 _ANNOUNCED_SECONDS = 10.0
 """An announcement expires this long after its last use, since the deletion may have failed."""
 
@@ -25,12 +25,12 @@ class Deletions:
     """Tracks which deletions the workers announced. Callers must hold the endpoint's lock.
 
     Args:
-        is_intact: returns whether the mirror and its records still exist.
+        is_intact: returns whether the remote copy and its metadata still exist.
         on_lost: is called once if they do not.
 
     Attributes:
         unsettled: the missing paths that are not reported yet.
-        is_over: whether nothing more may be recorded, since the mirror is lost or closed.
+        is_over: whether recording has stopped, because the remote copy is lost or closed.
     """
 
     def __init__(self, is_intact: Callable[[], bool], on_lost: Callable[[], None]) -> None:
@@ -38,7 +38,7 @@ class Deletions:
         self._announced: dict[str, float] = {}
         """The expiry time of each announcement. A trailing slash covers a directory's contents."""
         self._arrived: set[str] = set()
-        """The files that have come from another host since an announcement of their paths."""
+        """The files that arrived from another host after their deletion was announced."""
         self._settled_at = self._latest = 0.0
         self.unsettled: set[str] = set()
         self.is_over = False
@@ -57,6 +57,7 @@ class Deletions:
 
     def _renew(self, path: str) -> None:
         now = time.monotonic()
+        # Reinsert the path so that the dict stays sorted by expiry time.
         self._announced.pop(path, None)
         while self._announced and self._announced[oldest := next(iter(self._announced))] < now:
             del self._announced[oldest]

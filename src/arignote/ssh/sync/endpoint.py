@@ -36,27 +36,27 @@ from arignote.ssh.worker.placeholders import is_placeholder, properties_in
 class Endpoint:
     """Converts the scanner's results into file changes to report. Callers must hold `lock`.
 
-    A file only becomes a version when it is closed. Until then, the disk counts as having the
-    version before, whose bytes it can no longer give to anybody.
+    A file becomes a new version only when it is closed. Until then, this host is considered to have
+    the previous version, although it can no longer send that version's data.
 
     Args:
-        on_report: is called as soon as `take_report` has something; None if somebody polls that.
-        disk: the number of this disk.
-        journal: a mirror's recovery journal; None on the local host.
-        targets: the directory into which a mirror's placeholders lead.
+        on_report: called as soon as `take_report` has changes to return; None if the owner polls.
+        disk: the number of this copy of the directory (`HOME` for the local one).
+        journal: the recovery journal of a remote copy; None on the local host.
+        targets: the directory that a remote copy's placeholder symlinks point into.
 
     Attributes:
         count: the number of changes so far.
-        changed_at: that number as of each path's latest change.
-        holding: for each content id, the path that last had it here.
+        changed_at: for each path, the value of `count` at its latest change.
+        holding: for each content id (which identifies a file's data), its latest path here.
         unfinished: the files that have changed, and are still open or incomplete.
-        blocked: the open files that keep out another host's version.
-        unsent: a mirror's own versions that have not reached the local directory.
-        lazy: the paths that have a placeholder.
+        blocked: the open files that prevent another host's version from being applied.
+        unsent: the versions written on this remote host that have not reached the local host.
+        lazy: the paths that hold a placeholder symlink for a file that is not downloaded yet.
         hard_linked: files that may be written under another name, for which inotify has no event.
-        modes: how a worker has last opened each file for writing.
-        read: the content id that a worker has last read at each path.
-        overwritten: for each path, the time of the file before the present one.
+        modes: the mode in which a worker last opened each file for writing.
+        read: for each path, the content id of the version that a worker last read.
+        overwritten: for each path, the mtime of the previous version, in nanoseconds.
         deleted_in: for each directory, the time of the last deletion anywhere below it.
     """
 
@@ -155,8 +155,8 @@ class Endpoint:
         """Scan for file changes on this host and record them for the next report.
 
         Args:
-            also: see `Scanner.differences`.
-            snapshots: the files to take as they are, even if they are open.
+            also: paths to check besides those that inotify reported. "" means all paths.
+            snapshots: the files to record in their current state, even if they are open.
         """
         paths = [*also, *snapshots, *self.unsettled]
         if not (paths or self.unfinished or self.blocked or self.lazy) and self.watch.is_quiet():
@@ -166,6 +166,7 @@ class Endpoint:
         self._add_other_names(found)
         self.unfinished &= found.keys()
         olds = {path: identity(self.scanner.get(path)) for path in found}
+        # A rename keeps a file's identity, so this finds the version that a new path came from.
         renamed = {old: self.version_at(path) for path, old in olds.items()}
         moves = self.watch.take_moves()
         unannounced = self._unannounced(found, moves)
@@ -186,7 +187,7 @@ class Endpoint:
         for folder in {parent_of(path)[:-1] for path in found} - {""}:
             self.clock.correct(folder, entry_at(self.root, folder))
         for moved in moves:
-            # A deletion would also act on the versions that are on their way here.
+            # Skip unannounced deletions, which would also delete versions still in transit to here.
             if moved.target or not self.deletions or self.deletions.is_announced(moved.source):
                 self._moves.append(moved._replace(time=moved.time - self.clock.ahead_seconds))
             if not moved.target:
@@ -289,7 +290,7 @@ class Endpoint:
             is_open = is_file and (self.is_open(path) or self.watch.is_incomplete(path))
             if is_file and self._record_lines(path, entry, is_open=is_open and not may_be_open):
                 return
-            # The writer may have finished between our two looks.
+            # Stat again, since the writer may have written more and closed the file after the scan.
             is_moving = is_file and identity(entry_at(self.root, path)) != identity(entry)
             if (is_open or is_moving) and not may_be_open:
                 if self.journal and path not in self.unfinished:
@@ -304,10 +305,10 @@ class Endpoint:
         self.note(change, entry)
         if self.tails:
             self.tails.after_whole(path, change.size)
-            # The lines would reach the broker after this change, which has them or replaces them.
+            # Drop queued log lines. They would arrive after this change, which supersedes them.
             change = change._replace(base=self.tails.withdraw(path, change.base))
         if earlier := self._changes.pop(path, None):
-            # The broker never hears of the version between the two.
+            # Merge with the unreported earlier change, since the broker never sees that version.
             change = change._replace(
                 base=earlier.base,
                 has_read_base=earlier.has_read_base,
@@ -387,7 +388,7 @@ class Endpoint:
     def _adopt_writes(self, found: dict[str, Entry | None]) -> None:
         """Replace each placeholder symlink that native code wrote through with the written file."""
         names = []
-        # Whoever clears the cache may begin with this directory.
+        # Someone who is clearing the cache may have deleted this directory already.
         with suppress(FileNotFoundError):
             names = os.listdir(self.targets) if self.lazy and self.targets else []  # noqa: PTH208
         if not names:

@@ -1,8 +1,8 @@
 """Handle remote workers' lookups of paths that `.arignoteignore` excludes.
 
-An excluded file is never sent, but remote workers may write under excluded paths. Those writes
-come back in place (`reconcile.decide_excluded`), and the local file is backed up first. Excluded
-directories are not scanned, so `Endpoint.discover` learns of each path when a worker uses it.
+An excluded file is never sent, but remote workers may write under excluded paths. Those files are
+copied back to the same path (`reconcile.decide_excluded`) after the local file is backed up.
+Excluded directories are not scanned, so `Endpoint.discover` tracks a path once a worker uses it.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ def _candidates(root: Path, path: str, access: Access) -> Iterator[str]:
     """Yield the existing excluded paths that affect a lookup."""
     whole = root / path
     if path and ignore.excludes_target(whole):
-        # A worker that probes for many missing checkpoints soon stops asking the launcher.
+        # If the path is missing, check its directory now, because a worker that probes for many
+        # missing checkpoints is soon rate-limited.
         yield from [path] if os.path.lexists(whole) else _in(root, parent_of(path), all_kinds=False)
     elif access is Access.LIST:
         # Libraries list the working directory in every run, so only checkpoints count there.

@@ -4,8 +4,8 @@ Three kinds of versions may still exist only on a mirror (a remote host's cached
 conflicts, files that could not be written locally, and incomplete files. Each is backed up to
 `.arignote/aside`, unless the local file at its path is identical.
 
-**Invariant: a mirror only counts as returned if it has reported its last changes and all of them
-have arrived.** Otherwise the next run checks it again (`recovery.py`).
+**Invariant: a mirror counts as fully retrieved only if it has reported its last changes and all of
+them have arrived.** Otherwise the next run checks it again (`recovery.py`).
 """
 
 from __future__ import annotations
@@ -139,6 +139,7 @@ class FinalMerge:
             losers = [loser for loser in broker.losers.values() if loser.disk != HOME]
             losers += self.late
             broker.close("the workers of this run have already exited")
+        # Stop the background downloads first, because the backups below use the same flows.
         self._hosts.beside(session.join_flows)
         others, _ = self._hosts.beside(
             lambda: [*filter(self._differs, [*losers, *stuck, *self.incomplete])]
@@ -172,7 +173,7 @@ class FinalMerge:
             return False
         target = version.entry.target
         if "/arignote/mirrors/" in target and target.endswith(f"/{version.path}"):
-            # `absolute_writes.py` of another run has made this link, through that of our run.
+            # Another run's `absolute_writes.py` created this symlink through one of our symlinks.
             return False
         if not (version.is_file and shown.is_file):
             return version.is_file or not shown.entry or shown.entry.target != version.entry.target
@@ -199,7 +200,7 @@ class FinalMerge:
                     self._keep(file, version)
                 elif displaced := contents.displaced.pop(version.content_id, None):
                     self._keep(displaced[0], version)
-                # A stale version has been overwritten by its own host.
+                # A stale version was overwritten by the host that wrote it, so nothing is lost.
                 elif (
                     problem := problems.get(version.content_id, "the file was deleted")
                 ) != Why.STALE:
@@ -233,7 +234,7 @@ class FinalMerge:
             self._of_user.add(version.path)
         label = self._session.label_of(version.disk)
         self._service.transition.aside.keep(file, f"{label}/{version.path}")
-        # Each host's wandb links to its own logs.
+        # wandb creates symlinks to its logs on every host, which need no warning.
         if not (kind in (_Reason.SYMLINK, _Reason.REFUSED) and is_log(version.path)):
             self._kept[_Reason.INCOMPLETE if version in self.incomplete else kind].add(version.path)
 
@@ -258,7 +259,7 @@ class FinalMerge:
             elif key.startswith(START) and has_succeeded and (has_missed or key in unseen):
                 self._kept[_Reason.MISSED].add(old.path)
             elif key.startswith(START) and has_succeeded:
-                # A run that succeeds has meant to overwrite what it found. After a failure, the
+                # Assume that a successful run overwrote the file on purpose. After a failure, the
                 # older file may be the last good one.
                 transition.delete_displaced(key)
             else:
@@ -280,7 +281,7 @@ class FinalMerge:
         """Record checkpoint shards whose newest version never arrived, for the next run."""
         broker, names = self._broker, self._session.names
         lagging = {v.path: (names[v.disk], int(1e9 * v.time)) for v in versions if v.is_file}
-        # We may not even have heard of a lost host's last save.
+        # A lost host may have saved shards that it never reported, so infer them from our shards.
         for path, before_ns in list(broker.home.overwritten.items()) if self._unheard else ():
             new = broker.home.version_at(path)
             for disk in self._unheard - {new.disk}:
@@ -290,7 +291,7 @@ class FinalMerge:
                     old = broker.home.version_at(other)
                     if not (old.entry and new.entry):
                         continue
-                    # Of an earlier run's files, we only know that shards are saved together.
+                    # An earlier run's file has no known writer, so match shards by similar mtimes.
                     gap_ns = abs(old.entry.mtime_ns - before_ns)
                     is_its = old.disk == disk or (not old.time and gap_ns < _ONE_SAVE_NS)
                     if is_its and shards.is_nearer(
@@ -328,7 +329,7 @@ class FinalMerge:
         head = self._broker.heads.get(path)
         is_of_workers = head is not None and head.by_worker and path not in self._of_user
         is_usual = is_of_workers and _OF_EACH_WORKER.fullmatch(path) is not None
-        # A shell does not tell us that it belongs to a worker, so any writer of a log counts.
+        # Writes by a worker's shell are not marked `by_worker`, so accept any writer for logs.
         return (
             is_usual
             or listing.is_console_output(path)

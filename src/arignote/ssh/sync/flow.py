@@ -1,7 +1,8 @@
 """Transfer changed files between hosts: stage their data, then rename them into place.
 
-Each mirror (a remote host's cached copy) has one flow to the local host and one from it. It only
-gets what the local host already has, so losing a host never loses a file that another has seen.
+Each mirror (a remote host's cached copy) has one flow to the local host and one from it. A mirror
+only receives files that the local host already has, so losing a host never loses a file that
+another host has seen. A *head* is the current version of a path (see `broker.py`).
 """
 
 from __future__ import annotations
@@ -22,9 +23,9 @@ from arignote.ssh.sync.broker import Broker, Task
 from arignote.ssh.sync.unknown import is_unknown
 
 _SMALL_BYTES = 1 << 16
-"""Sending so many bytes is quicker than asking whether the other disk has them."""
+"""Up to this size, sending the data is faster than asking whether the target already has it."""
 _RETRY_SECONDS: dict[Problem, float] = {Why.LATER: 0.02, Why.OPEN: math.inf}
-"""Retry delays. A disk reports when an open file is closed. Others use `_FAILED_SECONDS`."""
+"""Retry delays; the default is `_FAILED_SECONDS`. An open file is retried when it is closed."""
 _EARLY_BYTES = 1 << 22
 _FAILED_SECONDS = 2.0
 _MOST_PAUSE_SECONDS = 1.0
@@ -54,7 +55,7 @@ class Flow:
             self._source.read, self._target.stage, count, lambda: broker.waiters > 0
         )
         self.staged: dict[str, str] = {}
-        """The path of each content id that is on its way."""
+        """The path of each file version that is being transferred, by content id."""
 
     @property
     def is_busy(self) -> bool:
@@ -102,7 +103,7 @@ class Flow:
 
     def is_equal(self, new: str, old: str, size: int) -> bool:
         """Return whether the first `size` bytes match between a source file and a target file."""
-        # Most files that differ do so early, which spares both disks the whole hash.
+        # Hash a short prefix first, because most files that differ do so near the start.
         for length in sorted({min(size, _EARLY_BYTES), size}):
             with ThreadPoolExecutor(1) as pool:
                 theirs = pool.submit(self._source.digest, new, length)
@@ -127,7 +128,7 @@ class Flow:
                 now = time.monotonic()
                 soonest = min((task.retry_at for task in ours.values()), default=math.inf)
                 if soonest <= now:
-                    # Tasks that were put off together also return together.
+                    # Retry all postponed tasks in one batch, even if some are not due yet.
                     due = (
                         p for p, t in ours.items() if t.retry_at <= now or t.problem == Why.LATER
                     )
@@ -137,7 +138,7 @@ class Flow:
 
     def _is_ours(self, path: str) -> bool:
         if self._to == HOME:
-            # Each task needs a flow, even if its bytes are at home already.
+            # Every task needs a flow, so the first remote host's flow also takes local versions.
             return max(self._broker.heads[path].disk, HOME + 1) == self._from
         return path not in self._broker.tasks[HOME]
 
@@ -166,7 +167,7 @@ class Flow:
         failed = {
             head.path: problems[head.content_id] for head in files if head.content_id in problems
         }
-        # The local directory decides and changes under one lock, so its `kept` is never outdated.
+        # For the local directory, hold the lock throughout so that `kept` cannot become outdated.
         with self._broker.changed if self._to == HOME else nullcontext():
             done = self._rename(batch, failed)
             arrivals = [(head, self._broker.home.scanner.get(head.path)) for head in done]
@@ -183,7 +184,8 @@ class Flow:
                 return []
             changes, keys = [], set()
             for path, (head, _) in batch.items():
-                # A file that changes all the time would never arrive if only its head could.
+                # Accept an outdated version from the same writer as the current one. Otherwise a
+                # file that changes constantly would never arrive.
                 now = broker.heads[path] if path in self._tasks else Change(path, disk=-1)
                 holds = now is head or (now.disk == head.disk and now.is_file and head.is_file)
                 if not holds or (head.is_file and head.content_id in keys):
@@ -206,7 +208,7 @@ class Flow:
         """Adapt a change for a remote host, giving it the local file's metadata."""
         home = self._broker.home
         if head.entry and self._is_excluded(head):
-            # The mirror cannot get this version, and its workers must not read the previous one.
+            # Send a deletion: this version is excluded, and workers must not read the previous one.
             return Change(head.path, disk=head.disk, barriers=head.barriers)
         if self._broker.unknown.is_deferred(self._to, head.path):
             head = head._replace(is_lazy=True, is_deferred=True)
@@ -219,6 +221,8 @@ class Flow:
             for path, (head, task) in batch.items():
                 why, current = problems.get(path, ""), self._tasks.get(path)
                 if current is not task:
+                    # A newer task replaced this one. Barriers that only needed this version can now
+                    # return.
                     if current and not why:
                         current.since = task.number + 1
                 elif why == Why.OBSTRUCTED and self._to == HOME:
@@ -228,7 +232,8 @@ class Flow:
                 elif self._must_defer(head, why):
                     self._broker.defer(self._to, path, str(why))
                 else:
-                    # The user may just have renamed the version's directory, or have deleted ours.
+                    # Tolerate one failure, since the user may have just renamed or deleted a
+                    # directory.
                     task.failures += 0 if why in (Why.LATER, Why.OPEN) else 1
                     task.problem = why if why == Why.OPEN or task.failures > 1 else Why.LATER
                     task.retry_at = now + _RETRY_SECONDS.get(task.problem, _FAILED_SECONDS)
@@ -244,7 +249,8 @@ class Flow:
 def _held_back(changes: Sequence[Change], failed: dict[Change, Problem]) -> dict[str, Problem]:
     """Return the changes that must be postponed because a large file has not arrived.
 
-    Older checkpoints stay until it is here. After an error, so does a marker that names it.
+    Deletions wait, so that older checkpoints survive until the new one is here. After an error,
+    later writes wait too, since they may include a marker file that points to the new checkpoint.
     """
     large = [head for head, why in failed.items() if head.size >= LARGE_BYTES and why != Why.OPEN]
     if not large:

@@ -58,11 +58,11 @@ class ForWorkers(FolderRequests):
     """Handles workers' requests for one synced directory, using one thread per worker thread.
 
     Args:
-        ranks: the workers that use this disk.
+        ranks: the workers that use this copy of the directory.
         key: identifies the directory.
         scope: the part of the directory that we may share.
-        theirs: in a mirror, the launcher's tree.
-        has_missed: in the local directory, see `OfRun`.
+        theirs: on a remote host, the listing of the local host's directory; otherwise None.
+        has_missed: on the local host, `OfRun.has_missed`; otherwise None.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class ForWorkers(FolderRequests):
         self._launcher, self._key, self._theirs = service.launcher, key, theirs
         self._scope, self._has_missed = scope, has_missed
         self._asked: set[str] = set()
-        """The paths in siblings for which the launcher has been asked. It then follows them."""
+        """The paths next to a path argument (`siblings.py`) that were already requested."""
         self._claimed: set[str] = set()
         self._entered: Counter[int] = Counter()
         self._budgets: dict[tuple[Access, str], _Budget] = defaultdict(_Budget)
@@ -90,7 +90,7 @@ class ForWorkers(FolderRequests):
         if rank not in self._ranks:
             return True  # Its host only shares another directory with this one.
         service, endpoint = self._service, self._endpoint
-        # The run goes on, so no worker has failed while it wrote these files.
+        # Reaching a barrier shows that these files were not left incomplete by a failed worker.
         endpoint.watch.incomplete.clear()
         if mapped or not service.is_idle():
             self._publish_all(mapped)
@@ -124,13 +124,13 @@ class ForWorkers(FolderRequests):
         """Wait for other hosts' changes to `path`. Return False if the check was skipped.
 
         Args:
-            insists: whether to ask even if the budget is spent.
+            insists: whether to ask the launcher even if the rate limit is reached.
         """
         endpoint, insists = self._endpoint, insists or self._may_be_hidden(path, access)
-        # A read that would succeed without us must not spend the budget of those that have failed.
+        # Limit each kind of access separately, so successful reads cannot starve failed ones.
         budget = self._budgets[access, path.rpartition("/")[0].split("/")[0]]
         access = Access.READ if access is Access.CHECK else access
-        # A cache has no changes, but the launcher names a file that a worker misses in one.
+        # Caches are not synced, but ask anyway so that the launcher can report the missing file.
         may_ask = (is_plain(path) or not path or access is Access.READ) and (
             insists or budget.allows()
         )
@@ -140,7 +140,7 @@ class ForWorkers(FolderRequests):
             if path in endpoint.unsettled:
                 self._service.settle_deletions()
             is_in_vain = not (self._launcher.catch_up(path, access) or insists)
-            # Until the answer is here, a second worker must insist too.
+            # Record this only after the reply, so that concurrent lookups also bypass the limit.
             if self._scope.sibling_of(path):
                 self._asked.add(path)
         if access is Access.READ:
@@ -148,7 +148,8 @@ class ForWorkers(FolderRequests):
                 version = endpoint.version_at(path)
                 if version.time and endpoint.read.get(path) != version.content_id:
                     endpoint.read[path] = version.content_id
-                    # This version has arrived by itself, but the next one may not.
+                    # A new version from another host means that checks are useful, so charge
+                    # nothing.
                     is_in_vain &= version.disk == endpoint.disk
         if is_in_vain:
             budget.spend(time.monotonic() - begun)
@@ -171,7 +172,8 @@ class ForWorkers(FolderRequests):
             endpoint.discover(path)
             old, is_unsent = endpoint.current(path), path in endpoint.unsent
         if keeps and path in endpoint.unsettled:
-            # The few new bytes must not replace the whole file in the local directory.
+            # The file was deleted unannounced. Wait until that is resolved, or the few appended
+            # bytes would replace the whole file on the local host.
             self._service.settle_deletions()
             self._flush(path)
         if is_unsent and keeps:
@@ -197,8 +199,8 @@ class ForWorkers(FolderRequests):
         Returns whether the worker must call `after_move`.
 
         Args:
-            target: the new name, which is empty outside the directory; None for a deletion.
-            or_below: whether what lies in a directory goes too.
+            target: the new path, "" if it is outside the directory, or None for a deletion.
+            or_below: whether the operation also applies to a directory's contents.
         """
         endpoint = self._endpoint
         if not is_plain(path):
@@ -213,7 +215,7 @@ class ForWorkers(FolderRequests):
         with endpoint.lock:
             for name in filter(None, (path, target)):
                 endpoint.discover(name)
-            # A host that saves under a temporary name and then renames the file pays nothing.
+            # Fast path for the common pattern of writing a temporary file and then renaming it.
             is_temporary = endpoint.modes.pop(path, "")[:1] in ("w", "x") and target
             is_known = is_temporary and path not in endpoint.lazy
             old = endpoint.version_at(path) if is_known else endpoint.current(path)
@@ -231,11 +233,11 @@ class ForWorkers(FolderRequests):
         if is_leaving and target is not None:
             self.fetch(path, waits=True)
         if is_leaving and (is_folder or old.size >= LARGE_BYTES):
-            # The newer checkpoint must be in the local directory before an older one goes.
+            # The newer checkpoint must reach the local host before an older one is deleted.
             self._service.publish()
             if endpoint.disk == HOME or endpoint.unsent:
                 self._launcher.flush(None)
-        # This comes after the waits, which may be longer than an announcement lasts.
+        # Announce the deletion last, because an announcement could expire during the waits above.
         with endpoint.lock:
             if target:
                 self._withdraw(target)
@@ -313,7 +315,7 @@ class ForWorkers(FolderRequests):
     def _publish_all(self, mapped: list[str]) -> None:
         service, endpoint = self._service, self._endpoint
         for path in mapped:
-            # Only after this does the next write through the mapping renew the file's time.
+            # Flush first, or later writes through the memory map would not update the mtime.
             with suppress(OSError), (endpoint.root / path).open("rb") as file:
                 os.fdatasync(file)
         service.publish(
@@ -326,8 +328,8 @@ class ForWorkers(FolderRequests):
     def _before_replacing(self, old: Change, *, in_place: bool) -> None:
         """Keep a large file's old version readable so that its ongoing transfer can finish.
 
-        The worker must not wait for it. Its peers would overwrite their shards meanwhile, and a
-        stop at that time would leave shards of two saves.
+        The worker must not block on the transfer. Other workers would overwrite their shards in the
+        meantime, and an interruption would then leave shards from two different saves.
         """
         if old.size >= LARGE_BYTES and self._launcher.is_under_way(old.content_id):
             self._service.contents.preserve(old.content_id, copies=in_place)
@@ -346,8 +348,8 @@ class ForWorkers(FolderRequests):
     def has_raced(self, path: str, or_below: bool) -> bool:
         """Return whether another host changed `path` since the last barrier, and clear the record.
 
-        A script may do the same on each host, such as delete a checkpoint. That must not fail on
-        the host that comes second.
+        A script may run the same operation on every host, such as deleting a checkpoint. It must
+        not fail on the host that runs it second.
         """
         with self._endpoint.lock:
             arrived = self._service.transition.arrived

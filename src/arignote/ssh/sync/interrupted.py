@@ -24,7 +24,7 @@ class InterruptedRuns:
     """Recovers the output of earlier interrupted runs in the working directory `root`.
 
     Attributes:
-        saves: the checkpoints that the Trainer had begun in those runs that have left files.
+        saves: the checkpoints that the Trainer had started to save in runs with leftover files.
     """
 
     def __init__(self, hosts: Hosts, console: Console, root: Path) -> None:
@@ -35,11 +35,11 @@ class InterruptedRuns:
         """Copy the files that interrupted runs left on remote hosts back to the local host.
 
         Raises:
-            UserError: a mirror is out of reach, and may have a newer shard than this host.
+            UserError: a remote copy is unreachable and may have a newer shard than the local host.
         """
         for note in interrupted_runs(self._root):
             begun: list[str] = []
-            # The files of a copied directory's run belong into the original.
+            # If our directory is a copy of the run's directory, its files belong in the original.
             found = {
                 index: Reopened.ABSENT if note.twin() else self._fetch(note, mirror, begun)
                 for index, mirror in enumerate(note.mirrors)
@@ -48,13 +48,13 @@ class InterruptedRuns:
                 self._note_saves(note.mirrors, begun)
             lacking = [note.mirrors[index] for index in found if found[index] is Reopened.ABSENT]
             note.save(lacking)
-            # `shards.check` will refuse for these hosts, and it knows more.
+            # Skip the hosts for which `shards.check` will raise a more specific error.
             known = {host for _, host, _ in shards.lagging_in(self._root)}
             for mirror in (m for m in lacking if m.ranks and m.host not in known):
                 self._check_shards(note, mirror)
-            # If its host is here and has lost the mirror, there is nothing to wait for.
+            # Forget a copy whose host is connected but no longer has it.
             awaited = (mirror for mirror in lacking if mirror.host not in self._hosts.by_name)
-            # Later shards are not that run's.
+            # Clear the ranks, so that shards from later runs are not attributed to that run.
             note.save([mirror._replace(ranks=[]) for mirror in awaited])
 
     def _original(self, mirror: Noted) -> Original:
@@ -65,7 +65,7 @@ class InterruptedRuns:
         remote = (connection for connection in self._hosts.connections if connection.is_remote)
         for connection in sorted(remote, key=lambda connection: connection.name != mirror.host):
             if (found := self._fetch_from(connection, note, mirror, begun)) is Reopened.TAKEN:
-                # That run has brought the files to the directory that had the old name.
+                # Another run already fetched the files, into the directory at the old path.
                 return found if mirror.root or note.working == self._root else Reopened.ABSENT
             if found is not Reopened.ABSENT:
                 return found

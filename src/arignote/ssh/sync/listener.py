@@ -49,6 +49,7 @@ class WorkerSocket:
                 if error.errno in (errno.EINVAL, errno.EBADF):
                     return
                 raise
+            # Abstract sockets have no file permissions, so check that the peer is the same user.
             peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
             if _CREDENTIALS.unpack(peer)[1] == os.geteuid():
                 threading.Thread(target=self._serve, args=[connection], daemon=True).start()
@@ -61,7 +62,8 @@ class WorkerSocket:
             for line in filter(lambda line: line.endswith(b"\n"), requests):
                 fields, data = parse(line)
                 if len(fields) == 2:
-                    # This is the form of 0.8.0 and earlier, and so is the answer.
+                    # Workers of version 0.8.0 and earlier send two fields and expect this error
+                    # format.
                     connection.sendall(encode({"error": _OTHER_VERSION}))
                     continue
                 name, arguments, options = fields

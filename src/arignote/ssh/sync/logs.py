@@ -53,7 +53,7 @@ class Logs:
             return False
         if not ends_with_line(self._home.root / path):
             return True
-        # The search through all processes is too slow for each line.
+        # Cache the result, since searching all processes for every line is too slow.
         if self._writers.get(path, (0.0,))[0] < time.monotonic():
             found = has_writer_without_append(self._home.root / path)
             self._writers[path] = time.monotonic() + _RECHECK_SECONDS, found
@@ -75,7 +75,7 @@ class Logs:
         if is_excluded and lines.starts_anew and head.content_id.startswith(START):
             was_equal = path not in home.unfinished
         try:
-            # Workers that all empty one log at their start must not erase each other's lines.
+            # If all workers truncate one log at startup, they must not erase each other's lines.
             if lines.starts_anew and was_equal and is_later(version, head):
                 self._transition.apply([Change(path)], home.count, self._broker.kept())
             if not self._transition.make_parents(path):
@@ -85,7 +85,7 @@ class Logs:
             return False
         entry = entry_at(home.root, path)
         if was_equal and entry and entry.size == lines.offset + len(lines.data) == version.size:
-            # Both disks have the same file, so it does not need to be sent back.
+            # Both hosts now have the same file, so it does not need to be sent back.
             is_ours = home.version_at(path).entry is None or head.by_worker
             home.note(version._replace(entry=entry, by_worker=is_ours), entry)
             self._broker.set_head(version._replace(entry=entry), [HOME, version.disk])

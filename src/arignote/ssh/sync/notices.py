@@ -26,12 +26,12 @@ class Notices:
     """Prints file synchronization messages, each at most once.
 
     Args:
-        names: the name of each disk.
-        first: the disk of worker 0.
-        prefix: see `Original.prefix`.
+        names: the host name for each disk (a numbered copy of the directory).
+        first: the disk that rank 0 uses.
+        prefix: prepended to relative paths in messages (see `Original.prefix`).
 
     Attributes:
-        missed: the paths that a worker has asked for, and that stay on their hosts.
+        missed: the paths that a worker requested but that are never copied between hosts.
     """
 
     def __init__(

@@ -1,14 +1,15 @@
 """Resolve conflicts between file versions from different hosts. This module does no I/O.
 
-The *head* of a path is what one shared disk would have there. All disks move toward the heads.
+The *head* of a path is the version that a shared file system would have there. Every *disk* (a
+host's copy of the directory) converges to the heads. A change's *base* is the version it replaced.
 
-**Invariant: a closed version is only given up for a change whose host had that version.** Any other
-version that does not stay the head is a *loser*. Its bytes are kept until the run ends, and then
-lie in `.arignote/aside`. A loser only goes earlier if its own host writes the path again, or if the
-path is deleted, because one disk would then have neither version.
+**Invariant: a closed version is only discarded for a change made by a host that had that version.**
+Any other version that does not remain the head is a *loser*. Its data is kept until the run ends,
+and is then backed up to `.arignote/aside`. A loser is dropped earlier only if its host rewrites the
+path or the path is deleted, since a shared file system would then have neither version.
 
-Of concurrent writes, the user's wins, and then that of the lowest rank. Otherwise the later does.
-So clocks may choose between two versions, but a wrong clock never destroys one.
+Among concurrent writes, the user's wins, followed by the lowest rank's. Otherwise the later write
+wins. Clocks can thus decide between two versions, but a wrong clock never destroys one.
 """
 
 from __future__ import annotations
@@ -38,22 +39,22 @@ class Outcome(Enum):
 def decide(head: Change, change: Change, ranks: Sequence[int]) -> Outcome:
     """Resolve `change` against the current version `head`. `ranks` has each disk's lowest rank."""
     if head.entry is None:
-        # Nothing can be lost. Whether a deletion has come after this write is up to `precedes`.
+        # Nothing can be lost. `precedes` decides whether a deletion came after this write.
         return Outcome.FOLLOWS
     if head.content_id == change.content_id or (head.content_id == FOLDER and not change.entry):
         # Both hosts made the same change, or a directory is removed, which only works if empty.
         return Outcome.FOLLOWS
     if head.is_private and not head.by_worker and change.disk != head.disk:
-        # No other host has seen the user's secret, whatever base it names.
+        # No other host has seen the user's private file, whatever base the change claims.
         return Outcome.LOSES
     if change.base == head.content_id and (not change.entry or is_later(change, head)):
-        # The host had the head and has replaced or removed it, just as on one disk.
+        # The host had the current version and replaced or deleted it, so there is no conflict.
         return Outcome.FOLLOWS
     if not change.entry:
-        # The host has removed some other version, so the invariant protects the head.
+        # The host deleted a different version, so the invariant protects the current one.
         return Outcome.LOSES
 
-    # The writes are concurrent. On one disk chance would decide, and we choose alike in every run.
+    # The writes are concurrent. Either could win, so choose the same way in every run.
     def priority(version: Change) -> int:
         return ranks[version.disk] if version.by_worker else -1
 
@@ -63,8 +64,8 @@ def decide(head: Change, change: Change, ranks: Sequence[int]) -> Outcome:
 def decide_excluded(head: Change, change: Change, ranks: Sequence[int]) -> Outcome:
     """Like `decide`, for a remote change to a path that `.arignoteignore` excludes.
 
-    The remote host never had the head, but a complete new file still replaces it, as it would on
-    one disk. Otherwise a checkpoint would mix old shards with new ones.
+    The remote host never had the current version, but a complete new file still replaces it, as on
+    a shared file system. Otherwise a checkpoint would mix old shards with new ones.
     """
     if not (head.entry and change.entry) or FOLDER in (head.content_id, change.content_id):
         return decide(head, change, ranks)
@@ -95,9 +96,10 @@ def is_later(change: Change, head: Change) -> bool:
 def precedes(version: Change, move: Move) -> bool:
     """Return whether a worker wrote `version` clearly before the rename or deletion `move`.
 
-    In doubt it does not, so a later write survives. A worker first waits for the files under way,
-    so this is for the user and other programs. A deletion makes a loser of the version: for all
-    we know, it is the second half of the user's `mv` to another disk.
+    If the order is unclear, return False so that a later write survives. Workers wait for files in
+    transit before a move, so this matters for moves by the user or other programs. After a
+    deletion, the version is backed up, because the deletion may be part of an `mv` to another file
+    system.
     """
     made_at = max(version.time, version.placed_at)
     return version.by_worker and made_at < move.time - _CLOCK_ERROR_SECONDS

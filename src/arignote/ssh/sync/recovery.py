@@ -83,7 +83,7 @@ def _submit(
         session.siblings.show(version.path)
         now = broker.home.version_at(version.path)
         paths.append(session.original.prefix + version.path)
-        # The user may have edited the file since, or have deleted its directory to begin anew.
+        # The user may since have edited the file, or deleted its directory to start over.
         is_unchanged = any(is_same(now.entry or ABSENT, base) for base in bases)
         if broker.home.excludes(version.path):
             # The mirror never had the local file, so only its time shows whether it is older.
@@ -92,8 +92,8 @@ def _submit(
             broker.home.discover(folder)
         has_folder = not folder or broker.home.version_at(folder).entry
         if state is WriteState.OPEN or (state is WriteState.UNKNOWN and now.entry):
-            # A file that may be cut off must not replace a whole one. If we cannot tell, and its
-            # place is free, it destroys nothing there.
+            # A possibly truncated file must not replace a complete one. A file in an unknown state
+            # can still be restored below if no local file exists at its path.
             merge.incomplete.append(version)
         elif is_unchanged and has_folder:
             changes.append(version._replace(base=now.content_id, has_read_base=True))

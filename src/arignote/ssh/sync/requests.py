@@ -39,11 +39,12 @@ class OfRun:
     """State that is shared by all synced directories of a run.
 
     Attributes:
-        order: see `Launcher.order`.
-        most_gb: the limit for each directory's files of unknown origin, and for each sibling.
+        order: sorts a directory's names in the local listing order (see `Launcher.order`).
+        most_gb: the size limit for each directory's new files that no worker wrote, and for each
+            path that is synced because its name starts with a path argument.
         has_missed: is set once a worker could not get a file, or one of its writes has been
             rejected. The workers may have started from scratch, so overwritten files are backed up.
-        cycles: a barrier waits for all of them at once.
+        cycles: the sync state of every directory. A barrier waits for all of them.
     """
 
     order: Callable[[str, str, list[str]], list[str]]
@@ -58,9 +59,9 @@ class Cycle:
 
     Attributes:
         contents: the file data of the local directory.
-        flows: by their source and target.
-        scans: whether a barrier must look at all of the user's files.
-        owners: for each lock file, the disk on which it was last taken, and when.
+        flows: the file transfers, keyed by source and target disk (a copy of the directory).
+        scans: whether every barrier must rescan the whole local directory.
+        owners: for each lock file, the disk on which it was last acquired, and when.
     """
 
     broker: Broker
@@ -130,8 +131,8 @@ class Requests(Launcher):
         return seconds
 
     def barrier(self) -> float:
-        # Each worker asks after torch's own barrier, and all wait for the same files. So none of
-        # them waits for another in a collective meanwhile.
+        # Every worker calls this after torch's barrier and waits for the same files on all hosts.
+        # No worker therefore runs ahead and times out in the next collective.
         for cycle in self._cycle.run.cycles:
             if not cycle.is_idle():
                 cycle.waits.wait(range(len(cycle.disks)), lambda _: True)
@@ -188,7 +189,8 @@ class Requests(Launcher):
             claimed = siblings.claim(path)
         elif self._disk != HOME:
             siblings.show(path)
-        # The write must know the version that it replaces, and later lookups no longer insist.
+        # Wait now, because the write must know the version that it replaces, and later lookups of a
+        # claimed path may be skipped by the rate limit.
         below = tuple(f"{top}/" for top in claimed)
         self._wait([self._disk], lambda p: f"{path}/".startswith(f"{p}/") or p.startswith(below))
         return claimed
@@ -215,7 +217,7 @@ class Requests(Launcher):
                 problem = self._deliver(version, seen)
             if not problem:
                 self._cycle.siblings.note_sent(disk, version)
-            # An outage during one try says nothing about the file.
+            # Cap each attempt's time, so that a network outage does not count as a stuck file.
             waited += min(time.monotonic() - begun, LONG_SECONDS) + _RETRY_SECONDS
             if problem not in (Why.STALE, Why.LATER) or waited > STUCK_SECONDS:
                 return "" if problem == Why.OPEN else with_advice(str(problem))
@@ -249,6 +251,7 @@ class Requests(Launcher):
                     )
                 return False
             cycle.owners[path] = disk, time.monotonic()
+        # Wait for the files that the previous owner wrote while it held the lock.
         if owner != disk:
             self.catch_up("", Access.MOVE)
         return True

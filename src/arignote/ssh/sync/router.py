@@ -14,8 +14,8 @@ class Router(Workers):
     """Dispatches requests by directory, and combines all directories' waits at a barrier.
 
     Args:
-        first: answers for the working directory, and for all that concerns no single directory.
-        outside: answer for the other directories, by their keys. They may include `first`.
+        first: handles the working directory, and requests that are not about one directory.
+        outside: the handlers of the other directories, by key. They may include `first`.
     """
 
     def __init__(self, first: FolderRequests, outside: Mapping[str, ForWorkers]) -> None:

@@ -31,8 +31,8 @@ class Scanner:
     """Tracks the file metadata of the directory that `watch` monitors, starting from `tree`.
 
     Args:
-        scope: no other path ever gets an entry, and so none can reach another host.
-        followed: the inodes of the links for which the tree has their targets.
+        scope: the paths to track. Other paths get no entry, so they never reach another host.
+        followed: the inode of each symlink whose target's contents are listed in `tree`.
     """
 
     def __init__(
@@ -72,21 +72,22 @@ class Scanner:
         """Return the current metadata of each path that has changed (None if it was deleted).
 
         Args:
-            also: the paths to look at besides those that inotify names. An empty one means all.
-            written: more such paths, which differ even if only their ctime does.
+            also: paths to check besides those that inotify reported. "" means all paths.
+            written: more paths to check, which count as changed even if only their ctime differs.
         """
         events = dict.fromkeys(also, False) | self.watch.take() | dict.fromkeys(written, True)
         if not events:
             return {}
         for _ in range(_MOST_LOOKS):
             found = self._look_at(events, events)
-            # A rename during our look must not seem to be a deletion.
+            # If a path is missing, rescan with any new events, so a rename is not seen as a
+            # deletion.
             if all(found.values()) or not (more := self.watch.take()):
                 break
             events |= {path: wrote or events.get(path, False) for path, wrote in more.items()}
         else:
             found = self._look_at(events, events)
-        # A further write within the same tick of the clock would leave a file's time unchanged.
+        # Wait for the next clock tick, since another write in this tick would not change the mtime.
         now = file_time_ns()
         fresh = {p: e.ctime_ns for p, e in found.items() if e and e.type == Type.FILE}
         if fresh := {p: t for p, t in fresh.items() if 0 <= t - now < _MOST_TICK_NS}:

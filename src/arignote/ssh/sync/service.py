@@ -30,7 +30,7 @@ class Service(Disk):
     """Publishes one host's file changes and applies those from other hosts. Thread-safe.
 
     Args:
-        unfinished: a mirror's marker file, removed once the local host has all of its files.
+        unfinished: a remote copy's marker file, removed once the local host has all of its files.
 
     Attributes:
         open_at_barrier: the files that were still being written at the last barrier.
@@ -94,16 +94,18 @@ class Service(Disk):
         while not self._is_over.is_set():
             watch.has_events.clear()
             begun = time.thread_time()
-            # The next barrier fails with the same error, and a lost launcher ends this process.
+            # Ignore errors: the next barrier raises them, and losing the launcher ends this
+            # process.
             with suppress(OSError):
                 self.publish([""] if watch.why_unwatched else [])
-            # So the scans take at most a tenth of a core.
+            # Pause so that scanning uses at most 10% of a core.
             self._is_over.wait(9 * (time.thread_time() - begun))
             watch.has_events.wait(_IDLE_SECONDS)
 
     def publish(self, also: Iterable[str] = (), snapshots: Collection[str] = ()) -> None:
         """Send all file changes so far to the launcher. Arguments are as in `Endpoint.refresh`."""
         endpoint, has_more = self.endpoint, True
+        # Hold this lock while sending, so that reports reach the launcher in order.
         with self._publishing:
             self.absolute.adopt()
             while has_more:
@@ -144,8 +146,8 @@ class Service(Disk):
         """Report pending changes because a worker needs `path`. Return whether it exists here.
 
         Args:
-            reads: whether it opens the file. It then also gets a log, or a file that has stayed
-                open across a barrier, as that is now.
+            reads: whether the worker opens the file. If so, a log or a file that stayed open across
+                a barrier is sent in its current state.
         """
         takes_open = reads and (is_log(path) or path in self.open_at_barrier)
         self.publish(
@@ -162,7 +164,7 @@ class Service(Disk):
             ]
             # A log changes constantly, so after its first lines it is only sent when it is read.
             texts = [path for path in texts if not (is_log(path) and endpoint.scanner.get(path))]
-        # An empty one is probably about to be written.
+        # Skip empty files, which are probably about to be written.
         filled = (path for path in texts if (entry := entry_at(endpoint.root, path)) and entry.size)
         return [path for path in filled if ends_with_line(endpoint.root / path)]
 
@@ -176,7 +178,7 @@ class Service(Disk):
             self.contents.staging.close()
             self.endpoint.journal = None
             if self.endpoint.deletions:
-                # The next transfer removes files, which a late thread must not take for a loss.
+                # The next upload deletes files, which a late thread must not see as a lost copy.
                 self.endpoint.deletions.is_over = True
             self.endpoint.lock.release()
         self.absolute.close()
@@ -208,7 +210,8 @@ class Service(Disk):
         self.settle_deletions()
         with endpoint.lock:
             whole = [path for path in endpoint.unfinished if has_succeeded or is_log(path)]
-            # A table that grows by lines is worth having, unless it would replace a whole one.
+            # Also keep open text files that end with a full line, unless they replace a closed
+            # file.
             olds = map(endpoint.version_at, self.open_texts())
             whole += [old.path for old in olds if old.is_snapshot or not old.entry]
         self.publish((), set(whole))

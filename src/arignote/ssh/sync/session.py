@@ -35,8 +35,8 @@ class Session:
     """Synchronizes one local directory with its remote copies until `close` is called.
 
     Args:
-        scanner: follows the local directory.
-        ranks: the workers of each disk by its name, beginning with the local directory.
+        scanner: detects changes in the local directory.
+        ranks: the ranks that use each copy of the directory, by host name, local copy first.
         lazy: the checkpoints of the local directory.
 
     Attributes:
@@ -103,7 +103,7 @@ class Session:
         for disk in range(HOME + 1, len(self.disks)):
             self._start(self.flows[HOME, disk].run)
         self._start(self._traffic.run)
-        # What the user has changed during the first copy must be there before a worker starts.
+        # Changes that the user made during the initial upload must arrive before workers start.
         self.service.publish([""] if self.broker.home.watch.why_unwatched else [])
         # The first barrier reports a file that cannot arrive.
         with suppress(OSError):

@@ -33,8 +33,8 @@ class SessionSet:
 
     Args:
         ranks: the workers of each host.
-        own: the user's paths of the directories that some host has itself.
-        has_missed: see `OfRun`.
+        own: the local paths of directories for which some host uses its existing files.
+        has_missed: set once a worker could not get a file; see `OfRun`.
     """
 
     def __init__(
@@ -144,7 +144,7 @@ class SessionSet:
         self._listener.close()
 
     def _session_for(self, copies: MirrorSet) -> Session:
-        # A host that has an outside path itself takes no part.
+        # A remote host that uses its own files for an outside path does not sync that path.
         is_working = copies.original.key == WORKING
         here = [
             name
@@ -162,7 +162,7 @@ class SessionSet:
         scanner = Scanner(copies.watch, copies.tree, scope, copies.listed.followed)
         session = Session(self._hosts, copies.original, scanner, ranks, copies.lazy, self._of_run)
         session.broker.home.hard_linked.update(copies.listed.hard_linked)
-        # The workers of a host that mounts an outside directory tell us of no barrier.
+        # Workers on a host that mounts an outside directory report no barriers for it, so rescan.
         session.cycle.scans = copies.is_mounted and not is_working
         return session
 

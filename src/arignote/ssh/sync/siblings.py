@@ -1,13 +1,13 @@
 """Sync on demand the files whose names start with a path argument, such as `run.json` for `run`.
 
 Scripts add suffixes to output paths, but a *sibling* such as `run notes.txt` may be private. So
-the launcher's scanner begins without any sibling, whether or not the path exists, and only learns:
+the launcher's scanner starts with no siblings, and only adds one in these cases:
 
-    a worker's Python writes in one     it counts as named from then on (`claim`)
+    a worker's Python writes to one     it is synced like a path argument from then on (`claim`)
     another host looks for a path       that host gets a placeholder (`answer`), and may fetch it
-    another host has written a path     it comes back (`take`)
+    another host has written a path     it is copied back to the local host (`take`)
 
-A file that the scanner learns of counts as having been there since the start.
+A file that is added to the scanner this way is treated as if it had existed from the start.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Siblings:
     """Shares files whose names start with a path argument (siblings) on demand. Thread-safe.
 
     Attributes:
-        unseen: the content ids of the user's files that a host has replaced without knowing them.
+        unseen: the content ids of the user's files that a host replaced without having seen them.
     """
 
     def __init__(
@@ -108,11 +108,12 @@ class Siblings:
         if change.entry and self._is_hidden(change.path):
             is_new = change.path in self.show(change.path)
             old = self._home.version_at(change.path)
-            # After a listing, the mirror knows the name, but a shell still appends to nothing.
+            # The host may know the name but not the data, so a shell's `>>` starts from an empty
+            # file.
             if old.is_file and change.path not in self._sent.get(change.disk, ()):
                 self.unseen.add(old.content_id)
             if old.is_file and is_new:
-                # On one disk, the write would have replaced that file.
+                # On a shared file system, the write would have replaced that file.
                 return change._replace(base=old.content_id, has_read_base=True)
         return change
 
@@ -127,7 +128,7 @@ class Siblings:
             for top in (one for one in named if not self._known.covers(one)):
                 self._home.refresh()
                 shown = [p for p in self._broker.heads if p.startswith(f"{top}/")]
-                # The old version of the file is about to go.
+                # Do not upload the old version, which is about to be overwritten.
                 for disk in self._mirrors if self._home.version_at(path).is_file else ():
                     self._broker.unknown.defer(disk, path, "")
                 self._known.add(top, or_below=True)

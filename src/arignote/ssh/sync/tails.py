@@ -79,7 +79,8 @@ class Tails:
         data = self._read(path, position.offset, min(version.size - position.offset, _MOST_BYTES))
         is_cut = len(data) == _MOST_BYTES
         if (is_open or is_cut) and "tfevents" not in path:
-            # Other hosts' lines must not land within one of ours, unless it has no end.
+            # Send only complete lines, so that hosts' output does not interleave within a line. A
+            # line that fills the whole chunk is sent anyway.
             data = data[: data.rfind(b"\n") + 1] or (data if is_cut else b"")
         end = position.offset + len(data)
         if data or not version.size:

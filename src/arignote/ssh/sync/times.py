@@ -29,8 +29,8 @@ class Clock:
     """Corrects the timestamps under `root` for this host's clock offset from the local host.
 
     Attributes:
-        ahead_seconds: how far it is ahead of the user's.
-        begun_ns: an earlier time was not given to a file by this run.
+        ahead_seconds: how far this host's clock is ahead of the local host's.
+        begun_ns: the start time on this host. Earlier timestamps were not set by this run.
     """
 
     def __init__(self, root: Path) -> None:
@@ -43,10 +43,10 @@ class Clock:
         if abs(self.ahead_seconds) < _LEAST_SECONDS or not entry or entry.type == Type.SYMLINK:
             return entry
         ahead_ns, age_ns = int(1e9 * self.ahead_seconds), entry.ctime_ns - entry.mtime_ns
-        # A ctime is always this clock's, so it shows whether the time is corrected or copied.
+        # The ctime always uses this host's clock, so it shows if the mtime is already corrected.
         if entry.mtime_ns < self.begun_ns or abs(age_ns - ahead_ns) < abs(age_ns):
             return entry
-        # Without the lease, our time could hide a new write.
+        # Hold a file lease, or setting the mtime could hide a concurrent write.
         with suppress(OSError), leased(self._root / path) as is_open:
             if not is_open and entry_at(self._root, path) == entry:
                 os.utime(self._root / path, ns=(entry.mtime_ns - ahead_ns,) * 2)
@@ -61,7 +61,7 @@ def keeping_times(root: Path, changes: Sequence[Change]) -> Iterator[None]:
     times: dict[str, int] = {}
     for change in changes:
         if (parent := parent_of(change.path)[:-1]) not in times:
-            # Python's imports notice a new module by the time of its directory, so it must differ.
+            # Always advance the mtime, since Python's import system uses it to notice new modules.
             times[parent] = entry.mtime_ns + 1000 if (entry := entry_at(root, parent)) else 0
         if change.entry:
             folder = change.path if change.content_id == FOLDER else parent

@@ -18,7 +18,7 @@ from arignote.ssh.sync.flow import Flow
 
 _TICK_SECONDS = 0.25
 _BURST_BYTES = 1 << 20
-"""A transfer of this size disturbs the rules, even if it lies between two ticks."""
+"""Transfers of this size between two ticks still distort the training's network measurements."""
 _CLOCK_SECONDS = 60.0
 _CLOCK_TRIALS = 3
 _PROBE_BYTES = 1 << 19
@@ -87,7 +87,7 @@ class Traffic:
         for index, mirror in enumerate(self._mirrors):
             ahead, seconds = clock_ahead(mirror.clock)
             self._round_trips[index] = min(self._round_trips[index], seconds)
-            # A full link delays one direction more than the other.
+            # Ignore slow round trips, because a congested link delays one direction more.
             if seconds < self._round_trips[index] + 0.02:
                 mirror.set_clock(ahead)
 
@@ -105,5 +105,5 @@ def _rate_to(mirror: Disk) -> float:
     """Measure a lower bound on the bandwidth to a remote host, in bytes per second."""
     data, begun = os.urandom(_PROBE_BYTES), time.monotonic()
     mirror.stage([], data)
-    # A longer time is that of an outage.
+    # Cap the time, since anything longer indicates an outage rather than low bandwidth.
     return len(data) / min(time.monotonic() - begun, SILENT_SECONDS)

@@ -36,7 +36,7 @@ from arignote.ssh.sync.times import keeping_times
 from arignote.ssh.worker.placeholders import is_placeholder, name_for
 
 _QUIET_SECONDS = 0.1
-"""A new name would make `rm -r` fail, so it waits until deletions nearby have paused so long."""
+"""New files wait until nearby deletions pause this long, because they would make `rm -r` fail."""
 _MOST_QUIET_SECONDS = 5.0
 _RACES = (FileNotFoundError, FileExistsError, NotADirectoryError, IsADirectoryError)
 
@@ -45,8 +45,8 @@ class Transition:
     """Applies incoming changes to a directory, and backs up replaced files when necessary.
 
     Attributes:
-        arrived: for each path that another host has changed, that change's count of barriers.
-        in_use: the directories that a worker is about to write into, and how long they must stay.
+        arrived: for each path that another host changed, the barrier count of that change.
+        in_use: the directories that a worker is about to write into, and until when to keep them.
     """
 
     def __init__(self, endpoint: Endpoint, contents: Contents, aside: Aside, label: str) -> None:
@@ -56,7 +56,7 @@ class Transition:
         self.in_use: dict[str, float] = {}
         self._deferred_at: dict[str, float] = {}
         self._spared: set[str] = set()
-        """The content ids of the files that an unannounced removal has displaced."""
+        """The content ids of files removed by a remote deletion that no worker announced."""
 
     def apply(
         self, changes: Sequence[Change], seen: int, kept: Collection[str] | None
@@ -64,8 +64,8 @@ class Transition:
         """Apply the changes, and return the reason for each path that could not be updated.
 
         Args:
-            seen: how many of this disk's changes the broker knew when it decided.
-            kept: the content ids whose bytes must stay somewhere; None if only placeholders go.
+            seen: how many of this host's changes the broker had processed when it chose `changes`.
+            kept: the content ids to back up if replaced; None if only placeholders are replaced.
         """
         endpoint, wanted = self._endpoint, list(changes)
         with endpoint.lock:
@@ -74,7 +74,8 @@ class Transition:
             problems = {c.path: why for c in wanted if (why := self._why_not(c, seen))}
             delayed = (c for c in wanted if c.entry and problems.get(c.path) == Why.LATER)
             if any(c.size >= LARGE_BYTES or not endpoint.scanner.get(c.path) for c in delayed):
-                # A marker or a deletion must not overtake the file that was written before it.
+                # Postpone the whole batch, so that no marker file or deletion overtakes an earlier
+                # file.
                 return {change.path: Why.LATER for change in wanted} | problems
             wanted = [change for change in wanted if change.path not in problems]
             try:
@@ -113,7 +114,7 @@ class Transition:
                     location = self.aside.keep(copy, f"{self._label}/{path}")
                     self._contents.displaced[key] = location, old
             except OSError:
-                # The worker's own file needs the room more.
+                # Skip the backup, since the worker's own file needs the disk space more.
                 copy.unlink(missing_ok=True)
 
     def make_parents(self, path: str) -> bool:
@@ -148,8 +149,8 @@ class Transition:
             return Why.OPEN
         is_unrecorded = path in endpoint.unfinished or path in endpoint.unsettled
         if endpoint.changed_at.get(path, 0) > seen or is_unrecorded:
-            # The broker has decided without this disk's latest change. To obey would destroy a
-            # version that it has never weighed, so it must hear of that one first.
+            # The broker has not seen this host's latest change. Applying its decision could destroy
+            # that version, so wait until the change has been reported.
             return Why.LATER
         if not change.entry:
             return Why.LATER if self.in_use.get(path, 0) > now else ""
@@ -166,7 +167,7 @@ class Transition:
         removals = sorted((change for change in changes if not change.entry), reverse=True)
         files = {version.path for version in versions if version.content_id != FOLDER}
         leaving = {self._root / change.path for change in changes}
-        # All new files are ready before an old one goes, since a rename needs its old name.
+        # Prepare all new files before removing any, since a renamed file is read from its old path.
         ready: dict[str, Path] = {}
         try:
             for version in versions:
@@ -176,10 +177,10 @@ class Transition:
             for version in versions[: len(ready)]:
                 self._unprepare(version, ready[version.path])
             return
-        # A reader may look at any moment. So files appear in the order of their writing, and an old
-        # checkpoint goes after the new one has come. Only a folder that becomes a file is emptied
-        # first. A version that fails holds up all that follows, unless its place is obstructed,
-        # which may last for the whole run.
+        # A reader may look at any moment, so files appear in the order in which they were written,
+        # and deletions come last: an old checkpoint is removed after the new one arrives. The
+        # exception is a directory that becomes a file, which is emptied first. A failed version
+        # blocks all later changes, unless its path is obstructed, which may last for the whole run.
         in_the_way = [change for change in removals if not files.isdisjoint(ancestors(change.path))]
         folders = sorted(version for version in versions if version.content_id == FOLDER)
         in_order = sorted((v for v in versions if v.path in files), key=lambda v: v.time)
@@ -196,7 +197,7 @@ class Transition:
                 self._unprepare(change, ready[change.path])
                 stop = "" if why == Why.OBSTRUCTED else why
         for version in versions:
-            # A file that was only renamed needs no copy aside.
+            # A file that was only renamed needs no backup.
             if version.path not in problems and version.content_id in self._contents.displaced:
                 self.delete_displaced(version.content_id)
 
@@ -211,7 +212,7 @@ class Transition:
         if staged := self._staging.take(version.content_id):
             new = staged
         elif found := self._contents.find(version.content_id):
-            # Two names of one file would both change with a later write.
+            # Hard-link only if the old path goes away, or a later write would change both files.
             (hard_link_or_copy if found[0] in leaving else shutil.copy2)(found[0], new)
             leaving.discard(found[0])
             if not is_same(entry_at(new.parent, new.name), found[1].entry):
@@ -245,7 +246,7 @@ class Transition:
             return Why.OBSTRUCTED
         if old.content_id == FOLDER:
             if not _remove_folder(whole):
-                # What the other host has not removed stays, and so does its directory.
+                # Keep a directory that still has files that the other host did not delete.
                 below = {why for other, why in problems.items() if other.startswith(f"{path}/")}
                 return Why.LATER if Why.LATER in below else Why.OBSTRUCTED
             endpoint.note(Change(path), old_entry := None)
@@ -274,7 +275,7 @@ class Transition:
             whole.mkdir(exist_ok=True)
             entry = entry_at(self._root, path)
         elif endpoint.deletions and change.entry and change.content_id != old.content_id:
-            # The bytes of a placeholder are no new version.
+            # Downloading a placeholder's data does not count as the arrival of a new version.
             endpoint.deletions.note_arrival(path)
         self._note(change, entry)
         return ""
@@ -311,7 +312,8 @@ class Transition:
         if version.disk == HOME and self._endpoint.excludes(version.path):
             # A file that a worker has appended to still has the user's data.
             must_stay |= version.has_read_base or not version.by_worker
-        # Native code writes checkpoints without telling us, and they must not pile up aside.
+        # Assume that checkpoints are run output, since native code writes them unannounced and
+        # their backups would pile up.
         is_of_run = version.by_worker or version.is_lazy
         return self._endpoint.disk == HOME and (must_stay or not is_of_run)
 
@@ -322,7 +324,7 @@ def _with_properties(file: Path, wanted: Entry, path: str) -> Entry:
         # Some file systems have no modes.
         with suppress(PermissionError):
             file.chmod(wanted.mode & 0o777)
-        # A second name may belong to a file in use, whose new write our time would hide.
+        # Skip hard links: the other name may be in use, and setting the mtime could hide a write.
         if file.stat().st_nlink == 1:
             with suppress(PermissionError):
                 os.utime(file, ns=(wanted.mtime_ns, wanted.mtime_ns))
@@ -346,8 +348,8 @@ def _swap_checked(
             is_file = new is not None and new.type == Type.FILE
             moved = entry_at(near.parent, near.name) if is_file else new
             return _swap_checked(near, theirs, expected, moved)
-    # A check before the swap would leave a gap for a write. Now no program can open the old file
-    # by its name anymore, so a writer either still has it open, or has changed it already.
+    # Checking before the swap would race with writers. Now no program can open the old file by
+    # name, so any writer either still has it open or has already changed it.
     is_open = is_being_written(ours)
     taken = entry_at(ours.parent, ours.name)
     if taken and expected and taken.type == expected.type == Type.SYMLINK:

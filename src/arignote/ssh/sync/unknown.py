@@ -28,8 +28,8 @@ class UnknownFiles:
 
     Args:
         most_bytes: the limit on their total size.
-        on_deferred: is called with a disk, a path and the reason.
-        scope: what it has but does not cover is always deferred; see `siblings.py`.
+        on_deferred: called with a host's disk number, a path and the reason for deferring it.
+        scope: paths for which `scope.covers` is false are always deferred; see `siblings.py`.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class UnknownFiles:
         """Account for a new file version, and return False if it exceeds the size limit.
 
         Args:
-            before: the path that has had these contents, if any.
+            before: the path that previously had these contents (as in a rename), if any.
         """
         size = head.size if before is None else self._sizes.get(before, 0)
         self._bytes -= self._sizes.pop(head.path, 0)

@@ -32,18 +32,21 @@ class Waits:
     def wait(self, disks: Collection[int], matters: Callable[[str], bool]) -> bool:
         """Wait until `disks` have received all changes so far to the paths that `matters` accepts.
 
-        Nobody waits for a file that is open on either side, since its writer may be waiting for us.
-        If a host is lost, the launcher ends the workers, which must not fail before for its files.
+        Files that are open on either host are skipped, since the writer may be waiting for us. If a
+        host is lost, the wait continues until the launcher ends the workers, so that they do not
+        fail first with a file error.
 
         Returns:
             Whether there was anything to wait for.
 
         Raises:
-            OSError: a disk cannot take or give a file.
+            OSError: a host cannot send or receive a file.
         """
         broker, begun, has_waited = self._broker, time.monotonic(), False
         with broker.changed, ExitStack() as stack:
             self._logs.flush()
+            # Only wait for tasks up to `limit`, so that later writes cannot prolong the wait
+            # forever.
             limit, stuck_at = next(broker.numbers), begun + STUCK_SECONDS
             awaited: dict[str, str] = {}
             while pending := self._pending(disks, matters, limit):
@@ -54,7 +57,8 @@ class Waits:
                 heads = [broker.heads[path] for _, path, _ in pending]
                 if broker.why_closed:
                     raise OSError(errno.EIO, broker.why_closed)
-                # A try that is long overdue waits for the link, and not for the file.
+                # A long-overdue retry is waiting for the network, so the file does not count as
+                # stuck.
                 if any(t.problem != Why.LATER or now > t.retry_at + 20 for _, _, t in pending):
                     stuck_at = now + STUCK_SECONDS
                 elif now > stuck_at:
@@ -103,7 +107,8 @@ class Waits:
             for path, own in broker.tasks[disk].items():
                 if own.since > limit or not matters(path):
                     continue
-                # A mirror only gets what the local directory has.
+                # Files go through the local host, so check that transfer first if it is still
+                # pending.
                 first = HOME if path in broker.tasks[HOME] else disk
                 task, writer = broker.tasks[first][path], broker.heads[path].disk
                 is_lost = broker.is_lost(first) or broker.is_lost(writer)

@@ -1,10 +1,11 @@
 """Code that runs inside each worker process of a run launched over ssh.
 
-`rank_env.py` and `nested.py` let any command be a worker. The other files act if the run has other
-hosts, and mostly if those have a copy of the working directory; see `ssh/sync/`.
+`rank_env.py` and `nested.py` let any command act as a worker. Most other modules apply only to
+multi-host runs, mainly when hosts have copies of the working directory (see `ssh/sync/`).
 
-`site/sitecustomize.py` calls `install` when Python starts, and `import torch` calls it again. So
-these files import little. Loader processes and other children of the worker get the same patches.
+`site/sitecustomize.py` calls `install` when Python starts, and `import torch` calls it again, so
+these modules keep their imports light. Data loader processes and other children of the worker get
+the same patches.
 """
 
 from __future__ import annotations

@@ -29,17 +29,17 @@ class Agent:
 
     Attributes:
         root: this host's working directory.
-        has_copies: whether any host has a mirror. Otherwise there is nobody to ask.
-        has_cycle: whether the working directory has mirrors, and not only outside directories.
-        disk: the service of this host's directories, if `has_copies`.
+        has_copies: whether any host has a synced copy. If not, there is no sync service to call.
+        has_cycle: whether the working directory is synced, rather than only outside directories.
+        disk: the RPC stub for this host's sync service, usable if `has_copies`.
         outside: the arguments of `outside.Outside`.
-        redirects: where this host has each usual name of a path of `--copy`.
+        redirects: maps each name that a script may use for a `--copy` path to its location here.
         aliases: the paths of the working directory on the other hosts.
-        originals: for each directory on this host that must be listed in the launcher's order, the
-            `original` of `Workers.order`.
-        begun_ns: the time at which the workers were started, by the user's clock.
-        ctimes: in a mirror, the ctimes of the local host's checkpoints, keyed by size and mtime.
-        sentinels: in a mirror, the directory for `sentinels.py`.
+        originals: maps each directory that must be listed in the local host's order to the
+            `original` argument of `Workers.order`.
+        begun_ns: the time at which the workers were started, by the local host's clock.
+        ctimes: on a remote host, the ctimes of the local host's checkpoints, by size and mtime.
+        sentinels: on a remote host, the directory for the files of `sentinels.py`.
     """
 
     def __init__(
@@ -65,12 +65,14 @@ class Agent:
 
     def _call(self, request: Request, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         own = self._local
+        # Connect once per thread, and again after a fork, so that replies never get mixed up.
         if getattr(own, "pid", None) != os.getpid():
             connection = _Connection(socket.AF_UNIX)
             connection.settimeout(None)
             connection.connect(f"\0{self._address}")
             own.connection = connection
-        # If a signal interrupts the wait, the next request must not get this one's answer.
+        # Clear `pid` so that, if a signal interrupts the wait, the next request reconnects instead
+        # of reading this reply.
         connection, own.pid = own.connection, None
         connection.sendall(encode([request.name, arguments, options]))
         parts = [b""]
@@ -96,7 +98,7 @@ def find() -> Agent | None:
     """Return the file sync client, or None unless this is a worker in a multi-host ssh run."""
     folder = os.environ.get("ARIGNOTE_CONTROL")
     with suppress(OSError), open(f"{folder}/{SETUP}", "rb") as file:
-        # Under MPI, other hosts get the variable too, and there anybody could create the directory.
+        # Check the owner: MPI forwards the variable to hosts where anyone could create this path.
         if folder and os.fstat(file.fileno()).st_uid == os.geteuid():
             agent = Agent(**json.load(file))
             with suppress(FileNotFoundError), open(f"{folder}/{OUTSIDE}", "rb") as more:

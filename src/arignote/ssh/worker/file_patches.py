@@ -32,10 +32,10 @@ _READING = frozenset({"r", "rb", "rt", "br", "tr"})
 _BEFORE_READING = frozenset({"exists", "isfile", "is_file"})
 """These callers of `stat` mean that the script is probably about to read the file."""
 _NOT_FOUND = FileNotFoundError, PermissionError
-"""Under another user name, a path in /root gives the second error."""
+"""A path in /root raises PermissionError on a host where we run as another user."""
 _ARRIVAL_NS = 1_000_000
 _MOST_TRIES = 5
-"""A newer checkpoint may take the place of one that has just been fetched."""
+"""Reads are retried, since a newer placeholder may replace a file that was just downloaded."""
 _ON_CONTENTS = ("chmod", "chown", "utime", "truncate", "getxattr", "setxattr", "listxattr")
 
 
@@ -190,9 +190,10 @@ def _mkdir(paths: Paths, original: Function) -> Function:
             original(ours, mode, dir_fd=dir_fd)
         except (FileNotFoundError, FileExistsError):
             if ours is not path and os.path.isdir(os.path.dirname(os.path.abspath(path))):
-                # This host has the directory above under the user's name, but its mirror has not.
+                # The parent exists at the original path on this host, but not yet in the synced
+                # copy.
                 os.makedirs(os.path.dirname(paths.real(ours)), exist_ok=True)
-            # Another host may have made the directory above, or have renamed this one.
+            # Another host may have created the parent directory or renamed this one.
             if not paths.catch_up(ours, dir_fd, Access.WRITE):
                 raise
             is_made = False
@@ -205,7 +206,7 @@ def _mkdir(paths: Paths, original: Function) -> Function:
             if not (os.path.isdir(paths.real(ours, dir_fd)) and paths.has_raced(ours, dir_fd)):
                 raise
         finally:
-            # Within an alias, the new directory now gets its link.
+            # If `path` is another host's path, this creates the symlink for the new directory.
             paths.located(path)
 
     return mkdir

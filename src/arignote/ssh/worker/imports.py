@@ -38,7 +38,7 @@ def install(paths: Paths) -> None:
         initialize(self, fullname, located(path))
 
     sys.path_hooks.insert(0, find_importer)
-    # A .pth file may have named such a directory before we were installed.
+    # Drop the finders that were cached before this hook was installed, as for a .pth file.
     for path in [path for path in sys.path_importer_cache if located(path) is not path]:
         del sys.path_importer_cache[path]
     registry.replace(SourceFileLoader, "__init__", initialize_located)

@@ -1,7 +1,7 @@
 """Make exclusive `flock` locks on `.lock` files in synced directories apply across hosts.
 
-Libraries prepare data under a `FileLock`. Their files are synced meanwhile, so two hosts that both
-held the lock would delete each other's work. Other kinds of locks only apply within a host.
+Libraries prepare data under a `FileLock`. Their files are synced in the meantime, so two hosts
+holding the lock would delete each other's work. Other kinds of locks only apply within a host.
 """
 
 from __future__ import annotations

@@ -22,8 +22,8 @@ class Mappings:
 
     def paths(self) -> list[str]:
         """Return the absolute paths of the files that are memory-mapped for writing."""
-        # Reading all mappings takes longer than a barrier. The pages that are no private data are
-        # quick to count, and their number changes with each shared mapping.
+        # Reading /proc/self/maps is slower than a barrier. Reread it only if the number of pages
+        # other than private data has changed, which happens with every new shared mapping.
         numbers = self._statm().split()
         if (pages := int(numbers[0]) - int(numbers[5])) != self._pages:
             self._pages = pages

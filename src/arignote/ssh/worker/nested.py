@@ -31,7 +31,7 @@ def start(
     """Run a nested launcher's program and return its result by rank, or {} if not a worker.
 
     Raises:
-        SystemExit: the program has failed, and has said why.
+        SystemExit: the program failed. It has already printed its own error.
     """
     if (env := rank_env.find()) is None:
         return {}
@@ -67,7 +67,7 @@ def _run(words: Sequence[str], environment: dict[str, str]) -> int:
     sys.stdout.flush()
     child = subprocess.Popen(words, env=environment, preexec_fn=die_with_parent)
     with _passing_signals(child):
-        # Python only handles a signal that another thread has got when this one wakes.
+        # Poll, because a signal delivered to another thread is only handled when this one wakes.
         while True:
             with suppress(subprocess.TimeoutExpired):
                 return child.wait(0.5)

@@ -13,10 +13,10 @@ class Folder:
     """A synced directory outside the working directory, either the original or a remote copy.
 
     Args:
-        key: names it in requests.
+        key: identifies the directory in sync requests.
         root: its path on this host.
         scope: the arguments of a `Scope`.
-        names: for the other absolute names of the paths in that scope, their relative ones.
+        names: maps absolute aliases of the paths in that scope to paths relative to `root`.
     """
 
     def __init__(self, key: str, root: str, scope: list[list[str]], names: dict[str, str]) -> None:
@@ -57,14 +57,14 @@ class Outside:
         self._mirrors = tuple(f.top for f in self.folders if "/mirrors/" in f.top)
         names = (name for folder in self.folders for name in folder.names)
         self._beside = tuple(name for name in names if name.startswith(self._mirrors))
-        """In a mirror, only these siblings have other names: each has a mirror of its own."""
+        """Aliases inside a remote copy, for neighboring paths that have a separate copy."""
         self._scopes = {folder.key: folder.scope for folder in self.folders}
 
     def find(self, whole: str) -> tuple[str, str] | None:
         """Look up an absolute path, returning (synced directory key, relative path) or None."""
         paths = ((folder, folder.path_of(whole)) for folder in self.folders)
         found = [(folder, path) for folder, path in paths if path is not None]
-        # One directory may have a path that for another is only on the way.
+        # Prefer a directory that syncs the path over one for which it is only a parent directory.
         found.sort(key=lambda pair: not pair[0].scope.covers(pair[1]))
         return (found[0][0].key, found[0][1]) if found else None
 

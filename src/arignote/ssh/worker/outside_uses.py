@@ -26,7 +26,7 @@ _OF_LIBRARIES = re.compile(
     r"|\.?(triton|numba|matplotlib|fontconfig|wandb)|\.(config|fonts|nv|git|netrc|env|locks)"
     r"|arignote/pythons|\.cache/arignote/(?!mirrors)[^/]+)/"
 )
-"""Each host has its own system, modules, settings, logs and compilers' caches."""
+"""Paths that are expected to differ by host: system files, modules, settings, logs, caches."""
 _CACHE_VARIABLES = (
     *("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "NUMBA_CACHE_DIR", "HF_DATASETS_CACHE"),
     "ARIGNOTE_CONTROL",
@@ -47,8 +47,8 @@ class OutsideUses:
 
     Args:
         folder: this host's working directory.
-        real: returns a path without links.
-        is_copied: returns whether we keep a path alike on the hosts.
+        real: resolves the symlinks in a path.
+        is_copied: returns whether a path is synced between the hosts.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class OutsideUses:
     ) -> None:
         self._folder, self._real, self._is_copied = f"{folder}/", real, is_copied
         self._counts: dict[tuple[str, str], tuple[int, float]] = {}
-        """For each use of a directory, how often we have looked at it, and when last."""
+        """For each kind of access and directory, the number of checks and the time of the last."""
 
     def note(self, how: str, path: Any) -> None:
         """Report an access to `path` of the kind `how`, unless it is irrelevant or rate-limited."""

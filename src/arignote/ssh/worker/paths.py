@@ -25,7 +25,7 @@ from arignote.ssh.worker.protocol import Access, Need
 _MOST_SYMLINKS = 40
 _MUTED_SECONDS = 0.1
 _MOST_CHECKED = 8
-"""A process that reads more files of one kind is loading samples."""
+"""A process that reads more files per directory and extension is probably loading samples."""
 _UNCHECKED = (".py", ".pyc", ".jpg", ".jpeg", ".JPEG", ".png", ".webp", ".wav", ".flac", ".mp3")
 
 
@@ -139,7 +139,8 @@ class Paths:
         if git and f"{self.agent.root}/".startswith(f"{above}/") and not _exists(f"{above}/.git"):
             self.uses.note_git()
         if (own := self.within(whole)) is None:
-            # The top of an outside directory is no path of ours, but it has the siblings.
+            # The root of an outside directory is not synced itself, but it may contain synced
+            # paths.
             top = access is Access.LIST and self.outside.folders and self.outside.find(whole)
             if top and not self._must_not_ask(f"/{top[0]}/"):
                 self.agent.disk.catch_up(f"/{top[0]}/", access)
@@ -150,7 +151,7 @@ class Paths:
         if self._must_not_ask(own):
             return True
         kind = access, _top_of(own)
-        # A sibling does not arrive by itself.
+        # Never skip paths next to a path argument, because they are only synced on request.
         is_muted = self._muted.get(kind, 0) > time.monotonic() and not self.outside.is_beside(own)
         if not (is_muted or self.agent.disk.catch_up(own, access)):
             self._muted[kind] = time.monotonic() + _MUTED_SECONDS

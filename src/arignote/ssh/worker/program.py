@@ -16,7 +16,7 @@ from typing import Any
 from arignote.base.internals import launchers, registry
 
 PROGRAM = "program.json"
-"""The control directory's file with the working directory and `python/program.py`'s findings."""
+"""The control file that holds the working directory and the results of `python/program.py`."""
 ACCELERATE_CONFIG = "default_config.yaml"
 """The control directory has this file if the user has run `accelerate config`."""
 UNSET = "unset-"
@@ -60,7 +60,7 @@ class _Finder:
     ) -> ModuleSpec | None:
         if name not in self._modules:
             return None
-        # The script's directory, and what the script has put in front, come first on each host.
+        # Entries that were prepended to `sys.path`, such as the script's directory, take priority.
         ahead = list(takewhile(lambda folder: folder not in self._first_path, sys.path))
         if path is None and (spec := PathFinder.find_spec(name, ahead)) and spec.loader:
             return spec

@@ -1,6 +1,6 @@
 """The requests that workers send to their host's sync service (see `sync/for_workers.py`).
 
-A path is relative to the working directory. One in another directory with mirrors begins with that
+Paths are relative to the working directory. A path in another synced directory starts with that
 directory's key, as in `/2/results/model.pt`. Any request may raise an OSError.
 """
 
@@ -81,7 +81,8 @@ class FolderRequests(Protocol):
         """Return a directory's names in the order in which the launcher's host lists them.
 
         Args:
-            original: a key, or the launcher's path of a directory that this host has itself.
+            original: a synced directory's key, or the launcher's path for a directory of which this
+                host uses its own existing version.
         """
 
     def note_absolute(self, alias: str, folder: str) -> None:

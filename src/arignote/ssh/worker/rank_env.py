@@ -36,7 +36,7 @@ class RankEnv(NamedTuple):
     variables: dict[str, str | None]
     """The variables that a launcher may overwrite, as they were at the worker's start."""
     is_passed_on: bool
-    """Whether a child process is the worker. That of a plain script is only its helper."""
+    """Whether a child process inherits the worker role. A plain script's children do not."""
 
     def mark(self, name: str) -> None:
         """Create an empty marker file in the worker's state directory."""
@@ -78,7 +78,7 @@ def take(start: Callable[[Any, Any, list[Any]], dict[int, Any]]) -> None:
     """Make this process the worker unless another is, and patch launchers such as torchrun.
 
     Args:
-        start: takes the place of a torchrun within the command.
+        start: runs in place of a torchrun launch inside the command.
     """
     if (env := find()) is None:
         return
@@ -111,7 +111,7 @@ def _undo_launcher(env: RankEnv) -> None:
     ours = env.variables
     if any(os.environ.get(name) != ours[name] for name in ("RANK", "WORLD_SIZE")):
         return  # The command starts workers of its own.
-    # What this very script has set is its own choice.
+    # Only undo inherited values. A value that this script set itself is intentional.
     with suppress(OSError), open("/proc/self/environ", "rb") as file:
         inherited = os.fsdecode(file.read()).split("\0")
         for name in _ADDRESS:
@@ -120,7 +120,7 @@ def _undo_launcher(env: RankEnv) -> None:
                 os.environ[name] = ours[name] or ""
                 env.mention_options()
         uses_cpu = ours[_USES_CPU]
-        # `accelerate launch` writes its default so, with which workers on CPUs would train alone.
+        # `accelerate launch` sets False by default, which would make CPU workers train separately.
         if f"{_USES_CPU}=False" in inherited and os.environ.get(_USES_CPU) == "False" != uses_cpu:
             del os.environ[_USES_CPU]
             if uses_cpu is not None:
@@ -158,7 +158,7 @@ def _note_processes(env: RankEnv) -> None:
                 os.unlink(f"{env.folder}/{wrapper.RUNNING}{pid}")
 
     def ended(child: int, code: int) -> None:
-        # A launcher would turn the signal into the exit code 1, after which we do not restart.
+        # Record the signal, since a launcher would turn it into exit code 1, preventing a restart.
         if code < 0 and child in wrapper.numbers(env.folder, wrapper.GROUP):
             env.mark(f"{wrapper.KILLED}{-code}")
 
@@ -183,7 +183,7 @@ def _watch_groups(env: RankEnv) -> None:
                 precision = f"--mixed_precision={os.getenv('ACCELERATE_MIXED_PRECISION', 'no')}"
                 report(Command(earlier, ranks, [precision, *sys.orig_argv[1:]]))
 
-    # torchrun's store outlives a training, and gloo would find the earlier one's addresses there.
+    # torchrun's store outlives a training job, so gloo would find the previous job's addresses.
     if earlier := len(wrapper.numbers(env.folder, wrapper.TRAINING)):
         launchers.patch_of_group_keys(f"training-{earlier}").hold()
     launchers.patch_of_default_group(created).hold()

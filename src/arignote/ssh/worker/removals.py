@@ -1,6 +1,6 @@
 """Patch deletions and renames to also apply to files that other hosts have already written.
 
-A script may also do the same on each host. It must not fail because another host was faster.
+A script may also run the same operation on every host, and must not fail if another was faster.
 """
 
 from __future__ import annotations

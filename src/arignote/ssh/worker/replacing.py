@@ -13,7 +13,7 @@ from typing import Any
 from arignote.base.internals import registry
 
 _WITH_OWN_NAMES = ("io", "tarfile", "bz2", "tokenize", "pathlib", "glob")
-"""These modules, or classes in them, keep a function under a name of their own."""
+"""Modules that keep their own reference to a patched function, directly or in a class."""
 
 
 class _Builtin(staticmethod):  # type: ignore[type-arg]

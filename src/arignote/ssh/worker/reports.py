@@ -25,7 +25,7 @@ class Command(NamedTuple):
 
     training: int
     ranks: list[int]
-    """The worker's rank in the run, and then its other ranks."""
+    """The worker's global rank, followed by its local rank and its host's rank."""
     words: list[str]
 
 
@@ -49,7 +49,7 @@ def report(event: Used | Command | Program | Joining) -> None:
     if not (folder := os.environ.get("ARIGNOTE_CONTROL")):
         return
     with suppress(OSError):
-        # `posix` has none of our patches, and one write keeps the lines of two workers apart.
+        # `posix` bypasses our patches, and a single write keeps workers' lines from interleaving.
         file = posix.open(f"{folder}/{REPORTS}", os.O_WRONLY | os.O_APPEND)
         try:
             line = json.dumps([type(event).__name__.lower(), event._asdict()])

@@ -10,13 +10,13 @@ from contextlib import suppress
 class Scope:
     """A set of relative paths to sync within a directory, including everything under them.
 
-    A *sibling* is a path whose name extends a named one, as `model.pt` does `model`. It may be the
-    script's or the user's, so `sync/siblings.py` decides when it is shared.
+    A *sibling* is a path that adds a suffix to a named path, like `model.pt` for `model`. It may be
+    the script's output or the user's private file, so `sync/siblings.py` decides when it is shared.
 
     Args:
-        named: these paths. An empty one stands for the whole directory.
+        named: the paths to sync. An empty string means the whole directory.
         stems: the named paths whose siblings are included too.
-        excluded: the exceptions.
+        excluded: the paths to leave out.
 
     >>> scope = Scope(["runs/a"], ["runs/a"], ["runs/a-old"])
     >>> [scope.covers(path) for path in ("runs/a/x", "runs/a.pt", "runs/a-old/x", "runs/b", "runs")]
@@ -31,7 +31,7 @@ class Scope:
         self._named, self._stems, self._excluded = dict.fromkeys(named), tuple(stems), set(excluded)
         self.is_whole = "" in self._named and not self._excluded
         self._above: dict[str, dict[str, None]] = {}
-        """For each directory on the way to the named paths, the names that lead on."""
+        """For each parent directory of a path in the scope, the child names that lead to one."""
         self._single: set[str] = set()
         for path in self._named:
             self._lead_to(path)
@@ -106,7 +106,7 @@ class Scope:
 
     def _extends(self, path: str) -> bool:
         for stem in self._stems if path.startswith(self._stems) else ():
-            # `seed10` and `seeds` do not extend `seed1` and `seed`, but are other words.
+            # Require a word boundary: `seed10` and `seeds` do not match `seed1` and `seed`.
             rest, seam = path[len(stem) :], path[len(stem) - 1 : len(stem) + 1]
             if path.startswith(stem) and not ("/" in rest or seam.isalpha() or seam.isdigit()):
                 return True

@@ -31,7 +31,7 @@ def open_in(folder: str) -> None:
                 os.close(handles.pop())
 
     def end_normally() -> None:
-        # inotify ignores a file without a name.
+        # Unlink the sentinels, so that inotify does not report closing them on a normal exit.
         for name in names:
             with suppress(OSError):
                 os.unlink(name)

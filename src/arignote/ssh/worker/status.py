@@ -14,7 +14,7 @@ from arignote.ssh.worker.placeholders import properties_in
 def status_of(target: str, symlink: os.stat_result) -> os.stat_result:
     """Return the `stat` result for a file that is not downloaded yet, given its placeholder."""
     with suppress(OSError):
-        # Native code has written through the link.
+        # The target exists only if native code wrote through the placeholder symlink.
         return real_stat(target)
     size, time_ns, mode = properties_in(target)
     times = {f"st_{kind}time": time_ns / 1e9 for kind in "amc"}

@@ -28,7 +28,7 @@ _READS_NONE = re.compile(
     r"|nvidia-smi|rocm-smi|wandb-\w+|(\S*-)?(gcc|g\+\+)|cc|c\+\+|clang\S*|ld|objdump|nvcc|ptxas\S*"
     r"|ninja"
 )
-"""These need no checkpoint, even if they name its directory. A Python has our patches."""
+"""Programs that need no download up front. Python downloads on demand through our patches."""
 _SHELLS = ("sh", "bash", "dash", "zsh")
 _HIDE_WORDS = (*_SHELLS, "cd", "source", "eval", "xargs", "make")
 """If a command contains one of these, its arguments do not show which files it reads."""
@@ -53,7 +53,7 @@ def _of_exec(path: Any, argv: Any, *_: Any, **__: Any) -> tuple[list[Any], Any]:
 
 
 def _of_popen(_: Any, args: Any, *__: Any, **options: Any) -> tuple[list[Any], Any]:
-    # To read an iterator would empty it.
+    # Only expand lists and tuples, since reading an iterator would consume it.
     words = list(args) if isinstance(args, list | tuple) else [args]
     if options.get("executable") and not options.get("shell"):
         words[0] = options["executable"]

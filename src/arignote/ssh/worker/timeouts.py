@@ -1,8 +1,8 @@
 """Extend collective timeouts so that slow checkpoint downloads do not trigger them.
 
-While a worker fetches a checkpoint, the others may already wait for it in a collective. A timeout
-cannot change once its collective has begun, so all workers allow for such a fetch beforehand.
-They learn of a checkpoint at the next barrier, and its writer when it has saved it.
+While a worker downloads a checkpoint, the others may already be waiting in a collective. A timeout
+cannot change once its collective has started, so all workers extend it in advance: the writer right
+after it saves the checkpoint, and the others at the next barrier.
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
     python wrapper.py
 
-torchrun would mix the workers' output, read the script's arguments as its own, and report an end
-only after it has killed the other workers. So the wrapper always exits with 0, and the launcher
-decides when the others end. It runs before every worker, so it only imports what starts quickly.
+On its own, torchrun would mix the workers' output, parse the script's arguments, and report an exit
+only after killing the other workers. The wrapper therefore always exits with 0, and the launcher
+decides when to stop the others. It runs before every worker, so it keeps its imports light.
 """
 
 import ctypes
@@ -17,27 +17,27 @@ JOB = "job.json"
 """This file in the control directory has the arguments of the command, the variables that override
 torchrun, and whether the command may start the training as a child process."""
 PROCESS = "process-"
-"""A directory with this prefix exists while a worker runs. The id of its first process follows.
+"""A directory with this prefix exists while a worker runs. The pid of its first process follows.
 
 The worker's processes leave files with the next four prefixes in it.
 """
 RUNNING = "running-"
-"""The Python with this id may be the one that trains. It removes the file if it ends normally."""
+"""Marks a Python process (by pid) that may be training. It is removed on a normal exit."""
 GROUP = "group-"
-"""The process with this id has created a process group."""
+"""Marks a process (by pid) that has created a process group."""
 TRAINING = "training-"
-"""The training with this number, which counts from 0, has begun."""
+"""Marks the start of a training job, by its zero-based index in the command."""
 KILLED = "killed-"
-"""This signal has killed the process that trained."""
+"""Records the number of the signal that killed the training process."""
 ENDED = "ended_"
 """A file with this prefix says that a worker has ended, with its rank and code: `ended_1_-9`."""
 LAUNCHED = "launched_"
-"""A launcher within a worker's command has started in place. The rank and a time follow."""
+"""Marks that a nested launcher ran its program as this worker. The rank and a time follow."""
 PLACE = (
     *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"),
     *("MASTER_ADDR", "MASTER_PORT"),
 )
-"""The variables that give a worker its place, and that a command may overwrite."""
+"""The rank and rendezvous variables of a worker, which a command may overwrite."""
 VISIBLE = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES")
 _PR_SET_PDEATHSIG = 1
 
@@ -85,7 +85,7 @@ def _become_worker(folder: str, rank: int) -> None:
         os.dup2(stream, descriptor)
     # A shell lets its background jobs ignore Ctrl-C, and their children would inherit that.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    # Python has ignored these two, and a shell's pipes rely on the first.
+    # Python ignores these two signals at startup, but shell pipelines rely on SIGPIPE.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     own = f"{folder}/{PROCESS}{os.getpid()}"
@@ -121,7 +121,7 @@ def main() -> None:
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     own = f"{folder}/{PROCESS}{pid}"
     _mark(f"{folder}/{ENDED}{rank}_{_code_of_training(own, code)}")
-    # Another process may get the worker's id.
+    # Rename the directory, because another process may reuse the worker's pid.
     with suppress(FileNotFoundError):
         os.rename(own, f"{folder}/former-{rank}")
 
