@@ -1,11 +1,11 @@
-"""A stand-in for NVIDIA's libraries, on which torch's real CUDA build runs without a GPU.
+"""A CUDA emulator that lets PyTorch's real CUDA build run in tests without a GPU.
 
 Tensors are on `cuda`, and torch's own allocator, streams, autograd threads, autocast, reducer and
 NCCL backend run. Below them, `native/` replaces the CUDA runtime, NCCL and NVML, and each operator
 computes with its CPU kernel. `install.py` builds all this into an environment, where these
-variables control it. Their prefix lets them travel to other hosts.
+variables control it. Launchers forward them to other hosts because of their prefix.
 
-    PYTORCH_STAND_IN_GPUS        the devices of a host; without it, the stand-in is off
+    PYTORCH_STAND_IN_GPUS        the devices of a host; without it, the emulator is off
     PYTORCH_STAND_IN_DELAY_MS    how long a stream pauses before each kernel, copy or collective
     PYTORCH_STAND_IN_MEMORY_MIB  what one process may allocate on a device; 8192 by default
     PYTORCH_STAND_IN_INTERFACE   where NCCL listens on an emulated host; loopback by default
@@ -30,7 +30,7 @@ from typing import Any, NamedTuple
 
 
 class Counts(NamedTuple):
-    """What this process has asked of its devices. Subtract two of these to count a step."""
+    """Counts of this process's device operations. Subtract two snapshots to measure a step."""
 
     kernels: int
     """Operators that compute, and Triton's kernels. A GPU may need several for an operator."""
@@ -38,22 +38,22 @@ class Counts(NamedTuple):
     """Copies between the host and a device, or between two devices."""
     collectives: int
     waits: int
-    """Calls in which the main thread or one of autograd's would block if the device were busy."""
+    """Synchronizing calls made by the main thread or by autograd's threads."""
     background_waits: int
-    """Such calls of all other threads."""
+    """Synchronizing calls made by all other threads."""
 
     def __sub__(self, earlier: Counts) -> Counts:
         return Counts(*(now - then for now, then in zip(self, earlier, strict=True)))
 
 
 def counts() -> Counts:
-    """Return the counts since the start of this process."""
+    """Return the number of emulated device operations since this process started."""
     return Counts(*map(runtime().stand_in_counter, range(len(Counts._fields))))
 
 
 @contextmanager
 def delay(milliseconds: float) -> Iterator[None]:
-    """Choose the delay of all that any thread launches within this context."""
+    """Temporarily set the delay before each device operation, for all threads."""
     before = runtime().stand_in_swap_delay(milliseconds)
     try:
         yield
@@ -68,7 +68,7 @@ def load(name: str, mode: int = ctypes.RTLD_LOCAL) -> ctypes.CDLL:
 
 @cache
 def runtime() -> ctypes.CDLL:
-    """Load our CUDA and NCCL. Libraries that are loaded later prefer them to NVIDIA's."""
+    """Load the emulated CUDA and NCCL library, which then takes precedence over NVIDIA's."""
     library = load("libcuda.so.1", ctypes.RTLD_GLOBAL)
     library.stand_in_counter.restype = ctypes.c_long
     library.stand_in_swap_delay.restype = ctypes.c_double
@@ -78,11 +78,11 @@ def runtime() -> ctypes.CDLL:
 
 
 ADAPTERS = {"torch": "operators", "torchvision": "vision", "triton": "interpreter"}
-"""For each of these packages, our module whose `install` runs right after its import."""
+"""Maps a package to the module whose `install` runs right after the package is imported."""
 
 
 class AdaptingFinder:
-    """Takes the place of Python's own finder for the packages in `ADAPTERS`."""
+    """An import hook that patches the packages in `ADAPTERS` as soon as they are imported."""
 
     @staticmethod
     def find_spec(name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
@@ -101,7 +101,7 @@ class AdaptingFinder:
 
 
 def start() -> None:
-    """Switch the stand-in on. Python calls this at its start, so it must not import torch."""
+    """Enable the CUDA emulator. This runs at interpreter startup, so it must not import torch."""
     if AdaptingFinder in sys.meta_path:
         return
     load("libnvidia-ml.so.1")

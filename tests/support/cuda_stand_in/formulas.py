@@ -1,6 +1,7 @@
-"""Operators whose CPU kernel is missing or does less, written with other operators on the device.
+"""Emulate CUDA operators that have no equivalent CPU kernel by composing other operators.
 
-Each function has the name and the arguments of its operator. Two underscores precede an overload.
+Each function has the name and arguments of its ATen operator. A double underscore separates the
+name of an overload.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Build the stand-in into an environment: `ENVIRONMENT/bin/python install.py`.
+"""Build and install the CUDA emulator: `ENVIRONMENT/bin/python install.py`.
 
 This needs g++ 11 or later, a CUDA 13 build of torch, and the package nvidia-cuda-crt, which has the
 only headers that torch does not bring. The result needs no compiler, and may be copied elsewhere

@@ -1,8 +1,8 @@
-"""Let Triton's interpreter run the kernels that a program launches, in the device's memory.
+"""Run Triton kernels on the CUDA emulator's device memory, using Triton's interpreter.
 
-TRITON_INTERPRET would not do: a program can see it, and the interpreter then works on copies of
-the arguments, so a kernel could not follow a table of addresses. The launching thread interprets
-after the stream's earlier work, so these kernels are never late.
+Setting TRITON_INTERPRET is not enough: programs can detect it, and the interpreter then copies the
+arguments, which breaks kernels that read tables of pointers. Kernels run synchronously in the
+launching thread, after the stream's earlier work.
 """
 
 from __future__ import annotations

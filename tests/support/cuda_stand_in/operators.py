@@ -1,4 +1,4 @@
-"""Choose what runs in the place of each CUDA kernel of torch."""
+"""Replace PyTorch's CUDA kernels with implementations that run on the CUDA emulator."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ PRODUCTS = ["addmm", "baddbmm", "bmm", "convolution", "convolution_backward", "m
 
 
 class Trait(IntFlag):
-    """What `native/kernels.cpp` must know about an operator."""
+    """Operator properties that the emulator's C++ code (`native/kernels.cpp`) needs to know."""
 
     WAITS_FOR_DATA = 1
     """The host needs values from the device before it can return, as for `nonzero`."""
     INDEXES = 2
-    """Its second argument has indices. The host waits only if they are masks or its own."""
+    """The second argument holds indices. The host waits only for masks and CPU indices."""
     FOR_EACH = 4
     IS_COPY = 8
     IN_FLOAT32 = 16
-    """It widens 16-bit operands, which most CPUs would multiply very slowly."""
+    """16-bit operands are upcast to float32, because most CPUs multiply them very slowly."""
 
 
 def traits_of(name: str) -> Trait:
@@ -47,7 +47,7 @@ def traits_of(name: str) -> Trait:
 
 
 def install() -> None:
-    """Replace the kernels, and turn off the libraries for which nothing stands in."""
+    """Replace the CUDA kernels, and disable cuDNN and fused attention, which are not emulated."""
     replace, kept = load("libkernels.so").stand_in_replace_kernel, KEPT.split()
     registered = torch._C._dispatch_get_registrations_for_dispatch_key("CUDA")
     names = [name.removeprefix("aten::") for name in registered if name.startswith("aten::")]

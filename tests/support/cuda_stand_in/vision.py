@@ -1,4 +1,4 @@
-"""Replace the one CUDA kernel of torchvision that detectors need in order to validate."""
+"""Emulate torchvision's CUDA kernel for NMS, which object detectors need for validation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Small images and tars for the tests of readers."""
+"""Build small images and tar archives for the tests of the dataset readers."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from PIL import Image
 
 
 def png(value, kind="PNG"):
-    """An image of 8x8 pixels that all have this value."""
+    """Return an encoded 8x8 image in which every pixel has the given value."""
     file = io.BytesIO()
     Image.new("RGB", (8, 8), (value,) * 3).save(file, kind)
     return file.getvalue()
 
 
 def tar(*members):
-    """A tar of (name, bytes) pairs; a string instead of bytes is the target of a link."""
+    """Return a tar archive of (name, content) pairs. String content creates a symlink."""
     file = io.BytesIO()
     with tarfile.open(fileobj=file, mode="w") as archive:
         for name, content in members:

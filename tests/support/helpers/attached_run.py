@@ -1,4 +1,4 @@
-"""A small attached module on workers that are threads."""
+"""Train a small model as `arignote.attach` does, with threads as the workers."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _CHECKING = threading.Lock()
 
 
 def attach_to(module, optimizers, rule, name, out=None, loops=None):
-    """Do what `attach` does, for a rule that is built already."""
+    """Attach a module like `arignote.attach`, but with an existing rule instance."""
     # Workers that are threads must not each make this check: it would take over the callbacks of
     # one that trains already.
     with _CHECKING:

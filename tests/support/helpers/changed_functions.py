@@ -1,4 +1,4 @@
-"""Find what has really been replaced in this process, without asking the registry."""
+"""Find the functions that Arignote has monkey-patched, independently of its patch registry."""
 
 import functools
 import sys
@@ -13,7 +13,10 @@ PACKAGES = ("builtins", "io", "os", "shutil", "subprocess", "sys", "torch")
 
 
 def is_ours(value):
-    """`functools.wraps` copies a function's module, but not the file of its code."""
+    """Return whether `value` is implemented in Arignote.
+
+    Functions are identified by their source file, because `functools.wraps` copies `__module__`.
+    """
     if issubclass(kind := type(value), functools.partial):
         return is_ours(value.func)
     if kind is property:
@@ -26,7 +29,7 @@ def is_ours(value):
 
 
 def compare():
-    """Return the replaced names, those that the registry lacks, and those without a reason."""
+    """Return all patched names, the unregistered patches, and the patches without a reason."""
     owners = {}
     for path, module in list(sys.modules.items()):
         if path.partition(".")[0] in PACKAGES and hasattr(module, "__dict__"):

@@ -1,4 +1,4 @@
-"""Compile the modules that our processes import: `python compile_imports.py [MORE...]`.
+"""Precompile the modules that the tests import: `python compile_imports.py [MORE...]`.
 
 Installers compile every module of every package, which takes minutes, although most are never
 imported. So the Makefile skips that and runs this script. Python would compile a module at its

@@ -1,4 +1,4 @@
-"""Run the cases in worker_checks/zero on workers that take themselves to be on several hosts."""
+"""Run the DeepSpeed test cases in worker_checks/zero on workers with fake host names."""
 
 import re
 import subprocess
@@ -21,13 +21,16 @@ VERSIONS = ["newest", pytest.param("0.17", marks=has_old)]
 
 
 def path_for(cli, version="newest"):
-    """The folder of the newest version also has the packages that DeepSpeed needs."""
+    """Return the PYTHONPATH for a DeepSpeed version.
+
+    The directory of the newest version is always included, because it holds the dependencies.
+    """
     folders = [NEWEST] if version == "newest" else [OLD, NEWEST]
     return ":".join(map(str, [environment_of(cli)["PYTHONPATH"], *folders]))
 
 
 def run(cli, hosts, rule, cases, *, program="loops.py", version="newest", code=0):
-    """Return what the cases have found, and what the workers have said."""
+    """Run the cases and return their results (None for a nonzero `code`) and the stderr output."""
     variables = {"DS_ACCELERATOR": "cpu", "TORCHDYNAMO_DISABLE": "1", "HF_HUB_OFFLINE": "1"}
     variables |= {"TESTS_IMPORTS": "deepspeed", "TRITON_CACHE_DIR": str(cli.folder)}
     if program == "pretrained.py":

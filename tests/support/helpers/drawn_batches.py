@@ -1,7 +1,8 @@
-"""Scripts that rely on their batches: `drawn_batches.py WORKERS SCRIPT...`.
+"""Training scripts that depend on their batch size or contents, for testing uneven batch splits.
 
-A script is named LOADER+HABIT+CALL. How it ends is what counts, so each gets workers of its own.
-They are forked, which saves the imports, and leave their stderr, exit code and weights in a folder.
+Usage: `drawn_batches.py WORKERS SCRIPT...`, where each script is named LOADER+HABIT+CALL. The tests
+check how a script exits, so each script gets new workers. The workers are forked to save import
+time, and write their stderr, exit codes and weights to a directory.
 """
 
 import gc
@@ -179,7 +180,7 @@ def main(workers, scripts):
     torch.compiler.reset()  # It imports the compiler, as DDP would in each worker.
     if "accelerate" in "".join(scripts):
         importlib.import_module("accelerate")
-    gc.freeze()  # It makes the workers' collections quick.
+    gc.freeze()  # Speeds up garbage collection in the workers.
     for script in scripts:
         Path(script).mkdir()
         os.environ.update(MASTER_PORT=str(free_port()), WORLD_SIZE=str(workers))

@@ -1,8 +1,9 @@
-"""Drawn programs that write, append, read, list, copy, rename and remove files between barriers.
+"""Generate and run random sequences of file operations, for testing file synchronization.
 
-A program is a list of rounds, and a round a list of (rank, operation, arguments). Within a round,
-no worker touches what another one changes, so one process can run it and get the only right result.
-The user takes part too, from a process that we have not patched. `drawn_user` has the races.
+A program is a list of rounds separated by barriers, and a round is a list of steps. Within a round,
+no worker touches a path that another worker changes, so a single process can compute the only
+correct result. A simulated user also takes part, from an unpatched process. See `drawn_user` for
+race conditions.
 """
 
 import hashlib
@@ -15,13 +16,13 @@ from tempfile import TemporaryDirectory
 
 NAMES = ("a", "b.pt", "c d", "é", "e.json", "f.safetensors")
 SIZES = (0, 7, 7, 300, 200_000, 1_100_000, 1_100_000)
-"""A file of the last size is lazy if it has the name of a checkpoint."""
+"""Files of the largest size are transferred lazily if they are named like checkpoints."""
 USER = -1
 """The user's rank in a program."""
 
 
 class Rounds:
-    """Keeps the user in step with the barriers, by marks in a folder outside of the user's.
+    """Synchronizes the simulated user with the workers' barriers through marker files.
 
     Args:
         idle: called while this process waits.
@@ -67,7 +68,7 @@ class Rounds:
 
 
 def contents(seed, size):
-    """Return bytes that show whether they are whole: they end with their own hash."""
+    """Return random bytes followed by their hash, so that truncation can be detected."""
     data = random.Random(seed).randbytes(size)
     return data + hashlib.md5(data).digest()
 
@@ -81,12 +82,15 @@ def fill(top, seed):
 
 
 def depot_of(top):
-    """Return a folder beside `top`. If that is a link, the two lie in different roots."""
+    """Return a directory next to `top` that programs move directories into and out of.
+
+    If `top` is a symlink, the two directories are under different roots.
+    """
     return Path(f"{top}-depot")
 
 
 def state(top):
-    """Return the hash of each file, and None for each folder."""
+    """Map each path under `top` to its hash, or to None for a directory."""
     return {
         str(path.relative_to(top)): None if path.is_dir() else _hash(path)
         for path in sorted(Path(top).rglob("*"))
@@ -94,7 +98,7 @@ def state(top):
 
 
 def perform(top, operation, *arguments):
-    """Return what the worker sees."""
+    """Perform one file operation and return its result, which is None except for read and list."""
     path = Path(top, arguments[0])
     if operation == "write":
         path.write_bytes(contents(*arguments[1:]))
@@ -127,12 +131,14 @@ def perform(top, operation, *arguments):
 def draw_program(
     seed, ranks, rounds=8, *, start=None, top_names=NAMES, has_depot=False, allows=None
 ):
-    """Return the rounds and the final state. A step is a rank, what it must see, and its call.
+    """Generate a random program, and return its rounds and the expected final state of the files.
+
+    Each step in a round is a list of the rank, the expected result and the call.
 
     Args:
-        start: a folder with the first state, instead of that of `fill`.
-        top_names: those that new paths may have in the top folder.
-        has_depot: whether folders also move to `depot_of` the top, and back.
+        start: a directory with the initial files, used instead of `fill`.
+        top_names: the allowed names for new paths in the top directory.
+        has_depot: whether directories also move to `depot_of(top)` and back.
         allows: given a rank, a call and the top folder, returns whether that step may be drawn.
     """
     draw, program, removed = random.Random(seed), [], []
@@ -162,13 +168,13 @@ def draw_program(
 
 
 def run_worker(top, program, rounds, rank, barrier):
-    """Run one worker's part, and check what it sees."""
+    """Run one worker's steps of a program and check their results."""
     for number in rounds.of_worker(len(program), rank, barrier):
         run_round(top, program, number, rank)
 
 
 def run_user(top, program, rounds):
-    """Run the user's part, and check what it sees."""
+    """Run the simulated user's steps of a program and check their results."""
     for number in range(len(program)):
         rounds.wait_for(number)
         run_round(top, program, number, USER)
@@ -176,7 +182,7 @@ def run_user(top, program, rounds):
 
 
 def history(program):
-    """Return the changes of a program as text, for the message of a failure."""
+    """Format the steps of a program that modify files, for use in a failure message."""
     return "\n".join(
         f"round {number}, rank {rank}: {call}"
         for number, steps in enumerate(program)
@@ -199,7 +205,7 @@ def run_round(top, program, number, rank):
 
 
 def _draw_move(draw, top, removed):
-    """A folder comes back to a place that was cleared after its files had been written."""
+    """Pick a random step that moves a directory out of `top`, or back to a removed path."""
     folders = [str(path.relative_to(top)) for path in sorted(top.rglob("*")) if path.is_dir()]
     steps = [["move out", folder, f"depot {draw.randrange(10**6)}"] for folder in folders]
     free = [path for path in removed if (top / path).parent.is_dir() and not (top / path).exists()]

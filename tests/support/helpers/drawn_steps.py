@@ -1,4 +1,4 @@
-"""Drawn inputs for the passes of trickle."""
+"""Generate random inputs for testing the kernels that implement a `trickle` step."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from arignote.rules.trickle.passes.check import Example
 
 @dataclass
 class Spoiled(Example):
-    """A fraction of all values is `value`: in the weights, the state, z and the messages."""
+    """A test input in which a fraction of the elements of every tensor is set to `value`."""
 
     value: float = 0.0
     fraction: float = 0.0
@@ -25,7 +25,7 @@ class Spoiled(Example):
 
 
 def drawn_steps(count, dtypes):
-    """The first nine have every kind of case."""
+    """Yield `count` random test inputs. The first nine cover every kind of case."""
     for seed in range(count):
         random = np.random.default_rng(seed)
         height = (18, 130, 7, 127, 3, 8191, 255, 1)[seed % 8]

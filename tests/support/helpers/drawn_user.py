@@ -1,11 +1,11 @@
-"""Workers save and rotate checkpoints, while a user works on the same files at drawn moments.
+"""Simulate a user who randomly modifies checkpoints while workers save and rotate them.
 
 These are races, so no single result is right. But whenever the user looks, each file is whole, and
 what was saved before the last finished barrier is there.
 
     step-N/shard-RANK.pt    written once, in round N; worker 0 removes an odd step two rounds later
     last-RANK.pt            written over in each round
-    best-RANK.pt            the same, but the user changes it too
+    best-RANK.pt            written over in each round, and also modified by the user
     train.log               everybody appends lines
 """
 
@@ -43,10 +43,10 @@ def _append(path, data, flags=0):
 
 
 def train(top, seed, rounds, rank, barrier, *, in_place):
-    """Run one worker's part.
+    """Save and rotate checkpoints as one worker of the simulated training run.
 
     Args:
-        in_place: write under the final name. On the user's own disk, that would show a part.
+        in_place: write without a temporary file, which exposes partial files on the user's disk.
     """
     draw = random.Random(f"{seed} {rank}")
 
@@ -67,7 +67,7 @@ def train(top, seed, rounds, rank, barrier, *, in_place):
 
     for step in rounds.of_worker(ROUNDS, rank, barrier):
         save(Path(top, f"step-{step}/shard-{rank}.pt"), _version(seed, "shard", step, rank))
-        # The second save may meet the first one on its way.
+        # The second save may happen while the first is still being transferred.
         for kind in ("last", "best", "last"):
             save(Path(top, f"{kind}-{rank}.pt"), _version(seed, kind, step, rank))
         _append(Path(top, "train.log"), f"step {step} of {rank}\n".encode(), os.O_CREAT)
@@ -76,7 +76,7 @@ def train(top, seed, rounds, rank, barrier, *, in_place):
 
 
 class User:
-    """Copies, moves, appends and deletes in `top`, which lies in the working folder.
+    """A simulated user who copies, moves, appends to and deletes files in the directory `top`.
 
     Args:
         outside: a new folder on the same disk, outside of the working folder.
@@ -94,7 +94,7 @@ class User:
         outside.mkdir()
 
     def work(self, lose_host=None):
-        """Accompany all rounds, or call `lose_host` within a drawn one."""
+        """Perform random actions in every round, or stop in a random round and call `lose_host`."""
         draw = self._draw
         last = draw.randrange(2, ROUNDS - 1) if lose_host else ROUNDS - 1
         for step in range(last + 1):
@@ -110,7 +110,7 @@ class User:
             lose_host()
 
     def look(self, *, has_ended_well=False):
-        """Check the contract."""
+        """Assert that all checkpoints are intact and that no saved file or log entry is lost."""
         saved = self._rounds.finished()
         found = self._read(self._top) | self._read(self._outside)
         if has_ended_well:
@@ -122,7 +122,7 @@ class User:
                 continue
             places, shard = self._places[step], ("shard", step, rank, self._notes[step, rank])
             is_there = shard in (found.get(place / f"shard-{rank}.pt") for place in places)
-            # What was on its way to a folder that has left may be put aside, and only by the end.
+            # A file in transit to a moved directory may only appear as a backup after the run.
             if step not in self._rescued and any(place.parent == self._outside for place in places):
                 is_there = shard in found.values() or not has_ended_well
             self._check(is_there, f"{shard} is missing after {saved} barriers")
@@ -143,7 +143,7 @@ class User:
         return step % 2 == 1 and self._rounds.finished() >= step + 2
 
     def _read(self, top):
-        """Check that each checkpoint is whole, and return its kind, step, rank and notes."""
+        """Check each checkpoint under `top`, and return its kind, step, rank and appended text."""
         found = {}
         for path in (Path(folder, name) for folder, _, names in os.walk(top) for name in names):
             self._check(not path.is_symlink(), f"{path} is a link")
@@ -161,7 +161,7 @@ class User:
         return found
 
     def _choose(self, action, step):
-        """Return a recent step and its folder."""
+        """Pick a recent step at random, log the action, and return the step and its directory."""
         chosen = max(step - self._draw.choice((0, 0, 1, 2)), 0)
         folder = self._top / f"step-{chosen}"
         names = [name for _, _, names in os.walk(folder) for name in names]

@@ -1,4 +1,4 @@
-"""`scripts/netlab` for tests, where this machine permits it."""
+"""Run `scripts/netlab`, which emulates hosts and their network, from tests."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ REFUSALS = (
 
 @dataclass
 class Ended:
-    """How a netlab ended."""
+    """The exit code and output of a finished netlab command."""
 
     code: int
     out: str
@@ -30,15 +30,15 @@ class Ended:
 
 
 class Netlab:
-    """Runs `netlab ...` in a folder."""
+    """Runs `scripts/netlab` commands in a given directory."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.script = SCRIPT
         self.environment = {k: v for k, v in os.environ.items() if not k.startswith("ARIGNOTE_")}
-        # By this a test session knows its own worker processes.
         # Torch sets this if an earlier test imports its compiler, and other hosts lack the path.
         self.environment.pop("TORCHINDUCTOR_CACHE_DIR", None)
+        # This lets a test session identify its worker processes.
         self.environment["ARIGNOTE_TEST"] = str(os.getpid())
         before = self.environment.get("PYTHONPATH", "")
         self.environment["PYTHONPATH"] = os.pathsep.join(
@@ -46,7 +46,7 @@ class Netlab:
         )
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
-        """Start it and return at once."""
+        """Start netlab in the background and return its process."""
         return subprocess.Popen(
             [sys.executable, str(self.script), *arguments],
             cwd=self.folder,
@@ -58,7 +58,7 @@ class Netlab:
         )
 
     def __call__(self, *arguments: str, code: int = 0, timeout: float | None = None) -> Ended:
-        """Run it to its end, which must come with exit code `code`."""
+        """Run netlab to completion and assert that it exits with `code`."""
         process = self.start(*arguments)
         try:
             out, err = process.communicate(timeout=timeout)
@@ -83,5 +83,5 @@ def require_netlab() -> None:
 
 
 def cannot_run(reason: str) -> None:
-    """Skip the test, unless CI has found that this machine can emulate hosts."""
+    """Skip the test, or fail it if TESTS_NEED_HOSTS says that host emulation must work."""
     (pytest.fail if os.environ.get("TESTS_NEED_HOSTS") else pytest.skip)(reason)

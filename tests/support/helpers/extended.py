@@ -1,7 +1,7 @@
-"""Which tests `make test` leaves to `make test-rest`, so that it ends soon on two cores.
+"""Select the tests that run in `make test-rest` instead of `make test`, to keep the latter fast.
 
-They get the mark `extended` from here, so a new test needs none. A path in these lists names a
-folder, a file, a test or one of its cases.
+These tests get the `extended` marker automatically. Each path in the lists below is a directory, a
+file, a test or a single parametrized case.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ MAIN_USES = {
         "tests/runs/test_main_uses.py::test_under_accelerate_each_worker_learns_from_the_other"
     ),
 }
-"""The only whole runs of `make test`."""
+"""The only end-to-end runs in `make test`."""
 WHOLE_RUNS = {"cli", "mpi_cli", "gpus", "simulated", "netlab_anywhere", "site", "train", "unpacked"}
-"""The fixtures by which a test makes whole runs."""
+"""The fixtures that identify a test as an end-to-end run."""
 COSTLY = (
     *("tests/netlab", "tests/cluster", "tests/gpu", "tests/habits", "tests/data/loading"),
     # These start processes through other functions.
@@ -60,12 +60,12 @@ COSTLY = (
     "tests/surface/test_surface.py",
     "tests/tools/views/test_plots.py",
 )
-"""Tests that take seconds, although they make no whole run."""
+"""Tests that take several seconds even though they are not end-to-end runs."""
 TRAINING = (
     *("tests/common", "tests/exchange", "tests/rules", "tests/replica", "tests/models"),
     *("tests/session", "tests/script", "tests/trainer"),
 )
-"""Most cases in these folders train on threads, so `make test` runs only a test's first."""
+"""These tests mostly train on threads, so `make test` runs only the first case of each."""
 
 
 def is_in(item: pytest.Item, paths: Iterable[str]) -> bool:
@@ -78,7 +78,7 @@ def _starts_processes(item: pytest.Function) -> bool:
 
 
 def among(items: Iterable[pytest.Function]) -> Iterator[pytest.Function]:
-    """Yield the extended tests. A slow test is none, because both commands leave it out."""
+    """Yield the tests that get the `extended` marker. Tests marked `slow` never get it."""
     seen: set[str] = set()
     for item in items:
         if item.get_closest_marker("slow") or is_in(item, MAIN_USES.values()):

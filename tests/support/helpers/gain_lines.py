@@ -1,4 +1,4 @@
-"""How the messages about a run's speedup begin, for tests that look for all other messages."""
+"""A regex that matches Arignote's speedup messages, so that tests can filter them out."""
 
 ABOUT_GAIN = (
     r"the estimated speedup on \d+ hosts is at most "

@@ -1,4 +1,4 @@
-"""What the tests of gosgd, adpsgd and sgp share: small replicas, and a record of all messages."""
+"""Shared helpers for testing the gossip rules `gosgd`, `adpsgd` and `sgp`."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ NOTHING, ANSWER = StepInput(samples=0), 1.0
 
 
 def make(spec: str, comm: Communicator, exchange: str = "asa") -> Any:
-    """The rule that `spec` names."""
+    """Create the rule described by `spec`."""
     spec = RuleSpec(spec)
     return spec.type(spec.options, comm, open_exchange(exchange, comm), Recorder())
 
 
 def with_arrays(rule: Rule, *dtypes: Any) -> ArrayReplica:
-    """Start `rule`; its vectors (of each dtype one) are each worker's own then."""
+    """Start `rule` with one vector per dtype, then give each worker different random values."""
     params: list[Any] = [torch.zeros(5, dtype=dtype) for dtype in dtypes or (torch.float64,)]
     replica = ArrayReplica(SimpleNamespace(params=params), allocate=rule.exchange.route.allocate)
     rule.start(replica)
@@ -61,7 +61,7 @@ def with_regression(rule: Rule) -> TorchReplica:
 
 
 def train(rule: Rule, replica: TorchReplica, step: int) -> None:
-    """A step of the regression, whose optimum is (1, -2, 0.5, 0.25)."""
+    """Run one step of a linear regression whose optimum is (1, -2, 0.5, 0.25)."""
     generator = torch.Generator().manual_seed(1000 * rule.comm.rank + step)
     inputs = torch.randn(4, 3, generator=generator, dtype=torch.float64)
     targets = inputs @ torch.tensor([[1.0], [-2.0], [0.5]], dtype=torch.float64) + 0.25
@@ -73,7 +73,7 @@ def train(rule: Rule, replica: TorchReplica, step: int) -> None:
 def reload(
     spec: str, comm: Communicator, rule: Rule, replica: TorchReplica, path: Path
 ) -> tuple[Any, TorchReplica]:
-    """Save all state of a worker to a file, and go on from it with a rule and a model made anew."""
+    """Save a worker's state to a file and restore it into a new rule and model."""
     state = rule.state_dict()
     parameters, optimizer = list(replica.parameters), replica.optimizer_state()
     save_state(path, {"rule": state, "parameters": parameters, "optimizer": optimizer})
@@ -88,7 +88,7 @@ def reload(
 
 
 class Audited(Script):
-    """A script that looks at everything before every operation of any worker."""
+    """A thread scheduler that runs the `audits` callbacks before every communication operation."""
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
@@ -101,14 +101,14 @@ class Audited(Script):
 
 
 class Record:
-    """Knows all messages under way: those that were sent and not opened yet."""
+    """Tracks in-flight gossip messages, which have been sent but not yet opened."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.flying: dict[tuple[int, int], list[tuple[list[float], list[Array]]]] = defaultdict(
             list
         )
         self.sent: list[tuple[int, int, bool]] = []
-        """(from, to, whether it is an answer of adpsgd) of all that were ever sent."""
+        """(source, destination, whether it is an `adpsgd` reply) for every message sent."""
         send, opened = VectorMailbox.send_vectors, VectorMailbox.open
 
         def counted_send(
@@ -128,16 +128,17 @@ class Record:
         patch.setattr(VectorMailbox, "open", counted_open)
 
     def messages(self) -> list[tuple[list[float], list[Array]]]:
-        """(numbers, vectors) of those under way."""
+        """Return the (numbers, vectors) pair of every in-flight message."""
         return [message for messages in self.flying.values() for message in messages]
 
 
 def resumed_and_not(
     spec: str, workers: int, seed: int, folder: Path, record: Record
 ) -> tuple[list[Any], list[Any], int]:
-    """[weights, steps, ...] of all workers of a run that saves, and of one that resumes there.
+    """Train twice, with and without resuming from a checkpoint halfway through.
 
-    And how many messages were under way then.
+    Return the per-worker results of the uninterrupted run and of the resumed run, and the largest
+    number of messages that were in flight at the checkpoint.
     """
     flying: list[int] = []
 
@@ -165,10 +166,10 @@ def resumed_and_not(
 
 
 class Stuck:
-    """A request that is done once `free` is set."""
+    """A fake request that stays pending until `free` is set."""
 
     peer, free = 0, False
 
     def done(self) -> bool:
-        """Whether it was."""
+        """Return whether the request has completed."""
         return self.free

@@ -1,8 +1,8 @@
-"""The plug-in of pytest that ends a hung test, so that no command in a test needs a time limit.
+"""A pytest plugin that stops hung tests, so that subprocesses do not need individual timeouts.
 
-When the limit of pytest-timeout has passed, it kills the processes that the test has started. The
-test then usually fails by itself, with their output. If it still waits, pytest-timeout interrupts
-it, again and again until it has ended.
+When pytest-timeout's limit expires, the plugin kills the processes that the test started. The test
+then usually fails and shows their output. If the test is still blocked, pytest-timeout interrupts
+it repeatedly until it ends.
 """
 
 import signal
@@ -16,7 +16,7 @@ import pytest_timeout
 
 _AGAIN_SECONDS = 20.0
 _MOST_HANGS = 2
-"""A process of pytest stops after so many, because CI has no time for more."""
+"""A pytest process stops after this many hung tests, to stay within CI's time limit."""
 
 
 @dataclass
@@ -30,7 +30,7 @@ _WATCH, _HANGS = pytest.StashKey[_Watch](), pytest.StashKey[int]()
 
 
 def pytest_collection_modifyitems(config, items):
-    """Give a slow test twice the limit. A mark `timeout` can only lengthen it, or turn it off."""
+    """Set each test's timeout, doubled for slow tests. Markers can only extend or disable it."""
     usual = pytest_timeout.get_env_settings(config).timeout
     for item in items if usual else ():
         least = usual * (2 if item.get_closest_marker("slow") else 1)

@@ -1,7 +1,7 @@
-"""The limit of a single wait in a test. hangs.py limits the test as a whole."""
+"""The timeout for a single wait in a test. See hangs.py for the timeout of a whole test."""
 
 WAIT_SECONDS = 280.0
-"""A wait for a thread or a condition has hung after this time, even on a busy machine.
+"""Seconds after which a wait counts as hung, even on a busy machine.
 
-A run gives up by itself after 300 s, and that must not pass for the end that a test awaits.
+This is below Arignote's 300 s timeout, so a test cannot mistake that timeout for a normal exit.
 """

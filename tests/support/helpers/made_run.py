@@ -1,4 +1,4 @@
-"""The events of a run that never ran."""
+"""Generate a synthetic event log for tests that need the results of a training run."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ BEGIN = {
 
 
 def events(steps: int = 30, epochs: int = 3, **begin: Any) -> list[dict[str, Any]]:
-    """One step a second; the loss is 1 / step, and 100 at step 7."""
+    """Return the events of a run with one step per second and loss 1 / step (100 at step 7)."""
     made = [
         {"event": "start", "time": 0, "peers": []},
         {"event": "begin", "time": 0, "epochs": epochs, **BEGIN, **begin},
@@ -47,7 +47,7 @@ def events(steps: int = 30, epochs: int = 3, **begin: Any) -> list[dict[str, Any
 
 
 def write_run(folder: Path, made: list[dict[str, Any]]) -> Path:
-    """Write the events into a new folder; returns it."""
+    """Create a run directory that contains the given events, and return its path."""
     folder.mkdir(parents=True)
     (folder / "events.jsonl").write_text("".join(json.dumps(event) + "\n" for event in made))
     return folder

@@ -1,13 +1,13 @@
-"""Shell commands that put a firewall, NAT or ssh between the hosts of netlab.
+"""Shell commands that set up a firewall, NAT or ssh between emulated hosts (`scripts/netlab`).
 
-Each runs on every host, with that host's number in $N, and in a folder that all hosts share.
+Each command runs on every host, in a shared directory, with the host's number in $N.
 """
 
 SSHD = "/usr/sbin/sshd"
 
 
 def firewall(port=29500):
-    """Let the first host admit only this port, and the others nothing."""
+    """Return a command that blocks incoming TCP connections except to `port` on the first host."""
     admitted = f"ip daddr 10.77.0.1 tcp dport {port} accept; ip6 daddr fd77::1 tcp dport {port}"
     rules = f"{admitted} accept; iifname eth0 tcp flags & (syn | ack) == syn drop;"
     return f"nft 'table inet wall {{ chain in {{ type filter hook input priority 0; {rules} }}; }}'"
@@ -37,7 +37,7 @@ nft 'table ip nat {
     chain in { type nat hook prerouting priority -100
         iifname eth0 ip daddr 10.77.0.1 tcp dport 29500 dnat to 172.17.0.2; }; }'
 """
-"""As with Docker's bridge, each host has a container at the same address. The first has `-p`."""
+"""Gives each host a Docker-style container at the same address. The first publishes a port."""
 IN_CONTAINER = "nsenter --net=net$N"
 SSH = f"""
 if [ $N = 0 ]; then
@@ -53,7 +53,7 @@ else
     until ss -Hltn | grep -q :29500; do kill -0 $!; sleep 0.1; done
 fi
 """
-"""A real sshd on the first host, and a tunnel from each other one."""
+"""Starts a real sshd on the first host and an ssh tunnel to it from every other host."""
 
 SSH_CLIENT = """
 if [ ! -e key ]; then
@@ -69,7 +69,7 @@ Its default key exchange would only cost time."""
 
 
 def ssh_server(options="", prefix=""):
-    """Start an sshd behind a firewall that only admits port 22. Each login prints a greeting."""
+    """Return commands that start sshd behind a firewall. Logins print a greeting."""
     return f"""
 echo 'echo Welcome; printf "no newline"; echo Welcome >&2' > disk$N/.bashrc
 mkdir -p /run/sshd
@@ -84,4 +84,4 @@ until ss -Hltn | grep -q :22; do sleep 0.1; done
 OWN_MACHINE = f"""{SSH_CLIENT}
 mkdir -p home disk$N; mount --bind disk$N home; mount -t tmpfs tmpfs /run
 {ssh_server('$SSHD_OPTIONS -o "SetEnv HOME=$PWD/home TMPDIR=/dev/shm"')}"""
-"""For benchmarks: equal hosts, each with an sshd and its `diskN` as `home`. Tests use `ssh_lab`."""
+"""Sets up identical benchmark hosts, each with sshd and `diskN` as `home`. Tests use `ssh_lab`."""

@@ -1,4 +1,4 @@
-"""Run a script on workers that take themselves to be on several hosts, although they use loopback.
+"""Run a script on local workers that have fake host names, to imitate a multi-host run.
 
 pretended_hosts.py aabb SCRIPT [ARGUMENTS]        a letter for the host of each worker
 
@@ -14,16 +14,17 @@ from pathlib import Path
 
 
 def run_on_hosts(cli, hosts, *arguments, **options):
-    """See `run_workers`."""
+    """Run a script like `run_workers`, with one letter in `hosts` for each worker's host."""
     from torch_launch import run_workers
 
     return run_workers(cli, len(hosts), __file__, hosts, *arguments, **options)
 
 
 def fork_on_hosts(cli, hosts, *arguments, imports=(), **variables):
-    """Return what each worker has written to stderr. One parent imports FSDP and `imports`.
+    """Run a script on forked workers with fake host names, and return each worker's stderr.
 
-    Forks have equal hashes. Only `run_on_hosts` shows workers that disagree on the order of a set.
+    The parent imports FSDP and `imports` once. Forks share a hash seed, so use `run_on_hosts` to
+    detect workers that disagree on the iteration order of a set.
     """
     from torch_launch import run_launcher
 
@@ -38,7 +39,7 @@ def fork_on_hosts(cli, hosts, *arguments, imports=(), **variables):
 
 
 def _fork_workers(size):
-    """Import FSDP only once, which takes longer than a short test; return only in a worker."""
+    """Import slow modules once, then fork `size` workers. Only the workers return."""
     import torch.distributed.checkpoint.state_dict  # noqa: F401
 
     import arignote.unchanged.fsdp.sharding  # noqa: F401

@@ -1,12 +1,12 @@
-"""The public names of the Python interface, and whether today's code still offers them.
+"""Describe the public Python API and check it for backward compatibility.
 
-A fact is one line of tests/surface/released.txt:
+Each "fact" about the API is one line of tests/surface/released.txt:
 
     python arignote.rules.base:Rule.comm                 this name exists
     python arignote:save(folder, *, keep=2, **things)    every call of this form still binds
     abstract arignote:Model build                        a subclass must define no more than these
 
-We inspect the living objects, because many names are found only when they are asked for.
+The checks inspect imported objects instead of the source, because many names are resolved lazily.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ PATHS = {
     "script.replica": "AttachedReplica",
     "torch_backend": "register",
 }
-"""What is public besides `arignote.__all__`, the models and `arignote.horovod`: see docs/api.md."""
+"""Public names beyond `arignote.__all__`, the models and `arignote.horovod`. See docs/api.md."""
 ONLY_THE_NAME = ("DDP", "AttachedReplica")
-"""Classes that users only name. The members of the second are those of `ATTACHED`."""
+"""Classes whose members are not listed. `ATTACHED` covers the members of `AttachedReplica`."""
 NOT_HOROVODS = ("Coordinator", "Operation", "T", "running")
 """Helpers that `import *` brings into `arignote.horovod`."""
 ATTACHED = "arignote:attach()"
-"""Stands for what `attach` returns."""
+"""A placeholder name for the object that `attach` returns."""
 REFERENCE = re.compile(r"AttachedReplica\n(?: .*\n)*? +members: \[(.*?)\]", re.DOTALL)
-"""The list of its public members in docs/api.md."""
+"""Matches the list of `AttachedReplica`'s public members in docs/api.md."""
 
 
 def facts(reference: str) -> Iterator[str]:
@@ -71,7 +71,7 @@ def facts(reference: str) -> Iterator[str]:
 
 
 def describe(name: str) -> Iterator[str]:
-    """The facts about one object and, if it is a class, about its public members."""
+    """Yield lines that describe an object's signature and, for a class, its public members."""
     value = _find(name)
     yield f"python {name}{_written(value)}"
     if inspect.isclass(value):
@@ -81,7 +81,7 @@ def describe(name: str) -> Iterator[str]:
 
 
 def problem(fact: str) -> str:
-    """Why a program that relies on this fact breaks today; empty if it does not."""
+    """Return why an entry of the released API no longer holds, or an empty string if it does."""
     kind, _, text = fact.partition(" ")
     name, rest = re.fullmatch(r"([\w.]+:(?:attach\(\)\.)?[\w.]+)(.*)", text).groups()
     try:
@@ -98,7 +98,7 @@ def problem(fact: str) -> str:
 
 
 def compatible(before: str, today: str) -> bool:
-    """Whether every call that fits the first parameter list means the same with the second."""
+    """Return whether the signature `today` is backward compatible with the signature `before`."""
     old, new = _parse(before), _parse(today)
     positions = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
     kinds = {parameter.kind for parameter in new}
@@ -131,13 +131,13 @@ _VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 class _Text(str):
-    """A default, which a signature prints as it is."""
+    """A string whose repr has no quotes, used as a placeholder default in signatures."""
 
     __repr__ = str.__str__
 
 
 def _written(value: Any) -> str:
-    """The parameters of a function or class, without annotations; empty for anything else."""
+    """Return the signature of a function or class without annotations, or an empty string."""
     if inspect.isclass(value):
         # A constructor that is inherited from another package changes with that package.
         bases = filter(_ours, value.__mro__)
@@ -175,7 +175,7 @@ def _find(name: str) -> Any:
 
 @cache
 def _attached() -> type:
-    """The class of what `attach` returns."""
+    """Return the class of the object that `attach` returns."""
     import torch
 
     module = torch.nn.Linear(1, 1)
@@ -190,7 +190,7 @@ def _ours(owner: type) -> bool:
 
 @cache
 def _members(owner: type) -> list[str]:
-    """The public names that our classes among the bases of `owner` define, or set on `self`."""
+    """Return the public attributes that `owner` and its base classes in Arignote define."""
     names = set()
     for base in filter(_ours, owner.__mro__):
         names |= {*vars(base), *inspect.get_annotations(base)}

@@ -1,7 +1,8 @@
-"""What users rely on, as lines of text, and which lines of the releases no longer hold.
+"""List Arignote's public interface and find breaking changes since earlier releases.
 
-tests/surface/released.txt has the lines of all releases, and unreleased.txt those that are new
-since. `scripts/write-surface` writes both.
+Each command, option, setting or name is one line of text, called a fact. tests/surface/released.txt
+lists the facts of all releases, and unreleased.txt lists the newer facts. `scripts/write-surface`
+writes both files.
 """
 
 from __future__ import annotations
@@ -49,27 +50,27 @@ _VARYING = re.compile(
     r"json doctor .*\.(addresses|topology|facts|gpus|devices|links)[.[]"
     r"|json bench-centre .*measured_at"
 )
-"""Keys that depend on the machine's interfaces, processors or speed, so that no file lists them."""
+"""Matches JSON keys that depend on the machine and are therefore not listed in either file."""
 
 
 def read(path: Path) -> list[str]:
-    """The facts in a file."""
+    """Return the lines of an interface listing, without blank lines and comments."""
     return [line for line in path.read_text().splitlines() if line and not line.startswith("#")]
 
 
 def promised(*prefixes: str) -> list[str]:
-    """The facts of the releases that begin with one of `prefixes`, and that must still hold."""
+    """Return the released interface entries that start with a prefix and were not withdrawn."""
     facts = set(read(RELEASED)) - set(read(WITHDRAWN))
     return sorted(fact for fact in facts if fact.startswith(prefixes))
 
 
 def unreleased(today: Iterable[str]) -> list[str]:
-    """Those of today's facts that no release had."""
+    """Return the interface entries in `today` that are not part of any release."""
     return sorted(fact for fact in set(today) - set(read(RELEASED)) if not _VARYING.match(fact))
 
 
 def assert_listed(today: Iterable[str]) -> None:
-    """Fail if something has become public that neither file lists."""
+    """Fail if a public interface entry is in neither released.txt nor unreleased.txt."""
     listed = set(read(UNRELEASED))
     new = [fact for fact in unreleased(today) if fact not in listed]
     advice = "These are new. If they are meant to be public, run scripts/write-surface:"
@@ -81,7 +82,7 @@ def python() -> Iterator[str]:
 
 
 def commands(command: click.Command = cli.arignote, name: str = "arignote") -> Iterator[str]:
-    """Every command with its arguments, its flags, and the words that these accept."""
+    """Yield an entry for every CLI command, argument, option and allowed choice."""
     yield f"command {name}"
     arguments = [p for p in command.params if isinstance(p, click.Argument)]
     for number, argument in enumerate(arguments, 1):
@@ -97,7 +98,7 @@ def commands(command: click.Command = cli.arignote, name: str = "arignote") -> I
             if option.multiple:
                 yield f"command {name} {flag} repeatable"
             yield from (f"command {name} {flag}={word}" for word in _words(option))
-    # So that no new parameter can be required.
+    # List the required parameters, so that adding one counts as a breaking change.
     required = [p.opts[0] if p not in arguments else "<>" for p in command.params if p.required]
     yield " ".join(["requires", name, ":", *required])
     if isinstance(command, click.Group):
@@ -110,7 +111,7 @@ def _words(parameter: click.Parameter) -> Iterable[str]:
 
 
 def settings() -> Iterator[str]:
-    """Every setting, and the words that it accepts."""
+    """Yield an entry for every setting and each of its allowed choices."""
     from arignote.config.settings import Settings
 
     for section, field in Settings.model_fields.items():
@@ -118,7 +119,7 @@ def settings() -> Iterator[str]:
 
 
 def fields(prefix: str, model: Any) -> Iterator[str]:
-    """The keys of a pydantic model, and the words that each accepts."""
+    """Yield an entry for every field of a pydantic model and each of its allowed choices."""
     for key, field in model.model_fields.items():
         yield f"{prefix}{key}"
         for kind in (field.annotation, *get_args(field.annotation)):
@@ -127,7 +128,7 @@ def fields(prefix: str, model: Any) -> Iterator[str]:
 
 
 def names() -> Iterator[str]:
-    """Every registered name with its options, and the extras."""
+    """Yield an entry for every registered plug-in, plug-in option and package extra."""
     from arignote.config import augment_options, registry
     from arignote.config.exchange_spec import ALIASES
     from arignote.config.load import parse_toml
@@ -150,7 +151,7 @@ def names() -> Iterator[str]:
 
 
 def variables() -> Iterator[str]:
-    """Every environment variable that the manual lists and that the source uses."""
+    """Yield an entry for every documented environment variable that the source uses."""
     section = (ROOT / "docs/settings.md").read_text().partition("## Environment variables")[2]
     source = "".join(path.read_text() for path in (ROOT / "src").rglob("*.py"))
     for name in re.findall(r"^- `(\w+)`", section, re.MULTILINE):
@@ -188,7 +189,7 @@ def _keys(value: Any, path: str) -> Iterator[str]:
 
 
 def broken(facts: Iterable[str], today: Iterable[str] = ()) -> list[str]:
-    """Those of the facts that no longer hold, each with the reason."""
+    """Return the interface entries in `facts` that no longer hold, each with the reason."""
     offered = set(today)
     problems = {}
     for fact in facts:
@@ -211,7 +212,7 @@ def _requires_more(fact: str, offered: set[str]) -> str:
 
 
 def _is_translated(fact: str, offered: set[str]) -> bool:
-    """Whether the fact is an old spelling of something that we offer, or accept and ignore."""
+    """Return whether `fact` uses an old name that Arignote still translates or ignores."""
     from arignote.formats.spellings import respell
 
     if found := re.fullmatch(r"name data (\w+)(:.*)?", fact):

@@ -1,4 +1,4 @@
-"""Awkward gradients, on which the implementations of qsgd's code must agree."""
+"""Generate edge-case gradients and compare implementations of the `qsgd` codec on them."""
 
 import random
 
@@ -10,7 +10,7 @@ __all__ = ["DTYPES", "bits_of", "drawn", "same_results"]
 
 
 def drawn(size, dtype, seed):
-    """Each block has a scale of its own, and may have zeros, extremes or non-finite values."""
+    """Return a random vector whose blocks vary in scale and may hold zeros, extremes or NaNs."""
     chance, limits = random.Random(seed), torch.finfo(dtype)
     values = torch.randn(size, generator=torch.Generator().manual_seed(seed)).pow(3).clamp(-9, 9)
     special = (0.0, -0.0, limits.max, limits.min, limits.tiny, torch.inf, -torch.inf, torch.nan)
@@ -24,12 +24,12 @@ def drawn(size, dtype, seed):
 
 
 def bits_of(values):
-    """All NaNs count as one."""
+    """Return the float32 bit patterns of `values`, with a single pattern for all NaNs."""
     return torch.where(values.isnan(), torch.nan, values.float()).view(torch.int32)
 
 
 def same_results(one, other, values, seed):
-    """Compare the messages, with a row of padding, and their sums."""
+    """Return whether two codecs produce bitwise identical messages and decoded results."""
     rows, results = len(values) // BLOCK + 2, []
     for code in (one, other):
         senders = values, values.flip(0), -values / 3

@@ -19,11 +19,11 @@ BLOCK = re.compile(r"(<!-- recorded -->\n```console\n)(.*?)(?=^```)", re.DOTALL 
 COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n", re.MULTILINE)
 _FILE = re.compile(r"<!-- file: (\S+) -->\n```\w+\n(.*?)```", re.DOTALL)
 _OWN_LINES = r"(\[worker .*?\] )?(arignote: |FileNotFound)|epoch \d|accuracy |\{'train_runtime'"
-"""Our lines and the example's, but not those of other libraries."""
+"""Matches output from Arignote and the example script, but not from other libraries."""
 _CHOICE = "arignote: ((quantizing|sending) (the )?gradients|switching|training ended before auto) "
 _BATCH = "the global batch size is"
 _WITHOUT_GAIN = rf"(?!.*({_CHOICE}|the estimated speedup|{_BATCH}))({_OWN_LINES})"
-"""For a page that is not about speed."""
+"""The same pattern without the performance messages, for pages that are not about speed."""
 
 DDP, TRAINER, ACCELERATE, LIGHTNING = (
     (ROOT / f"examples/{name}.py").read_text()
@@ -57,22 +57,22 @@ taskset -c 1 sh -c 'while :; do :; done' > /dev/null 2>&1 &
 
 
 def _alias(name, *options):
-    """Return the line that gives ssh another name for a host. Its first setting wins."""
+    """Return a shell command that adds a host alias at the top of ssh's config, where it wins."""
     entry = "\\n".join([f"Host {name}", *options, "Host *"])
     return f"sed -i '1i {entry}' $TOP/ssh_config"
 
 
 @dataclass(frozen=True)
 class Scene:
-    """The machines and the files that the reader of a page has.
+    """The emulated hosts and the files that a documentation page's examples need.
 
     Attributes:
         script: the text of train.py.
-        step_seconds: the time of a step that a test supplies.
+        step_seconds: the fake step time that tests use.
         before: shell lines on the first host.
-        load: such lines for the recording alone, since a test's timings are supplied.
+        load: shell commands that add CPU load, only for recordings (tests use fake timings).
         shown: matches the beginning of each line that the page shows.
-        hosts: their number, or 0 if the commands emulate their own.
+        hosts: the number of hosts, or 0 if the commands emulate hosts themselves.
     """
 
     script: str = TRAINER
@@ -88,7 +88,7 @@ class Scene:
 
 
 _FAR_ABOVE = {"rate": "20mbit", "step_seconds": 0.2}
-"""The Trainer's steps wait so long on this link that `auto` hands over in every recording."""
+"""A network slow enough that `auto` switches to `trickle` in every recording of the Trainer."""
 SCENES = {
     "README.md": Scene(**_FAR_ABOVE, shown=f"real|{_OWN_LINES}"),
     "docs/two-machines.md": Scene(DDP, "1gbit", 0.05, shown=r"\S|  (torch|GPUs|C comp|worker)"),

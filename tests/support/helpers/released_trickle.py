@@ -1,4 +1,6 @@
-"""The formulas of trickle in earlier releases. The first two had one stretch for the whole model.
+"""Reimplement the `trickle` update formulas of earlier releases, for compatibility tests.
+
+Releases 0.3.0 and 0.4.0 used a single step scale s (the stretch) for the whole model.
 
     0.3.0   u_i <- (1 - 0.4 / sqrt(G)) u_i + s d_i        where d_i includes the weight decay
     0.4.0   u_i <- u_i + s d_i - clip(k u_i, -4 |d_i|, 4 |d_i|)
@@ -36,7 +38,7 @@ _SAMPLES = 512
 
 @contextmanager
 def formula(version):
-    """Let trickle step as in a release. It still loads its state and sends messages as today."""
+    """Patch `trickle` to use an earlier release's update formula, with today's I/O code."""
     if version not in ("3-0.3.0", "3-0.4.0", "3-0.5.0", "3-0.6.0"):
         yield
         return
@@ -67,7 +69,7 @@ def formula(version):
 
 
 def _overshoot(one_in):
-    """It travels in the place of the look-ahead."""
+    """Return the factor by which old releases scaled messages, passed as `Coefficients.ahead`."""
     return 2 - 2 / math.sqrt(one_in)
 
 

@@ -1,4 +1,4 @@
-"""Which commit wrote each archive in tests/formats/releases, and which runs are in it."""
+"""List the commit and the training runs behind each archive in tests/formats/releases."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ COMMITS = {
     "3-0.9.0": "bd396e4a",
     "3-0.10.0": "64c900c2",
 }
-"""By what follows `format-` in the archive's name. 3 is format 3 as it was before its release."""
+"""Keyed by the archive name after `format-`. The key 3 is a prerelease version of format 3."""
 NEWEST = list(COMMITS)[-1]
 RECORDED = list(COMMITS)[list(COMMITS).index("3-0.9.0") :]
 """These archives have the events of a DDP script."""
@@ -45,7 +45,7 @@ ADDED: dict[str, dict[str, dict[str, Any]]] = {
         "best-accuracy": {"run.model": "shapes.py:ByAccuracy", **_BEST},
     },
 }
-"""The cases of an archive besides `stored.cases`."""
+"""The cases that each archive contains in addition to `stored.cases`."""
 ADDED["3-0.3.0"] = ADDED["3-0.2.0"] | {
     # With fixed options, the amount does not depend on timing.
     "trickle": {"run.rule": "trickle:one_in=5,delay=2"},
@@ -71,6 +71,6 @@ ADDED["3-0.10.0"] = ADDED["3-0.9.0"] | {"drop-last": {"run.model": "shapes.py:Dr
 
 
 def cases(release: int | str) -> dict[str, dict[str, Any]]:
-    """The cases that a release has stored."""
+    """Return the settings of every training run in a release's archive, by name."""
     version = int(str(release).partition("-")[0])
     return stored.cases(version) | ADDED.get(release, {})

@@ -1,4 +1,4 @@
-"""A small problem for rules: each worker is pulled toward vectors around 1, step by step."""
+"""A small quadratic optimization problem for testing synchronization rules."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FIRST = np.append(np.linspace(-1, 1, 42, dtype=np.float32).astype(float), np.ful
 def make(
     text: str, comm: Any, exchange: str = "shm", dtype: torch.dtype = torch.float64
 ) -> tuple[Rule, TorchReplica]:
-    """A started rule, and a model of 7 x 6 + 7 parameters."""
+    """Return a started rule and the replica of a linear model with 49 parameters."""
     spec = RuleSpec(text)
     opened = open_exchange(exchange, comm)
     rule = spec.type(spec.options, comm, opened, Recorder())
@@ -41,17 +41,17 @@ def make(
 
 
 def gradient(x: Any, rank: int, step: int) -> Any:
-    """Of |x - c|^2 / 2, where c differs between workers and steps."""
+    """Return the gradient of |x - c|^2 / 2, where the target c depends on the rank and the step."""
     return x - 1 - 0.5 * np.random.default_rng((rank, step)).standard_normal(49)
 
 
 def samples(rank: int, step: int) -> int:
-    """From 1 to 3."""
+    """Return a batch size from 1 to 3 that depends on the rank and the step."""
     return 1 + (rank + step) % 3
 
 
 def train(rule: Rule, replica: TorchReplica, steps: range) -> None:
-    """Some steps."""
+    """Run the given training steps on the quadratic problem."""
     for step in steps:
         rank = rule.comm.rank
         x = replica.parameters[0].double().numpy()
@@ -60,7 +60,7 @@ def train(rule: Rule, replica: TorchReplica, steps: range) -> None:
 
 
 def weights(text: str, workers: int | Sequence[str], steps: int, **how: Any) -> list[torch.Tensor]:
-    """What the workers have after some steps; `workers` may be the host of each."""
+    """Train and return each worker's weights. `workers` is a count or a list of host names."""
 
     def work(comm: Any) -> torch.Tensor:
         rule, replica = make(text, comm, **how)
@@ -75,12 +75,12 @@ def weights(text: str, workers: int | Sequence[str], steps: int, **how: Any) -> 
 
 
 def same_bits(some: Sequence[torch.Tensor], others: Sequence[torch.Tensor]) -> bool:
-    """Also the signs of zeros."""
+    """Return whether two lists of tensors are bitwise identical, including the signs of zeros."""
     return [x.numpy().tobytes() for x in some] == [x.numpy().tobytes() for x in others]
 
 
 def resumed(text: str, before: Sequence[str], now: Sequence[str], **how: Any) -> Any:
-    """Weights after 9 steps on the hosts `before` and 15 on `now`, and the saved states."""
+    """Train 9 steps on the hosts `before`, resume for 15 on `now`, and return the weights."""
 
     def first(comm: Any) -> Any:
         rule, replica = make(text, comm, **how)
@@ -109,7 +109,7 @@ def resumed(text: str, before: Sequence[str], now: Sequence[str], **how: Any) ->
 
 
 def copied(state: Any) -> Any:
-    """As a checkpoint holds it."""
+    """Return a deep copy of `state` with tuples converted to lists, as in a checkpoint."""
     if isinstance(state, dict):
         return {key: copied(value) for key, value in state.items()}
     if isinstance(state, (list, tuple)):

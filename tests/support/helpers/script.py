@@ -1,4 +1,4 @@
-"""Threads that run one at a time, in an order drawn from a seed, so that a test can replay it.
+"""A deterministic thread scheduler (`Script`) that makes concurrent tests reproducible.
 
     comms = thread_comms(3, script=Script(seed=17))
     results = run_threads(comms, work)
@@ -22,11 +22,11 @@ from typing import TypeVar
 
 T = TypeVar("T")
 Text = Callable[[], str]
-"""A text that is composed only when it is needed."""
+"""A function that builds a message lazily."""
 
 
 class DeadlockError(RuntimeError):
-    """No thread of a script can continue."""
+    """Raised when none of the scheduled threads can make progress."""
 
 
 def _closed_gate() -> threading.Lock:
@@ -37,21 +37,21 @@ def _closed_gate() -> threading.Lock:
 
 @dataclass(eq=False)
 class _Worker:
-    """A thread in the script."""
+    """The scheduler's state for one thread."""
 
     rank: int
     at: Text = lambda: "to begin"
-    """What it does without the baton, for the error."""
+    """Describes where the thread is paused, for deadlock errors."""
     gate: threading.Lock = field(default_factory=_closed_gate)
-    """Released once whenever it gets the baton."""
+    """Released each time the thread is scheduled to run."""
 
 
 class Script:
-    """Decides which thread runs.
+    """Runs threads one at a time, in a random order determined by a seed.
 
     Args:
-        seed: of all draws, until `restart`.
-        patience: handovers in a row without any change that count as a deadlock.
+        seed: the seed for all scheduling decisions, until `restart_together`.
+        patience: the number of thread switches without progress that counts as a deadlock.
     """
 
     def __init__(self, seed: int, patience: int = 20_000) -> None:
@@ -59,9 +59,9 @@ class Script:
         self._patience = patience
         self._lock = threading.Lock()
         self._workers: dict[int, _Worker] = {}
-        """By the thread's number."""
+        """The workers by thread ID."""
         self._live: list[_Worker] = []
-        """The same by rank, so that the order does not depend on the system."""
+        """The running workers, sorted by rank so that the order does not depend on the OS."""
         self._fresh: list[_Worker] = []
         """Workers that have not run yet: the first turns go by rank."""
         self._ended: list[str] = []
@@ -71,7 +71,7 @@ class Script:
         self._arrived, self._restarts = 0, 0
 
     def run(self, parts: Sequence[tuple[int, Callable[[], T]]]) -> list[T]:
-        """Run each (rank, function) in a thread of the script; their results.
+        """Run each (rank, function) pair in a scheduled thread and return the results.
 
         All start in the order of the ranks, each with what it does before its first operation.
 
@@ -88,19 +88,19 @@ class Script:
         return [future.result() for future in futures]
 
     def plays(self) -> bool:
-        """Whether the calling thread is in the script."""
+        """Return whether this scheduler controls the calling thread."""
         return threading.get_ident() in self._workers
 
     def pause(self, at: Text) -> None:
-        """Pass the baton on until this thread is drawn again; does nothing outside the script."""
+        """Yield to other threads until the next turn. Does nothing in an unmanaged thread."""
         me = self._workers.get(threading.get_ident())
         if me is not None:
             self._hand_over(me, at)
 
     def wait_until(self, condition: Callable[[], bool], lost: Text) -> None:
-        """Pass the baton on until `condition` holds; only for threads in the script.
+        """Yield to other threads until `condition` holds. Only scheduled threads may call this.
 
-        `lost` says what is missing.
+        `lost` describes what the thread is waiting for, for deadlock errors.
 
         Raises:
             DeadlockError: no thread can continue.
@@ -113,15 +113,15 @@ class Script:
         self.progress()
 
     def progress(self) -> None:
-        """Something changed that others may wait for."""
+        """Record that a thread made progress, which resets the deadlock detection."""
         self._idle = 0
 
     def choose(self, ranks: Sequence[int]) -> int:
-        """One of `ranks`, drawn as the turns are."""
+        """Pick one of `ranks` with the scheduler's random number generator."""
         return self._random.choice(ranks)
 
     def restart_together(self, size: int, seed: int) -> None:
-        """Wait until `size` threads have called this; their order then depends on `seed` only."""
+        """Wait until `size` threads have called this method, then reseed the scheduler."""
         self.pause(lambda: "comes to a restart")
         self._arrived += 1
         if self._arrived < size:
@@ -182,7 +182,7 @@ class Script:
             raise DeadlockError(self._failure)
 
     def _fail(self, me: _Worker) -> None:
-        """Let all threads raise a `DeadlockError`."""
+        """Make all threads raise a `DeadlockError`."""
         with self._lock:
             where = [f"worker {worker.rank} {worker.at()}" for worker in self._live]
             places = "; ".join(where + self._ended)

@@ -1,4 +1,4 @@
-"""Environments that only have some of our packages, as links, so that a copy of them is small."""
+"""Build minimal virtual environments from symlinked packages, so that tests copy them quickly."""
 
 import subprocess
 import sys
@@ -21,7 +21,7 @@ def make(folder, python=sys.executable, packages=OF_LAUNCHER):
 
 
 def fill(prefix, packages):
-    """Give an environment Arignote, and these packages with all that they require."""
+    """Link Arignote, `packages` and their dependencies into an environment."""
     site = Path(prefix, f"lib/python{sysconfig.get_python_version()}/site-packages")
     waiting, seen = [*packages], {"arignote"}
     _link(metadata.distribution("arignote"), site, "*.dist-info")
@@ -45,7 +45,7 @@ def _link(package, site, pattern):
 
 
 def install(site, name, version="1.0", text=""):
-    """Leave what pip would for a package with one module, and return its metadata folder."""
+    """Fake a pip installation of a single-module package, and return its dist-info directory."""
     (site / f"{name}.py").write_text(text)
     (folder := site / f"{name}-{version}.dist-info").mkdir()
     (folder / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")

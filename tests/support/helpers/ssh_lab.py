@@ -1,4 +1,4 @@
-"""Emulated hosts, each with a real sshd and a firewall. `unlike_hosts` says how they differ."""
+"""Run tests on emulated hosts with a real sshd and a firewall. See also `unlike_hosts`."""
 
 import shlex
 import shutil
@@ -21,7 +21,7 @@ LEFT = "grep -lsE 'arignote.ss[h]|wrapper.p[y]|train.p[y]|comm.rela[y]|doctor.pr
 
 
 def require_ssh():
-    """Skip the test if this machine cannot have unlike hosts with a real ssh."""
+    """Skip the test if this machine cannot emulate heterogeneous hosts with real ssh."""
     require_netlab()
     missing = [name for name in ("nft", "/usr/bin/ssh", SSHD, "cc") if not shutil.which(name)]
     if "overlay" not in Path("/proc/filesystems").read_text():
@@ -31,7 +31,7 @@ def require_ssh():
 
 
 class Lab:
-    """Runs shell lines on h0, in the folder `~/my project`, which only that host has.
+    """Runs shell commands on the first emulated host (h0), in its `~/my project` directory.
 
     Attributes:
         top: the test's folder, $TOP. It has each host's home as `diskN`, and its /tmp as `tmpN`.
@@ -57,7 +57,9 @@ class Lab:
         has_mpi=False,
         **differences,
     ):
-        """Start the hosts with the disks of the last call, and return what the lines print.
+        """Start the hosts, run the shell commands in `lines`, and return their output.
+
+        The hosts keep their disks between calls.
 
         `note NAME COMMAND` keeps a command's output for `log`. `$ON h1 COMMAND` runs as root and
         passes every firewall, while `ssh b COMMAND` logs in as the guest.
@@ -112,7 +114,7 @@ class Lab:
 
 
 class MpiLab(Lab):
-    """A lab for MPI, without the firewall. It has what keeps MPI from finding its own way.
+    """Emulated hosts without a firewall, whose network setup defeats MPI's automatic detection.
 
     Each host runs a container, and knows its own name as 127.0.1.1. The interface of h1 is enp3s0.
     """
@@ -135,7 +137,7 @@ class MpiLab(Lab):
         return super().__call__(before + lines, script, hosts=hosts, has_mpi=True, **options)
 
     def log(self, name, code=0):
-        """MPI's launchers pass on the greeting of a login."""
+        """Return a command's output without the login greeting that MPI launchers forward."""
         file = self.top / f"{name}.log"
         file.write_text(file.read_text().replace("Welcome\n", "").replace("no newline", ""))
         return super().log(name, code)

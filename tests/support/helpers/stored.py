@@ -1,7 +1,7 @@
-"""The stored runs in tests/formats/releases, and how they are trained.
+"""Define and train the runs that are archived in tests/formats/releases for compatibility tests.
 
-scripts/write-fixtures runs this file with the source of each release, and the tests run it with
-today's. So it uses only what all of them have.
+scripts/write-fixtures runs this file against each release, and the tests run it against the current
+source, so it may use only APIs that exist in all of them.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ CASES: dict[str, dict[str, Any]] = {
     "gan": {"run.model": "tiny.py:GAN", "run.rule": "swap:period=3"},
     "gpt": {"run.model": "tiny.py:GPT", "run.data": "text:text.txt,length=4"},
 }
-"""Settings besides `BASE`; `hosts` has a letter for each worker."""
+"""Each case's overrides of `BASE`. `hosts` has one letter per worker, which names its host."""
 _IMAGES = {"train.augment": "crop+mirror"}
 CASES_OF_FORMAT: dict[int, dict[str, dict[str, Any]]] = {
     1: {
@@ -96,25 +96,25 @@ CASES_OF_FORMAT: dict[int, dict[str, dict[str, Any]]] = {
     },
 }
 FINISHED = ("bsp", "gpt", "prepared")
-"""The cases of which the finished run is stored too."""
+"""The cases whose finished run is also archived."""
 FIRST_RULES = ("bsp", "local-sgd:period=3", "diloco:period=3")
 """The arguments of first_loop.py."""
 
 
 def cases(version: int) -> dict[str, dict[str, Any]]:
-    """The cases that the release of this format has stored."""
+    """Return the settings of the runs that are archived for a format version, by name."""
     return CASES | CASES_OF_FORMAT[min(version, 2)]
 
 
 def unpack(version: int, folder: Path) -> Path:
-    """Unpack what the release of this format has stored; returns `folder`."""
+    """Extract the archive of a format version into `folder`, and return `folder`."""
     with tarfile.open(FORMATS / "releases" / f"format-{version}.tar.xz") as archive:
         archive.extractall(folder, filter="data")
     return folder
 
 
 def settings_of(case: dict[str, Any]) -> Any:
-    """The settings of a new run of a case."""
+    """Return the resolved settings for a new run of `case`."""
     given = BASE | case
     hosts = given.pop("hosts", "")
     given |= {"launch.workers": len(hosts)} if hosts else {}
@@ -124,7 +124,7 @@ def settings_of(case: dict[str, Any]) -> Any:
 def train(
     settings: Any, folder: Path, *, hosts: str = "", stop: int | None = None, resume: bool = False
 ) -> None:
-    """Train with threads as workers, which take turns so that asynchronous rules repeat too."""
+    """Train with threads as workers, in a fixed order so that asynchronous rules are repeatable."""
     torch.set_num_threads(1)
     folder.mkdir(parents=True, exist_ok=True)
     write = getattr(load, "to_stored_toml", load.to_toml)
@@ -136,7 +136,7 @@ def train(
     lock, barrier = threading.RLock(), threading.Barrier(workers, timeout=WAIT_SECONDS)
 
     def alone(function: Callable[..., Any]) -> Callable[..., Any]:
-        """torch's generator belongs to the whole process."""
+        """Wrap `function` in a lock, because all threads share PyTorch's random generator."""
 
         def call(*arguments: Any) -> Any:
             with lock:
@@ -190,24 +190,24 @@ class _InTurns:
 
 
 def newest_checkpoint(folder: Path) -> Path:
-    """The newest checkpoint of a run."""
+    """Return the directory of a run's latest checkpoint."""
     return max(folder.glob("checkpoints/step-*"))
 
 
 def final_weights(folder: Path) -> dict[str, torch.Tensor]:
-    """The weights in the newest checkpoint of a run."""
+    """Return the weights in a run's latest checkpoint."""
     return dict(load_state(newest_checkpoint(folder) / "weights.safetensors"))
 
 
 def assert_close(
     found: dict[str, torch.Tensor], expected: dict[str, torch.Tensor], atol: float = 2e-5
 ) -> None:
-    """Compare weights, allowing for the rounding of another processor."""
+    """Assert that weights match, allowing for rounding differences between CPUs."""
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=atol)
 
 
 def stored_keys(folder: Path) -> set[str]:
-    """The keys of everything in a run's folder or in a folder of `arignote.save`."""
+    """Return all keys stored in a run directory or in a directory written by `arignote.save`."""
     checkpoint = newest_checkpoint(folder)
     found = {
         "manifest": json.loads((checkpoint / "manifest.json").read_text()),
@@ -237,12 +237,12 @@ def _paths(value: Any, path: str) -> Iterator[str]:
 
 
 def pinned_keys(name: str) -> set[str]:
-    """The keys that a case must store in today's format."""
+    """Return the keys that tests/formats/keys.txt requires for the case `name`."""
     lines = (FORMATS / "keys.txt").read_text().splitlines()
     return {line.removeprefix(f"{name}: ") for line in lines if line.startswith(f"{name}: ")}
 
 
 def contents(folder: Path) -> dict[str, bytes | None]:
-    """Every file below a folder with its content, and every folder."""
+    """Map each path under `folder` to its contents, or to None for a directory."""
     paths = [path for path in folder.rglob("*") if "__pycache__" not in path.parts]
     return {str(path): path.read_bytes() if path.is_file() else None for path in paths}

@@ -1,8 +1,8 @@
-"""What a release leaves in a host's mirror and in the working folder, stored as JSON files.
+"""Record and restore the files that earlier releases leave on the local and remote hosts.
 
-To store a release's, run this file with a Python that has a clone of that release installed with
-`pip install --editable`. The runs use the stand-in for ssh in that clone's tests. Files that are
-already stored stay as they are.
+The snapshots are JSON files that cover the working directory and its copy on the remote host (the
+mirror). To record a release, install a clone of it with `pip install --editable` and run this file.
+The runs use the fake ssh from that clone's tests. Existing snapshots are not overwritten.
 """
 
 import base64
@@ -62,7 +62,7 @@ if host == "b":
     save("late"), save(outside / "results/result"), write(outside / "labels", "labels of step 2")
 meet("written"), rank or print("written"), time.sleep(100)
 """
-"""The first step is a whole run. The second is interrupted while files are on their way."""
+"""Step 1 runs to completion. Step 2 is interrupted while files are being transferred."""
 IN_FLIGHT = """
 step, outside = sys.argv[1], Path(sys.argv[2])
 on_b, homes = Path.home().name == "b", Path(os.environ["HOMES"])
@@ -87,7 +87,7 @@ if on_b:
         time.sleep(0.01)
 meet("written"), rank or print("written"), time.sleep(100)
 """
-"""This replaces `INTERRUPTED` from 0.8.0 on, whose files travel at once unless they are stalled."""
+"""Replaces `INTERRUPTED` from 0.8.0 on, where files are sent immediately unless stalled."""
 OUTSIDE = "only here"
 WITHOUT_OUTSIDE = f"""
 if os.path.exists(os.path.expanduser("~/own-disk")):
@@ -96,7 +96,7 @@ if os.path.exists(os.path.expanduser("~/own-disk")):
         return lambda path, *rest, **more: not is_hidden(path) and look(path, *rest, **more)
     os.path.lexists, os.access = hiding(os.path.lexists), hiding(os.access)
 """
-"""With this code in `sitecustomize`, b does not find the outside folder."""
+"""`sitecustomize` code that hides the external directory from the remote host."""
 STALLED = """
 import sys, time
 if os.path.exists(os.path.expanduser("~/own-disk")) and "agent import main" in sys.orig_argv[-1]:
@@ -106,7 +106,7 @@ if os.path.exists(os.path.expanduser("~/own-disk")) and "agent import main" in s
         return real(handle, size, offset)
     os.pread = pread
 """
-"""With this code in `sitecustomize`, b sends only a file's beginning while `stalled` exists."""
+"""`sitecustomize` code that stalls the remote host's file transfers while `stalled` exists."""
 INTERRUPTIONS = {
     "power-cut": ("localhost,me@b", lambda process, run: True),
     "power-cut-b-first": ("me@b,localhost", lambda process, run: True),
@@ -117,7 +117,7 @@ INTERRUPTIONS = {
 
 
 def places(site):
-    """Return the working folder and an outside one, and their mirrors' folders on `me@b`."""
+    """Return the working directory, an external directory, and their copies on the remote host."""
 
     def mirror_of(folder, *title):
         words = [platform.node(), str(folder), "me@b", *title]
@@ -135,9 +135,9 @@ def places(site):
 
 
 def _placeholders(site, place):
-    """Return the paths that differ between sites, by their placeholders in this place's files.
+    """Map placeholder names to the paths that differ between test environments.
 
-    Each path comes before the folders above it.
+    Each path comes before its parent directories.
     """
     folders, above = places(site), site.project.parent
     paths = {"top": folders[place], **folders, "site": above, "work": f"work/{above.name}"}
@@ -157,7 +157,7 @@ def _portable(text, placeholders):
 
 
 def restore(site, stem):
-    """Put the stored files into the site, with their modes and times."""
+    """Restore a snapshot's files into the test environment, with their modes and timestamps."""
     stored = json.loads((RELEASES / f"{stem}.json").read_text())
     for place in stored:
         top, placeholders = places(site)[place], _placeholders(site, place)
@@ -180,7 +180,7 @@ def restore(site, stem):
 
 
 def replay(site, clone, interruption, version):
-    """Let the release in `clone` leave its files in the site, which so keep inodes and ctimes."""
+    """Run and interrupt the release in `clone`, so that its files have real inodes and ctimes."""
     top = site.project.with_name("release")
     released = _site_of(clone, top)
     (top / "modules/arignote").symlink_to(clone / "src/arignote")
@@ -188,7 +188,7 @@ def replay(site, clone, interruption, version):
     released.environment |= {name: site.environment[name] for name in ("HOME", "HOMES")}
     _interrupt(released, interruption, version)
     shutil.rmtree(top)
-    # The workers of the next run must not take these for their own meetings.
+    # The workers of the next run must not mistake these marker files for their own.
     for mark in site.homes.glob("*0-[01]"):
         mark.unlink()
 
@@ -218,7 +218,7 @@ def _entry(path, placeholders):
 
 
 def _kill(processes):
-    """As in a power cut, no process may clean up after another one."""
+    """Stop all processes before killing them, so that none can clean up, as in a power failure."""
     for number in (signal.SIGSTOP, signal.SIGKILL):
         for process in processes:
             with suppress(psutil.NoSuchProcess):

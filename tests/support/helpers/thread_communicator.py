@@ -1,4 +1,4 @@
-"""Workers as threads of one process: every collective without MPI.
+"""A communicator whose workers are threads of one process, for testing without MPI.
 
     comms = thread_comms(3)
     results = run_threads(comms, lambda comm: comm.allreduce_scalars([1.0], "a test"))
@@ -33,11 +33,11 @@ from script import Script, Text
 
 T = TypeVar("T")
 _MOST_LATE_SECONDS = 20.0
-"""A thread that polls never seems to rest on a busy machine."""
+"""The longest extension of a timeout, since a polling thread may never appear idle."""
 
 
 class EndedError(Exception):
-    """This worker has waited without a short deadline, and another has failed."""
+    """Raised in a waiting worker when another worker has failed."""
 
 
 def _a_thread_works(besides: set[threading.Thread]) -> bool:
@@ -50,7 +50,7 @@ def _a_thread_works(besides: set[threading.Thread]) -> bool:
 
 
 class Hub:
-    """What the threads of one communicator share: open collectives, and messages under way."""
+    """The state that a communicator's threads share: pending collectives and in-flight messages."""
 
     def __init__(self, size: int, script: Script | None) -> None:
         self.size = size
@@ -59,27 +59,27 @@ class Hub:
         self._overdue: set[threading.Thread] = set()
         self.changed = threading.Condition(threading.RLock())
         self.collectives: dict[int, Collective] = {}
-        """By number; only those that some thread has not joined yet."""
+        """The collectives that are still waiting for a thread, by sequence number."""
         self.messages: dict[tuple[int, int, int, int], torch.Tensor] = {}
         """(source, destination, tag, sequence number) -> payload."""
 
     def pause(self, at: Text) -> None:
-        """Called before every operation: with a script, another thread may run first."""
+        """Let the deterministic scheduler, if there is one, switch to another thread."""
         if self.script is not None:
             self.script.pause(at)
 
     def notify(self) -> None:
-        """Something changed that others may wait for."""
+        """Wake up waiting threads after a state change."""
         with self.changed:
             self.changed.notify_all()
         if self.script is not None:
             self.script.progress()
 
     def wait_for(self, condition: Callable[[], bool], lost: Text, timeout_seconds: float) -> None:
-        """Wait until `condition` holds; `lost` says what is missing.
+        """Wait until `condition` holds. `lost` returns the error message for a timeout.
 
         Raises:
-            LostWorkerError: it did not within the timeout. (In a script: `DeadlockError`.)
+            LostWorkerError: the wait timed out. A `Script` raises `DeadlockError` instead.
         """
         if self.script is not None and self.script.plays():
             self.script.wait_until(condition, lost)
@@ -95,11 +95,11 @@ class Hub:
         raise LostWorkerError(f"{lost()} within {timeout_seconds:g} s")
 
     def _comes_late(self, condition: Callable[[], bool]) -> bool:
-        """Go on waiting while other threads work, so that a busy machine loses no worker."""
+        """Extend a timeout while other threads are running, to tolerate a busy machine."""
         end, at_rest = time.monotonic() + _MOST_LATE_SECONDS, 0
         self._overdue.add(threading.current_thread())
         try:
-            # A thread that waits for a lock of ours, or for Python's, seems to rest for a moment.
+            # A thread that waits for a lock of ours, or for Python's, appears idle for a moment.
             while at_rest < 5 and time.monotonic() < end:
                 if self.changed.wait_for(condition, 0.002):
                     return True
@@ -128,16 +128,16 @@ class Collective:
         self._hub = hub
 
     def complete(self) -> bool:
-        """Whether all threads have joined."""
+        """Return whether all threads have joined the collective."""
         return len(self.items) == self._hub.size
 
     def done(self) -> bool:
-        """The same, as an operation of a thread."""
+        """Let other threads run, then return whether all threads have joined the collective."""
         self._hub.pause(lambda: "asks whether a collective is complete")
         return self.complete()
 
     def collect(self, what: str, timeout_seconds: float) -> list[Any]:
-        """All items by rank, once all threads have joined."""
+        """Wait for all threads to join, and return their items in rank order."""
 
         def missing() -> str:
             ranks = [rank for rank in range(self._hub.size) if rank not in self.items]
@@ -149,17 +149,17 @@ class Collective:
 
 @dataclass
 class Sent:
-    """A sent message: it was copied, so it is done at once."""
+    """A send request, which completes immediately because the message is copied."""
 
     peer: int
 
     def done(self) -> bool:
-        """Always."""
+        """Return True, because sends complete immediately."""
         return True
 
 
 class Received:
-    """A message that may not have been sent yet."""
+    """A receive request for a message that may not have been sent yet."""
 
     def __init__(self, hub: Hub, key: tuple[int, int, int, int], buffer: torch.Tensor) -> None:
         self.peer = key[0]
@@ -167,12 +167,12 @@ class Received:
         self._done = False
 
     def done(self) -> bool:
-        """Whether it has arrived; if so, it is in its buffer."""
+        """Let other threads run, then return whether the message has arrived in the buffer."""
         self._hub.pause(lambda: f"asks for a message of worker {self.peer}")
         return self.take()
 
     def take(self) -> bool:
-        """The same, without a pause."""
+        """Copy the message into the buffer if it has arrived, and return whether it has."""
         with self._hub.changed:
             if not self._done and self._key in self._hub.messages:
                 message = self._hub.messages.pop(self._key)
@@ -187,7 +187,7 @@ class Received:
 
 @dataclass(frozen=True)
 class _Scalars:
-    """A sum of scalars under way."""
+    """A pending all-reduce of scalars."""
 
     collective: Collective
     timeout_seconds: float
@@ -196,7 +196,7 @@ class _Scalars:
         return self.collective.done()
 
     def wait(self, what: str) -> npt.NDArray[np.float64]:
-        """Add up in the order of the ranks."""
+        """Wait for all threads and return the sum of their values, added in rank order."""
         total: npt.NDArray[np.float64] = np.sum(
             self.collective.collect(what, self.timeout_seconds), axis=0
         )
@@ -204,7 +204,7 @@ class _Scalars:
 
 
 class ThreadCommunicator(Communicator):
-    """One of the threads."""
+    """The communicator for one worker that runs as a thread."""
 
     def __init__(
         self, rank: int, hub: Hub, timeout_seconds: float, hosts: Sequence[str] = ()
@@ -218,17 +218,17 @@ class ThreadCommunicator(Communicator):
         self.timeout_seconds = timeout_seconds
         self._hub = hub
         self.collectives = 0
-        """How many this thread has joined."""
+        """The number of collectives that this thread has joined."""
         self._sent: Counter[tuple[int, int]] = Counter()
-        """(destination, tag) -> messages."""
+        """The number of messages sent, by (destination, tag)."""
         self._claimed: Counter[tuple[int, int]] = Counter()
-        """(source, tag) -> messages that a `receive` was called for."""
+        """The number of `receive` calls, by (source, tag)."""
         self._probed = -1
         """The source that `probe` found last."""
 
     @property
     def script(self) -> Script | None:
-        """What decides the order of the threads."""
+        """The deterministic thread scheduler, if there is one."""
         return self._hub.script
 
     def _join(self, item: Any) -> Collective:
@@ -242,7 +242,7 @@ class ThreadCommunicator(Communicator):
         return _Scalars(self._join(np.array(values, dtype=np.float64)), self.timeout_seconds)
 
     def allreduce_(self, vector: torch.Tensor, what: str) -> None:
-        """Sum in the order of the ranks."""
+        """Sum `vector` across all threads in place, adding in rank order."""
         vectors = self._gather(vector.clone(), what)
         vector.copy_(vectors[0])
         for other in vectors[1:]:
@@ -252,11 +252,11 @@ class ThreadCommunicator(Communicator):
         vector.copy_(self._gather(vector.clone(), what)[0])
 
     def allgather_object(self, item: Any, what: str) -> list[Any]:
-        """All items, each through JSON as between processes."""
+        """Gather an item from every thread, with a JSON round trip as between processes."""
         return [json.loads(text) for text in self._gather(json.dumps(item), what)]
 
     def send(self, buffer: torch.Tensor, to: int, tag: int) -> Request:
-        """Copy the message into the hub."""
+        """Send a message by copying it into the state that the threads share."""
         self._hub.pause(lambda: f"sends worker {to} a message with tag {tag}")
         self._sent[to, tag] += 1
         with self._hub.changed:
@@ -277,7 +277,10 @@ class ThreadCommunicator(Communicator):
             self._hub.wait_for(arrived, lost, self.timeout_seconds)
 
     def probe(self, tag: int) -> int | None:
-        """The sources take turns; in a script one of them is drawn."""
+        """Return a rank that has a pending message with `tag`, or None.
+
+        Ranks are chosen round-robin, or at random under a deterministic scheduler.
+        """
         self._hub.pause(lambda: f"looks for a message with tag {tag}")
         waiting = [
             source
@@ -293,7 +296,7 @@ class ThreadCommunicator(Communicator):
         return self._probed
 
     def split(self, color: int) -> Communicator:
-        """One hub for each color, made by the first of its threads."""
+        """Return a communicator for the threads that passed the same `color`."""
         everyone = self._gather((color, Hub(self.size, self.script)), "a split")
         members = [rank for rank, (theirs, _) in enumerate(everyone) if theirs == color]
         hub = everyone[members[0]][1]
@@ -303,10 +306,10 @@ class ThreadCommunicator(Communicator):
         return part
 
     def close(self) -> None:
-        """Nothing to free."""
+        """Do nothing, because there are no resources to release."""
 
     def waits_for_others(self) -> bool:
-        """Whether this thread has joined a collective, which others may not have."""
+        """Return whether this thread is waiting in a collective or is already past its first."""
         with self._hub.changed:
             waits = any(self.rank in one.items for one in self._hub.collectives.values())
             return waits or self.collectives > 1
@@ -318,7 +321,7 @@ def thread_comms(
     hosts: Sequence[str] = (),
     script: Script | None = None,
 ) -> list[ThreadCommunicator]:
-    """The communicator of each of `size` threads.
+    """Create connected communicators for `size` worker threads.
 
     Args:
         hosts: the host that each pretends to be on.
@@ -331,7 +334,7 @@ def thread_comms(
 def run_threads(
     comms: Sequence[Communicator], work: Callable[[Communicator], T], *, in_turns: bool = False
 ) -> list[T]:
-    """Run `work(comm)` in a thread for each communicator; the results by rank.
+    """Run `work(comm)` in one thread per communicator, and return the results in rank order.
 
     Args:
         in_turns: start each thread only when the one before it waits for it (or has ended), so
@@ -361,7 +364,7 @@ def run_threads(
 
 
 def _ending_endless_waits(work: Callable[[Communicator], T], comm: Communicator) -> T:
-    """After a failure, a launcher would end the workers that wait without a short deadline."""
+    """Run `work(comm)`. If it fails, abort the waiting workers, as a launcher would."""
     try:
         return work(comm)
     except Exception:
@@ -372,9 +375,9 @@ def _ending_endless_waits(work: Callable[[Communicator], T], comm: Communicator)
 
 
 def restart_script(comm: Communicator, seed: int) -> None:
-    """Wait for all workers; from here on the order depends on `seed` alone. Collective.
+    """Wait for all workers and reseed the thread scheduler. All ranks must call this.
 
-    For two runs with different pasts that are to continue alike.
+    Two runs with different histories are scheduled identically from this point on.
     """
     assert isinstance(comm, ThreadCommunicator)
     assert comm.script is not None

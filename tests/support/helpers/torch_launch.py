@@ -1,4 +1,4 @@
-"""Starts workers as torch's launchers do, on loopback, and where mpi4py cannot be imported."""
+"""Start test workers on loopback as torchrun would, with mpi4py made unimportable."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ _turns = count(os.getpid())
 
 
 def free_port():
-    """Return a port that no other test of this run takes before the workers have started.
+    """Return a free port that no other test in this pytest run will take.
 
-    The kernel would give one of its own choice to any other test meanwhile. It only chooses those
-    from 32768 on, and each process of xdist has its own range below that. Two runs of pytest on
-    one machine share these ranges, so they may still collide.
+    A port chosen by the kernel could be given to another test before the workers bind it. Ephemeral
+    ports start at 32768, so each xdist process uses a separate range below that. Two pytest runs on
+    one machine share these ranges and may still collide.
     """
     process = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     first = 10_000 + _PORTS_OF_A_PROCESS * (process % 20)
@@ -33,7 +33,7 @@ def free_port():
 
 
 def pretend_process_group(monkeypatch, rank, size):
-    """Let this process seem to be a member of torch's default process group."""
+    """Patch `torch.distributed` so that this process appears to be in the default process group."""
     monkeypatch.setattr("arignote.comm.rendezvous.dist.is_initialized", lambda: True)
     monkeypatch.setattr("arignote.comm.rendezvous.dist.get_rank", lambda: rank)
     monkeypatch.setattr("arignote.comm.rendezvous.dist.get_world_size", lambda: size)
@@ -49,7 +49,7 @@ def hide_mpi(folder, path):
 
 
 def environment_of(cli, **variables):
-    """Return the variables of a launcher that has neither MPI nor a GPU."""
+    """Return the environment variables for launching workers on loopback without MPI."""
     return cli.environment | {
         "PYTHONPATH": hide_mpi(cli.folder, cli.environment["PYTHONPATH"]),
         "MASTER_ADDR": "127.0.0.1",
@@ -79,9 +79,9 @@ def run_launcher(cli, *command, code=0, **variables):
 
 @contextmanager
 def started_workers(cli, size, *arguments, prefixes=None, **variables):
-    """Yield for each worker a function that waits for its end; kill those that are left.
+    """Start workers and yield a wait function for each. Remaining workers are killed on exit.
 
-    They get torchrun's variables, which is quicker than torchrun itself.
+    The workers get torchrun's environment variables directly, which is faster than using torchrun.
     """
     environment = environment_of(cli, WORLD_SIZE=str(size), **variables)
 
@@ -106,7 +106,7 @@ def started_workers(cli, size, *arguments, prefixes=None, **variables):
 
 
 def run_workers(cli, size, *arguments, code=0, **options):
-    """Run the workers to their end, which must come with exit code `code`, or with a list's."""
+    """Run workers to completion and check their exit codes against `code` (an int or a list)."""
     with started_workers(cli, size, *arguments, **options) as waits:
         ended = [wait() for wait in waits]
     said = "\n".join(one.stdout + one.stderr for one in ended)

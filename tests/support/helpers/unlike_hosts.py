@@ -1,8 +1,9 @@
-"""Makes the hosts of netlab differ as real machines do, by mounts in each host's own namespace.
+"""Make emulated hosts differ as real machines do, using mounts in each host's namespace.
 
-Each host has its own /tmp and /home, which are `tmpN` and `diskN` in the test's folder. On h0, root
-works in `HOME`. All others have the unprivileged `GUEST`, another time zone, another uptime, a
-wrong clock, and no compiler. They can read this Python, this clone and the test's folder.
+Each host has a private /tmp and /home, stored as `tmpN` and `diskN` in the test's directory. On h0,
+root works in `HOME`. The other hosts have the unprivileged user `GUEST`, a different time zone and
+uptime, a skewed clock, and no compiler. They can read this Python installation, this repository and
+the test's directory.
 """
 
 import ctypes
@@ -22,19 +23,19 @@ ROOT = Path(__file__).parents[3]
 HOME, GUEST, GUEST_HOME = "/home/first-user", "guest", "/home/guest"
 GUEST_ID = min(set(range(2000, 3000)) - {user.pw_uid for user in pwd.getpwall()})
 AHEAD_SECONDS = 433
-"""How far the clock of h1 is ahead by default. That of h2 is as far behind."""
+"""The default clock skew: h1 is ahead by this many seconds, and h2 is behind by as many."""
 ZONE_SECONDS = -(9 * 3600 + 1800)
 OTHER_UPTIME = (
     "unshare --time --monotonic $((N * 90000))" if Path("/proc/self/ns/time").exists() else ""
 )
-"""The start of a command whose monotonic clock is that of the host $N."""
+"""A command prefix that gives host $N a different monotonic clock."""
 _COMPILERS = r"(.*-)?(cc|c\+\+|c[89]9|gcc|g\+\+|clang|clang\+\+|nvcc)(-[\d.]+)?"
 _SEARCH_PATHS = "PYTHONPATH", "LD_LIBRARY_PATH", "LD_PRELOAD"
 _MS_BIND, _MS_REC = 0x1000, 0x4000
 
 
 def command(top, environment, *, installed=(), has_compiler=False, ahead_seconds=AHEAD_SECONDS):
-    """Return the shell command by which root sets up the host $N, once.
+    """Return the shell command that root runs once to set up emulated host $N.
 
     Args:
         top: the test's folder.
@@ -60,7 +61,7 @@ def command(top, environment, *, installed=(), has_compiler=False, ahead_seconds
 
 
 def typed_on(number, lines):
-    """Return the command by which root lets a host's user run shell lines in a shared folder."""
+    """Return a command for root that runs `lines` as a host's user in a shared directory."""
     # On a real shared disk both users have one id, and safetensors lets only the owner read a file.
     reads_all = "--inh-caps=+dac_read_search --ambient-caps=+dac_read_search"
     guest = f"setpriv --reuid={GUEST} --regid={GUEST} --clear-groups {reads_all} env USER={GUEST}"
@@ -100,7 +101,7 @@ def _new_folder():
 
 
 def _overlay(folder, files):
-    """Let a folder show these bytes by their names, and no file where they are None."""
+    """Mount an overlay on `folder` that adds `files` and hides the names that map to None."""
     layer = _new_folder()
     for name, content in files.items():
         if content is None:
@@ -115,7 +116,7 @@ def _give_to_guest(folder):
 
 
 def _mount_own_disks(top, number, kept):
-    """Replace /tmp and /home, and keep only these paths there and in folders that are closed."""
+    """Mount a private /tmp and /home for a host, keeping the paths in `kept` accessible."""
     disk, temporary = top / f"disk{number}", top / f"tmp{number}"
     for folder in (disk, temporary):
         folder.mkdir(exist_ok=True)
@@ -169,7 +170,7 @@ def _hide_compilers(folders):
 
 
 def _copy_compiled_loops():
-    """Numba only reads a cache to which it may write, and compiling would slow each test down."""
+    """Give the guest user a writable copy of Numba's cache, since a read-only cache is ignored."""
     for cache in {index.parent for index in ROOT.glob("src/**/*.nbi")}:
         # Other tests may be writing to it.
         subprocess.run(["cp", "-aT", cache, copy := _new_folder()], check=False)

@@ -1,9 +1,9 @@
-"""For worker processes of tests: torch without its compiler, until something asks for it.
+"""Speed up the startup of test workers by deferring the import of `torch._dynamo`.
 
-Every optimizer of torch imports the compiler, as long an import as that of torch itself, only
-to say that here is nothing to compile. Python reads this file at its start, if its folder is
-on PYTHONPATH (`tests/conftest.py`). It also lets `warm_start` save the import of torch itself.
-It hides the `sitecustomize` of `tests/support/timings`, and so does that file's work too.
+Every PyTorch optimizer imports the compiler, which takes as long as importing torch, even when
+nothing is compiled. Python runs this file at startup if its directory is on PYTHONPATH (see
+`tests/conftest.py`). It also enables `warm_start`, which avoids importing torch in each process.
+This file shadows `tests/support/timings/sitecustomize.py`, so it does that file's work too.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ ANSWERS = {
     ("torch.distributed.distributed_c10d", "trace_rules"): {"clear_lru_cache": lambda: None},
     ("torch.nn.parallel.distributed", "utils"): {"get_optimize_ddp_mode": lambda: "ddp_optimizer"},
 }
-"""What `init_process_group` and DDP ask. In a `cold` test, they get the real compiler."""
+"""Stubs for `init_process_group` and DDP. Tests marked `cold` use the real compiler instead."""
 
 
 class Absent(ModuleType):
-    """What torch asks of its compiler while nothing is compiled; all else brings the real one."""
+    """A stub for `torch._dynamo` that imports the real module when anything else is accessed."""
 
     @staticmethod
     def graph_break(*_: Any, **__: Any) -> None:
-        """There is no graph."""
+        """Do nothing, because no graph is being compiled."""
 
     @staticmethod
     def disable(function: Callable[..., Any], *_: Any, **__: Any) -> Callable[..., Any]:
-        """It is not compiled anyway."""
+        """Return `function` unchanged, because nothing is being compiled."""
         return function
 
     def __getattr__(self, name: str) -> Any:
-        # Whoever looks through all modules is content without a file or the like.
+        # Code that scans all modules for `__file__` and the like must not trigger the import.
         if name.startswith("__") and name != "__path__":
             raise AttributeError(name)
         if sys.modules.get(COMPILER) is self:

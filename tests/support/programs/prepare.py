@@ -1,4 +1,4 @@
-"""Write a tiny model with random weights, and a few samples, for the program that is named.
+"""Create a tiny random model and dataset for testing a third-party training script.
 
 It runs in that program's environment, and downloads nothing.
 """
@@ -24,7 +24,7 @@ TRANSFORMER = {
 
 
 def write_texts():
-    """Write the samples, and a tokenizer of single bytes."""
+    """Write the text samples and a byte-level tokenizer."""
     from tokenizers import ByteLevelBPETokenizer
 
     Path("model").mkdir()
@@ -39,7 +39,7 @@ def write_texts():
 
 
 def for_transformers():
-    """Write a Llama without Transformers, whose import takes longer than the training."""
+    """Write a tiny Llama checkpoint without importing Transformers, which is slow to import."""
     from safetensors.torch import save_file
 
     weights = {name: torch.randn(257, WIDTH) / 8 for name in ("model.embed_tokens", "lm_head")}
@@ -98,7 +98,7 @@ def for_sentence_transformers():
 
 
 def write_images(folder, count, side):
-    """Write images of noise, and return their paths."""
+    """Write images of random noise and return their paths."""
     from PIL import Image
 
     folder.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""For processes without `tests/support/lean`, whose file of this name does the same."""
+"""Install the fake timings in test processes that do not use `tests/support/lean`."""
 
 import supplied_timings
 

@@ -1,11 +1,11 @@
-"""Supply the times by which a run chooses and advises, so that the machine's load cannot.
+"""Replace Arignote's time measurements with fixed values, so tests do not depend on machine load.
 
     a step computes for      ARIGNOTE_TEST_STEP_SECONDS, on every worker
     trickle's pass takes     ARIGNOTE_TEST_PASS_SECONDS, or no time, when auto measures it
     a transfer takes         its bytes / the rate that netlab has given its slowest link
 
-Each measurement still runs and sends its messages, and only its result is replaced. So all that
-follows from a time is the product's own. Deadlines and the times in reports stay real.
+Each measurement still runs and sends its messages, and only its result is replaced. All decisions
+based on these times use the real code. Deadlines and the times in reports stay real.
 
 `tests/conftest.py` puts this folder on PYTHONPATH for all tests but the `quiet` ones. Every Python
 imports this file at its start, so it imports nothing of Arignote itself.
@@ -40,12 +40,12 @@ def _bytes_per_second():
 
 
 def transfer_seconds(size):
-    """Return the time for so many bytes. Sparse gradients have an infinite size, and take none."""
+    """Return the time to send `size` bytes, or 0 for sparse gradients, whose size is infinite."""
     return size / _bytes_per_second() if math.isfinite(size) else 0.0
 
 
 def _replace_result(owner, name, supplied):
-    """Let a function run, and then return `supplied(its result, its arguments...)`."""
+    """Patch a function so that it still runs but returns `supplied(result, *arguments)`."""
     original = getattr(owner, name)
 
     @wraps(original)
@@ -74,7 +74,7 @@ def _speeds_of_the_doctor(module):
 
 
 _wait_of_qsgd = 0.0
-"""How long a backward pass waits with the bits that were timed last."""
+"""The communication wait per backward pass at the most recently timed bit width."""
 
 
 def _passes_of_qsgd(module):
@@ -180,7 +180,7 @@ SUPPLIERS = {
     "arignote.engine.unlike_workers": _speeds_of_workers,
     "arignote.unchanged.tracking.collectives": _collectives_of_a_script,
 }
-"""Each module that measures, and the function that changes it after its import."""
+"""Maps each module that measures time to the function that patches it after import."""
 
 
 def _after_import(spec, change):
@@ -196,7 +196,7 @@ def _watch_modules(aliases):
 
 
 class _Finder:
-    """Waits for Arignote's own finder, which will come before this one."""
+    """An import hook that patches Arignote's module finder as soon as it is imported."""
 
     def find_spec(self, name, path=None, target=None):
         if name != "arignote.base.aliases" or not (spec := PathFinder.find_spec(name, path)):
@@ -206,6 +206,6 @@ class _Finder:
 
 @cache
 def install():
-    """Supply the times of this process, which has not imported Arignote yet."""
+    """Enable the fake timings in this process. Call this before importing Arignote."""
     assert "arignote" not in sys.modules
     sys.meta_path.insert(0, _Finder())

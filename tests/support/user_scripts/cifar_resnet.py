@@ -1,4 +1,4 @@
-"""A residual network with batch norm, a cosine schedule and the best checkpoint, after
+"""Train a ResNet with a cosine schedule and keep the best checkpoint, modeled on
 kuangliu/pytorch-cifar."""
 
 import argparse

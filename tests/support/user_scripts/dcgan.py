@@ -1,4 +1,4 @@
-"""Two networks against each other, after pytorch/examples/dcgan."""
+"""Train a DCGAN, modeled on pytorch/examples/dcgan."""
 
 import argparse
 

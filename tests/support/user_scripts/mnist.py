@@ -1,4 +1,4 @@
-"""Classify digits with a small CNN, after pytorch/examples/mnist."""
+"""Classify digits with a small CNN, modeled on pytorch/examples/mnist."""
 
 import argparse
 

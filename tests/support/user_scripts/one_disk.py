@@ -154,6 +154,6 @@ def barriers():
 
 for use in uses:
     torch.manual_seed(seed)
-    # The weights are too large to travel at a barrier.
+    # The weights are too large to be sent at a barrier.
     layers = nn.Sequential(nn.Linear(16, 4096), nn.Tanh(), nn.Linear(4096, 1))
     print(f"RESULT {use} {rank} {globals()[use]()}\n", end="")

@@ -1,4 +1,4 @@
-"""Do two images show the same digit? After pytorch/examples/siamese_network."""
+"""Predict whether two images show the same digit, modeled on pytorch/examples/siamese_network."""
 
 import argparse
 
@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, Dataset
 
 
 class PairMatcher(Dataset):
-    """Even indices give two images of one class, odd ones of two."""
+    """Image pairs of the same class at even indices and of different classes at odd indices."""
 
     def __init__(self, size):
         digits = load_digits()

@@ -1,4 +1,4 @@
-"""Continue sine waves with LBFGS over the whole data set, after
+"""Predict sine waves with full-batch LBFGS, modeled on
 pytorch/examples/time_sequence_prediction."""
 
 import argparse

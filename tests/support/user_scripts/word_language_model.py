@@ -1,4 +1,4 @@
-"""Predict the next word with an LSTM and SGD written by hand, after
+"""Predict the next word with an LSTM and a handwritten SGD update, modeled on
 pytorch/examples/word_language_model."""
 
 import argparse

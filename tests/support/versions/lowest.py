@@ -1,4 +1,4 @@
-"""Check that this environment has the lower bounds of pyproject.toml: `lowest.py EXTRA,EXTRA`.
+"""Check that the installed versions match pyproject.toml's lower bounds: `lowest.py EXTRA,EXTRA`.
 
 If one package needs a later version of another, the installer silently takes that one. The bound
 of the other would then be a claim that nothing tests, so it must be raised.

@@ -1,4 +1,4 @@
-"""`newest.py ENVIRONMENT PYTHONS REQUIREMENT...`: install the newest Python and packages.
+"""Install the newest Python and packages: `newest.py ENVIRONMENT PYTHONS REQUIREMENT...`.
 
 The interpreter goes into the folder PYTHONS. It comes from conda-forge if a conda is installed, and
 otherwise from uv. Wheels lag behind a new Python, so we may take the one before it, and finally
@@ -16,7 +16,7 @@ from pathlib import Path
 
 UV = sys.executable, "-m", "uv", "--quiet", "--no-cache"
 NO_DOWNLOAD = "error: the newest packages cannot be downloaded"
-"""CI skips its tests for this line, and for no other failure."""
+"""CI skips the tests only if the installation fails with this message."""
 NETWORK_ERROR = re.compile(
     r"error sending request|error decoding response body|network timeout|Request failed after"
     r"|HTTP status (server error|client error \((403|408|429))"
@@ -28,7 +28,7 @@ def run(*command: object) -> subprocess.CompletedProcess[str]:
 
 
 def fetch_python(folder: Path, below: str) -> Path | None:
-    """Install the newest Python that is older than `below`, and return it if that has worked."""
+    """Install the newest Python older than `below`, and return its path, or None on failure."""
     shutil.rmtree(folder, ignore_errors=True)
     if conda := shutil.which("micromamba") or shutil.which("conda"):
         channel = "--override-channels", "--channel", "conda-forge"

@@ -1,4 +1,4 @@
-"""Run the checks of the modules in the arguments, and install the patches that may find nothing."""
+"""Check Arignote's assumptions about library internals, and that its optional patches apply."""
 
 import inspect
 import json
@@ -59,7 +59,7 @@ WORDS = {
         "self.set_initial_training_values(",
     ],
 }
-"""What we read with a default, assign, or look for among our callers, by where it is used."""
+"""Names that Arignote relies on without failing if they vanish, keyed by where they appear."""
 if hasattr(FSDPModule, "finalize_backward"):
     PATCHED.append(f"{STATE}:FSDPState.wait_for_gradient_reduction")
     WORDS[STATE].append(".manual_backward_finalization")

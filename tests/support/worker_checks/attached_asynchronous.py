@@ -1,4 +1,4 @@
-"""A user's own loop over batches that are shared out as workers are free. Arguments: rule, tiny."""
+"""A custom training loop that assigns batches to workers dynamically. Arguments: rule, tiny."""
 
 from __future__ import annotations
 

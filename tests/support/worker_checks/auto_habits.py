@@ -1,11 +1,9 @@
-"""DDP scripts for the rule auto, on a link that seems slow.
+"""DDP scripts that test the `auto` rule on a simulated slow network.
 
-auto_habits.py HOSTS PLAN [MODULE...]
-
-HOSTS has a letter for the host of each worker. The JSON file PLAN has, for each job, the name of a
-habit below, the fields of a drawn script, or a command whose script sets `result`. A hand-over is
-for good, so each job gets workers of its own, which are forked after the MODULEs are imported. They
-leave JOB-RANK.json and JOB-RANK.err.
+Usage: `auto_habits.py HOSTS PLAN [MODULE...]`. HOSTS has one letter per worker, naming its host.
+The JSON file PLAN gives each job as the name of a scenario below, the fields of a generated script,
+or a command whose script sets `result`. The switch to `trickle` is permanent, so each job gets new
+workers, forked after importing the MODULEs. They write JOB-RANK.json and JOB-RANK.err.
 """
 
 import copy
@@ -35,7 +33,7 @@ FEATURES, OUTPUTS, STEPS, LATER = 24, 4, 60, 12
 
 
 def pretend_link(share):
-    """From now on, qsgd finds that a step takes a second, of which `share` waits for the link."""
+    """Make `qsgd` measure one-second steps that spend the fraction `share` on communication."""
     from arignote.unchanged.auto import trial
     from arignote.unchanged.qsgd.step import MeasuredLink, Timing
     from arignote.unchanged.qsgd.timer import Timer
@@ -51,7 +49,7 @@ def pretend_link(share):
 
 
 class Plain:
-    """Each worker sees only some features, so it can learn the others only from its peers."""
+    """The base DDP training scenario, in which each worker sees only some of the input features."""
 
     options = {}  # noqa: RUF012
     batches = 1
@@ -126,7 +124,7 @@ class BusyCores(Plain):
 
 
 class SecondStage(Plain):
-    """The first model, its wrapper and its optimizer stay alive."""
+    """Trains a second model while the first model, its DDP wrapper and its optimizer stay alive."""
 
     def second(self):
         from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -161,7 +159,7 @@ class SecondStageWithJoin(SecondStage):
 
 
 class OptimizerGoesOn(SecondStage):
-    """Its state has come to differ under trickle, and would now drive the weights apart."""
+    """Reuses an optimizer in a second stage after its state has diverged under `trickle`."""
 
     def make_optimizer(self):
         return torch.optim.AdamW(self.net.parameters(), 0.1)
@@ -172,7 +170,7 @@ class OptimizerGoesOn(SecondStage):
 
 
 class OptimizerGoesOnSecond(OptimizerGoesOn):
-    """Another wrapper makes the first backward pass, as a GAN's discriminator does."""
+    """Reuses the optimizer after another DDP model runs backward first, as in a GAN."""
 
     def second(self):
         super().second()
@@ -180,7 +178,7 @@ class OptimizerGoesOnSecond(OptimizerGoesOn):
 
 
 class ScalerGoesOn(SecondStage):
-    """Under trickle, one worker has halved its scale alone."""
+    """Reuses a `GradScaler` whose scale was halved on only one worker under `trickle`."""
 
     def __init__(self):
         super().__init__()
@@ -268,7 +266,7 @@ class Evaluation(Plain):
 
 
 class Copies(Plain):
-    """One worker has an EMA of the wrapper, and all have a teacher."""
+    """Keeps an EMA copy of the DDP model on rank 0 and a teacher model on every rank."""
 
     def train(self):
         teacher = DistributedDataParallel(self.build())
@@ -283,7 +281,7 @@ class Copies(Plain):
 
 
 class OwnConstants(Plain):
-    """Frozen weights that a worker has set stay its own, and buffers follow worker 0."""
+    """Checks that frozen parameters keep their per-worker values while buffers follow rank 0."""
 
     def build(self):
         net = super().build()
@@ -326,7 +324,7 @@ class LowRank(nn.Module):
 
 
 class Adapters(Plain):
-    """As with LoRA, the optimizer also has frozen weights, and the first gradients are zero."""
+    """Trains LoRA-style adapters, with frozen weights in the optimizer and zero first gradients."""
 
     def build(self):
         return nn.Sequential(LowRank())
@@ -352,7 +350,7 @@ class HarmlessHooks(Plain):
 
 
 class FreedBuckets(Plain):
-    """The estimate of the memory counts on this."""
+    """Checks that the switch to `trickle` frees DDP's reducer, as the memory estimate assumes."""
 
     def train(self):
         reducer = weakref.ref(self.model.reducer)
@@ -442,7 +440,7 @@ class ClosureOverwrites(PreHookOverwrites):
 
 
 class SkipsAlone(Plain):
-    """The last worker skips the step in which the hand-over is due."""
+    """The last worker skips the optimizer step at which `auto` would switch to `trickle`."""
 
     def train(self):
         from arignote.unchanged.auto import trial
@@ -472,7 +470,7 @@ class SkipsItsLastStep(SkipsAlone):
 
 
 class StepsLate(SkipsAlone):
-    """When it comes, the others have said that they are there, but have then given up."""
+    """The last worker steps only after the others have given up on switching to `trickle`."""
 
     def step(self, step):
         self.backward()
@@ -484,7 +482,7 @@ class StepsLate(SkipsAlone):
 
 
 class LinkAwayAtItsStep(SkipsAlone):
-    """The last worker comes to the step, but only when the others have given up."""
+    """Simulates a network outage that delays the last worker's step until the others give up."""
 
     def step(self, step):
         self.backward()

@@ -1,4 +1,4 @@
-"""Callbacks of operations that start operations, as torch's powerSGD_hook has them."""
+"""Test future callbacks that launch further collectives, as PyTorch's `powerSGD_hook` does."""
 
 import time
 
@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 
 def check_order() -> None:
-    """The workers attach callbacks before or after the operation has completed."""
+    """Check that callbacks work whether they are attached before or after a collective ends."""
     rank, size = dist.get_rank(), dist.get_world_size()
 
     def reduce_again(future: torch.futures.Future) -> torch.Tensor:
@@ -35,7 +35,7 @@ def check_order() -> None:
 
 
 def train(powersgd_rank: int) -> torch.Tensor:
-    """The final weights; 0: without PowerSGD."""
+    """Train with PowerSGD of the given rank (0 disables it) and return the final weights."""
     torch.manual_seed(0)
     # Such small buckets hold one layer each.
     layers = [nn.Linear(12, 40), nn.Tanh(), nn.Linear(40, 20), nn.Tanh(), nn.Linear(20, 12)]
@@ -60,7 +60,7 @@ def train(powersgd_rank: int) -> torch.Tensor:
 
 
 def check_powersgd() -> None:
-    """It loses nothing with the full rank of all matrices."""
+    """Check that full-rank PowerSGD is lossless, and that workers agree at a low rank."""
     plain, full, low = train(0), train(20), train(1)
     torch.testing.assert_close(full, plain)
     assert not torch.allclose(low, plain)

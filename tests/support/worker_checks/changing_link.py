@@ -1,4 +1,4 @@
-"""A DDP script on two hosts of netlab, which changes its own link and the length of its steps.
+"""A DDP script for two emulated hosts that varies its bandwidth and step time during training.
 
 Each argument is a phase STEPS:MBIT:SECONDS. On the clock of trickle, a step takes exactly that
 long, however busy the machine is. The transfers take their real time. With a fourth field, each
@@ -21,7 +21,7 @@ WIDTH = 2000
 
 
 def set_rate(mbit):
-    """Limit what this host sends. Its shaper allows a burst of only a few packets."""
+    """Limit this host's outgoing bandwidth to `mbit` Mbit/s, allowing only small bursts."""
     assert socket.gethostname() in ("h0", "h1"), "this script is only for the hosts of netlab"
     shaper = f"tbf rate {mbit}mbit burst 4000 limit 400000"
     subprocess.run(f"tc qdisc change dev eth0 root {shaper}".split(), check=True)

@@ -1,9 +1,9 @@
-"""What a CPU backend of `torch.distributed` must do: the behaviors that gloo has.
+"""Conformance tests that check a `torch.distributed` CPU backend against gloo's behavior.
 
     arignote run -n 3 collectives.py BACKEND [PART OF A NAME]
 
-Each behavior is checked among all workers, and in a group of all but the first. A failed one is a
-line, by which it can be run alone; the program then ends with 1. The list follows PyTorch's own
+Each behavior is checked among all workers, and in a group of all but the first. A failure prints
+the name that reruns it alone, and sets exit code 1. The list follows PyTorch's own
 tests of gloo. What a worker receives is computed from ranks, never with another backend.
 """
 
@@ -55,7 +55,7 @@ BITWISE: dict[str, Callable[..., Any]] = {
 
 
 class Members:
-    """The workers of a group, as one of them sees it."""
+    """A process group as seen by one worker: its rank, its size and its ring neighbors."""
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         self.group = group
@@ -66,7 +66,7 @@ class Members:
         return iter(range(self.size))
 
     def world(self, rank: int) -> int:
-        """The global rank of a member."""
+        """Convert a rank within the group to a global rank."""
         return dist.get_global_rank(self.group, rank)
 
 
@@ -74,7 +74,7 @@ BEHAVIORS: dict[str, Callable[[Members], None]] = {}
 
 
 def behavior(*cases: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Add a function to the behaviors, once for each case that it is called with."""
+    """Return a decorator that registers a test function once for each of the given cases."""
 
     def add(function: Callable[..., None]) -> Callable[..., None]:
         name = function.__name__
@@ -92,25 +92,25 @@ def behavior(*cases: Any) -> Callable[[Callable[..., None]], Callable[..., None]
 def of(
     rank: int, dtype: torch.dtype = torch.float32, shape: tuple[int, ...] = (2, 3)
 ) -> torch.Tensor:
-    """What a member contributes: small whole numbers, different on all."""
+    """Return the test input for `rank`: a tensor of small integers that depend on the rank."""
     count = math.prod(shape)
     return ((torch.arange(count) + rank) % 4 + 1).reshape(shape).to(dtype)
 
 
 def equal(got: Any, expected: Any) -> None:
-    """The same values, shapes and dtypes."""
+    """Assert that the values, shapes and dtypes are exactly equal."""
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
 
 
 def total(
     at: Members, dtype: torch.dtype = torch.float32, shape: tuple[int, ...] = (2, 3)
 ) -> torch.Tensor:
-    """The sum of all members' contributions."""
+    """Return the expected sum of the test inputs of all ranks in the group."""
     return reduce(operator.add, [of(rank, dtype, shape) for rank in at])
 
 
 def refused(function: Callable[..., Any], *arguments: Any, **options: Any) -> str:
-    """The error of a call that must fail."""
+    """Call a function that must raise an error, and return the error message."""
     try:
         function(*arguments, **options)
     except (RuntimeError, ValueError, TypeError) as error:
@@ -185,7 +185,7 @@ def all_reduce_of_size(at: Members, elements: int) -> None:
 
 @behavior(torch.float32, torch.float64, torch.float16)
 def all_reduce_sums_in_the_order_of_ranks(at: Members, dtype: torch.dtype) -> None:
-    """To the last bit; gloo, and our ring between hosts, do so with two workers."""
+    """Check that all-reduce sums in rank order. Ring algorithms do so only with two workers."""
     has_ring = dist.get_backend(at.group) == "gloo" or "ARIGNOTE_CONNECT" in os.environ
     if has_ring and at.size > 2:
         return
@@ -201,7 +201,7 @@ def all_reduce_sums_in_the_order_of_ranks(at: Members, dtype: torch.dtype) -> No
 
 @behavior()
 def all_reduce_of_views(at: Members) -> None:
-    """Of a part that begins anywhere, and of a column; the rest stays as it is."""
+    """Check that an all-reduce of a slice or a column leaves the rest of the tensor unchanged."""
     for elements in (10, 300_001):
         whole = of(at.rank, shape=(elements + 2,))
         dist.all_reduce(whole[1:-1], group=at.group)
@@ -219,7 +219,7 @@ def all_reduce_of_views(at: Members) -> None:
 
 @behavior()
 def all_reduces_of_many_sizes_in_turn(at: Members) -> None:
-    """Without a pause, in which a slow worker could catch up."""
+    """Check back-to-back all-reduces of many sizes, with no pause for slow workers to catch up."""
     sizes = [(turn * 79_999) % 400_009 if turn % 3 else turn for turn in range(1, 40)]
     tensors = [of(at.rank + turn, shape=(size,)) for turn, size in enumerate(sizes)]
     for tensor in tensors:
@@ -270,7 +270,7 @@ def scatter(at: Members, dtype: torch.dtype) -> None:
 
 @behavior(*ARITHMETIC)
 def reduce_scatter(at: Members, op: str) -> None:
-    """Also with another shape for each member."""
+    """Check reduce-scatter with equal shapes and with a different shape for each rank."""
     for shape in (lambda rank: (2, 3), lambda rank: (rank, 2)):
         output = torch.zeros(shape(at.rank))
         inputs = [of(at.rank, shape=shape(rank)) for rank in at]
@@ -295,7 +295,7 @@ def all_to_all_single(at: Members, dtype: torch.dtype) -> None:
 
 @behavior(torch.float32, torch.int64, torch.complex64)
 def all_to_all_single_with_splits(at: Members, dtype: torch.dtype) -> None:
-    """Each sends `rank` rows to member `rank`, so the first receives none."""
+    """Check all-to-all with uneven splits, where rank r receives r rows from every rank."""
     output = torch.zeros(at.rank * at.size, 2, dtype=dtype)
     rows = of(at.rank, dtype, (sum(at), 2))
     dist.all_to_all_single(output, rows, [at.rank] * at.size, list(at), group=at.group)
@@ -358,7 +358,7 @@ def collectives_of_all_kinds_under_way(at: Members) -> None:
 
 @behavior()
 def future_has_the_result(at: Members) -> None:
-    """The way in which DDP and its hooks wait."""
+    """Check that a collective's future holds its result, which DDP and its hooks rely on."""
     work = dist.all_reduce(of(at.rank), group=at.group, async_op=True)
     equal(work.get_future().then(lambda future: future.value()[0] / 2).wait(), total(at) / 2)
 
@@ -374,7 +374,7 @@ def barrier_waits_for_earlier_works(at: Members) -> None:
 
 @behavior()
 def two_groups_are_independent(at: Members) -> None:
-    """Members use the groups in different order."""
+    """Check that ranks can launch collectives on two groups in different orders."""
     if at.size != dist.get_world_size():
         return
     groups = [dist.new_group() for _ in range(2)]
@@ -390,7 +390,7 @@ def two_groups_are_independent(at: Members) -> None:
 
 @behavior()
 def one_tensor_without_a_list(at: Members) -> None:
-    """So DDP calls it on workers that have joined."""
+    """Check that `allreduce` accepts a bare tensor, as DDP passes on ranks that have joined."""
     tensor = of(at.rank)
     at.group.allreduce(tensor).wait()
     equal(tensor, total(at))
@@ -462,7 +462,7 @@ def tensors_without_dimensions(at: Members) -> None:
 
 @behavior()
 def inputs_in_gaps(at: Members) -> None:
-    """Columns of a matrix are not contiguous."""
+    """Check collectives on non-contiguous tensors, such as the columns of a matrix."""
 
     def column(tensor: torch.Tensor) -> torch.Tensor:
         return torch.stack([tensor, -tensor], -1)[..., 0]
@@ -585,7 +585,7 @@ def objects_between_two(at: Members) -> None:
 
 @behavior()
 def groups_of_groups(at: Members) -> None:
-    """A device mesh creates groups, and a sharded tensor uses them."""
+    """Check that a sharded DTensor works on the process groups that a device mesh creates."""
     if at.size != dist.get_world_size():
         return
     mesh = dist.init_device_mesh("cpu", (at.size, 1), mesh_dim_names=("shard", "one"))
@@ -598,7 +598,7 @@ def groups_of_groups(at: Members) -> None:
 
 @behavior()
 def wrong_arguments_are_refused_at_once(at: Members) -> None:
-    """On the worker that passes them, without the others."""
+    """Check that invalid arguments raise an error locally, without waiting for other ranks."""
     one, double = torch.zeros(1), torch.zeros(1, dtype=torch.float64)
     refused(dist.all_gather, [one] * (at.size + 1), one, at.group)
     refused(dist.all_gather, [double] * at.size, one, at.group)
@@ -615,7 +615,7 @@ def wrong_arguments_are_refused_at_once(at: Members) -> None:
 
 @behavior()
 def missing_worker_is_an_error_in_time(at: Members) -> None:
-    """In a group of its own, which cannot be used afterwards."""
+    """Check that a collective times out if a rank is missing. This breaks the group it uses."""
     if at.size != dist.get_world_size():
         return
     group = dist.new_group()
@@ -633,7 +633,7 @@ def missing_worker_is_an_error_in_time(at: Members) -> None:
 
 
 def main(backend: str, part: str = "") -> None:
-    """Run all behaviors whose names contain `part`."""
+    """Run all tests whose names contain `part`."""
     dist.init_process_group(backend, "mpi://", timeout=timedelta(seconds=280))
     rank, size = dist.get_rank(), dist.get_world_size()
     assert dist.get_backend() == backend

@@ -1,4 +1,4 @@
-"""What every communicator must do, over MPI and gloo (mpi_checks.py) or threads."""
+"""Conformance checks for communicators, run over MPI, gloo (see mpi_checks.py) or threads."""
 
 from __future__ import annotations
 
@@ -63,12 +63,12 @@ def check_peers(comm: Communicator) -> None:
     assert [peer.rank for peer in comm.peers] == list(range(comm.size))
     assert comm.peers[comm.rank].rank == comm.rank
     assert comm.library
-    # All on this one host here.
+    # All workers run on the same host in this test.
     assert comm.local_rank == comm.rank
 
 
 def check_messages(comm: Communicator) -> None:
-    # Everyone to everyone else, several of one tag at once, sizes 0 to many.
+    # Every rank sends every other rank several messages with the same tag, some of them empty.
     others = [rank for rank in range(comm.size) if rank != comm.rank]
     for elements in SIZES:
         sent = [torch.arange(elements).float() + comm.rank + turn for turn in range(2)]

@@ -1,4 +1,4 @@
-"""One loop for two workers: behind DDP, or with `attach` for each RULE that is an argument.
+"""Run the same two-worker training loop with DDP, or with `attach` for each RULE argument.
 
 Each worker sees half of the features, and leaves its result as ddp-RANK.pt or RULE-RANK.pt.
 """

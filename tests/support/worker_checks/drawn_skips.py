@@ -1,4 +1,4 @@
-"""DDP loops under trickle in which single workers skip steps: `drawn_skips.py SEED EXAMPLES`.
+"""Randomized DDP loops in which workers skip steps under `trickle`: `drawn_skips.py SEED EXAMPLES`.
 
 After each step, the workers wait for each other in a way that we cannot see. No loop may hang, and
 the common weights must be equal after each round. Each kind of skip meets two rules, or all of them
@@ -27,7 +27,7 @@ from arignote.rules.trickle.state import State
 STEPS = 30
 LOAD_STEP = 7
 FIRST_CHANGE = 8
-"""The amount changes when so many messages have been read, and after twice as many."""
+"""The compression ratio changes after this many messages, and again after twice as many."""
 RULES = (
     "trickle",
     "trickle:one_in=3,delay=1",
@@ -157,7 +157,7 @@ def an_idle_module_shares_the_optimizer():
 
 
 def weights_after_probing_passes(radius, *, first_synchronizes):
-    """As in SAM, a second pass sees other weights, which are restored before the step."""
+    """Train with a SAM-style second pass on perturbed weights, and return the final weights."""
     os.environ["ARIGNOTE_RULE"] = "trickle:delay=2"
     torch.manual_seed(0)
     model = DistributedDataParallel(nn.Linear(40, 4))
@@ -198,7 +198,7 @@ def main(seed, examples):
         # These gradients do not depend on the weights.
         found = [weights_after_probing_passes(r, first_synchronizes=synchronizes) for r in (0, 1)]
         assert torch.equal(*found)
-    # The script ends while one worker lacks two rounds.
+    # The script ends while one worker is two rounds behind.
     return train(RULES[5], not_at_all, {(1, STEPS - 2), (1, STEPS - 1)})
 
 

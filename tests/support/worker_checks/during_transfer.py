@@ -1,4 +1,4 @@
-"""A DDP script in whose first steps files fill the link, as only worker 1 is told.
+"""A DDP script in which only worker 1 sees a simulated file transfer during the first steps.
 
 during_transfer.py STEPS_OF_THE_TRANSFER
 """

@@ -1,7 +1,7 @@
-"""A loop that trains until something ends it. Argument: how; each worker touches a file at first.
+"""A training loop that runs until it is stopped. Each worker creates a marker file at startup.
 
-asks: it leaves by itself when the run is asked to stop; runs: it does not ask;
-raises, leaves CODE: worker 1 does so at step 12.
+The argument selects the mode. `asks` polls for a stop request and exits, while `runs` does not
+poll. With `raises` or `leaves CODE`, worker 1 raises an error or exits at step 12.
 """
 
 from __future__ import annotations

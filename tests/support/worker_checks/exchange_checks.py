@@ -1,4 +1,4 @@
-"""What every exchange between CPUs must do over a real MPI (mpi_checks.py)."""
+"""Conformance checks for the all-reduce algorithms and codecs on CPUs, run by mpi_checks.py."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from arignote.exchange.exchange import Exchange, open_exchange
 from arignote.exchange.vector_messages import random_partners, sendrecv
 
 SIZES = (1, 4096, 300_007)
-"""Nothing to share out, a chunk of asa, and several for each of four workers."""
+"""Vector sizes: too small to split, one `asa` chunk, and several chunks for each of 4 workers."""
 CPU = torch.device("cpu")
 BOUNDS = {"fp16": 0.002, "bf16": 0.02, "int8": 0.02}
 
 
 def on_hosts(comm: Communicator, names: str) -> Communicator:
-    """The same workers, each on the host of its character."""
+    """Return a copy of `comm` with fake host names, given as one character per rank."""
     pretended = comm.split(0)
     pretended.peers = tuple(replace(p, host=names[p.rank]) for p in pretended.peers)
     return pretended
@@ -34,7 +34,7 @@ def same_bits(comm: Communicator, vector: torch.Tensor) -> bool:
 
 
 def check_mean(comm: Communicator, make: Callable[[], Exchange]) -> None:
-    """Weighted and not, in memory of the route and from elsewhere, twice in a row."""
+    """Check repeated weighted and unweighted averaging, in exchange-owned and external buffers."""
     n = comm.size
     total = n * (n + 1) / 2
     weight = n * (comm.rank + 1) / total
@@ -72,7 +72,7 @@ def check_swaps(comm: Communicator) -> None:
 
 
 def check_all(comm: Communicator) -> int:
-    """How many exchanges were checked."""
+    """Check the combinations of all-reduce algorithm and codec, and return how many were run."""
     layouts = {2: ["ab"], 3: ["aab", "abc"], 4: ["aabb", "aaab", "abab"]}[comm.size]
     hosts = [on_hosts(comm, names) for names in layouts]
     count = 0

@@ -1,4 +1,4 @@
-"""Run the checks of a program, each in a new default process group, over several backends.
+"""Run a program's `check_*` functions on several backends, each in a new default process group.
 
     arignote run -n 2 PROGRAM.py BACKEND[,BACKEND] [PATTERN]
 
@@ -37,13 +37,13 @@ def own(*shape: int, rank: int = RANK) -> torch.Tensor:
 
 
 def equal(got: torch.Tensor, expected: Any) -> None:
-    """Compare with a tensor, or with a number that all elements must be."""
+    """Assert that `got` is close to a tensor, or that all its elements are close to a scalar."""
     wanted = torch.as_tensor(expected, dtype=got.dtype)
     torch.testing.assert_close(got, wanted.expand_as(got) if wanted.dim() == 0 else wanted)
 
 
 def error_of(function: Callable[..., Any], *arguments: Any, **options: Any) -> str:
-    """Return the message of a call that must fail."""
+    """Call a function that must raise an error, and return the error message."""
     try:
         function(*arguments, **options)
     except (RuntimeError, ValueError, TypeError) as error:
@@ -52,13 +52,13 @@ def error_of(function: Callable[..., Any], *arguments: Any, **options: Any) -> s
 
 
 def only_ours(check: Any) -> Any:
-    """Mark a check of something that gloo does not promise."""
+    """Mark a check to be skipped on gloo, which does not guarantee the behavior."""
     check.only_ours = True
     return check
 
 
 def main(namespace: dict[str, Any]) -> None:
-    """Run the checks among these names, and end with 1 if one has failed."""
+    """Run the `check_*` functions in `namespace`, and exit with code 1 if any fails."""
     backends, pattern = [*sys.argv[1:], ""][:2]
     warnings.simplefilter("ignore")
     faulthandler.enable()

@@ -1,4 +1,4 @@
-"""The messages of qsgd over our backend, which stands in for NCCL in a forwarded run.
+"""Test `qsgd`'s gradient sums over Arignote's backend, which replaces NCCL in port-forwarded runs.
 
 The argument has a letter for the host of each worker.
 """

@@ -1,9 +1,7 @@
-"""Train with a framework over the backend "arignote", and compare the weights with one process.
+"""Train with a framework on the "arignote" backend and compare with single-process training.
 
-    arignote run -n 3 frameworks.py FOLDER NAME...
-
-The whole data are one batch, so the order of samples does not matter. But each worker must get its
-own share of them.
+Usage: `arignote run -n 3 frameworks.py FOLDER NAME...`. The whole dataset is one batch, so the
+sample order does not matter, but each worker must get a different part of it.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ KILLED = Path("killed")
 
 
 def build() -> tuple[nn.Module, torch.optim.Optimizer]:
-    """The same model and optimizer on all workers."""
+    """Return a model and optimizer that are identical on all workers."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(6, 10), nn.Tanh(), nn.Linear(10, 3))
     return model, optimizer_of(model)
@@ -38,7 +36,7 @@ def optimizer_of(model: nn.Module) -> torch.optim.Optimizer:
 
 
 def everything() -> TensorDataset:
-    """Inputs and targets."""
+    """Return the full dataset of random inputs and targets."""
     random = torch.Generator().manual_seed(1)
     return TensorDataset(
         torch.randn(SAMPLES, 6, generator=random), torch.randn(SAMPLES, 3, generator=random)
@@ -46,7 +44,7 @@ def everything() -> TensorDataset:
 
 
 def share() -> tuple[Tensor, Tensor]:
-    """This worker's inputs and targets."""
+    """Return this worker's part of the inputs and targets."""
     inputs, targets = everything()[dist.get_rank() :: dist.get_world_size()]
     return inputs, targets
 
@@ -57,7 +55,7 @@ def fit(
     batches: Iterable[tuple[Tensor, Tensor]],
     backward: Callable[[Tensor], Any] = Tensor.backward,
 ) -> None:
-    """A plain loop."""
+    """Run a plain training loop over `batches`."""
     for inputs, targets in batches:
         optimizer.zero_grad()
         backward(nn.functional.mse_loss(model(inputs), targets))
@@ -65,14 +63,14 @@ def fit(
 
 
 def check(state: dict[str, Tensor], steps: int = STEPS) -> None:
-    """Compare the weights with those of one process that trains on everything."""
+    """Assert that the weights match single-process training on the full dataset."""
     model, optimizer = build()
     fit(model, optimizer, [everything()[:]] * steps)
     torch.testing.assert_close(dict(state), model.state_dict())
 
 
 def kill_once() -> None:
-    """Let worker 1 die at the start of step 2 of the next training, in the first attempt only."""
+    """Arrange for worker 1 to die at step 2 of the next training run, on the first attempt only."""
     KILLED.with_suffix(".wanted").touch()
 
 
@@ -97,7 +95,7 @@ def ddp() -> None:
 
 
 def sharded() -> tuple[nn.Module, torch.optim.Optimizer]:
-    """The same with FSDP2."""
+    """Return the test model, sharded with FSDP2, and its optimizer."""
     from torch.distributed.fsdp import fully_shard
 
     model, _ = build()
@@ -123,7 +121,7 @@ def fsdp() -> None:
 
 
 def save() -> None:
-    """Train, and save a checkpoint of shards."""
+    """Train with FSDP2 and save a sharded checkpoint."""
     import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.state_dict import get_state_dict
 
@@ -134,7 +132,7 @@ def save() -> None:
 
 
 def load() -> None:
-    """Go on from it, with any number of workers."""
+    """Resume from the sharded checkpoint with any number of workers, and check the result."""
     import torch.distributed.checkpoint as dcp
     from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 

@@ -1,4 +1,4 @@
-"""What scripts expect of a process group and its works, beyond the values of collectives."""
+"""Test the behavior of process groups and `Work` objects, apart from collectives' results."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def check_dispatch_mode_sees_collectives():
 
 
 def check_gloo_group_beside_ours():
-    """The kernels that lead to our groups pass other groups on."""
+    """Check that a gloo group still works alongside Arignote's process groups."""
     dist.group.WORLD.allreduce(own()).wait()
     group, tensor, whole = dist.new_group(backend="gloo"), own(), torch.zeros(2 * SIZE)
     dist.all_reduce(tensor, ReduceOp.MAX, group, async_op=True).wait()
@@ -183,7 +183,7 @@ def check_profile_has_the_collectives():
 
 @only_ours
 def check_an_operation_may_outlast_the_profile():
-    """Torch would write the end of its record into memory that the profiler has freed."""
+    """Check that a collective that outlives the profiler does not write to freed memory."""
     for _ in range(5):
         tensor = own()
         time.sleep(0.05 * RANK)
@@ -540,7 +540,7 @@ def check_a_list_may_be_reused_while_its_operation_waits():
 
 
 def check_destroy_and_init_again():
-    """The second time, the ranks are in reverse order, and the third time each worker is alone."""
+    """Check reinitializing the process group with reversed ranks, and then with a size of 1."""
     backend, old = dist.get_backend(), dist.group.WORLD
     store = dist.PrefixStore(f"again over {backend}", STORE)
     dist.destroy_process_group()

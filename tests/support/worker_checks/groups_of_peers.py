@@ -1,4 +1,4 @@
-"""Four workers train two models of one shape, each in a session for two peers."""
+"""Train two models of the same shape on four workers, with a separate pair of workers for each."""
 
 import torch
 

@@ -1,6 +1,6 @@
-"""What people do in their loops. Arguments: the names of functions to run; prints each that passes.
+"""Test `arignote.attach` with common training loop patterns. The arguments name the tests.
 
-Every habit is compared with one process that trains on the whole batch, or ends in an error.
+Each pattern must match single-process training on the whole batch, or raise an error.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def network() -> nn.Sequential:
 
 
 def loader(batch: int) -> DataLoader[Any]:
-    """Of the same order every time."""
+    """Return a data loader that shuffles in the same order on every call."""
     order = torch.Generator().manual_seed(7)
     return DataLoader(TensorDataset(INPUTS, TARGETS), batch, shuffle=True, generator=order)
 
@@ -56,7 +56,7 @@ def train(module: nn.Module, optimizer: Any, batches: Any, after: Any = lambda: 
 
 
 def equal(module: nn.Module, other: nn.Module) -> None:
-    """All workers hold the same weights, which are those of `other`."""
+    """Assert that all workers have identical weights and that they match the weights of `other`."""
     weights = torch.cat([p.detach().flatten() for p in module.parameters()])
     for theirs in arignote.allgather_object(weights):
         assert torch.equal(theirs, weights), "the workers differ"
@@ -87,7 +87,7 @@ def uneven_batches_and_clipping() -> None:
 
 
 def accumulation() -> None:
-    """Two micro-batches a step, the last one uneven; with no_sync and without."""
+    """Check gradient accumulation over two micro-batches, with and without `no_sync`."""
     plain = network()
     own = sgd(plain)
     for number, (inputs, targets) in enumerate(loader(BATCH)):
@@ -140,14 +140,14 @@ def layers_unfrozen_and_replaced() -> None:
 
 
 def same_weights(module: nn.Module) -> None:
-    """All workers hold the same parameters and buffers."""
+    """Assert that all workers have the same parameters and buffers."""
     state = [tensor.double().flatten() for tensor in module.state_dict().values()]
     for theirs in arignote.allgather_object(torch.cat(state)):
         assert torch.equal(theirs, torch.cat(state)), "the workers differ"
 
 
 def gan_that_freezes_its_critic() -> None:
-    """With batch norm, and two forward passes before two backward passes."""
+    """Check a GAN with batch norm that runs two forward passes before two backward passes."""
     torch.manual_seed(1)
     generator = nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 6))
     critic = nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 1))
@@ -168,7 +168,7 @@ def gan_that_freezes_its_critic() -> None:
 
 
 def new_head_on_a_frozen_body() -> None:
-    """Nothing that was there before is trained, so no hook hears of the backward pass."""
+    """Check training a new head on a frozen model, where no existing gradient hook fires."""
     model, plain = network(), network()
     optimizer = sgd(model)
     replica = arignote.attach(model, optimizer)
@@ -210,7 +210,7 @@ def updates_that_no_hook_sees() -> None:
 
 
 def a_layer_that_two_attached_modules_share() -> None:
-    """A pretrained body goes into a new model, while the old one still exists."""
+    """Check reusing a pretrained layer in a new model while the old model is still attached."""
     results = []
     for attached in (True, False):
         first = network()
@@ -230,7 +230,7 @@ def a_layer_that_two_attached_modules_share() -> None:
 
 
 def moved_and_unfrozen_between_epochs() -> None:
-    """With accumulated weighted losses, and a validation in inference mode before each epoch."""
+    """Check unfreezing and casting a model after `attach`, with a pass in inference mode."""
     model, plain = network(), network()
     model[0].requires_grad_(False)
     optimizer, own = sgd(model), sgd(plain)
@@ -251,7 +251,7 @@ def moved_and_unfrozen_between_epochs() -> None:
 
 
 def sharpness_aware_steps() -> None:
-    """Each worker perturbs the weights by its own gradient, and the attached step never runs."""
+    """Check sharpness-aware minimization (SAM), which never steps the attached optimizer."""
     model = network()
     replica, base = arignote.attach(model, sgd(model)), sgd(model)
     for _ in range(20):
@@ -279,7 +279,7 @@ def a_kept_gradient_and_two_optimizers() -> None:
 
 
 def a_random_stream_and_noise() -> None:
-    """Workers that are seeded alike draw what one process draws, and stay alike."""
+    """Check that identically seeded workers draw the same random numbers as a single process."""
     replica = arignote.attach(network())
     torch.manual_seed(3)
     wanted = [([torch.randn(2) for _ in range(SIZE)][RANK], torch.randn(2)) for _ in range(3)]
@@ -291,7 +291,7 @@ def a_random_stream_and_noise() -> None:
 
 
 def infinite_gradient() -> None:
-    """One worker's gradient is infinite: no worker updates, whatever the rule."""
+    """Check that all workers skip the update if one worker's gradient is infinite."""
     for rule in ("bsp", "local-sgd:period=1"):
         model, before = network(), network()
         optimizer = sgd(model)
@@ -345,7 +345,7 @@ def lbfgs() -> None:
 
 
 def average_for_evaluation() -> None:
-    """A deep copy of the module is a plain one."""
+    """Check that a deep copy of an attached module does not synchronize its gradients."""
     model = network()
     optimizer = sgd(model)
     replica = arignote.attach(model, optimizer)
@@ -357,7 +357,7 @@ def average_for_evaluation() -> None:
 
 
 def unused_layer() -> None:
-    """A layer that no worker used is left alone, also by weight decay; one that one used is not."""
+    """Check that a layer is updated if any worker used it, and is left unchanged otherwise."""
     model, plain = (
         nn.ModuleDict({"all": network(), "none": nn.Linear(2, 2), "one": nn.Linear(6, 1)})
         for _ in range(2)
@@ -419,7 +419,7 @@ def bfloat16() -> None:
 
 
 def checkpointed_segments() -> None:
-    """Each runs a backward pass of its own, and the gradients are exchanged once."""
+    """Check that gradients are exchanged once per step with activation checkpointing."""
     model, plain = network(), network()
     optimizer = sgd(model)
     replica = arignote.attach(model, optimizer)
@@ -483,7 +483,7 @@ def validation_sees_every_sample_once() -> None:
 
 
 def loss_of_an_epoch() -> None:
-    """A batch that a worker only repeats is not counted."""
+    """Check that an epoch's mean loss excludes batches that a worker repeats as padding."""
     model, plain = network(), network()
     replica = arignote.attach(model, sgd(model))
     shares = replica.shard(loader(5))
@@ -575,7 +575,7 @@ def collectives() -> None:
 
 
 def calls_that_only_some_workers_make() -> None:
-    """End in an error that says who is at which line, for any two different calls."""
+    """Check that mismatched collective calls raise an error that names each worker's call site."""
     model = network()
     replica = arignote.attach(model, sgd(model))
     shares = replica.shard(loader(5)), replica.shard(loader(5))

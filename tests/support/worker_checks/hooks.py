@@ -1,4 +1,4 @@
-"""Codecs as hooks of DDP: they train, leave backward running, and resume with the same bits."""
+"""Test Arignote's codecs as DDP communication hooks: training, overlap and exact resume."""
 
 import copy
 import gc
@@ -52,7 +52,7 @@ def check_a_lossless_codec_changes_nothing_and_lossy_ones_train():
 
 
 def check_backward_goes_on_while_a_bucket_travels():
-    """The others only start their pass when worker 0 has reached the first layer."""
+    """Check that the backward pass continues while a gradient bucket is being sent."""
     model = build(CodecState("int8", timeout_seconds=280))
     train(model, 2)
     loss = model(INPUTS).sum()
@@ -77,7 +77,7 @@ def check_resume_changes_no_bit():
         for resumed in (copy.deepcopy(loaded), loaded, pickle.loads(pickled)):
             assert torch.equal(train(build(resumed, weights), 3)[0], expected), name
         assert not torch.equal(train(build(CodecState(name), weights), 3)[0], expected), name
-        # A running model goes back to the saved step.
+        # Roll a running model back to the saved step.
         model.load_state_dict(weights)
         state.load_state_dict(saved)
         assert torch.equal(train(model, 3)[0], expected), name

@@ -1,4 +1,4 @@
-"""Every function of `arignote.horovod`, with any number of workers; then scripts, as arguments."""
+"""Test every function of `arignote.horovod`, then run the scripts given as arguments."""
 
 from __future__ import annotations
 

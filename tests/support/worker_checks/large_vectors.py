@@ -1,6 +1,6 @@
-"""`large_vectors.py BYTES [LIMIT]`: average, broadcast and send a vector of so many bytes.
+"""Average, broadcast and send a very large vector: `large_vectors.py BYTES [LIMIT]`.
 
-With LIMIT, MPI is taken to count only so far.
+LIMIT overrides the maximum count that MPI is assumed to support.
 """
 
 import sys

@@ -1,7 +1,7 @@
-"""The Trainer with FSDP2 and LoRA on one of two hosts: `lora_trainer.py HOST first [resumed]`.
+"""Run the Trainer with FSDP2 and LoRA on one of two hosts: `lora_trainer.py HOST first [resumed]`.
 
-The first run makes six steps, and saves after three. The other one goes on from there. Both do so
-with each kind of checkpoint, and write their last adapters to KIND/RUN.pt.
+The first run trains for six steps and saves after three, and the second resumes from there. Both
+run once per checkpoint type and write their final adapters to KIND/RUN.pt.
 """
 
 import os

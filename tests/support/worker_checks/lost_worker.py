@@ -24,7 +24,7 @@ log.set_up(comm.rank)
 
 
 def shorten_the_deadline():
-    """Until the others have come to their wait, one that is only slow could be named as well."""
+    """Shorten the timeout once all healthy workers are waiting, so no slow worker is blamed."""
     Path(f"waiting-{comm.rank}").touch()
     while len(list(Path().glob("waiting-*"))) < comm.size - 1:
         time.sleep(0.05)

@@ -1,4 +1,4 @@
-"""Counters, mailboxes and request servers, over MPI (mpi_checks.py) or threads."""
+"""Checks of batch counters, mailboxes and request servers, over MPI (mpi_checks.py) or threads."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ KINDS = (SharedCounter, RemoteCounter)
 
 
 def check_numbers(comm: Communicator, kind: Any) -> None:
-    """Every number is given out once, in order to each worker."""
+    """Check that a batch counter issues each number once, in increasing order on each worker."""
     counter: BatchCounter = kind(comm)
     assert counter.read() == (0, False)
     comm.synchronize("the first read")
@@ -34,7 +34,7 @@ def check_numbers(comm: Communicator, kind: Any) -> None:
 
 
 def check_stop(comm: Communicator, kind: Any) -> None:
-    """After a stop the step under way is completed, and no later stop extends it."""
+    """Check that a stopped counter finishes the current step, and that later stops are ignored."""
     n = comm.size
     counter: BatchCounter = kind(comm)
     taken = [counter.take(100 * n)] if comm.rank else []
@@ -55,7 +55,7 @@ def check_stop(comm: Communicator, kind: Any) -> None:
 
 
 class Doubler:
-    """Adds up the first numbers of all requests, and doubles their payloads in place.
+    """A test request handler that sums each request's first number and doubles its payload.
 
     The second number of a request is the size of its payload in bytes.
     """
@@ -66,11 +66,11 @@ class Doubler:
 
     @staticmethod
     def payload_bytes(source: int, numbers: Sequence[float]) -> int:
-        """See `Mailbox`."""
+        """Return the payload size of a request, as `Mailbox` requires."""
         return int(numbers[1])
 
     def handle(self, source: int, numbers: Sequence[float], payload: torch.Tensor | None) -> Reply:
-        """See `RequestServer`."""
+        """Handle a request for `RequestServer`, returning the running total and the payload."""
         self.total += numbers[0]
         self.sources.append(source)
         if payload is not None:
@@ -79,7 +79,7 @@ class Doubler:
 
 
 def check_requests(comm: Communicator) -> None:
-    """The last rank answers all others; several requests of each are under way at once."""
+    """Check that the last rank can serve several concurrent requests from every other rank."""
     part, server, n = comm.split(0), comm.size - 1, comm.size
     if comm.rank == server:
         doubler = Doubler()
@@ -106,7 +106,7 @@ def check_requests(comm: Communicator) -> None:
 
 
 def check_messages(comm: Communicator) -> None:
-    """All ranks send to all; `drain` leaves none under way, and goodbyes come last."""
+    """Check that `drain` delivers all pending messages, and that goodbye messages arrive last."""
     others = [rank for rank in range(comm.size) if rank != comm.rank]
     box = Mailbox(comm.split(0), lambda source, numbers: 8 * int(numbers[0]))
     got: list[tuple[int, float, int]] = []
@@ -131,7 +131,7 @@ def check_messages(comm: Communicator) -> None:
 
 
 def check_all(comm: Communicator) -> None:
-    """All of them."""
+    """Run all checks in this module."""
     for kind in KINDS:
         check_numbers(comm, kind)
         check_stop(comm, kind)

@@ -1,6 +1,6 @@
-"""All checks of communicators, messages and exchanges, over MPI or gloo, as it was started.
+"""Run the communicator, message and exchange checks over MPI or gloo, depending on the launcher.
 
-In one program: to start the workers of three would take longer than what they do.
+They share one program because starting the workers takes longer than the checks.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from arignote.comm.process_groups import open_communicator
 
 
 def check_all(comm: Communicator) -> list[str]:
-    """What was checked, in words."""
+    """Run the checks that apply to this number of workers, and return their descriptions."""
     for check in comm_checks.CHECKS:
         check(comm)
     assert not cuda_aware()
@@ -29,7 +29,7 @@ def check_all(comm: Communicator) -> list[str]:
 
 
 def main() -> None:
-    """Check, and say so."""
+    """Run all checks and print a summary on rank 0."""
     comm = open_communicator(60.0)
     done = check_all(comm)
     if comm.rank == 0:

@@ -1,4 +1,4 @@
-"""Models with everything that could make a result depend on the number of processes."""
+"""Test models with features that could make results depend on the number of processes."""
 
 import torch
 from torch import nn
@@ -7,7 +7,7 @@ import arignote
 
 
 class Noisy(arignote.Model):
-    """It has dropout, batch norm, augmentation, clipping, and a last batch of five samples."""
+    """A model with dropout, batch norm, augmentation, gradient clipping and a short last batch."""
 
     defaults = {  # noqa: RUF012
         "run.data": "synthetic:3x8x8,10,train=101,validation=23",
@@ -25,7 +25,7 @@ class Noisy(arignote.Model):
 
 
 class Weighted(Noisy):
-    """Its loss is weighted by random counts, and its callback draws numbers and sets a buffer."""
+    """A model with a randomly weighted loss and a callback that uses the RNG and sets a buffer."""
 
     def build(self):
         module = super().build()

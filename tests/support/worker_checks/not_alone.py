@@ -1,4 +1,4 @@
-"""Accelerate finds all workers on CPUs, and a rule counts the real steps behind wrappers."""
+"""Check that Accelerate detects all CPU workers and that rules count wrapped optimizers' steps."""
 
 import torch
 import torch.distributed as dist

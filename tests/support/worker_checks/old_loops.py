@@ -1,4 +1,4 @@
-"""Loops written against the first release, for three workers; runs under any release.
+"""Three-worker training loops that use the first release's API, for compatibility tests.
 
 Each loop prints a few sums of its final state, as JSON. Arguments choose loops; by default all run.
 """
@@ -55,7 +55,7 @@ def readme(**options):
 
 
 def own_shares():
-    """Nothing but `step` is old. Worker r makes r passes, and clips its own gradient."""
+    """Train with the old `step` method, where rank r runs r backward passes and clips locally."""
     model, optimizer = build()
     model[0].weight.register_hook(lambda gradient: 2 * gradient)
     replica = arignote.attach(model, optimizer)
@@ -69,7 +69,7 @@ def own_shares():
 
 
 def clip_and_update(model, worker, step):
-    """Nothing but `step` is old, and the replica has another name."""
+    """Run backward, clip the gradients and call the old `step` method from a helper function."""
     model.zero_grad()
     loss_of(model, slice(step, None, 3 + worker.rank)).backward()
     nn.utils.clip_grad_norm_(model.parameters(), 0.3)
@@ -122,7 +122,7 @@ def clipped(rule):
 
 
 def asynchronous():
-    """Who takes which batch differs from run to run, but each sample is taken once an epoch."""
+    """Train with `asgd`, where batch assignment varies but each sample is used once per epoch."""
     model, optimizer = build()
     replica = arignote.attach(model, optimizer, rule="asgd")
     batches, taken = replica.batches(len(INPUTS), 4), []

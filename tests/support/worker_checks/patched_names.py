@@ -1,4 +1,4 @@
-"""Print those names in the registry of patches that these packages lack, as a list in JSON."""
+"""Print a JSON list of the registered patch targets that are missing from installed packages."""
 
 import json
 import sys
@@ -64,7 +64,7 @@ PLACES = {
     "Popen": ["subprocess:Popen"],
     "_Environ": ["os:environ"],
 }
-"""Where an owner of the registry is found, or one of its names."""
+"""Maps an owner in the patch registry, or one of its attributes, to its import paths."""
 ELSEWHERE = {"BaseTrainer", "Model", "ultralytics", "TrlParser"}
 """Only the environments of `make test-programs` have these owners."""
 # Torch 2.13 has no such wait yet.

@@ -1,9 +1,9 @@
-"""Train with habits that need torch's reducer: as plain DDP, and under qsgd with 32 and 4 bits.
+"""Compare plain DDP with 32-bit and 4-bit `qsgd` on training patterns that need DDP's reducer.
 
     qsgd_habits.py DRAWN [HABIT ...]      DRAWN is the number of drawn scripts
 
 Each habit returns the weights that it has trained. They must be identical on the workers of its
-group, DDP's with 32 bits, and near those with 4.
+group, equal to DDP's with 32 bits, and close to DDP's with 4 bits.
 """
 
 import copy
@@ -44,7 +44,7 @@ def habit(function=None, **checks):
 
 
 class Net(nn.Module):
-    """Its sizes divide by nothing, and worker 0 may have to send its weights."""
+    """An MLP with odd layer sizes and a rank-dependent bias that DDP must broadcast from rank 0."""
 
     def __init__(self):
         super().__init__()
@@ -91,7 +91,7 @@ def pieces_of_a_bucket():
 
 @habit
 def buckets_left_to_ddp():
-    """A layer that is each worker's own must not change the size of the buckets."""
+    """Check that a per-worker layer that DDP ignores does not affect the bucket size."""
     net = Net()
     net.layers.extend(nn.Linear(*pair) for pair in ((37, 300), *[(300, 300)] * 12, (300, 37)))
     net.own = nn.Linear(1 + 1000 * RANK, 1000, bias=False)
@@ -209,7 +209,7 @@ def optimizer_that_divides_its_work():
 
 @habit
 def sharpness_aware():
-    """In each synchronizing pass, a worker has moved its weights by its own gradient."""
+    """Train with SAM, where each worker perturbs its weights before the synchronized pass."""
     model = DDP(Net(), **SMALL)
     optimizer = torch.optim.SGD(model.parameters(), 0.02)
     for step in range(5):
@@ -238,7 +238,7 @@ def sparse_gradients():
 
 @habit
 def collectives_in_backward():
-    """As SyncBatchNorm makes them, on the group of the wrapper."""
+    """Train with all-reduces on DDP's process group during backward, as SyncBatchNorm does."""
 
     def average(gradient):
         dist.all_reduce(gradient := gradient / SIZE)
@@ -340,7 +340,7 @@ def as_plain_ddp():
 
 
 def weights_after(function, rule):
-    """Return this worker's weights, those at the start, and the next random number."""
+    """Run `function` and return the final and initial weights and the next random number."""
     os.environ["ARIGNOTE_RULE"] = rule or "qsgd"
     starts, construct = [], DDP.__init__
 

@@ -18,7 +18,7 @@ from arignote.unchanged.qsgd.with_triton import TritonCode
 
 
 def agree():
-    """The interpreter runs the kernels."""
+    """Check that the Triton kernels, run in the interpreter, match the PyTorch and Numba codecs."""
     assert fastest.has_kernels(torch.device("cpu"))
     for seed, size in enumerate((1, 63, 64, 65, 1023, 2500, 6400, 6401, 9999)):
         values = drawn(size, DTYPES[seed % 3], seed)
@@ -28,7 +28,7 @@ def agree():
 
 
 def compile_for(backend, architecture, warp_size):
-    """Triton gets the arguments of real launches, but only compiles for them."""
+    """Compile the Triton kernels for a GPU target with real launch arguments, without running."""
     target = GPUTarget(backend, ast.literal_eval(architecture), int(warp_size))
     answers = {"target": lambda: target, "device": lambda: 0, "stream": lambda _: 0}
     driver = SimpleNamespace(**{f"get_current_{name}": one for name, one in answers.items()})

@@ -1,4 +1,4 @@
-"""With shares 3,1 under qsgd, two workers must get the weights of one process."""
+"""Check that `qsgd` with a 3:1 batch split between two workers matches single-process training."""
 
 import copy
 import os
@@ -25,7 +25,7 @@ IS_ALONE = False
 
 
 def centered(layer, rows):
-    """Like torch's own SyncBatchNorm, which needs GPUs, this sums in both passes."""
+    """A CPU substitute for SyncBatchNorm that all-reduces in both forward and backward."""
     sums = torch.cat([rows.sum(0), torch.tensor([len(rows)])])
     sums = sums if IS_ALONE else all_reduce(sums)
     return (rows - sums[:-1] / sums[-1]) * layer.weight + layer.bias
@@ -42,7 +42,7 @@ def loader():
 
 
 def train(wrap, middle=nn.Identity):
-    """A step has two synchronizing passes, of which the last one in an epoch is short."""
+    """Train with two synchronized backward passes per step and a short final batch."""
     torch.manual_seed(0)
     net = nn.Sequential(nn.Linear(5, 7), middle(7), nn.ReLU(inplace=True), nn.Linear(7, 1))
     model = net if IS_ALONE else wrap(net)
@@ -74,7 +74,7 @@ def in_two_wrappers(net):
 
 
 def handed_over():
-    """The hand-over falls on the last step of an epoch, and the next one begins in eval mode."""
+    """Check a switch to `trickle` on an epoch's last step, when the next starts in eval mode."""
     auto_habits.pretend_link(0.9)
     model = DDP(nn.Linear(5, 1, bias=False))
     optimizer = torch.optim.SGD(model.parameters(), 0.01)

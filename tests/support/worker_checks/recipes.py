@@ -1,4 +1,4 @@
-"""Train with a recipe of the manual, and die during saves: `recipes.py FRAMEWORK DEATH ...`.
+"""Run a recipe from the docs and kill workers while they save: `recipes.py FRAMEWORK DEATH ...`.
 
 The recipe is in recipe.py. Each start has the next DEATH, which is `RANK:ACTION:PATTERN`: that
 worker dies when it is about to `write`, `rename` or `remove` a path that matches. Each start adds

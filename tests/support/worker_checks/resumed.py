@@ -1,4 +1,4 @@
-"""A loop that is stopped inside an epoch and goes on. Argument: begin; go-on, in a new process."""
+"""A loop that stops mid-epoch (argument `begin`) and resumes in a new process (`go-on`)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ EPOCHS, RULES = 3, ("bsp", "local-sgd:period=4", "easgd-sync:period=3")
 
 
 def train(rule: str, *, stops: bool, goes_on: bool) -> None:
-    """One whole run, or a part of one; prints the digest of its weights at the end."""
+    """Run all or part of a training run, and print a hash of the final weights."""
     torch.manual_seed(0)
     inputs = torch.randn(101, 8)
     data = TensorDataset(inputs, inputs.sum(1, keepdim=True))

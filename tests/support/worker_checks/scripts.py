@@ -1,4 +1,4 @@
-"""Run the scripts of tests/support/user_scripts in turn, and save the weights that each ends with.
+"""Run each script in tests/support/user_scripts and save its final weights.
 
 Arguments: the folder for the weights; how: plain (as they are), attached (with the lines of
 CHANGES) or ddp (the same, but torch's DistributedDataParallel in place of our exchange); the
@@ -86,15 +86,15 @@ CHANGES: dict[str, list[tuple[str, str]]] = {
         ("scaler = torch", "replica = arignote.attach(model, optimizer)\nscaler = torch"),
     ],
 }
-"""What makes each of them parallel: (text, what takes its place)."""
+"""The (old, new) text replacements that make each script data-parallel."""
 
 MODULES = ("model", "net", "seq", "netD", "netG")
 OWN_BATCHES = {"mnist": 48, "dcgan": 24, "vae": 36, "siamese": 36, "cifar_resnet": 48}
-"""Scripts whose --batch-size is each worker's, and the sum over the workers."""
+"""The global batch size of each script whose --batch-size is per worker."""
 
 
 def changed(name: str) -> str:
-    """The source of a script, made parallel."""
+    """Return a script's source with the edits that make it data-parallel."""
     source = (SCRIPTS / f"{name}.py").read_text()
     for old, new in CHANGES[name]:
         assert source.count(old) == 1, (name, old)
@@ -103,7 +103,7 @@ def changed(name: str) -> str:
 
 
 def run(name: str, how: str, workers: int) -> list[Any]:
-    """Run a script in this process; its parameters."""
+    """Run a script in this process and return its final parameters."""
     path = SCRIPTS / f"{name}.py"
     source = path.read_text() if how == "plain" else changed(name)
     sys.argv = [str(path)]
@@ -116,7 +116,7 @@ def run(name: str, how: str, workers: int) -> list[Any]:
 
 
 def with_ddp() -> None:
-    """Have `arignote.attach` wrap the module in torch's DDP, and keep all else."""
+    """Patch `arignote.attach` to synchronize gradients with PyTorch's DDP instead."""
     import torch
     from torch import nn
 

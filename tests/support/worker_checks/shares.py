@@ -1,4 +1,4 @@
-"""With shares 2,1: loops with `attach`, the means of the rules, and what is refused."""
+"""Test a 2:1 batch split between workers: `attach` loops, weighted averaging and error cases."""
 
 import copy
 import gc

@@ -1,4 +1,4 @@
-"""`snapshots.py [WAY]`: a loop with `arignote.snapshot`, whose last worker dies at KILL."""
+"""A training loop with `arignote.snapshot` whose last worker dies at KILL: `snapshots.py [WAY]`."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Count the Python calls that steady steps of an unchanged DDP script make on the training thread.
+"""Count the Python calls per steady-state step on the training thread of an unmodified DDP script.
 
     steady_calls.py DEVICE KIND:LAYERS ...
 
@@ -22,7 +22,7 @@ from arignote.unchanged.checks import journal
 
 SOURCE = str(Path(arignote.__file__).parent)
 WARM_UP_STEPS, STEPS = 36, 24
-"""No step from 37 to 60 is on the schedule of the checks."""
+"""Arignote runs none of its periodic checks from step 37 to step 60."""
 OPTIMIZERS = {
     "plain": lambda trained: torch.optim.AdamW(trained, fused=True),
     "lora": lambda trained: torch.optim.AdamW(trained, fused=True),
@@ -36,7 +36,7 @@ unlike_workers._LEAST_SECONDS = 0
 
 
 class Model(nn.Module):
-    """Each layer has two trained tensors and a constant buffer; with LoRA, also frozen modules."""
+    """A model with two trainable tensors per layer, a buffer and optional frozen modules."""
 
     def __init__(self, layers, has_frozen):
         super().__init__()
@@ -73,7 +73,7 @@ def calls_of(model, kind, device):
 
 
 def launch_no_kernels():
-    """Interpreting the kernels for 300 tensors would take minutes, and only the host counts."""
+    """Make Triton launches no-ops, since interpreting them is slow and only host calls count."""
     sys.path.append(str(Path(sys.prefix, "triton")))
     del sys.modules["arignote.rules.trickle.passes.with_triton"]
     import triton

@@ -1,4 +1,4 @@
-"""Worker 1 is later than the timeouts allow, as if it fetched a checkpoint."""
+"""Delay worker 1 beyond the timeouts, as if it were fetching a checkpoint from another host."""
 
 import sys
 import time

@@ -1,4 +1,4 @@
-"""The parts of torch that are built on a process group give the result of one process."""
+"""Check that PyTorch features built on process groups match single-process results."""
 
 from __future__ import annotations
 

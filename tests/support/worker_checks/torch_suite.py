@@ -1,4 +1,4 @@
-"""Run the CPU tests of torch's own `distributed_test.py`, from the installed wheel, over backends.
+"""Run the CPU tests from PyTorch's installed `distributed_test.py` on the given backends.
 
     arignote run -n 3 torch_suite.py FOLDER BACKEND[,BACKEND] [PATTERN]
 
@@ -44,7 +44,7 @@ from torch.testing._internal.distributed import distributed_test as suite  # noq
 
 
 class Case(suite.DistributedTest._DistTestBase, common_utils.TestCase):
-    """One test, with what it expects from torch's runner."""
+    """A test case from PyTorch's distributed suite, with the attributes that its runner sets."""
 
     rank, world_size = RANK, str(SIZE)
     folder: Path
@@ -59,7 +59,7 @@ class Case(suite.DistributedTest._DistTestBase, common_utils.TestCase):
         return f"file://{self.file_name}"
 
     def _barrier(self, wait_for: int = SIZE, timeout: float = 10) -> None:
-        """Wait without the backend; torch's barrier does too, but sleeps 0.1 s between looks."""
+        """Wait at a file-based barrier that polls faster than PyTorch's 0.1 s version."""
         self.barriers += 1
         (self.folder / f"barrier.{self.barriers}.{RANK}").touch()
         deadline = time.monotonic() + WAIT_SECONDS
@@ -70,7 +70,7 @@ class Case(suite.DistributedTest._DistTestBase, common_utils.TestCase):
 
 
 class LikeGloo(str):
-    """A backend's name that also equals "gloo", since some tests only build a model for that."""
+    """A backend name that also equals "gloo", since some tests only build a model for gloo."""
 
     __hash__ = str.__hash__
 
@@ -82,7 +82,7 @@ class LikeGloo(str):
 
 
 def run(backend: str, name: str) -> str:
-    """Return "passed", "skipped" or this worker's error."""
+    """Run one PyTorch test and return "passed", "skipped" or this worker's error."""
     case = Case(name)
     case.folder = FOLDER / backend / name
     case.folder.mkdir(parents=True, exist_ok=True)

@@ -37,7 +37,7 @@ InterpreterBuilder.create_maxnumf = lambda builder, a, b: builder.binary_op(a, b
 
 
 def splat(builder, layout, scalar, usual=InterpreterBuilder.create_splat):
-    """The interpreter gives a comparison its operands' type, which Triton 3.9 refuses as a mask."""
+    """Broadcast a scalar in Triton's interpreter, keeping masks boolean as Triton 3.9 requires."""
     repeated = usual(builder, layout, scalar)
     if scalar.data.dtype == bool:
         repeated.data = repeated.data.astype(bool)
@@ -56,7 +56,7 @@ def agrees(count="9"):
 
 
 def far_offsets():
-    """Only the end of a huge tensor is a segment, so the rest never gets any memory."""
+    """Check the kernel at offsets beyond 2**31, using only the end of a huge, untouched tensor."""
     found = []
     for build, start in ((TritonPass, 2**31 + 5), (FastestPass, 0)):
         torch.manual_seed(0)
@@ -76,7 +76,7 @@ def far_offsets():
 
 
 def compiles(backend, architecture, warp_size):
-    """Triton gets the arguments of real launches, but only compiles for them."""
+    """Compile the Triton kernels for a GPU target with real launch arguments, without running."""
     target = GPUTarget(backend, ast.literal_eval(architecture), int(warp_size))
     driver = SimpleNamespace(
         get_current_target=lambda: target,
@@ -108,7 +108,7 @@ def compiles(backend, architecture, warp_size):
 
 
 def needs_every_line():
-    """Take out each statement whose loss would not simply leave a name undefined."""
+    """Mutation-test the kernels: remove one statement at a time and expect the checks to fail."""
     source = Path(kernels.__file__).read_text()
     torch.set_num_threads(1)  # Torch's threads do not survive a fork.
     agrees("1")

@@ -1,7 +1,7 @@
-"""Runs several DDP scripts in one start of the workers: `unchanged_scripts.py RULE/JOB ...`.
+"""Run several DDP scripts in one launch of the workers: `unchanged_scripts.py RULE/JOB ...`.
 
-Each runs in the folder RULE/JOB. Under torchrun, `PlainRounds` stands in for the rules whose
-workers differ. Worker 0 leaves there the steps in which the script has called a collective.
+Each script runs in the directory RULE/JOB, where worker 0 records the steps in which it called a
+collective. Under torchrun, `PlainRounds` replaces the rules that take local steps.
 """
 
 import gc
@@ -57,7 +57,7 @@ JOBS = {
 
 
 class PlainRounds:
-    """Local SGD or DiLoCo for one DDP module, by all_reduce and torch's own SGD."""
+    """A reference implementation of Local SGD and DiLoCo for one DDP module, in plain PyTorch."""
 
     def __init__(self, ddp, rule):
         ddp.register_comm_hook(None, noop_hook)
@@ -117,7 +117,7 @@ def use_plain_rounds(stack, rule, job):
 
 
 class GatheredNorm(torch.nn.BatchNorm1d):
-    """What SyncBatchNorm means. Torch's own does not run on CPUs."""
+    """A reference implementation of SyncBatchNorm, because PyTorch's version needs GPUs."""
 
     def forward(self, rows):
         rank, size = dist.get_rank(), dist.get_world_size()
@@ -133,7 +133,7 @@ class GatheredNorm(torch.nn.BatchNorm1d):
 
 
 def note_collectives(stack):
-    """Return a list that gets, for each collective of the script, the steps before it."""
+    """Return a list that records the optimizer step count at each of the script's collectives."""
     steps, noted = [], []
     stack.enter_context(register_optimizer_step_post_hook(lambda *_: steps.append(None)))
 

@@ -1,4 +1,4 @@
-"""What cannot work without MPI, or with a lost worker; each worker prints the errors it gets."""
+"""Print the errors that workers get when MPI is unavailable or another worker is lost."""
 
 import os
 import signal
@@ -31,7 +31,7 @@ def horovod():
 
 
 def late(call):
-    """Worker 1 is busy until worker 0 has given up."""
+    """Run `call` on worker 0 only, so that it times out waiting for worker 1."""
     part = comm.split(0)
     if comm.rank == 0:
         part.timeout_seconds = 1.0

@@ -1,9 +1,9 @@
-"""A simulated machine with GPUs: `install()` turns this process into one that has them.
+"""Simulate GPUs on the CPU for tests. Call `install()` to enable them in this process.
 
 Tensors stay in host memory, but claim to be on a device (`tensors`). Their operations are queued on
 streams, and only run when something waits for them (`streams`). So code that mixes devices fails as
-it does on a GPU, and code that lacks a wait computes wrong values. `runtime` stands for
-`torch.cuda`, and `nccl` for torch's NCCL backend.
+it does on a GPU, and a missing synchronization gives wrong values. `runtime` replaces
+`torch.cuda`, and `nccl` replaces torch's NCCL backend.
 
 Unlike tests/support/cuda_stand_in, it needs no CUDA build of torch, and does not depend on timing.
 But it cannot notice a change in torch. It has no Triton, and no limit of memory. With
@@ -20,7 +20,7 @@ __all__ = ["counts", "install", "machine"]
 
 
 def install() -> None:
-    """Call it before anything imports Arignote's routes; there is no way back."""
+    """Enable simulated GPUs permanently. Call this before importing Arignote's exchange code."""
     from simulated_gpu import nccl, runtime, tensors
 
     tensors.install()

@@ -1,11 +1,11 @@
-"""What stands for `torch.distributed.ProcessGroupNCCL`; the tensors travel through its store.
+"""A fake `torch.distributed.ProcessGroupNCCL` that sends tensors through its key-value store.
 
-As there, a collective follows the work on the caller's stream and runs on a stream of its own, and
-`wait` only orders streams. Without `asyncOp` it returns no work. Its input is sent at the call,
-because no other process could make this one's streams run.
+As in NCCL, a collective runs on a separate stream after the work on the caller's stream, and `wait`
+only orders streams. Without `asyncOp`, no work object is returned. The input is sent at call time,
+because other processes cannot make this process's streams run.
 
-Where a real NCCL may deadlock, this one fails: if two workers launch the collectives of two groups
-in different orders, or if a collective may run beside that of another group on the same GPU.
+The fake fails where real NCCL might deadlock: when two workers launch the collectives of two groups
+in different orders, or when collectives of two groups may overlap on the same GPU.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from simulated_gpu.streams import (
 from simulated_gpu.tensors import HOST, place, put
 
 _PIECE = 1 << 22
-"""The store refuses values of more than 8 MB."""
+"""The chunk size in bytes. The store rejects values larger than 8 MB."""
 _OPERATIONS = {"SUM": torch.add, "MAX": torch.maximum, "MIN": torch.minimum, "PRODUCT": torch.mul}
 _recent = deque(maxlen=8)
 _groups = {}
@@ -59,7 +59,7 @@ class Work(dist.Work):
         return self._end.query()
 
     def get_future(self):
-        """A real one orders the streams later, when its value is taken."""
+        """Return a completed future. Unlike real NCCL, this orders the streams immediately."""
         self.wait()
         future = torch.futures.Future()
         future.set_result(self._tensors)
@@ -129,7 +129,7 @@ class ProcessGroupNCCL:
         return None
 
     def _check_that_others_have_ended(self, where):
-        """All that the caller's stream waits for has just run, so the rest may run beside us."""
+        """Assert that no NCCL group still has unfinished work on the GPU `where`."""
         streams = [group._streams.get(where) for group in list(_groups.values())]
         is_running = any(one is not None and one.finished < one.queued for one in streams)
         assert not is_running, "two NCCL groups may run at once on one GPU"
@@ -211,7 +211,10 @@ class ProcessGroupNCCL:
 
 @contextmanager
 def _lent_to_gpu(tensors):
-    """DDP's C++ code sees only the CPU. It sends sizes from there, and reads them at once."""
+    """Temporarily mark integer CPU tensors as GPU tensors for the duration of a collective.
+
+    DDP's C++ code sees only CPU tensors. It sends sizes from the CPU and reads them immediately.
+    """
     lent = [(one, place(one)) for one in tensors if place(one) < 0 and not one.is_floating_point()]
     for one, _ in lent:
         put(one, index_of())
@@ -224,7 +227,7 @@ def _lent_to_gpu(tensors):
 
 
 class ScriptGroup(dist.ProcessGroup):
-    """What `init_process_group("nccl")` creates under torch's launchers. It has what DDP needs."""
+    """A fake process group for `init_process_group("nccl")`, with the methods that DDP needs."""
 
     Options = SimpleNamespace
 
@@ -252,7 +255,7 @@ class ScriptGroup(dist.ProcessGroup):
         return "nccl"
 
     def _get_backend(self, device):
-        """Torch asks for it if the group has a `device_id`, and then lets it connect."""
+        """Return a stub backend, which PyTorch connects eagerly if the group has a `device_id`."""
         return SimpleNamespace(supports_splitting=True, eager_connect_single_device=self._connect)
 
     def _connect(self, device):

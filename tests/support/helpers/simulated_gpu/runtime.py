@@ -1,6 +1,6 @@
-"""What `arignote.base.accelerator` finds in place of `torch.cuda`.
+"""A fake `torch.cuda` module that `arignote.base.accelerator` uses with simulated GPUs.
 
-Torch's own Python code keeps the real one, which says that there is no GPU.
+PyTorch's Python code still uses the real module, which reports that there is no GPU.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def _set_random_state(state, device=None):
 
 
 def _of_device(answer):
-    """Return a function that refuses what is no GPU of this machine."""
+    """Wrap `answer` so that it takes a device and raises an error for an invalid GPU."""
     return lambda device=None: answer(index_of(device))
 
 

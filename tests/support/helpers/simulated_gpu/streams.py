@@ -1,4 +1,4 @@
-"""Streams that defer their work, events, and each thread's current device and streams."""
+"""Simulated CUDA streams and events, which defer their work until something waits for it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import torch
 
 SKIP_WAITS = os.environ.get("ARIGNOTE_SIMULATED_GPU_SKIP_WAITS") == "1"
 _PATIENCE = 500
-"""An event that is asked so often is being polled, which is a way to wait."""
+"""After this many queries, an event is treated as being polled and is synchronized."""
 
 counts = Counter()
 """`waits` of the host for a device, `bytes to host` and `generators set`, of all threads."""
@@ -20,7 +20,7 @@ counts = Counter()
 
 @dataclass
 class Machine:
-    """What a test may change, and what it may look at."""
+    """The configuration and observable state of the simulated GPU machine."""
 
     devices: int = 4
     is_cuda_aware: bool = False
@@ -36,7 +36,7 @@ class Machine:
     nccl_threads: set[str] = field(default_factory=set)
     """The names of the threads that have called NCCL."""
     draws: Counter[int] = field(default_factory=Counter)
-    """The random operations on each device, which stand for the state of its generator."""
+    """The number of random operations on each device, used as its RNG state."""
 
 
 machine = Machine()
@@ -52,7 +52,7 @@ this_thread = _Thread()
 
 @contextmanager
 def plain():
-    """Inside, operations run at once on host memory, unseen by autograd and the simulation."""
+    """Run operations immediately on host memory, bypassing autograd and the GPU simulation."""
     with (
         torch._C._DisableTorchDispatch(),
         torch._C._AutoDispatchBelowADInplaceOrView(),
@@ -76,7 +76,7 @@ def index_of(device=None):
 
 
 class Stream:
-    """A queue of work, which the thread runs that first needs its results."""
+    """A simulated CUDA stream, whose work runs in the first thread that needs the results."""
 
     def __init__(self, device=None):
         self.index = index_of(device)
@@ -111,7 +111,7 @@ class Stream:
         self.run()
 
     def follow(self, other, until=None):
-        """Let later work wait for that of another stream."""
+        """Make future work on this stream wait for the work queued on `other`."""
         until = other.queued if until is None else until
         if other is not self:
             self.add(lambda: other.run(until))
@@ -138,7 +138,7 @@ def set_device(device):
 
 @contextmanager
 def on_device(device):
-    """Like torch's, this makes no context on the device to which it returns."""
+    """Switch devices temporarily. As in PyTorch, switching back creates no CUDA context."""
     before = this_thread.device
     set_device(index_of(device))
     try:
@@ -149,7 +149,7 @@ def on_device(device):
 
 @contextmanager
 def on_stream(stream):
-    """Like torch's, this also sets the stream of the previous device when it ends."""
+    """Switch streams temporarily. As in PyTorch, this creates a context on the previous device."""
     before = current_stream(stream.index)
     machine.contexts.add(this_thread.device)
     this_thread.streams[stream.index] = stream
@@ -182,7 +182,7 @@ class Event:
         self.stream.run(self.position)
 
     def elapsed_time(self, later):
-        """A microsecond for each operation, which is no measurement."""
+        """Return a fake duration in milliseconds that counts one microsecond per operation."""
         if not (self._has_timing and later._has_timing):
             raise ValueError("Both events must be created with argument 'enable_timing=True'")
         if any(event.stream.finished < event.position for event in (self, later)):

@@ -1,4 +1,4 @@
-"""Tensors that claim to be on a GPU: a mark on their storage, and what torch does with it."""
+"""Simulate CUDA tensors by tagging CPU storage with a device and intercepting operations."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from simulated_gpu.streams import counts, current_stream, index_of, machine, pla
 
 aten, Base = torch.ops.aten, torch._C.TensorBase
 HOST, UNKNOWN = -1, -2
-"""Torch's C++ code sees only CPU tensors. What it creates takes the device where it is used."""
+"""Tensors created by PyTorch's C++ code are UNKNOWN until their first use on a device."""
 pinned_ranges = {}
 _FACTORIES = (
     *("zeros", "ones", "empty", "full", "arange", "eye", "linspace", "empty_strided"),
@@ -29,7 +29,7 @@ _NOT_DETERMINISTIC = {
     *(f"aten::{name}_backward" for name in ("grid_sampler_2d", "upsample_bicubic2d")),
     *("aten::nll_loss2d_forward", "aten::_ctc_loss_backward", "aten::histc"),
 }
-"""Some of the CUDA kernels that `torch.use_deterministic_algorithms` refuses."""
+"""Some of the CUDA kernels that raise an error under `torch.use_deterministic_algorithms`."""
 _layouts = {}
 _from_dlpack = torch.from_dlpack
 
@@ -122,7 +122,7 @@ def _garbage(like, where):
 
 
 def _captured(tensor):
-    """What queued work reads: the memory of a device as it will be, a host's value as it is."""
+    """Capture an input for deferred work: alias a GPU tensor, or copy a CPU tensor."""
     return aten.alias(tensor) if place(tensor) >= 0 else tensor.clone()
 
 
@@ -154,7 +154,7 @@ def _kind(operator):
 
 
 class Devices(TorchDispatchMode):
-    """Checks the devices of every operation, and queues it."""
+    """A dispatch mode that checks each operation's devices and queues it on a simulated stream."""
 
     def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
         kwargs, kind = kwargs or {}, _kind(operator)
@@ -308,7 +308,7 @@ def _tolist(tensor):
 
 
 def _dlpack(tensor, max_version=None, **_):
-    """This is how mpi4py gets the address of a tensor."""
+    """Export a tensor through DLPack, which mpi4py uses to get the tensor's address."""
     if place(tensor) >= 0 and not machine.is_cuda_aware:
         raise BufferError("an MPI that is not CUDA-aware would crash on this pointer")
     _check_export(tensor)

@@ -1,4 +1,4 @@
-"""`make test-release` and `make test-shards`, which run other targets of the Makefile in stages.
+"""Implement `make test-release` and `make test-shards`, which run Makefile targets in stages.
 
 durations.py  keeps the seconds of the cases in durations.txt
 rotation.py   divides the slow cases into parts of a limited duration

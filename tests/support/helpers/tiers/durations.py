@@ -1,7 +1,8 @@
-"""The seconds that the cases have taken in `.venv`, with their fixtures and beside other cases.
+"""Record and estimate test durations, which are used to split the slow tests into shards.
 
-durations.txt lists every slow case, and each other one that takes a second. A slow case that has
-not been timed yet has a question mark.
+durations.txt lists every slow test case and every other case that takes at least a second. The
+times include fixtures and are measured in `.venv` during parallel runs. A question mark means that
+a slow case has not been timed yet.
 """
 
 import re
@@ -14,11 +15,11 @@ FILE = Path(__file__).with_name("durations.txt")
 _HEADER = "# `make durations` writes this file: a case's stage, its seconds on two cores, its id.\n"
 _LEAST_SECONDS = 1.0
 UNTIMED_SECONDS = 100.0
-"""The least that we expect of a slow case without a time. Few of the timed ones take longer."""
+"""The minimum estimate for a slow test that has not been timed. Few timed tests take longer."""
 SHARED_JOBS = "tests/gpu/"
 """The tests in this folder share their jobs, so they all run in one process of xdist."""
 _BY_RELEASE = re.compile(r"(tests/runs/test_released_documents.py)::\w+(\[\w+)-")
-"""One process would need too long for this file, whose cases only share a release's folder."""
+"""This file is too slow for one process, so its cases are grouped by release."""
 
 
 class Row(NamedTuple):
@@ -33,21 +34,21 @@ class Result(NamedTuple):
 
 
 def scope_of(case):
-    """Return the name of all cases that one process of xdist runs together with this one."""
+    """Return the name of the group of tests that run in the same xdist process as `case`."""
     if found := _BY_RELEASE.match(case):
         return "".join(found.groups())
     return SHARED_JOBS if case.startswith(SHARED_JOBS) else case.partition("::")[0]
 
 
 def read():
-    """Return the stored rows by their cases."""
+    """Return the rows of durations.txt, keyed by test ID."""
     lines = FILE.read_text(encoding="utf-8").splitlines()[1:]
     fields = (line.split(" ", 2) for line in lines)
     return {case: Row(stage, None if time == "?" else float(time)) for stage, time, case in fields}
 
 
 def expected(cases):
-    """Return the seconds of these slow cases, with a cautious guess for those that have none."""
+    """Return the expected duration of each slow test, with a high estimate for untimed tests."""
     timed = {case: row.seconds for case, row in read().items() if row.seconds is not None}
     guesses = defaultdict(lambda: UNTIMED_SECONDS)
     for case, seconds in timed.items():
@@ -57,7 +58,7 @@ def expected(cases):
 
 
 def by_scope(seconds):
-    """Return the sums of these cases' seconds for each scope."""
+    """Return the total duration of each group of tests that share an xdist process."""
     sums = defaultdict(float)
     for case, its in seconds.items():
         sums[scope_of(case)] += its
@@ -65,7 +66,7 @@ def by_scope(seconds):
 
 
 def wall_seconds(seconds, jobs):
-    """Return how long these cases should take in so many processes, the longest scopes first."""
+    """Estimate the wall-clock time of the tests on `jobs` processes, longest groups first."""
     ends = [0.0] * jobs
     for its in sorted(by_scope(seconds).values(), reverse=True):
         ends[ends.index(min(ends))] += its
@@ -73,7 +74,7 @@ def wall_seconds(seconds, jobs):
 
 
 def results_in(report):
-    """Return the results by their cases, from a file that `pytest --junitxml` has written."""
+    """Parse a `pytest --junitxml` report and return the results, keyed by test ID."""
     results = {}
     # A case that Ctrl-C has interrupted has no name, and no result.
     for case in ElementTree.parse(report).iterfind(".//testcase[@name]"):
@@ -88,7 +89,7 @@ def results_in(report):
 
 
 def store(stages, results):
-    """Write the new results, and keep the stored seconds of the other cases that still exist.
+    """Update durations.txt with new results, keeping the times of other tests that still exist.
 
     Args:
         stages: the stage of each of today's cases.

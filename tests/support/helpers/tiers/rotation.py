@@ -1,7 +1,8 @@
-"""The parts of the slow cases: a release runs one of them, and each is a shard.
+"""Split the slow tests into shards of limited duration. Each release runs one of the shards.
 
-A part has whole files where it can, because the cases of a file share fixtures, whose time is
-stored with only one of them. The tests of the two promises are in no part: a release runs them all.
+Files are kept whole where possible, because their tests share fixtures whose setup time is recorded
+for only one test. The backward compatibility tests (`PROMISES`) are not in any of these shards,
+because every release runs all of them.
 """
 
 from collections import defaultdict
@@ -19,19 +20,19 @@ PROMISES = (
     "tests/ssh/sync/test_siblings.py",
     "tests/ssh/test_released_mirror.py",
 )
-"""The folders and files that test the two promises."""
+"""The directories and files that test the backward compatibility guarantees."""
 JOBS = 3
 BUDGET_SECONDS = 10 * 60
-"""What the stored durations may add up to for a part, in `JOBS` processes."""
+"""The maximum expected duration of a shard on `JOBS` processes."""
 
 
 def is_promise(case):
-    """Return whether this id of pytest is in `PROMISES`."""
+    """Return whether a test ID belongs to the backward compatibility tests in `PROMISES`."""
     return any(case.startswith((f"{path}/", f"{path}::")) for path in PROMISES)
 
 
 def _pieces(seconds):
-    """Return each scope's cases with their seconds, cut where they would exceed the budget."""
+    """Group the tests by xdist scope, splitting any group that exceeds the time budget."""
     by_scope = defaultdict(lambda: [{}])
     for case, its in sorted(seconds.items()):
         pieces = by_scope[durations.scope_of(case)]
@@ -42,7 +43,7 @@ def _pieces(seconds):
 
 
 def _deal(pieces, number):
-    """Give each piece to the shortest of so many parts, if possible to one without its scope."""
+    """Assign each group of tests to the shortest shard, preferring shards without its scope."""
     parts, sums, scopes = [{} for _ in range(number)], [0.0] * number, defaultdict(set)
     for piece in pieces:
         taken = scopes[durations.scope_of(next(iter(piece)))]
@@ -54,7 +55,7 @@ def _deal(pieces, number):
 
 
 def parts(cases):
-    """Divide these ids of pytest, and return the expected seconds of each part's cases."""
+    """Split test IDs into shards, each of which maps its tests to their expected durations."""
     seconds = durations.expected(case for case in cases if not is_promise(case))
     pieces = sorted(_pieces(seconds), key=lambda piece: -sum(piece.values()))
     # A single case that is longer than the budget cannot be divided.
@@ -66,6 +67,6 @@ def parts(cases):
 
 
 def choose(cases, number):
-    """Return one part of these ids. Consecutive numbers take the parts in turn, from 1 on."""
+    """Return the test IDs in shard `number`, counting from 1 and wrapping around."""
     found = parts(cases)
     return set(found[(number - 1) % len(found)])

@@ -1,4 +1,4 @@
-"""Run stages one after the other: `python -m tiers.runner release|shards|list|durations FOLDER`.
+"""Run test stages in sequence: `python -m tiers.runner release|shards|list|durations FOLDER`.
 
 FOLDER keeps pytest's reports. A stage that fails does not hide the later ones.
 """
@@ -33,7 +33,7 @@ class Row(NamedTuple):
     failed: int | str = ""
     skipped: int | str = ""
     reasons: Sequence[str] = ()
-    """Why each of those cases was skipped."""
+    """The reason for each skipped test."""
 
 
 def say(text):
@@ -80,7 +80,7 @@ def _table(rows):
 
 
 def run(chosen, folder, root=stages.ROOT):
-    """Run the stages, print their table, and return the exit code and those that did not pass."""
+    """Run the stages, print a summary, and return the exit code and the unsuccessful stages."""
     folder.mkdir(parents=True, exist_ok=True)
     rows, code = dict.fromkeys((stage.name for stage in chosen), Row()), 0
     try:
@@ -107,7 +107,7 @@ def _refuse(reason):
 
 
 def collect(marks):
-    """Return the ids of the cases in `.venv` that have these marks, without those for Slurm."""
+    """Return the IDs of the tests that match a pytest marker expression, except the Slurm tests."""
     command = [sys.executable, "-m", "pytest", "--collect-only", "--ignore=tests/cluster"]
     variables = {k: v for k, v in os.environ.items() if k not in _ALSO_UNSET}
     done = subprocess.run(
@@ -123,7 +123,7 @@ def _shards():
 
 
 def run_shards(shards, folder, root=stages.ROOT):
-    """Run the shards that SHARDS names, or else all, and return the exit code."""
+    """Run the shards listed in $SHARDS (all by default) and return the exit code."""
     by_name = {shard.name: shard for shard in shards}
     names = dict.fromkeys(os.environ.get("SHARDS", "").split() or by_name)
     if unknown := [name for name in names if name not in by_name]:
@@ -162,7 +162,7 @@ def _store_durations(folder):
 
 
 def main(command, folder):
-    """Return the exit code."""
+    """Run a subcommand and return its exit code."""
     os.chdir(stages.ROOT)
     folder = Path(folder).expanduser().absolute()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):

@@ -1,4 +1,4 @@
-"""The stages of `make test-release`, and the shards, which together have every case."""
+"""Define the stages of `make test-release` and the shards that make up the full test suite."""
 
 from pathlib import Path
 from typing import NamedTuple
@@ -12,7 +12,7 @@ SELECTIONS = {
     "test-quiet": "slow and quiet",
     "test-slow": "slow and not quiet",
 }
-"""The marks by which the Makefile divides the cases of `.venv`."""
+"""The pytest marker expression that each Makefile target selects."""
 _CUDA_HOSTS = "tests/cuda/hosts"
 _WHEEL_PYTHONS = ("3.10", "3.11", "3.12", "3.13")
 _MAIN_PROGRAMS = "PROGRAMS=trl hydra", "KEYWORDS=different_samples and not torchrun"
@@ -21,7 +21,7 @@ _FURTHER_HOSTS = [
     f"tests/unchanged/qsgd/test_scripts.py::{test}"
     for test in ("test_drawn", "test_habits_keep_their_meaning[abab]", "test_habits_through")
 ]
-"""A release leaves these out with the newest torch, because one process would run them all."""
+"""A release skips these tests on the newest torch, because they would all run in one process."""
 
 
 class Stage(NamedTuple):
@@ -45,7 +45,7 @@ def _of_ci_and_promises():
 
 
 def of_release(number):
-    """Return the stages of `make test-release`, with this part of the slow tests."""
+    """Return the stages of `make test-release`, including shard `number` of the slow tests."""
     return [
         *_of_ci_and_promises(),
         _target("test-newest", f"WITHOUT={' '.join(_FURTHER_HOSTS)}"),
@@ -56,7 +56,7 @@ def of_release(number):
 
 
 def shards(parts):
-    """Return all shards, if the slow tests have so many parts."""
+    """Return all shards of the test suite, with the slow tests split into `parts` shards."""
     found = [_target("test-patches"), _target("test-newest"), *_of_ci_and_promises()]
     found += [Stage(f"test-slow-{n}", ("test-slow", f"ROTATION={n}")) for n in range(1, parts + 1)]
     found += [_target("test-quiet"), _target("test-slurm"), _target("test-lowest")]

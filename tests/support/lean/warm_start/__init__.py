@@ -1,4 +1,4 @@
-"""Fork the processes of tests from one that has imported torch, instead of importing it in each.
+"""Speed up tests by forking their subprocesses from a process that has already imported torch.
 
 Tests and launchers start Python as they always do. Before it runs its program, `sitecustomize`
 calls `stub.hand_over`:

@@ -1,6 +1,7 @@
-"""Pass each stub to a warm process that suits it: `python -m warm_start.pool FOLDER LISTENER`.
+"""A server that routes new test processes to "warm" processes that have already imported torch.
 
-It ends when its standard input closes, so also if pytest is killed, and all forks end with it.
+Usage: `python -m warm_start.pool FOLDER LISTENER`. The server and all forks exit when its standard
+input closes, which also happens if pytest is killed.
 """
 
 import marshal
@@ -20,14 +21,14 @@ from warm_start.stub import MESSAGE_BYTES, SOCKET, confinement, rights
 _LEAN = str(Path(__file__).parents[1])
 _WARM = "from warm_start import program, warm; program.run(warm.serve({}))"
 PLAIN_STARTS = 2
-"""A warm process with the frameworks only pays if more programs than these have wanted it."""
+"""Preload the frameworks only after more than this many programs have asked for them."""
 _MOST_WARM = 24
-"""Each takes about 300 MB. The one that has been idle longest makes room for a new one."""
+"""Each warm process uses about 300 MB. The least recently used one is evicted first."""
 
 
 @contextmanager
 def started():
-    """Yield the folder that processes need on their PYTHONPATH to be forked."""
+    """Start the fork server, and yield the directory to add to PYTHONPATH to use it."""
     # The path of a socket must be short.
     closed = tempfile.mkdtemp(prefix="arignote-warm-", dir="/tmp")
     # Whoever reaches the socket can act as this user. So others only reach it on an unlike host,
@@ -51,12 +52,12 @@ def started():
 
 
 def without_pools(path):
-    """Return a PYTHONPATH with which all processes start cold."""
+    """Return the PYTHONPATH `path` without the entries that enable the fork server."""
     return os.pathsep.join(one for one in path.split(os.pathsep) if not Path(one, SOCKET).exists())
 
 
 def _start_warm(request, folder):
-    """Return a new warm process, and the channel to it."""
+    """Start a process that preloads torch, and return it with a socket connected to it."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     variables = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
     variables |= request["import_variables"] | (request["framework_variables"] or {})

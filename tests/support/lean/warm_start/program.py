@@ -1,4 +1,7 @@
-"""Make a fork of the warm process look like the stub, and run its program as Python would."""
+"""Make a forked process take over the state and the program of the process that it replaces.
+
+The replaced process is called the stub. See `warm_start` for an overview.
+"""
 
 import builtins
 import ctypes
@@ -44,7 +47,7 @@ def _stat(pid):
 
 
 def enter_namespaces(request, stub_process):
-    """Go to the stub's emulated host, if it is on one."""
+    """Join the Linux namespaces of the requesting process, which may be on an emulated host."""
     kinds = [kind for kind, its in request["namespaces"].items() if its != stub.namespace(kind)]
     if kinds:
         _call("setns", stub_process, sum(1 << _CLONE_BITS[kind] for kind in kinds))
@@ -57,14 +60,14 @@ def _search_path(request):
 
 
 def would_import_others(request, sought):
-    """Return whether the stub would find another module for a name in `sought` than we have."""
+    """Return whether the request's import path would shadow a module name in `sought`."""
     folders = [Path(one) for one in _search_path(request) if one not in sys.path]
     paths = [path for folder in folders if folder.is_dir() for path in folder.iterdir()]
     return any(path.name.removesuffix(".py") in sought for path in paths)
 
 
 def take_place(request):
-    """Take over all of the stub but its files; signals stay blocked until `run`."""
+    """Adopt the requesting process's state, except its open files. `run` unblocks the signals."""
     os.setpgrp()
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     for number in set(range(1, 32)) - {signal.SIGKILL, signal.SIGSTOP}:
@@ -137,7 +140,7 @@ def _take_parent(stub_pid):
 
 
 def take_files(files):
-    """Give each file the number that it has in the stub, and close all others."""
+    """Move each file descriptor to its number in the requesting process, and close all others."""
     above = {n: fcntl.fcntl(file, fcntl.F_DUPFD, max(files) + 1) for n, file in files.items()}
     for number, file in above.items():
         os.dup2(file, number)

@@ -1,4 +1,8 @@
-"""Let a fork run this interpreter's program. Every process imports this, so it imports little."""
+"""The fork server's client, which lets a preloaded fork run this interpreter's program.
+
+The original process, called the stub, then only forwards signals and the exit code. Every test
+process imports this module, so it keeps its imports light.
+"""
 
 import marshal
 import os
@@ -11,7 +15,7 @@ from functools import wraps
 from importlib.machinery import PathFinder
 
 SOCKET = "warm-start.socket"
-"""The pool's folder has this file. It is on PYTHONPATH, which launchers pass on to other hosts."""
+"""The socket in the pool's directory. Launchers pass it to other hosts through PYTHONPATH."""
 MESSAGE_BYTES = 1 << 17
 MOST_FILES = 250
 _NAMESPACES = ("net", "uts", "ipc", "pid", "mnt", "time")
@@ -26,27 +30,27 @@ _READ_AT_IMPORT = (
     r"PYTHON(?!PATH|DONTWRITE)|LANG$|LC_|LD_|MALLOC_|GLIBC_|G?OMP_|MKL_|OPENBLAS_|NPY_|NUMBA_|ATEN_"
     r"|PYTORCH_|TORCH_(?!NCCL_|DEVICE_BACKEND_AUTOLOAD)"
 )
-"""Variables that act when Python starts or a library is loaded, and so cannot be changed later."""
+"""Environment variables that are read at startup or import time and cannot be changed later."""
 _NEEDS_COLD_START = rf"""environ\b.*["']({_READ_AT_IMPORT})|killpg"""
 _FRAMEWORKS = r"transformers|lightning"
 _READ_BY_FRAMEWORKS = r"HF_|HUGGING|TRANSFORMERS_|USE_|TQDM_|XDG_CACHE_HOME"
 """The variables that the frameworks' libraries read when they are imported."""
 _RANKS = ("RANK", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
-"""Conda's Python has no functions for these calls of Linux."""
+"""Linux system call numbers, needed because conda's Python has no wrappers for them."""
 
 is_warm = False
 """Whether this is a warm process or a fork of one."""
 
 
 def find_pool():
-    """Return the pool's folder; None if processes start cold."""
+    """Return the fork server's directory from PYTHONPATH, or None if there is none."""
     folders = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     return next((one for one in folders if os.path.exists(f"{one}/{SOCKET}")), None)
 
 
 def hand_over():
-    """Exit as a fork does that runs the program; return if this process must run it itself."""
+    """Run this process's program in a fork and exit with its status, or return if forking fails."""
     pool = find_pool()
     if pool is None:
         return
@@ -67,7 +71,7 @@ def hand_over():
 
 
 def _program_to_fork():
-    """Return the program's text or module, if it likely imports torch and cannot notice a fork."""
+    """Return the program's source or module name if it is worth forking and safe to fork, or ""."""
     words = sys.orig_argv[2:] if sys.orig_argv[1:2] == ["-u"] else sys.orig_argv[1:]
     if not words or os.isatty(0):
         return ""
@@ -86,7 +90,7 @@ def _program_to_fork():
 
 
 def _framework_variables(program):
-    """Return what the frameworks' libraries read; None if a fork must not have imported those."""
+    """Return the environment variables that the frameworks read, or None to not preload them."""
     sets_variable = re.search(rf"""environ\b.*["']({_READ_BY_FRAMEWORKS})""", program)
     # Without HF_HOME, they would read HOME.
     if sets_variable or "HF_HOME" not in os.environ or not re.search(_FRAMEWORKS, program):
@@ -95,7 +99,7 @@ def _framework_variables(program):
 
 
 def open_files():
-    """Return the descriptors of this process."""
+    """Return the open file descriptors of this process."""
     numbers = map(int, os.listdir("/proc/self/fd"))
     # One of them was that of the listing.
     return [number for number in numbers if os.path.lexists(f"/proc/self/fd/{number}")]
@@ -111,7 +115,7 @@ def _system_call(*numbers):
 
 
 def open_process(pid):
-    """Return a descriptor of a process."""
+    """Return a pidfd (a file descriptor that refers to a process) for `pid`."""
     return _system_call(_PIDFD_OPEN, pid, 0)
 
 
@@ -125,7 +129,7 @@ def _status(*names):
 
 
 def confinement():
-    """Return what a fork cannot take over, and must have in common with the stub."""
+    """Return the process attributes that a fork cannot change, such as its cgroup and niceness."""
     with open("/proc/self/cgroup") as cgroup:
         groups = cgroup.read()
     return [sys.prefix, _status("Seccomp", "CapBnd"), groups, namespace("user"), os.nice(0)]
@@ -137,13 +141,13 @@ def rights():
 
 
 def _plain_user():
-    """Return the ids that a fork of root can take over; None if the user has capabilities."""
+    """Return this process's user and group IDs, or None if it has any Linux capabilities."""
     has_none = all(not int(line.split()[1], 16) for line in _status("CapPrm", "CapInh"))
     return (os.getuid(), os.getgid(), os.getgroups()) if has_none else None
 
 
 def _wrong_clock():
-    """Return the bytes of the library that sets the clock of an unlike host, if this is one."""
+    """Return the preloaded library that skews an emulated host's clock, or empty bytes."""
     with suppress(FileNotFoundError), open("/etc/ld.so.preload") as names:
         if (name := names.read()).endswith("/wrong_clock.so"):
             with open(name, "rb") as library:
@@ -152,13 +156,13 @@ def _wrong_clock():
 
 
 def namespace(kind):
-    """Return the name of this process's namespace; an old kernel has none for the time."""
+    """Return the ID of this process's namespace of the given kind, or "" if it is unsupported."""
     path = f"/proc/self/ns/{kind}"
     return os.readlink(path) if os.path.lexists(path) else ""
 
 
 def _import_variables():
-    """Return them in one spelling, since each set of them costs a warm process."""
+    """Return the environment variables that affect imports, normalized to share warm processes."""
     variables = {k: v for k, v in os.environ.items() if re.match(_READ_AT_IMPORT, k)}
     if sys.orig_argv[1] == "-u":
         variables["PYTHONUNBUFFERED"] = "1"
@@ -203,7 +207,7 @@ def _describe(pool, program, files, blocked):
 
 
 def _ask(channel, pool, program, files, blocked):
-    """Return a descriptor of the forked process; None if there is none."""
+    """Request a fork from the server and return its pidfd, or None on failure."""
     processes = []
     try:
         for pid in (os.getpid(), os.getppid()):
@@ -242,16 +246,17 @@ def _stand_in(channel, fork, files):
 
 
 def start_of(pid):
-    """Return the tick at which a process has started; empty if there is no such process."""
+    """Return a process's start time in clock ticks, or "" if the process does not exist."""
     with suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
         return file.read().rpartition(b")")[2].split()[19].decode()
     return ""
 
 
 def stubs_by_fork(pool):
-    """Return the process ids of the stubs, which the forks note in the pool's folder.
+    """Map the PID of each fork to the PID of the process that it replaces.
 
-    A note may outlive its emulated hosts, and later ones get the same namespace and the same ids.
+    Forks register themselves in the pool's directory. Start times are compared because an entry may
+    outlive its emulated hosts, and later hosts can reuse the same namespace and PIDs.
     """
     ours = namespace("pid")
     names = os.listdir(pool) if os.path.exists(pool) else []
@@ -260,7 +265,7 @@ def stubs_by_fork(pool):
 
 
 def show_forks(psutil, pool):
-    """Let psutil find a fork in the stub's place, since our launcher looks for its workers."""
+    """Patch psutil so that the launcher finds each fork where the replaced process would be."""
     real = psutil._ppid_map
     real_ppid = psutil.Process.ppid
 

@@ -1,4 +1,4 @@
-"""Import the libraries once, and fork for each stub that the pool passes to standard input.
+"""A "warm" process, which imports torch once and then forks for each request from the pool.
 
 Nothing of Arignote is imported here, so each fork imports it in its own order and environment.
 """
@@ -21,17 +21,17 @@ _LIBRARIES = """
 numpy.random torch torch.fx.experimental.symbolic_shapes numba
 pydantic.main pydantic.fields pydantic.types PIL.Image click cloudpickle statistics
 """
-"""Not `torch._dynamo`: it notes torch's collectives, so it must come after we have patched them."""
+"""Excludes `torch._dynamo`, which caches the collectives and must be imported after our patches."""
 _OF_FRAMEWORKS = """
 transformers huggingface_hub.hf_api scipy.optimize scipy.signal scipy.stats pandas pyarrow.parquet
 jinja2.sandbox fsspec
 """
-"""The parts of Lightning's and the Trainer's imports that hold no function which we patch."""
+"""Dependencies of Lightning and the Trainer that keep no references to functions we patch."""
 _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
 
 
 class _Sought(set):
-    """The names of all modules that were imported, or looked for in vain."""
+    """An import hook that records the name of every module that is looked up, found or not."""
 
     def find_spec(self, name, path=None, target=None):
         self.add(name)
@@ -57,7 +57,7 @@ def _import_libraries(uses_frameworks):
 
 
 def serve(uses_frameworks):
-    """Serve until the pool closes the channel; return only in a fork, with its request."""
+    """Fork for each request until the pool closes. Only the forks return, with their request."""
     stub.is_warm = True
     pool = stub.open_process(os.getppid())
     del sys.path[0]

@@ -1,4 +1,4 @@
-"""Validate, train and again validate a detector through Ultralytics' interface for Python."""
+"""Validate, train and revalidate an object detector with the Ultralytics Python API."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Train sentence embeddings on one GPU, into a folder that is named after the time."""
+"""Train a sentence embedding model on one GPU and save it to a timestamped directory."""
 
 import time
 

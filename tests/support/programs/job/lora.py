@@ -1,7 +1,7 @@
-"""Train a LoRA of Stable Diffusion with Accelerate, with the habits of the examples of diffusers.
+"""Train a Stable Diffusion LoRA with Accelerate, in the style of the diffusers examples.
 
-The frozen weights have 16 bits, and every batch gathers its loss. Only the main process saves,
-rotates the checkpoints and draws pictures, and no barrier tells the others to wait for it.
+The frozen weights are 16-bit, and the loss is gathered for every batch. Only the main process saves
+and rotates checkpoints and generates images, with no barrier for the other processes.
 """
 
 import shutil

@@ -1,4 +1,4 @@
-"""Record what a published program trains on, and its weights after each step, in `probe-RANK.json`.
+"""Record a third-party training script's inputs and per-step weights in `probe-RANK.json`.
 
 A test puts this folder on PYTHONPATH, as a user would with their own `sitecustomize`. It only uses
 torch's hooks, and replaces nothing but the timings.

@@ -1,7 +1,7 @@
-"""A framework trains an adapter with FSDP2, saves and resumes: adapted.py FRAMEWORK STEPS
+"""Train, save and resume an adapter with FSDP2 in a framework: `adapted.py FRAMEWORK STEPS`.
 
-Two hosts each see half of the features. The result has the steps of this run, and the part of the
-targets that the model does not explain, before the first step and before the last.
+Each of two hosts sees half of the features. The result holds this run's steps and the relative loss
+before the first step and before the last.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Scripts that handle shards or meshes by hand, on two hosts of two workers."""
+"""Test FSDP scripts that access shards or device meshes directly, on two hosts with two workers."""
 
 import copy
 import functools
@@ -46,7 +46,7 @@ def _of_all(value):
 
 
 def use_by_others():
-    """It must be the first case."""
+    """Check for one warning when only nonzero ranks call `to_local`. This case must run first."""
     weight = build("bsp")[0].weight
     if RANK:
         with patch("arignote.unchanged.fsdp.answers._LINE_SECONDS", 0.1):
@@ -81,7 +81,7 @@ def first_use():
 
 
 def _even_model():
-    """The host's shard of the second bias is as long as a quarter of the first."""
+    """Return a sharded model whose layers divide evenly, and its expected state dict."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(3, 16), nn.Linear(16, 8))
     expected = copy.deepcopy(model.state_dict())
@@ -109,7 +109,7 @@ def wrapped_shards():
 
 
 def few_rows():
-    """Some workers' pieces fit both layouts, and worker 0 also wraps its own alone."""
+    """Check `DTensor.from_local` on tensors with so few rows that a shard's layout is ambiguous."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 1))
     expected = copy.deepcopy(model.state_dict())
@@ -157,7 +157,7 @@ def wrong_checkpoints():
 
 
 def other_meshes():
-    """Their pieces are as large as a host's. On the transposed one, they lie on other workers."""
+    """Check `DTensor.from_local` on user-created 2D meshes, including a transposed mesh."""
     ranks = torch.arange(SIZE).view(2, -1).T
     transposed = dist.DeviceMesh("cpu", ranks, mesh_dim_names=("replicate", "shard"))
     model, expected = _even_model()
@@ -180,7 +180,7 @@ def other_meshes():
 
 
 def one_dimension():
-    """A script for version 0.5.0. It must be the first case, so that no other mesh has a model."""
+    """Check code that assumes version 0.5.0's 1D per-host mesh. This case must run first."""
     weight = build("bsp", hybrid_mesh())[0].weight.detach()
     expected = weight.full_tensor()
     mesh = weight.device_mesh
@@ -234,7 +234,7 @@ def kept_mesh():
 
 
 def operations_stay_on_host():
-    """Adafactor's outer product would be divided among the hosts, which have other gradients."""
+    """Check that an Adafactor-style outer product is not sharded across hosts."""
 
     class Factored(torch.optim.Optimizer):
         @torch.no_grad()
@@ -289,7 +289,7 @@ def spmd():
 
 
 def annotated():
-    """Plain parameters have annotations of spmd_types, as in torchtitan."""
+    """Check sharding of parameters that have `spmd_types` annotations, as in torchtitan."""
     import spmd_types
     from spmd_types.checker import typecheck
     from torch.distributed.fsdp import DataParallelMeshDims as Dims
@@ -339,7 +339,7 @@ def annotated():
 
 
 def compiled_use():
-    """The watch must not keep the compiler from a function on DTensors."""
+    """Check that detecting direct shard access does not break `torch.compile` on DTensors."""
     forget_own_use()
     weight = build("bsp")[0].weight.detach()
 
@@ -354,7 +354,7 @@ def compiled_use():
 
 
 def generation():
-    """One worker of the first host ends late, and the other host does not wait for it."""
+    """Check that when one worker generates more tokens, the other host does not wait for it."""
     from transformers import GPT2Config, GPT2LMHeadModel
 
     torch.manual_seed(0)
@@ -375,7 +375,7 @@ def generation():
 
 
 def late_adapters():
-    """It must be the only case, since the line is for a process in which no rule has run."""
+    """Check the warning for adapters that are added after sharding. This case must run alone."""
     model = sharder(TRICKLE)(network()).requires_grad_(False)
     model.append(nn.Linear(1, 1))
     train(model, 6, adam(model[-1]))

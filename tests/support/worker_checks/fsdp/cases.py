@@ -1,4 +1,4 @@
-"""Single habits of FSDP scripts, on two hosts or more. The arguments name them."""
+"""Test cases for individual FSDP usage patterns on two or more hosts, selected by name."""
 
 import os
 from contextlib import contextmanager
@@ -49,7 +49,7 @@ from arignote.unchanged.unsupported import sharding
 
 
 def start():
-    """It must be the first case, since these lines come only once."""
+    """Check the messages for a newly sharded model. They appear once, so this must run first."""
     model = network(seed=RANK)
     model[0].requires_grad_(False)
     sharder(TRICKLE)(model)
@@ -121,7 +121,7 @@ def late_all_reduce(side):
 
 @like_plain
 def finalized_by_hand(side):
-    """Older versions of torch only have `set_is_last_backward`."""
+    """Run backward with manual finalization, or only `set_is_last_backward` on older PyTorch."""
     model = build(side)
     is_manual = hasattr(model, "finalize_backward")
     if is_manual:
@@ -180,7 +180,7 @@ def _assert_like_sgd(kind):
 
 
 def _unfreeze(side):
-    """At first, the second worker of each host has only empty shards to train."""
+    """Train with the first layer frozen, then unfreeze it, train further and return the model."""
     model = network()
     model[0].requires_grad_(False)
     sharder(side)(model)
@@ -246,7 +246,7 @@ def own_mesh(side):
 
 
 def checkpoints():
-    """They pass in both directions, with the first host's weights and moments."""
+    """Check that checkpoints move between `trickle` and plain FSDP with the first host's state."""
     full = states.StateDictOptions(full_state_dict=True)
 
     def gathered(model, optimizer):
@@ -267,7 +267,7 @@ def checkpoints():
 
 
 def reloaded():
-    """The first host loads what it has, and the others something far from theirs."""
+    """Check reloading a checkpoint that matches the first host but is far from the other hosts."""
     model = build("trickle:one_in=31,delay=2")
     optimizer = train(model, 8)
     optimizer.param_groups[0]["lr"] = 1e-5
@@ -309,7 +309,7 @@ def skipped():
 
 
 def other_rules():
-    """The weights are in bf16, and one is sharded by its columns."""
+    """Check that other rules train an FSDP model in bf16 with one weight sharded by column."""
     periodic = "slowmo", "streaming-diloco", "sparseloco", "easgd-sync"
     for rule in ("bsp:scheme=weights", "sgp", TRICKLE, *(f"{one}:period=4" for one in periodic)):
         model = network().bfloat16()
@@ -321,7 +321,7 @@ def other_rules():
 
 
 def two_models():
-    """They step in turns, and the pass of the first goes through the second, as in a GAN."""
+    """Check two FSDP models that are updated alternately, as in a GAN."""
 
     def script(side, seed=RANK):
         first = build(side)
@@ -410,7 +410,7 @@ def refused():
 
 
 def unequal_hosts():
-    """A frozen teacher beside DDP stays plain FSDP, and only training it is refused."""
+    """Check that on hosts with different worker counts, FSDP can run inference but not train."""
     model = build("bsp")
     with torch.no_grad():
         assert_close(model(torch.ones(1, 6)), network()(torch.ones(1, 6)))

@@ -1,4 +1,4 @@
-"""Draw FSDP scripts from habits, and check each: drawn.py SEED SCRIPTS CHECK..."""
+"""Generate random FSDP training scripts and check each: `drawn.py SEED SCRIPTS CHECK...`."""
 
 import random
 import sys
@@ -43,13 +43,13 @@ AXES = {
     "by hand": ("norm", "items", "ema", "owners", "data"),
 }
 FEATURES = 3
-"""Each host has so many of its own."""
+"""The number of input features that belong to each host."""
 TRICKLE = "trickle:one_in=3,delay=2"
 folders = count()
 
 
 class Network(nn.Module):
-    """The last layer has one row, so most workers have an empty shard of it."""
+    """A small network whose last layer has one row, so most workers get an empty shard of it."""
 
     def __init__(self, habits):
         super().__init__()
@@ -133,7 +133,7 @@ def optimizers_for(model, kind):
 
 
 def loss_of(model, generator, host=None):
-    """With a `host`, only its features are not zero."""
+    """Return the loss on a random batch. If `host` is given, other hosts' features are zero."""
     x = torch.randn(32, len(HOSTS), FEATURES, generator=generator)
     if host is not None:
         x[:, torch.arange(len(HOSTS)) != host] = 0
@@ -219,7 +219,7 @@ def disjoint(habits, rule=f"bsp/{TRICKLE}"):
 
 
 def by_hand(habits):
-    """The script ends with plain FSDP's values or with our line; a hybrid mesh needs none."""
+    """Check direct shard access: a 1D mesh triggers a warning, a 2D mesh matches plain FSDP."""
 
     def script(side, seed):
         model = sharded(habits, side)
@@ -254,7 +254,7 @@ def periodic(habits):
 
 
 def ddp(habits):
-    """DDP has no policy of precision, and its rule does not know of torch's checkpoints."""
+    """Check that `trickle` gives the same weights with FSDP as with DDP."""
     plain = {"float64": "none", "resume": "nothing", "state dict": "nothing"}
     habits = {axis: plain.get(habit, habit) for axis, habit in habits.items()}
     if (habits["units"], habits["optimizer"]) == ("no root", "two"):
@@ -263,7 +263,7 @@ def ddp(habits):
 
 
 def scripts(seed):
-    """Each habit occurs in every five scripts."""
+    """Yield random script configurations that cover every option once per five scripts."""
     chance = random.Random(seed)
     while True:
         orders = {axis: chance.sample(habits, len(habits)) for axis, habits in AXES.items()}

@@ -1,4 +1,4 @@
-"""What bsp sends under FSDP, on two hosts or more. The arguments name the cases."""
+"""Test what the `bsp` rule sends between hosts under FSDP. The arguments name the cases."""
 
 import os
 from unittest.mock import Mock, patch
@@ -18,7 +18,7 @@ from arignote.session.process import process
 
 WIDTH = 256
 SENT = 2 * (len(HOSTS) - 1) / len(HOSTS) / len(HOSTS[0])
-"""The part of a unit's gradients that a worker sends in an all-reduce."""
+"""The fraction of an FSDP unit's gradients that a worker sends in an all-reduce."""
 
 
 class TwoUnits(nn.Module):
@@ -72,7 +72,7 @@ def reduce_dtypes():
 
 
 def named_exchange():
-    """The user's codec stays, and one with a state gets the whole vectors."""
+    """Check that FSDP uses the exchange and codec that `ARIGNOTE_EXCHANGE` selects."""
     policy = MixedPrecisionPolicy(reduce_dtype=torch.bfloat16)
     for exchange, size in (("ring", 4), ("asa:int8", 1)):
         os.environ["ARIGNOTE_EXCHANGE"] = exchange
@@ -101,7 +101,7 @@ def pass_for_each_unit():
 
 
 def accumulated_in_float32():
-    """If the link rounded the sum so far, most of the small gradient would be lost."""
+    """Check that a small accumulated gradient is not lost when gradients are reduced in bf16."""
 
     def script(side):
         model = TwoUnits(side, mp_policy=MixedPrecisionPolicy(reduce_dtype=torch.bfloat16))
@@ -114,7 +114,7 @@ def accumulated_in_float32():
 
 
 def other_units_on_each_host():
-    """Plain FSDP cannot do this. It needs an earlier gradient of both units."""
+    """Check that hosts can run backward through different FSDP units, unlike in plain FSDP."""
     model = TwoUnits("bsp", mp_policy=MixedPrecisionPolicy(reduce_dtype=torch.bfloat16))
     model.head(model()).square().mean().backward()
     for is_reset in (False, True):
@@ -140,7 +140,7 @@ def no_overlap():
 
 
 def cheap_watch():
-    """It must be the first case. No file of this program has the private name."""
+    """Check that the hook on DTensor's local tensor is soon removed. This case must run first."""
     model = build("bsp")
     for is_watched in (True, False):
         train(model, 5)
@@ -148,7 +148,7 @@ def cheap_watch():
 
 
 def room_for_nccl():
-    """There is no GPU here, so this only shows when the cache would be emptied."""
+    """Check with a mock that the GPU memory cache is emptied once, before the first rule starts."""
     calls = []
     pretended = Mock(free_cached_memory=lambda: calls.append(process().attached))
     before = process().attached
@@ -183,7 +183,7 @@ def stochastic_rounding():
 
 
 def drift_of_last_worker():
-    """It must come before any other drift. Other learning rates remain an error."""
+    """Check that diverging weights are reported and resynchronized. Must be the first such case."""
     model = build("bsp")
     optimizer = train(model, 2)
     assert_said("keep diverging", 0)

@@ -47,7 +47,7 @@ def hybrid(folder):
 
 
 def trainer(folder, adapt=lambda model: model):
-    """The second Trainer resumes from the middle of the first one's run."""
+    """Train a tiny GPT-2 with the Trainer, then resume it from a mid-run checkpoint."""
     import transformers
 
     sizes = {"vocab_size": 31, "n_positions": 8, "n_embd": 12, "n_layer": 2, "n_head": 2}

@@ -1,4 +1,4 @@
-"""FSDP scripts under auto, on a link that seems slow. The arguments name the cases."""
+"""Test FSDP scripts under `auto` on a simulated slow network. The arguments name the cases."""
 
 import gc
 import re
@@ -23,7 +23,7 @@ from arignote.unchanged.tracking import collectives
 
 @contextmanager
 def decision(*words, share=0.9, switches=False):
-    """Let the block be a script of its own, whose one decision has these words."""
+    """Reset `auto` for the enclosed block, and assert that its message contains `words`."""
     Timer.agree = lambda *_, **__: Timing(share, 1.0)
     trial.measure_link = lambda: MeasuredLink(1.0, 1.0)
     rule_names.hand_over_to("")
@@ -85,7 +85,7 @@ def two_models():
 
 
 def drifting_shards():
-    """A process remembers a drift, so this must be the last case."""
+    """Check that `auto` does not switch if weights diverge. This case must run last."""
     with decision("keep diverging"):
         model = build("auto")
         optimizer = adam(model)
@@ -98,7 +98,7 @@ def drifting_shards():
 
 
 def drawn_scripts():
-    """Each host has features of its own, which the first must learn after the hand-over."""
+    """Check that the first host learns from the other hosts' data after the switch to `trickle`."""
     for _, habits in zip(range(5), drawn.scripts(0), strict=False):
         with decision("switching FSDP(", "trickle", switches=True):
             drawn.disjoint(habits, "auto")

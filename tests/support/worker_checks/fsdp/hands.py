@@ -1,4 +1,4 @@
-"""Ways in which scripts handle shards by hand. All are right under plain FSDP, on any mesh."""
+"""Patterns of direct shard access in training scripts. All are valid in plain FSDP on any mesh."""
 
 import torch
 import torch.distributed as dist
@@ -6,10 +6,10 @@ from torch.distributed.tensor import DTensor
 
 
 class Hands:
-    """What a script does with `model`, which it has sharded on `mesh`."""
+    """The base class for a script's direct operations on a `model` that is sharded on `mesh`."""
 
     is_right = False
-    """Whether it must have plain FSDP's result on a flat mesh too."""
+    """Whether the result must match plain FSDP on a 1D mesh too."""
 
     def __init__(self, model, mesh):
         self.parameters = [one for one in model.parameters() if one.requires_grad]
@@ -60,7 +60,7 @@ class Average(Hands):
 
 
 class Owners(Hands):
-    """One worker of a parameter's mesh normalizes its gradient, and all take their part."""
+    """Normalizes each gradient on one owner rank, after which every rank takes its shard."""
 
     is_right = True
 

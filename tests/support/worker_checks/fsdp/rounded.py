@@ -1,4 +1,4 @@
-"""FSDP scripts under qsgd, on two hosts or more. The arguments name the cases."""
+"""Test FSDP with `qsgd` gradient quantization across hosts. The arguments name the cases."""
 
 import gc
 import weakref
@@ -31,7 +31,7 @@ EXACT, FOUR = "qsgd:bits=32", "qsgd:bits=4"
 
 
 class Odd(nn.Module):
-    """No size divides by the workers or by a block, and each unit has an unused parameter."""
+    """A model whose sizes do not divide evenly, with an unused parameter in each FSDP unit."""
 
     def __init__(self):
         super().__init__()
@@ -69,7 +69,7 @@ def distance(actual, expected):
 
 @contextmanager
 def messages():
-    """Yield the bytes that each sum of the block sends to one other host."""
+    """Yield a list that collects the bytes that each gradient sum sends to one other host."""
     sizes = []
     original = Route._start_between_hosts
 
@@ -103,7 +103,7 @@ def rounding_is_unbiased():
 
 
 def like_hybrid_sharding():
-    """With fp16, and with sums that the script forces, FSDP divides after its hook."""
+    """Compare `qsgd` with plain FSDP under mixed precision and with forced sum reduction."""
     for policy, is_summed in [
         (MixedPrecisionPolicy(), True),
         (MixedPrecisionPolicy(torch.bfloat16), False),
@@ -136,7 +136,7 @@ def sent_once_in_a_step():
 
 
 def sent_during_backward():
-    """The last layer's message has started, but has not been waited for, at the first layer."""
+    """Check that the last layer's gradients are in flight when backward reaches the first layer."""
     model = Odd().sharded(FOUR)
     seen = []
 
@@ -180,7 +180,7 @@ def dropped_model_is_freed():
 
 
 def bits_follow_the_link():
-    """On this link, more bits cost nothing at first, and then a tenth of a step for each bit."""
+    """Check that `qsgd` uses 32 bits on a fast network and drops to 4 when it becomes slow."""
     model = build("qsgd")
     link = unit_of(model).qsgd.link
     agree = link.timer.agree
@@ -194,7 +194,7 @@ def bits_follow_the_link():
 
 
 def drift():
-    """It must come before any other drift."""
+    """Check that diverging weights are reported and resynchronized. Must be the first such case."""
     model = build(FOUR)
     optimizer = train(model, 2)
     assert_said("keep diverging", 0)
@@ -217,7 +217,7 @@ def drift_without_optimizer():
 
 
 def unlike_rates():
-    """This and the next two end the run, so each must be the last case."""
+    """Check the error for unequal learning rates. This case and the next two each end the run."""
     model = build(FOUR)
     optimizer = adam(model)
     optimizer.param_groups[0]["lr"] *= 1 + HOST

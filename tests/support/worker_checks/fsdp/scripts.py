@@ -1,4 +1,4 @@
-"""The parts of a small FSDP script, from which the programs of single habits build theirs."""
+"""Shared building blocks for the FSDP test scripts: a small model, a training loop and a runner."""
 
 import os
 import sys
@@ -8,7 +8,7 @@ from sides import RANK, assert_close, lines, of_worker_0, sharder, whole
 from torch import nn
 
 LAUNCHED = os.environ["ARIGNOTE_RULE"]
-"""The rule with which the test has started this program; `sharder` changes the variable."""
+"""The rule that this program was started with, saved because `sharder` overwrites it."""
 TRICKLE = "trickle:one_in=3,delay=1"
 generator = torch.Generator()
 
@@ -58,7 +58,7 @@ def like_plain(script):
 
 
 def run(cases):
-    """Run those that the arguments name."""
+    """Run the test cases that are named on the command line."""
     for name in sys.argv[1:]:
         print(name, file=sys.stderr)
         lines.clear()

@@ -1,4 +1,4 @@
-"""One process runs a script with any rule, with plain FSDP, and as a host that is alone."""
+"""Helpers to shard a model with an Arignote rule, with plain FSDP, or within a single host."""
 
 import functools
 import gc
@@ -27,7 +27,7 @@ HOSTS = ranks_by_host()
 HOST = next(number for number, ranks in enumerate(HOSTS) if RANK in ranks)
 LOCAL_RANK = HOSTS[HOST].index(RANK)
 lines = []
-"""What Arignote has said on this worker."""
+"""The messages that Arignote has logged on this worker."""
 logging.getLogger("arignote").addHandler(handler := logging.Handler())
 handler.emit = lambda record: lines.append(record.getMessage())
 
@@ -44,7 +44,7 @@ def mesh_of_host():
 
 
 def sharder(side, mesh=None):
-    """Return `fully_shard` for "plain", "alone", or a rule."""
+    """Return a `fully_shard` function for a rule, for "plain" FSDP, or for this host "alone"."""
     mesh = mesh or mesh_of(dp=SIZE)
     if side not in ("plain", "alone"):
         os.environ["ARIGNOTE_RULE"] = side
@@ -69,7 +69,7 @@ def hybrid_mesh():
 
 
 def forget_own_use():
-    """Let the next sharded model be that of a script which has not handled a shard yet."""
+    """Reset Arignote's record of direct shard access, and clear the captured messages."""
     own_use.has_happened = False
     lines.clear()
 
@@ -79,7 +79,7 @@ def lines_of_own_use():
 
 
 def whole(model):
-    """Return this host's weights."""
+    """Return this host's full, unsharded state dict."""
     state = model.state_dict().items()
     return {k: (v.full_tensor() if hasattr(v, "full_tensor") else v).clone() for k, v in state}
 

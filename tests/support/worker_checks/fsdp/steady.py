@@ -1,4 +1,4 @@
-"""What a steady step of trickle costs under FSDP. The arguments name the cases."""
+"""Test the steady-state overhead of `trickle` under FSDP. The arguments name the cases."""
 
 import sys
 from collections import Counter
@@ -15,7 +15,7 @@ OURS = "arignote/unchanged/fsdp/", "arignote/base/internals/fsdp", "arignote/bas
 
 
 def _calls(layers):
-    """Count the calls that our code for FSDP makes in a step with so many layers of each kind."""
+    """Count the calls in Arignote's FSDP code during one step of a model of the given depth."""
     trained, frozen = (nn.Sequential(*(nn.Linear(6, 6) for _ in range(layers))) for _ in "ab")
     model = nn.Sequential(trained, frozen.requires_grad_(False))
     for unit in (trained, frozen, model):
@@ -47,7 +47,7 @@ def no_call_for_each_tensor():
 
 
 def weights_are_read_before_backward():
-    """A GPU would otherwise have to finish the pass before the step could begin."""
+    """Check that the weights are read before backward, so the step need not wait for the GPU."""
     model = sharder(TRICKLE)(network())
     optimizer = train(model, 2)
     events = []

@@ -1,4 +1,4 @@
-"""Cases for `loops.py` that only run under a rule, and have their own assertions."""
+"""DeepSpeed test cases for `loops.py` that run only with a rule and make their own assertions."""
 
 import json
 import sys
@@ -19,7 +19,7 @@ from arignote.unchanged.zero import hosts
 
 
 def sends_once(stage):
-    """A worker sends its partition of the trained weights, once for each step."""
+    """Check that a worker sends its partition of the trainable gradients once per step."""
     net = network(601)
     net[0].requires_grad_(False)
     trained = sum(one.numel() for one in net.parameters() if one.requires_grad)
@@ -34,7 +34,7 @@ def sends_once(stage):
 
 
 def saves_without_weights():
-    """A save enters `GatheredParameters`, and only a tensor that has changed crosses the link."""
+    """Check that `GatheredParameters` sends only modified tensors between hosts."""
     engine = engine_for(net := network(), config_for(3))
     with patch.object(dist, "broadcast", wraps=dist.broadcast) as broadcast:
         engine.save_16bit_model("saved")
@@ -46,7 +46,7 @@ def saves_without_weights():
 
 
 def writes_without_modifier():
-    """A host's only worker gathers without a copy, so what worker 0 writes stays on its host."""
+    """Modify a gathered weight on rank 0 without `modifier_rank`, so only its host changes."""
     with deepspeed.zero.Init(config_dict_or_path=config_for(3)):
         net = network()
     with deepspeed.zero.GatheredParameters(net[0].weight):

@@ -1,4 +1,4 @@
-"""Loops for DeepSpeed's engine. The tests run them with and without a rule, and compare.
+"""DeepSpeed training loops that the tests run with and without a rule to compare the results.
 
     loops.py NAME CASE...      worker 0 stores what each case returns in NAME.pt
 
@@ -46,7 +46,7 @@ def completed(collective, *arguments, **options):
 
 
 def network(width=37):
-    """No size divides by the number of workers, and one bias is shorter than a host has workers."""
+    """Return an MLP whose sizes do not divide evenly among workers, including a bias of size 1."""
     layers = [nn.Linear(11, width), nn.Tanh(), nn.Linear(width, width + 2), nn.Tanh()]
     return nn.Sequential(*layers, nn.Linear(width + 2, 5), nn.Linear(5, 1))
 
@@ -95,7 +95,7 @@ def loss_of(engine, step, part):
 
 
 def run_steps(engine, steps, *, overflow=False, after_backward=lambda: None):
-    """Return the norms of the gradients."""
+    """Train the engine up to step `steps` and return the gradient norms."""
     norms = []
     for step in range(engine.global_steps, steps):
         for part in range(ACCUMULATION):
@@ -113,7 +113,7 @@ def run_steps(engine, steps, *, overflow=False, after_backward=lambda: None):
 def train(
     stage, steps=4, init=False, frozen=False, unused=False, adam=False, overflow=False, **options
 ):
-    """Each worker begins with weights of its own."""
+    """Train with DeepSpeed, starting from different initial weights on each worker."""
     torch.manual_seed(dist.get_rank())
     config = config_for(stage, **options)
     with Init(config_dict_or_path=config) if init else nullcontext():
@@ -131,7 +131,7 @@ def train(
 
 
 def pads():
-    """DeepSpeed 0.17 does not initialize the padding of a partition, so it may hold anything."""
+    """Train with garbage in the partitions' padding, which DeepSpeed 0.17 leaves uninitialized."""
     torch.manual_seed(0)
     net = network()
     net[0].requires_grad_(False)
@@ -144,7 +144,7 @@ def pads():
 
 
 def reads(stage, resumed=False, sets=False, **options):
-    """The script reads its gradients before the step, and may replace some."""
+    """Train while reading the gradients before each step, and optionally overwriting some."""
     torch.manual_seed(0)
     engine, read = engine_for(net := network(), config_for(stage, **options)), []
     if resumed:
@@ -165,7 +165,7 @@ def reads(stage, resumed=False, sets=False, **options):
 
 
 def own_loader(stage):
-    """DeepSpeed builds the loader, the optimizer and the schedule, and derives the accumulation."""
+    """Train with the data loader, optimizer and scheduler that DeepSpeed builds from its config."""
     torch.manual_seed(0)
     config = config_for(stage) | {"train_batch_size": 8 * dist.get_world_size()}
     del config["gradient_accumulation_steps"]
@@ -182,7 +182,7 @@ def own_loader(stage):
 
 
 def writes():
-    """One worker writes weights, also frozen ones, and there is no engine."""
+    """Modify frozen ZeRO-3 parameters from one rank at a time, without a DeepSpeed engine."""
     torch.manual_seed(rank := dist.get_rank())
     with Init(config_dict_or_path=config_for(3)):
         net = network().requires_grad_(False)
@@ -198,7 +198,7 @@ def writes():
 
 
 def teacher():
-    """A second engine has no optimizer, and only worker 0 has loaded its weights."""
+    """Train alongside a teacher engine that has no optimizer and is initialized on rank 0 only."""
     torch.manual_seed(dist.get_rank())
     with Init(config_dict_or_path=config_for(3)):
         fixed = network()
@@ -237,7 +237,7 @@ def resumes(stage, steps, load="", save="", **options):
 
 
 def evaluates(stage, unserved=False, load="", **options):
-    """The configuration names an optimizer, but nothing trains."""
+    """Run only evaluation with a DeepSpeed config that specifies an optimizer."""
     torch.manual_seed(dist.get_rank())
     config = config_for(stage, **options) | {"optimizer": {"type": "SGD", "params": {"lr": 1}}}
     with Init(config_dict_or_path=config, enabled=stage == 3):
@@ -251,7 +251,7 @@ def evaluates(stage, unserved=False, load="", **options):
 
 
 def drifts(stage):
-    """The learning rate differs between the hosts."""
+    """Train with different learning rates on the two hosts, so that their weights diverge."""
     engine = engine_for(network(), config_for(stage))
     for group in engine.optimizer.param_groups:
         group["lr"] /= 1 + 9 * (2 * dist.get_rank() >= dist.get_world_size())
@@ -264,7 +264,7 @@ def lacks_memory():
 
 
 def is_freed(stage):
-    """We keep no engine alive that plain DeepSpeed frees."""
+    """Report whether a destroyed DeepSpeed engine and its optimizer are garbage collected."""
     run_steps(engine := engine_for(network(), config_for(stage)), 2)
     references = weakref.ref(engine), weakref.ref(engine.optimizer)
     engine.destroy()
@@ -274,7 +274,7 @@ def is_freed(stage):
 
 
 def waits(stage):
-    """On the stand-in for CUDA, count by package where two late steps would block for the device.
+    """Count the device synchronizations per package in two late steps on the CUDA emulator.
 
     DeepSpeed's own number depends on the size of a partition, and on how late the device is.
     """

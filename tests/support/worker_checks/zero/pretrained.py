@@ -1,4 +1,4 @@
-"""Cases for `loops.py` with transformers and peft, under which only worker 0 loads weights."""
+"""DeepSpeed test cases that use transformers and peft, where only worker 0 loads the weights."""
 
 import loops
 import torch
@@ -10,7 +10,7 @@ from transformers.integrations import HfDeepSpeedConfig
 
 
 def lora():
-    """The adapters are created outside of `zero.Init`, with each worker's own random numbers."""
+    """Train LoRA adapters that are created outside `zero.Init` with a different seed per worker."""
     torch.manual_seed(dist.get_rank())
     sizes = {"hidden_size": 12, "intermediate_size": 19, "num_attention_heads": 2}
     saved = LlamaForCausalLM(LlamaConfig(vocab_size=51, num_hidden_layers=1, **sizes))

@@ -1,4 +1,4 @@
-"""Lightning's strategy for DeepSpeed, which needs GPUs. Worker 0 stores the weights in NAME.pt.
+"""Train with Lightning's DeepSpeed strategy (needs GPUs). Worker 0 saves the weights to NAME.pt.
 
 with_lightning.py NAME
 """
