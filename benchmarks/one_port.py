@@ -151,7 +151,7 @@ def in_tunnel(version):
     import torch.distributed as dist
 
     try:
-        from arignote.unchanged.qsgd import code, route
+        from arignote.drop_in.qsgd import code, route
     except ImportError:
         from arignote.qsgd import code, route  # This is their place in 0.6.0.
 

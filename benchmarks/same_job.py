@@ -68,7 +68,7 @@ _MOST_SECONDS = 3600
 _FILL_CACHES = """
 import compileall, arignote
 from arignote.rules.trickle.passes import with_numba as trickle
-from arignote.unchanged.qsgd import with_numba as qsgd
+from arignote.drop_in.qsgd import with_numba as qsgd
 compileall.compile_dir(arignote.__path__[0], quiet=1), trickle.compile_loops(), qsgd.compile_loops()
 """
 Result = dict[str, Any]

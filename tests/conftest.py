@@ -39,6 +39,7 @@ from arignote.config.load import nest, resolve
 from arignote.config.model_source import find_model
 from arignote.data.loading.pool import ServerProcess
 from arignote.data.torch_data import TorchData
+from arignote.drop_in import precompile
 from arignote.engine.engine import StopFlag
 from arignote.launch.host_facts import HostFacts
 from arignote.recorder.events import read_events
@@ -46,7 +47,6 @@ from arignote.trainer import torch_task
 from arignote.trainer.loop import Trainer
 from arignote.trainer.torch_task import TorchTask
 from arignote.trainer.worker import build_trainer
-from arignote.unchanged import precompile
 
 MPICH = Path(sys.prefix) / "mpich" / "bin" / "mpiexec"
 TESTS = Path(__file__).parent

@@ -2,7 +2,7 @@
 
 pyproject.toml lists `register` in the `torch.backends` entry point group. It therefore runs in
 every process that imports torch, and must not import third-party packages that torch has not
-already loaded. See `unchanged/__init__.py` for what happens next in a worker.
+already loaded. See `drop_in/__init__.py` for what happens next in a worker.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ def register() -> None:
         torch_backend.add_to(torch.distributed)
         names = ("RULE", "EXCHANGE", "STARTED", "SHARES", "CONNECT")
         if any(os.environ.get(f"ARIGNOTE_{name}") for name in names):
-            from arignote.unchanged import ddp, fsdp, zero
-            from arignote.unchanged.groups import process_group
+            from arignote.drop_in import ddp, fsdp, zero
+            from arignote.drop_in.groups import process_group
 
             ddp.install()
             process_group.install()

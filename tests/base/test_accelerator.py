@@ -29,10 +29,10 @@ KNOW_THE_WORD = {
     *("ssh/python/compatibility.py", "ssh/python/libraries.py"),
     *("ssh/checks.py", "ssh/facts.py", "ssh/protocol/agent.py", "ssh/host/environment.py"),
     *("ssh/python/triton_module.py", "ssh/worker/outside_uses.py"),
-    "unchanged/frameworks/ultralytics.py",  # it only has DDP on such devices
+    "drop_in/frameworks/ultralytics.py",  # it only has DDP on such devices
     "base/internals/deepspeed.py",  # what the option --include of its command sets
-    "unchanged/precompile.py",  # the name in torch's version.py
-    "unchanged/frameworks/accelerate.py",  # the name in torch's version.py
+    "drop_in/precompile.py",  # the name in torch's version.py
+    "drop_in/frameworks/accelerate.py",  # the name in torch's version.py
     "compat/torch_backend/__init__.py",  # runs inside `import torch`, so it imports nothing else
 }
 TERM = "cuda_aware"

@@ -60,7 +60,7 @@ def test_numba_compiles_and_loads_whoever_comes_first(first, tmp_path):
 @pytest.mark.cold
 def test_each_late_import_of_a_worker_succeeds():
     top = Path(arignote.__file__).parent
-    parts = "base", "comm", "exchange", "recorder", "replica", "rules", "session", "unchanged"
+    parts = "base", "comm", "exchange", "recorder", "replica", "rules", "session", "drop_in"
     source = "".join(path.read_text() for part in parts for path in (top / part).rglob("*.py"))
     late = r"(?m)^ +from ([\w.]+) import |^ +import ([\w.]+)$|import_module\(\"([\w.]+)\""
     # Numba comes after our own modules, one of which imports it.

@@ -7,7 +7,7 @@ from thread_communicator import thread_comms
 from torch import nn
 
 from arignote.comm.notes import Notes, Topic
-from arignote.unchanged.ddp import buffers
+from arignote.drop_in.ddp import buffers
 
 
 def change(module, rank, step):

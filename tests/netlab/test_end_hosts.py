@@ -11,7 +11,7 @@ import pytest
 RUNS = int(os.environ.get("ARIGNOTE_HABIT_EXAMPLES", "4"))
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(200 + 40 * RUNS)]
 
-SCRIPTS = Path(__file__).parents[1] / "unchanged/ddp/user_scripts"
+SCRIPTS = Path(__file__).parents[1] / "drop_in/ddp/user_scripts"
 VANISHED = "the host of worker 1 (host h1, pid "
 
 

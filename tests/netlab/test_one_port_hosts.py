@@ -12,17 +12,17 @@ from pathlib import Path
 import pytest
 import torch
 import unlike_hosts
+from drop_in_runs import DRIVER, names
 from obstacles import IN_CONTAINER, IPV6, NAT, SSH, UBUNTU, firewall
 from ssh_lab import require_ssh
 from torch_launch import hide_mpi
-from unchanged_runs import DRIVER, names
 
 pytestmark = [
     pytest.mark.skipif(shutil.which("nft") is None, reason="nftables is not installed"),
 ]
 slow = pytest.mark.slow
 
-SCRIPTS = Path(__file__).parents[1] / "unchanged/ddp/user_scripts"
+SCRIPTS = Path(__file__).parents[1] / "drop_in/ddp/user_scripts"
 SCRIPT = shlex.quote(str(SCRIPTS / "far_apart.py"))
 PYTHON = shlex.quote(sys.executable)
 TORCHRUN = f"{PYTHON} -m torch.distributed.run"

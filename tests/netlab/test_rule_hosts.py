@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 import pytest
-from unchanged_runs import DRIVER, FRAMEWORKS, PLAIN, RULES, check_against_torchrun, names
+from drop_in_runs import DRIVER, FRAMEWORKS, PLAIN, RULES, check_against_torchrun, names
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 TESTS = Path(__file__).parents[1]
 LOOP = str(TESTS / "support/worker_checks/launched.py")
-GPT = str(TESTS / "unchanged/ddp/user_scripts/gpt.py")
+GPT = str(TESTS / "drop_in/ddp/user_scripts/gpt.py")
 
 
 def torchrun(netlab, name, *arguments, workers=(1, 1), **variables):

@@ -31,7 +31,7 @@ def test_the_check_finds_them():
     assert without_device("torch.ones(1, device=d)\ntorch.empty(1)\ntorch.tensor(1)") == [2, 3]
 
 
-@pytest.mark.parametrize("folder", ["comm", "exchange", "rules", "unchanged"])
+@pytest.mark.parametrize("folder", ["comm", "exchange", "rules", "drop_in"])
 def test_every_new_tensor_names_its_device(folder):
     found = {path: without_device(path.read_text()) for path in (PACKAGE / folder).rglob("*.py")}
     assert len(found) > 1

@@ -27,7 +27,7 @@ def test_a_new_test_finds_its_part():
     ]
     rest = [
         *cases[1:],
-        item("tests/unchanged/ddp/test_new.py::test_a", "cli"),
+        item("tests/drop_in/ddp/test_new.py::test_a", "cli"),
         item("tests/gpu/test_new.py::test_a"),
         item("tests/base/test_new.py::test_a", function=lambda: subprocess.run("true")),
         item("tests/runs/test_train.py::test_main_job[mpich]", "mpi_cli"),

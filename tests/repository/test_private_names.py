@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-PACKAGE = Path(__file__).parents[2] / "src/arignote/unchanged/ddp"
+PACKAGE = Path(__file__).parents[2] / "src/arignote/drop_in/ddp"
 DOCUMENTED = {"_exit", "_replace", "_fields", "_asdict"}
 """Python documents these, of `os` and of named tuples."""
 

@@ -11,12 +11,12 @@ from tempfile import TemporaryDirectory
 
 import pytest
 import torch
+from drop_in_runs import DRIVER, FRAMEWORKS, PLAIN, RULES, check_against_torchrun, names
 from torch_launch import TORCHRUN, free_port, run_launcher, run_workers, started_workers
-from unchanged_runs import DRIVER, FRAMEWORKS, PLAIN, RULES, check_against_torchrun, names
 
 TESTS = Path(__file__).parents[1]
 LOOP = TESTS / "support/worker_checks/launched.py"
-SCRIPTS = TESTS / "unchanged/ddp/user_scripts"
+SCRIPTS = TESTS / "drop_in/ddp/user_scripts"
 TAKEN_OVER = "to synchronize DDP"
 WORKER_1 = r"worker 1 \(host \S+, pid \d+\)"
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pretended_hosts
 import torch
+from drop_in_runs import DRIVER, names
 from torch_launch import TORCHRUN, free_port, run_launcher
-from unchanged_runs import DRIVER, names
 
 FSDP_CASES = Path(__file__).parents[1] / "support/worker_checks/fsdp/cases.py"
 TRICKLE = "trickle:one_in=7,delay=2"

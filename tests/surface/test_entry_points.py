@@ -19,7 +19,7 @@ WORKER = """
 import sys, torch
 from importlib.metadata import entry_points
 print(*(one.value for one in entry_points(group="torch.backends", name="arignote")))
-print("arignote" in torch.distributed.Backend.backend_list, "arignote.unchanged.ddp" in sys.modules)
+print("arignote" in torch.distributed.Backend.backend_list, "arignote.drop_in.ddp" in sys.modules)
 """
 
 

@@ -47,7 +47,14 @@ _TABLE = """
     trainer.attach      compat.attach       warns
 """
 """Each line has an alias and its module. The alias of a package also covers the modules in it."""
-_ROWS = [line.split() for line in _TABLE.strip().splitlines()]
+_PICKLED = """
+    ddp                         drop_in.ddp
+    fsdp                        drop_in.fsdp
+    unchanged                   drop_in
+    drop_in.ddp.unlike_buffers  drop_in.ddp.mismatched_buffers
+"""
+"""Old paths of hooks that Arignote registers on a model, which `torch.save(model)` stores."""
+_ROWS = [line.split() for line in (_TABLE + _PICKLED).splitlines() if line]
 ALIASES = {f"arignote.{alias}": f"arignote.{module}" for alias, module, *_ in _ROWS}
 DEPRECATED = {f"arignote.{alias}" for alias, _, *warns in _ROWS if warns}
 

@@ -46,7 +46,7 @@ _HANGS_UNDER_QSGD = re.compile("same number of batches|call the same collectives
 _DROPS_SHARES = re.compile("(leave out|without|not use) (the |--)shares", re.IGNORECASE)
 _NO_MEMORY = re.compile("MemoryError|out of memory|allocate memory|ALLOC_FAILED")
 _OF_RULES = re.compile(
-    r"arignote\.(unchanged\.(?!frameworks)|(session|engine|rules|exchange|replica)\."
+    r"arignote\.(drop_in\.(?!frameworks)|(session|engine|rules|exchange|replica)\."
     r"|base\.internals\.(ddp|reducer|fsdp|dtensor|deepspeed)$)"
 )
 """The modules that implement the rules, and their wrappers around torch's functions."""

@@ -43,8 +43,8 @@ HOOKS = Registry(
     "DDP hook",
     """
     name  target                    summary
-    auto  unchanged.qsgd.options:AutoOptions  starts with qsgd and switches to trickle if the network is still the bottleneck (DDP, FSDP and DeepSpeed scripts only)
-    qsgd  unchanged.qsgd.options:QsgdOptions  quantizes gradients to 8 or 4 bits and keeps training synchronous (DDP, FSDP and DeepSpeed scripts only)
+    auto  drop_in.qsgd.options:AutoOptions  starts with qsgd and switches to trickle if the network is still the bottleneck (DDP, FSDP and DeepSpeed scripts only)
+    qsgd  drop_in.qsgd.options:QsgdOptions  quantizes gradients to 8 or 4 bits and keeps training synchronous (DDP, FSDP and DeepSpeed scripts only)
     """,
 )
 """Rules that start as a hook on PyTorch's DDP reducer. Each target is the rule's options class."""

@@ -12,8 +12,8 @@ from arignote.config.exchange_spec import AUTO, ExchangeSpec
 from arignote.config.rule_spec import RuleSpec
 from arignote.config.settings import Launch
 from arignote.config.shares import Shares
+from arignote.drop_in.qsgd.options import checked_options
 from arignote.launch_common.placement import devices_here, place
-from arignote.unchanged.qsgd.options import checked_options
 
 _AUTOLOAD = "TORCH_DEVICE_BACKEND_AUTOLOAD"
 """Unless it is 1, `import torch` does not call our entry point."""

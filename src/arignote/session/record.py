@@ -1,7 +1,7 @@
 """Count a script's backward passes, steps and exchanges to determine whether its rule ever ran.
 
 Each session has a record, and so has the process. The advice depends on the kind of script, and is
-in `alone.py`, `attachment.py`, `unchanged/checks/unused.py` and `script/unseen.py`.
+in `alone.py`, `attachment.py`, `drop_in/checks/unused.py` and `script/unseen.py`.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from arignote.unchanged.groups.forwarded_groups import would_use_nccl
+from arignote.drop_in.groups.forwarded_groups import would_use_nccl
 
 pytestmark = [pytest.mark.slow, pytest.mark.cold]
 

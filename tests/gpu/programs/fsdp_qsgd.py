@@ -16,9 +16,9 @@ from torch.distributed.fsdp._fully_shard import _fsdp_collectives as fsdp
 
 import arignote
 from arignote.base.internals.fsdp import running_reduction
-from arignote.unchanged.fsdp import hosts
-from arignote.unchanged.fsdp.link import ShardExchange
-from arignote.unchanged.qsgd.choice import Choice
+from arignote.drop_in.fsdp import hosts
+from arignote.drop_in.fsdp.link import ShardExchange
+from arignote.drop_in.qsgd.choice import Choice
 from common import difference, report, simulation
 
 RANK, BITS = int(os.environ["RANK"]), int(sys.argv[1])

@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from arignote.comm import waiting
-from arignote.unchanged.groups import process_group
+from arignote.drop_in.groups import process_group
 from common import report, simulation
 
 RANK = int(os.environ["RANK"])

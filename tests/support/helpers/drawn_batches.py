@@ -175,7 +175,7 @@ def train(script):
 
 
 def main(workers, scripts):
-    importlib.import_module("arignote.unchanged.ddp.reducer")
+    importlib.import_module("arignote.drop_in.ddp.reducer")
     importlib.import_module("numba")
     torch.compiler.reset()  # It imports the compiler, as DDP would in each worker.
     if "accelerate" in "".join(scripts):

@@ -15,10 +15,10 @@ MAIN_USES = {
     "arignote train": "tests/runs/test_train.py::test_main_job[openmpi]",
     "recovery": "tests/runs/test_snapshots.py::test_it_is_killed_within_two_epochs[2-accumulates]",
     "attach, and DDP under trickle": (
-        "tests/unchanged/ddp/test_trickle.py::test_a_script_under_torchrun_has_the_bits_of_attach"
+        "tests/drop_in/ddp/test_trickle.py::test_a_script_under_torchrun_has_the_bits_of_attach"
     ),
     "DDP under qsgd": (
-        "tests/unchanged/qsgd/test_scripts.py::test_fixed_bits_repeat_and_get_one_line"
+        "tests/drop_in/qsgd/test_scripts.py::test_fixed_bits_repeat_and_get_one_line"
     ),
     "FSDP": "tests/runs/test_main_uses.py::test_an_fsdp_script_has_the_weights_of_plain_fsdp",
     "simulated GPUs": (
@@ -41,7 +41,7 @@ COSTLY = (
     "tests/runs/test_alone.py",
     "tests/runs/test_spawn.py",
     # These compile, interpret Triton or trace models.
-    "tests/unchanged/qsgd/test_kernels.py",
+    "tests/drop_in/qsgd/test_kernels.py",
     "tests/rules/trickle/test_passes.py::test_the_triton_kernel",
     "tests/rules/trickle/test_slices.py",
     "tests/tools/inference/test_export.py",

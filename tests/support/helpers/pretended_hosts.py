@@ -42,7 +42,7 @@ def _fork_workers(size):
     """Import slow modules once, then fork `size` workers. Only the workers return."""
     import torch.distributed.checkpoint.state_dict  # noqa: F401
 
-    import arignote.unchanged.fsdp.sharding  # noqa: F401
+    import arignote.drop_in.fsdp.sharding  # noqa: F401
 
     import_module("torch._dynamo").reset()  # This replaces the stand-in of tests/support/lean.
     for module in os.environ.get("TESTS_IMPORTS", "").split():

@@ -170,15 +170,15 @@ SUPPLIERS = {
     "arignote.comm.link_rate": _link_of_a_run,
     "arignote.comm.links": _links_of_the_doctor,
     "arignote.tools.doctor.speeds": _speeds_of_the_doctor,
-    "arignote.unchanged.qsgd.timer": _passes_of_qsgd,
-    "arignote.unchanged.speedup.step_timer": _steps_for_the_gain,
+    "arignote.drop_in.qsgd.timer": _passes_of_qsgd,
+    "arignote.drop_in.speedup.step_timer": _steps_for_the_gain,
     "arignote.rules.trickle.amount": _link_of_trickle,
     "arignote.rules.trickle.choice": _steps_of_trickle,
     "arignote.rules.trickle.cost": _pass_of_trickle,
-    "arignote.unchanged.zero.switch": _copies_of_deepspeed,
+    "arignote.drop_in.zero.switch": _copies_of_deepspeed,
     "arignote.engine.slow_link": _waits_for_the_link,
     "arignote.engine.unlike_workers": _speeds_of_workers,
-    "arignote.unchanged.tracking.collectives": _collectives_of_a_script,
+    "arignote.drop_in.tracking.collectives": _collectives_of_a_script,
 }
 """Maps each module that measures time to the function that patches it after import."""
 

@@ -34,9 +34,9 @@ FEATURES, OUTPUTS, STEPS, LATER = 24, 4, 60, 12
 
 def pretend_link(share):
     """Make `qsgd` measure one-second steps that spend the fraction `share` on communication."""
-    from arignote.unchanged.auto import trial
-    from arignote.unchanged.qsgd.step import MeasuredLink, Timing
-    from arignote.unchanged.qsgd.timer import Timer
+    from arignote.drop_in.auto import trial
+    from arignote.drop_in.qsgd.step import MeasuredLink, Timing
+    from arignote.drop_in.qsgd.timer import Timer
 
     agree = Timer.agree
 
@@ -116,8 +116,8 @@ class OwnCheckpoints(FastLink):
 
 class BusyCores(Plain):
     def train(self):
-        from arignote.unchanged.auto import trial
-        from arignote.unchanged.qsgd.step import MeasuredLink
+        from arignote.drop_in.auto import trial
+        from arignote.drop_in.qsgd.step import MeasuredLink
 
         trial.measure_link = lambda: MeasuredLink(1.25e8, 0.001)
         super().train()
@@ -443,7 +443,7 @@ class SkipsAlone(Plain):
     """The last worker skips the optimizer step at which `auto` would switch to `trickle`."""
 
     def train(self):
-        from arignote.unchanged.auto import trial
+        from arignote.drop_in.auto import trial
 
         trial._LATE_SECONDS = 0.0  # That leaves the second which a step seems to take.
         super().train()
@@ -622,8 +622,8 @@ def train(name, job):
 
 def main(hosts, plan, *modules):
     from arignote.comm import rendezvous
-    from arignote.unchanged.ddp import reducer  # noqa: F401
-    from arignote.unchanged.qsgd.fastest import code_for
+    from arignote.drop_in.ddp import reducer  # noqa: F401
+    from arignote.drop_in.qsgd.fastest import code_for
 
     # The compiler's import and Numba's start take longer than a job.
     import_module("torch._dynamo").reset()

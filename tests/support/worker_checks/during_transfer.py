@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 
 from arignote.base import control, env_vars, file_traffic
-from arignote.unchanged.auto import trial
-from arignote.unchanged.qsgd import decision
+from arignote.drop_in.auto import trial
+from arignote.drop_in.qsgd import decision
 
 step, steps = 0, int(sys.argv[1])
 file_traffic.monotonic = lambda: step

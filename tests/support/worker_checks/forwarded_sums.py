@@ -13,9 +13,9 @@ import torch.distributed as dist
 
 from arignote.base.errors import LostWorkerError, UserError
 from arignote.comm import gloo_group
-from arignote.unchanged.qsgd.route import Route
-from arignote.unchanged.qsgd.sums import Sums
-from arignote.unchanged.qsgd.timer import Timer
+from arignote.drop_in.qsgd.route import Route
+from arignote.drop_in.qsgd.sums import Sums
+from arignote.drop_in.qsgd.timer import Timer
 
 HOSTS = sys.argv[1]
 gloo_group._HEAD_BYTES = 1001

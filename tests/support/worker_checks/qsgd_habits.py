@@ -27,8 +27,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel as DDP  # noqa: N817
 
-from arignote.unchanged.ddp import with_qsgd
-from arignote.unchanged.qsgd import sums
+from arignote.drop_in.ddp import with_qsgd
+from arignote.drop_in.qsgd import sums
 
 dist.init_process_group("gloo", timeout=timedelta(seconds=280))
 RANK, SIZE = dist.get_rank(), dist.get_world_size()
@@ -334,7 +334,7 @@ def drawn(seed):
 def as_plain_ddp():
     with (
         mock.patch.object(with_qsgd._Qsgd, "hook_for", return_value=None),
-        mock.patch("arignote.unchanged.qsgd.start.differing", lambda tensors, group: tensors),
+        mock.patch("arignote.drop_in.qsgd.start.differing", lambda tensors, group: tensors),
     ):
         yield
 

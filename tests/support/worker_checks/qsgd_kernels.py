@@ -11,10 +11,10 @@ import triton
 from qsgd_vectors import DTYPES, drawn, same_results
 from triton.backends.compiler import GPUTarget
 
-from arignote.unchanged.qsgd import fastest, with_triton
-from arignote.unchanged.qsgd.code import Rounded
-from arignote.unchanged.qsgd.with_numba import NumbaCode
-from arignote.unchanged.qsgd.with_triton import TritonCode
+from arignote.drop_in.qsgd import fastest, with_triton
+from arignote.drop_in.qsgd.code import Rounded
+from arignote.drop_in.qsgd.with_numba import NumbaCode
+from arignote.drop_in.qsgd.with_triton import TritonCode
 
 
 def agree():

@@ -16,9 +16,9 @@ import torch.distributed as dist
 from torch import nn
 
 import arignote
+from arignote.drop_in.checks import journal
 from arignote.engine import unlike_workers
 from arignote.session import overwrites
-from arignote.unchanged.checks import journal
 
 SOURCE = str(Path(arignote.__file__).parent)
 WARM_UP_STEPS, STEPS = 36, 24

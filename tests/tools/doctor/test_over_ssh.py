@@ -12,10 +12,10 @@ import pytest
 import torch
 
 from arignote.cli import main
+from arignote.drop_in.qsgd.code import Rounded
 from arignote.launch.host_facts import find_c_compiler
 from arignote.rules.trickle.passes.with_torch import TorchPass
 from arignote.tools.doctor import auto_trial, checks, kernels, launching, over_ssh, self_test
-from arignote.unchanged.qsgd.code import Rounded
 
 CPU = torch.device("cpu")
 RIGHT = {"difference": 0.0, "how": "Numba"}
@@ -197,7 +197,7 @@ def test_wrong_kernels_are_found(monkeypatch):
             self.vector.common.add_(1)
 
     assert kernels.compare(CPU) == {"qsgd": RIGHT, "trickle": RIGHT}
-    monkeypatch.setattr("arignote.unchanged.qsgd.with_numba.NumbaCode", WrongCode)
+    monkeypatch.setattr("arignote.drop_in.qsgd.with_numba.NumbaCode", WrongCode)
     monkeypatch.setattr("arignote.rules.trickle.passes.with_numba.NumbaPass", WrongPass)
     assert [row["difference"] for row in kernels.compare(CPU).values()] == [1, 1]
 

@@ -1,7 +1,7 @@
 """Patches of DDP and torch.distributed that let Arignote take over gradient synchronization.
 
 DDP keeps its constructor and forward pass. Only its reducer, the object that averages the
-gradients, is replaced. The replacement is implemented in `unchanged/ddp`.
+gradients, is replaced. The replacement is implemented in `drop_in/ddp`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Helpers that use DTensor internals to swap a tensor's device mesh and to observe its reads.
 
-Arignote's FSDP support (`unchanged/fsdp`) uses them to keep sharding within each host.
+Arignote's FSDP support (`drop_in/fsdp`) uses them to keep sharding within each host.
 """
 
 from __future__ import annotations

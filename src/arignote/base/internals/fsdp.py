@@ -1,6 +1,6 @@
 """Patches and accessors for the internals of FSDP2, DTensor and torch.distributed.checkpoint.
 
-They are used by `unchanged/fsdp`. These packages are slow to import, so each one is patched only
+They are used by `drop_in/fsdp`. These packages are slow to import, so each one is patched only
 when the script imports it.
 """
 

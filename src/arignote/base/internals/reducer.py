@@ -1,4 +1,4 @@
-"""Patches that register Arignote's communication hook on DDP's reducer, for `unchanged/qsgd`.
+"""Patches that register Arignote's communication hook on DDP's reducer, for `drop_in/qsgd`.
 
 A hook from the script takes precedence. A reducer accepts only one hook, and Accelerate, Lightning
 and DDP register theirs after the constructor, so ours is registered in the first forward pass. It

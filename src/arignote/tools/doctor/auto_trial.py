@@ -17,9 +17,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from arignote.base import accelerator, rule_names, topology
 from arignote.comm.base import Communicator
+from arignote.drop_in.qsgd import decision
 from arignote.tools.doctor import kernels
 from arignote.tools.doctor.software import software
-from arignote.unchanged.qsgd import decision
 
 _WHAT = "arignote doctor --train"
 _WIDTH, _HIDDEN, _CLASSES_EACH = 32, 256, 4

@@ -21,9 +21,9 @@ from torch.distributed.fsdp import fully_shard
 from arignote.base import accelerator
 from arignote.base.rule_names import RULE_VARIABLE
 from arignote.comm.base import Communicator
+from arignote.drop_in.tracking.workers import ranks_by_host
 from arignote.session.process import process
 from arignote.tools.doctor.ddp_script import differences_of, report
-from arignote.unchanged.tracking.workers import ranks_by_host
 
 
 def _pretend_hosts(workers: Communicator) -> None:

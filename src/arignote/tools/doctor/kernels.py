@@ -9,10 +9,10 @@ from typing import Any
 import torch
 
 from arignote.base import accelerator
+from arignote.drop_in.qsgd.code import BLOCK, Code, Rounded
 from arignote.rules.trickle.passes import check
 from arignote.rules.trickle.passes.base import Pass, Vector
 from arignote.rules.trickle.passes.fastest import reduce_with_triton
-from arignote.unchanged.qsgd.code import BLOCK, Code, Rounded
 
 _ROWS = 20
 
@@ -56,10 +56,10 @@ def _fault_of_qsgd(device: torch.device) -> str:
 
 def _compiled_code(device: torch.device, bits: int) -> Code:
     if accelerator.is_gpu(device):
-        from arignote.unchanged.qsgd.with_triton import TritonCode
+        from arignote.drop_in.qsgd.with_triton import TritonCode
 
         return TritonCode(bits)
-    from arignote.unchanged.qsgd.with_numba import NumbaCode
+    from arignote.drop_in.qsgd.with_numba import NumbaCode
 
     return NumbaCode(bits)
 

@@ -209,8 +209,8 @@ def choose_kernels(has_triton):
     """Triton's kernels allocate nothing, and are slow to interpret. So they are only counted."""
     from triton import JITFunction
 
+    from arignote.drop_in.qsgd import fastest as of_qsgd
     from arignote.rules.trickle.passes import fastest as of_trickle
-    from arignote.unchanged.qsgd import fastest as of_qsgd
 
     JITFunction.run = lambda *_, **__: cuda_stand_in.runtime().stand_in_begin_kernel(None)
     of_trickle.has_kernel = of_qsgd.has_kernels = lambda *_: has_triton

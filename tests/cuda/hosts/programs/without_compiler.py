@@ -21,9 +21,9 @@ def main():
     import triton
     from triton.backends.nvidia.driver import CudaDriver
 
+    from arignote.drop_in.qsgd import with_triton as qsgd
     from arignote.rules.trickle.passes import with_triton as trickle
     from arignote.rules.trickle.passes.check import Example
-    from arignote.unchanged.qsgd import with_triton as qsgd
 
     driver, cubins = CudaDriver(), {}
     triton.runtime.driver.set_active(driver)

@@ -27,4 +27,4 @@ def install() -> None:
     runtime.install()
     nccl.install()
     sys.modules["arignote.rules.trickle.passes.with_triton"] = None
-    sys.modules["arignote.unchanged.qsgd.with_triton"] = None
+    sys.modules["arignote.drop_in.qsgd.with_triton"] = None

@@ -18,7 +18,7 @@ _WHEEL_PYTHONS = ("3.10", "3.11", "3.12", "3.13")
 _MAIN_PROGRAMS = "PROGRAMS=trl hydra", "KEYWORDS=different_samples and not torchrun"
 """One run of the Trainer, and one of Lightning."""
 _FURTHER_HOSTS = [
-    f"tests/unchanged/qsgd/test_scripts.py::{test}"
+    f"tests/drop_in/qsgd/test_scripts.py::{test}"
     for test in ("test_drawn", "test_habits_keep_their_meaning[abab]", "test_habits_through")
 ]
 """A release skips these tests on the newest torch, because they would all run in one process."""

@@ -41,11 +41,11 @@ from torch.distributed.tensor import Shard, distribute_tensor
 
 from arignote.base import failure
 from arignote.base.errors import UserError
+from arignote.drop_in.tracking import collectives
+from arignote.drop_in.unsupported import sharding
 from arignote.rules.trickle.amount import Amount
 from arignote.rules.trickle.passes.tables import can_address
 from arignote.session.process import process
-from arignote.unchanged.tracking import collectives
-from arignote.unchanged.unsupported import sharding
 
 
 def start():

@@ -152,7 +152,7 @@ def room_for_nccl():
     calls = []
     pretended = Mock(free_cached_memory=lambda: calls.append(process().attached))
     before = process().attached
-    with patch("arignote.unchanged.fsdp.steps.accelerator", pretended):
+    with patch("arignote.drop_in.fsdp.steps.accelerator", pretended):
         train(build("bsp"), 2)
         train(build("trickle"), 2)
     assert calls == [before]

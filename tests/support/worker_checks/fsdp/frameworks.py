@@ -129,7 +129,7 @@ def main(folder, *names):
     from accelerate.state import AcceleratorState
 
     if os.environ.get("ARIGNOTE_RULE") == "auto":
-        from arignote.unchanged.qsgd import step, timer
+        from arignote.drop_in.qsgd import step, timer
 
         timer.Timer.agree = lambda *_, **__: step.Timing(0.9, 1.0)  # The link seems slow.
         step.MeasuredLink.explains = lambda *_: 1.0

@@ -12,13 +12,13 @@ from sides import HOST, RANK, of_worker_0
 
 from arignote.base import rule_names, wording
 from arignote.base.internals.fsdp import local_tensor
+from arignote.drop_in.auto import trial
+from arignote.drop_in.fsdp import with_qsgd
+from arignote.drop_in.qsgd import report
+from arignote.drop_in.qsgd.step import MeasuredLink, Timing
+from arignote.drop_in.qsgd.timer import Timer
+from arignote.drop_in.tracking import collectives
 from arignote.session.process import process
-from arignote.unchanged.auto import trial
-from arignote.unchanged.fsdp import with_qsgd
-from arignote.unchanged.qsgd import report
-from arignote.unchanged.qsgd.step import MeasuredLink, Timing
-from arignote.unchanged.qsgd.timer import Timer
-from arignote.unchanged.tracking import collectives
 
 
 @contextmanager

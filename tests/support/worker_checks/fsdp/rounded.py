@@ -23,9 +23,9 @@ from torch.distributed.fsdp import MixedPrecisionPolicy
 
 from arignote.base.errors import UserError
 from arignote.base.internals.fsdp import local_tensor
-from arignote.unchanged.fsdp.model import unit_of
-from arignote.unchanged.qsgd.route import Route
-from arignote.unchanged.qsgd.step import Timing
+from arignote.drop_in.fsdp.model import unit_of
+from arignote.drop_in.qsgd.route import Route
+from arignote.drop_in.qsgd.step import Timing
 
 EXACT, FOUR = "qsgd:bits=32", "qsgd:bits=4"
 

@@ -12,9 +12,9 @@ from torch.distributed._composable.fsdp import fully_shard
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from arignote.base.internals.dtensor import mesh_of as mesh_of_tensor
-from arignote.unchanged.fsdp.own_use import own_use
-from arignote.unchanged.tracking.workers import ranks_by_host
-from arignote.unchanged.unsupported import sharding
+from arignote.drop_in.fsdp.own_use import own_use
+from arignote.drop_in.tracking.workers import ranks_by_host
+from arignote.drop_in.unsupported import sharding
 
 if os.environ["WORLD_SIZE"] == "2":
     init_device_mesh("cpu", (2,))  # Many scripts leave it to this call to create the group.

@@ -11,7 +11,7 @@ from torch import nn
 from arignote.base.internals.fsdp import local_tensor
 from arignote.session.process import process
 
-OURS = "arignote/unchanged/fsdp/", "arignote/base/internals/fsdp", "arignote/base/internals/dtensor"
+OURS = "arignote/drop_in/fsdp/", "arignote/base/internals/fsdp", "arignote/base/internals/dtensor"
 
 
 def _calls(layers):

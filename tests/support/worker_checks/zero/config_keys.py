@@ -8,7 +8,7 @@ import pytest
 from loops import config_for, engine_for, network, run_steps
 
 from arignote.base.errors import UserError
-from arignote.unchanged.zero import known
+from arignote.drop_in.zero import known
 
 looked_up = set()
 
@@ -37,7 +37,7 @@ def every_key_that_deepspeed_reads_is_listed():
         run_steps(engine_for(network(), RecordingConfig(config_for(stage))), 1)
     assert {"optimizer", "tensor_parallel", "data_efficiency"} <= looked_up, looked_up
     unlisted = sorted(key for key in looked_up if not known.is_listed(key))
-    assert not unlisted, f"add these keys to a list in unchanged/zero/known.py: {unlisted}"
+    assert not unlisted, f"add these keys to a list in drop_in/zero/known.py: {unlisted}"
     return {}
 
 

@@ -14,8 +14,8 @@ from loops import config_for, engine_for, network, run_steps
 
 from arignote.base.errors import UserError
 from arignote.base.internals import deepspeed as internals
-from arignote.unchanged.qsgd.sums import Sums
-from arignote.unchanged.zero import hosts
+from arignote.drop_in.qsgd.sums import Sums
+from arignote.drop_in.zero import hosts
 
 
 def sends_once(stage):

@@ -23,12 +23,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from arignote.base import limits
 from arignote.base.errors import UserError
+from arignote.drop_in.auto import trial
+from arignote.drop_in.qsgd.step import MeasuredLink, Timing
+from arignote.drop_in.qsgd.timer import Timer
+from arignote.drop_in.zero import hosts
+from arignote.drop_in.zero.masters import Masters
 from arignote.session.process import process
-from arignote.unchanged.auto import trial
-from arignote.unchanged.qsgd.step import MeasuredLink, Timing
-from arignote.unchanged.qsgd.timer import Timer
-from arignote.unchanged.zero import hosts
-from arignote.unchanged.zero.masters import Masters
 
 
 class FusedAdam(torch.optim.Optimizer):

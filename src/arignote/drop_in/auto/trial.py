@@ -1,0 +1,412 @@
+"""Decide whether the `auto` rule switches from `qsgd` to `trickle`.
+
+The decision process for one model is called a *trial*. It switches if `trickle` is faster and safe:
+
+    passes 1 to 5       are timed with 4 bits, or only three        qsgd/decision.py
+    their steps         show whether switching is safe              eligibility.py, step_hooks.py
+    the next pass       the workers vote: stay, or switch           `Trial.after_pass`
+    its step            they vote again, check that `trickle` fits  `Trial.after_step`
+                        and is fast enough, and hand over
+
+The first vote happens in the backward pass, because only that is certain to run on all workers. A
+worker may skip the optimizer step and wait in one of the script's collectives. Before the second
+vote, the workers therefore check, with a timeout, that all have reached the step (`_call_roll`).
+
+**Invariant: all workers switch after the same step, or none does.** The phase determines which
+collective comes next, so a worker never acts alone on its own timings or findings. It submits them
+in a vote, and all workers derive the next phase from the same votes.
+
+A DeepSpeed engine switches on its own. Otherwise, the switch applies to all wrappers in the
+process, which then run as if the user had selected that rule. A later wrapper starts with `qsgd`
+again (`fallback.py`). If an earlier model keeps training under `trickle`, the new model switches
+too, because anything that couples the two, such as clipping, would make its weights diverge.
+"""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import logging
+import time
+from collections.abc import Iterable, Sequence
+from enum import Enum, auto
+from functools import cache
+from typing import Any, NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from arignote.base import accelerator, failure, internals, rule_names, wording
+from arignote.base.internals.ddp import Collective
+from arignote.base.log import logger
+from arignote.comm.link_rate import measure_at_best
+from arignote.comm.notes import Notes, Topic
+from arignote.comm.waiting import say
+from arignote.drop_in.auto import handover, step_hooks
+from arignote.drop_in.auto.eligibility import Watch, is_known
+from arignote.drop_in.auto.step_hooks import open_trials
+from arignote.drop_in.checks.payloads import dense_values
+from arignote.drop_in.groups import process_group
+from arignote.drop_in.qsgd import decision
+from arignote.drop_in.qsgd.choice import TRIAL_PASSES, Choice
+from arignote.drop_in.qsgd.report import Report
+from arignote.drop_in.qsgd.step import MeasuredLink, Timing
+from arignote.drop_in.qsgd.timer import Timer
+from arignote.drop_in.tracking import collectives
+from arignote.drop_in.unsupported import rule_option
+from arignote.session.process import process
+
+_MOST_PASSES = 256
+"""A trial gives up after this many backward passes. It may need many, because a script may
+accumulate without `no_sync`, and a GradScaler may skip its first dozen steps."""
+_RATE_TOLERANCE = 0.01
+"""Learning rates count as equal within 1 %, as in `checks/desync.py`."""
+_LATE_SECONDS = 10.0
+"""We assume that a worker has skipped a step if it is late by one step plus this time."""
+_MOST_ROLL_CALLS = 3
+"""A roll call also fails in a network outage, so it is retried if all workers reached the step."""
+_NAP_SECONDS = 0.001
+_WHAT = "the decision of the rule auto"
+
+
+class Model(Protocol):
+    """The interface through which `auto` switches a DDP, FSDP or DeepSpeed model to `trickle`."""
+
+    def obstacle(self) -> str:
+        """Return why the model cannot switch to `trickle` now, or an empty string."""
+
+    def has_spare_buckets(self) -> bool:
+        """Return whether the model keeps an extra copy of the gradients that switching frees."""
+
+    def extra_seconds(self) -> float:
+        """Return the seconds that `trickle` adds to a step, excluding its own weight update.
+
+        All ranks must call this.
+        """
+
+    def hand_over(self, rule: str) -> None:
+        """Stop averaging gradients and switch to `rule`. All ranks must call this."""
+
+
+class _Phase(Enum):
+    TIMING = auto()
+    """The passes are being timed with 4 bits."""
+    WATCHING = auto()
+    """Switching would be faster, but too few optimizer steps have been observed."""
+    DUE = auto()
+    """The workers will vote for the last time when this optimizer step ends."""
+    DECIDED = auto()
+
+
+class _Vote(NamedTuple):
+    obstacle: str
+    obstacle_in_steps: str
+    has_seen_enough: bool
+    is_beside_trickle: bool
+    missed_after: int | None
+
+
+_numbers = itertools.count()
+
+
+def trial_for(
+    parameters: Sequence[Tensor], model: Model, choice: Choice, report: Report, watch: Watch | None
+) -> Trial | None:
+    """Start deciding whether a model should switch to `trickle`, if the rule is `auto`."""
+    if not rule_names.is_auto(rule_names.running_rule()):
+        return None
+    _watch_steps()
+    collectives.observer = _on_collective
+    trial = Trial(parameters, model, choice, report, watch or Watch(parameters))
+    open_trials.add(trial)
+    return trial
+
+
+def end_trials_of(parameters: Iterable[Tensor]) -> None:
+    """Cancel `auto`'s pending decisions for parameters that are being wrapped again.
+
+    The old wrapper must not vote, because some workers may have collected it as garbage.
+    """
+    ids = set(map(id, parameters))
+    for trial in list(open_trials):
+        if not ids.isdisjoint(trial.watch.ids):
+            trial.close()
+
+
+def stay(report: Report, obstacle: str) -> None:
+    """Record why `auto` stays on `qsgd`, so that the bit-width message can give the reason."""
+    report.obstacle = obstacle
+    process().last_words.append(report.at_end)
+
+
+@internals.not_compiled
+class Trial:
+    """Decides once, identically on all workers, whether a model switches from `qsgd` to `trickle`.
+
+    Args:
+        parameters: the model's trained parameters, as the optimizers hold them.
+    """
+
+    def __init__(
+        self,
+        parameters: Sequence[Tensor],
+        model: Model,
+        choice: Choice,
+        report: Report,
+        watch: Watch,
+    ) -> None:
+        self.number = next(_numbers)
+        self._choice = choice
+        self._report = report
+        self._model = model
+        self._parameters = parameters
+        self.watch = watch
+        self._workers = process().groups.workers
+        self._phase = _Phase.TIMING
+        self._passes = 0
+        self._timing = Timing(0.0, 0.0)
+        self._roll: Notes | None = None
+        self._roll_calls = 0
+        self.collectives = 0
+        """The number of collectives that the script has called since the last backward pass."""
+        self._missed_after: int | None = None
+        """If a roll call has failed since the last pass, the `collectives` before it."""
+        self._earlier_steps = _steps_of_sessions()
+        self._is_beside_trickle = False
+        """Whether an earlier model has made steps under `trickle` during this trial."""
+        self._state = ""
+        """The value for `trickle`'s option `state`, if this worker's weights are on a GPU."""
+        self._uses_host_memory = False
+
+    def after_pass(self, timer: Timer) -> bool:
+        """Vote on switching to `trickle` if due, and return whether the decision is still open.
+
+        All ranks must call this, after `timer.end_pass`.
+        """
+        if self._phase is _Phase.DECIDED:
+            return False
+        self._passes += 1
+        self.collectives = 0
+        self.watch.on_pass()
+        if self._phase is not _Phase.TIMING:
+            self._follow(self._vote())
+        elif timer.passes in (decision.FIRST_LOOK, TRIAL_PASSES):
+            if timing := timer.agree(keeps_passes=True):
+                self._timing = self._choice.explain(timing)
+                self._judge_timing(self._vote(), timer.passes)
+            else:
+                # File transfers saturated the network, so these passes do not count.
+                self._passes = timer.passes
+        return self in open_trials
+
+    def after_step(self) -> None:
+        """Switch to `trickle` after an optimizer step, if it is time and all workers agree."""
+        if self._phase is not _Phase.DUE or not self.watch.is_step_complete:
+            return
+        if self._missed_after is not None:
+            return
+        if not self._call_roll():
+            # An absent worker knows nothing of this, and will vote in the next pass. So the trial
+            # must stay open until then, and that vote decides for all.
+            self._missed_after = self.collectives
+            return
+        if self._last_obstacle():
+            gc.collect()  # The obstacle may be a wrapper or optimizer that the script has dropped.
+        own = [self._last_obstacle(), self.watch.learning_rate()]
+        obstacles, rates = zip(*self._gather(own), strict=True)
+        obstacle = next(filter(None, obstacles), "")
+        if not obstacle and max(rates) - min(rates) > _RATE_TOLERANCE * max(rates):
+            obstacle = "the workers' learning rates differ"
+        if not (obstacle or self._is_beside_trickle):
+            obstacle = self._lack_of_room() or self._lack_of_gain()
+        if obstacle:
+            self._stay(obstacle)
+        else:
+            self._hand_over()
+
+    def _call_roll(self) -> bool:
+        """Return whether all workers have reached this optimizer step, waiting for a limited time.
+
+        Each worker sends two messages: that it has arrived, and whether everyone else's first
+            message came in time. It waits for the second messages only in that case, so they are
+            certain to come.
+
+        All callers get the same answer. If a worker never arrives, all others time out. If only one
+            worker times out, its second message says no to everyone, including the late worker.
+        """
+        assert self._roll is not None
+        roll, others = self._roll, self._workers.others
+        # An absent worker may be waiting in a collective of the script, which must not time out.
+        seconds = min(_LATE_SECONDS + self._timing.step, process_group.timeout.total_seconds() / 2)
+        deadline = time.monotonic() + seconds
+        roll.send(others, None)
+        missing = others
+        while missing and time.monotonic() < deadline:
+            time.sleep(_NAP_SECONDS)
+            roll.poll()
+            missing = [rank for rank in missing if roll.take(rank) is None]
+        roll.send(others, not missing)
+        return not missing and all(roll.next(rank, _WHAT).value for rank in others)
+
+    def _gather(self, own: object) -> list[Any]:
+        self._workers.timeout_seconds = process_group.timeout.total_seconds()
+        self._workers.timeout_name = process_group.TIMEOUT_NAME
+        return list(self._workers.allgather_object(own, _WHAT))
+
+    def _vote(self) -> list[_Vote]:
+        obstacles = self._model.obstacle(), self.watch.obstacle()
+        is_beside = _steps_of_sessions() > self._earlier_steps
+        own = _Vote(*obstacles, self.watch.has_seen_enough, is_beside, self._missed_after)
+        return [_Vote(*vote) for vote in self._gather(own)]
+
+    def _absence(self, votes: list[_Vote]) -> str:
+        """Return the reason not to switch if workers skipped a step, or else prepare to retry."""
+        places = {vote.missed_after for vote in votes}
+        if places == {None}:
+            return ""
+        self._roll_calls += 1
+        self._roll = self._missed_after = None
+        if len(places) == 1 and self._roll_calls < _MOST_ROLL_CALLS:
+            return ""
+        return "the workers do not all take the same optimizer steps"
+
+    def _judge_timing(self, votes: list[_Vote], passes: int) -> None:
+        self._is_beside_trickle = any(vote.is_beside_trickle for vote in votes)
+        pays = decision.trickle_pays(self._timing, self._workers.host_count, passes)
+        if pays or self._is_beside_trickle:
+            self._follow(votes)
+        elif pays is not None:
+            self._stay("")
+
+    def _follow(self, votes: list[_Vote]) -> None:
+        obstacles = [self._absence(votes), *(vote.obstacle for vote in votes)]
+        # If another model already uses `trickle`, staying is no safer, so ignore unusual steps.
+        if not self._is_beside_trickle:
+            obstacles += [vote.obstacle_in_steps for vote in votes]
+        obstacle = next(filter(None, obstacles), "")
+        if not obstacle and self._passes >= _MOST_PASSES:
+            obstacle = (
+                f"the script took too few optimizer steps in {self._passes} backward passes to "
+                "check whether switching is safe"
+            )
+        if obstacle:
+            self._stay(obstacle)
+        elif all(vote.has_seen_enough for vote in votes):
+            self._phase = _Phase.DUE
+            # The roll call gets its own communicator, since its notes may remain unread.
+            self._roll = self._roll or Notes(self._workers.split(0), Topic.PROGRESS)
+        else:
+            self._phase = _Phase.WATCHING
+
+    def _last_obstacle(self) -> str:
+        if self._is_beside_trickle:
+            are_known = all(map(is_known, self.watch.own_optimizers()))
+            unknown = (
+                ""
+                if are_known
+                else "one of the script's optimizers is not known to work with trickle"
+            )
+            return self._model.obstacle() or unknown or handover.refused_feature()
+        own = self._model.obstacle() or self.watch.last_obstacle()
+        return own or handover.obstacle_beside(self._parameters)
+
+    def _lack_of_room(self) -> str:
+        """Choose where to keep `trickle`'s state, and describe any worker's memory shortage.
+
+        All ranks must call this.
+        """
+        from arignote.rules.trickle import placement
+
+        weights = list(map(dense_values, self._parameters))
+        state, lack = placement.choose(
+            weights,
+            self.watch.own_optimizers(),
+            hosts=self._workers.host_count,
+            workers_on_host=len(self._workers.neighbors),
+            # Within a host, the flat gradients of bsp take the place of the buckets.
+            frees_buckets=self._next_rule == "trickle" and self._model.has_spare_buckets(),
+        )
+        if any(accelerator.is_gpu(weight.device) for weight in weights):
+            self._state = state
+        states, lacks = zip(*self._gather([state, lack]), strict=True)
+        self._uses_host_memory = "host" in states
+        return next((f"on worker {rank}, {lack}" for rank, lack in enumerate(lacks) if lack), "")
+
+    def _lack_of_gain(self) -> str:
+        """Time `trickle`'s weight update, and return a reason not to switch if it is too slow.
+
+        All ranks must call this.
+        """
+        from arignote.rules.trickle import cost
+
+        extra = self._model.extra_seconds()
+        own = cost.pass_seconds(list(map(dense_values, self._parameters)), self._state or "gpu")
+        seconds = max(self._gather(own + extra))
+        if decision.trickle_pays(self._timing, self._workers.host_count, TRIAL_PASSES, seconds):
+            return ""
+        return wording.update_is_too_slow(seconds, self._timing.link)
+
+    def _stay(self, obstacle: str) -> None:
+        self.close()
+        stay(self._report, obstacle)
+
+    def close(self) -> None:
+        """Stop deciding whether to switch, and leave the model unchanged."""
+        self._phase = _Phase.DECIDED
+        open_trials.discard(self)
+
+    @property
+    def _next_rule(self) -> str:
+        # With several workers on a host, bsp runs within the hosts and trickle between them.
+        return "trickle" if self._workers.size == self._workers.host_count else "bsp/trickle"
+
+    def _hand_over(self) -> None:
+        for trial in list(open_trials):
+            trial.close()
+        rule, timing = self._next_rule, self._timing
+        if self._workers.rank == 0:
+            share = None if self._is_beside_trickle else timing.link / timing.step
+            facts = self._report.name, rule, self.watch.steps + 1, share
+            say(wording.auto_hands_over(*facts, uses_host_memory=self._uses_host_memory))
+        # Every worker has the same votes, and qsgd has left the same weights on all. So from here
+        # on none may turn back: one that stayed with qsgd would wait for gradients that never come.
+        collectives.observer = None
+        failure.advice = (
+            f"the auto rule switched to {rule} during this run. You can prevent the switch by "
+            f"using {rule_option('qsgd')} instead"
+        )
+        # The script may step within `no_grad`, but a session looks at the graph.
+        with torch.inference_mode(False), torch.enable_grad():
+            self._model.hand_over(f"{rule}:state={self._state}" if self._state else rule)
+        logger.addFilter(_after_hand_over)
+
+
+def measure_link() -> MeasuredLink:
+    """Measure the bandwidth and round-trip time between the hosts. All ranks must call this."""
+    return MeasuredLink(*measure_at_best(process().groups.workers))
+
+
+def _steps_of_sessions() -> int:
+    return sum(session.rule.steps for session in process().attachments)
+
+
+def _after_hand_over(record: logging.LogRecord) -> bool:
+    """Filter logs after the switch: suggest `qsgd` in warnings, and hide traffic details."""
+    if isinstance(record.msg, wording.AmountLine):
+        return record.msg.warns or logger.level == logging.INFO
+    if record.levelno >= logging.WARNING:
+        record.msg, record.args = failure.with_advice(record.getMessage()), ()
+    return True
+
+
+@cache
+def _watch_steps() -> None:
+    """Install the optimizer step hooks for `auto`, once per process."""
+    step_hooks.install()
+
+
+def _on_collective(collective: Collective) -> None:
+    if collective.group not in collectives.groups_of_fsdp:
+        for trial in list(open_trials):
+            trial.collectives += 1
+            trial.watch.on_collective(collective)

@@ -1,0 +1,93 @@
+"""Apply a synchronization rule to unmodified DistributedDataParallel (DDP) scripts.
+
+`import torch` calls `install`, which applies the patches that the environment variables select.
+qsgd keeps DDP's reducer and registers a communication hook (`with_qsgd.py`). All other rules
+replace the reducer. Under `trickle`, a step then never touches the gradients:
+
+    forward         DDP tells us that the next pass synchronizes          reducer.py
+    backward        its end opens a slot for the next message             pass_start.py, steps.py
+    optimizer.step  the session lets the optimizer update the weights     session/session.py
+    right after it  the rule sends the step, and adds the due messages    rules/trickle/step.py
+    after the rule  worker 0's changed buffers follow to the others       buffers.py
+
+Only the backward pass is guaranteed to run on all workers. So the rule's occasional collectives run
+there, and no step waits for a collective that a peer may skip.
+
+This module is loaded during `import torch`, so the engine is imported only when it is needed.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import torch
+from torch.nn.modules.module import register_module_module_registration_hook
+
+from arignote.base.env_vars import SHARES_VARIABLE
+from arignote.base.internals import ddp as internals
+from arignote.base.internals.sizes import patches_of_calls
+from arignote.base.rule_names import EXCHANGE_VARIABLE, RULE_VARIABLE, is_qsgd
+from arignote.comm.connect_mode import is_forwarding_asked, keep_on_loopback
+from arignote.comm.master_port import store_patch
+from arignote.drop_in import precompile
+from arignote.drop_in.checks import same_batches, unused
+from arignote.drop_in.ddp import lightning_sigterm, patches, with_qsgd
+from arignote.drop_in.frameworks import accelerate, lightning, resuming, ultralytics
+from arignote.drop_in.groups import isolated_hosts, own_address, process_group
+from arignote.drop_in.unsupported import has_our_launcher, refuse_fsdp1, rule_option, stop
+from arignote.session.alone import at_normal_exit
+from arignote.session.record import of_process
+
+
+def install() -> None:
+    """Install the DDP and framework patches that the run's environment variables call for."""
+    if os.environ.get(SHARES_VARIABLE):
+        from arignote.drop_in.shares import sizes
+
+        # They come first, so that they run within the patches that keep the workers in step.
+        for patch in patches_of_calls(sizes.checked):
+            patch.hold()
+    register_module_module_registration_hook(_on_new_child)
+    has_rule = os.environ.get(RULE_VARIABLE) or os.environ.get(EXCHANGE_VARIABLE)
+    if has_rule or is_forwarding_asked():
+        keep_on_loopback()
+        store_patch.hold()
+        for patch in internals.patches_of_process_group(process_group.init_process_group):
+            patch.hold()
+    if has_our_launcher():
+        isolated_hosts.prepare()  # Its patch must run before we join the run.
+        own_address.prepare()
+        lightning.prepare()
+        resuming.prepare()
+        ultralytics.prepare()
+    if not has_rule:
+        return
+    precompile.prepare()
+    accelerate.prepare()
+    lightning_sigterm.prepare()
+    of_process.needs_wrapper = True
+    at_normal_exit(unused.at_exit)
+    same_batches.watch_wrappers()
+    patches.watch_waits()
+    if is_qsgd(os.environ.get(RULE_VARIABLE)):
+        with_qsgd.install()
+    else:
+        patches.prepare_for_sessions()
+
+
+def _on_new_child(parent: torch.nn.Module, name: str, child: Any) -> None:
+    """Detect a DDP or FSDP1 wrapper when it registers the model as its child module."""
+    has_rule = of_process.needs_wrapper
+    if has_rule and type(parent).__name__ == "FullyShardedDataParallel":
+        refuse_fsdp1()
+    if not isinstance(parent, torch.nn.parallel.DistributedDataParallel):
+        return
+    lightning.note_wrapper()
+    if not has_rule:
+        if os.environ.get(SHARES_VARIABLE):
+            stop(
+                "uneven batch shares only work with a synchronization rule. Add "
+                f"{rule_option('auto')} to use them with a DDP script."
+            )
+        unused.mention_rules(child)

@@ -1,0 +1,79 @@
+"""The DDP communication hook of qsgd, which quantizes and averages each gradient bucket.
+
+hook = Hook(wrapper, driver)
+future = hook.average(bucket)       # as in a hook for DDP's `register_comm_hook`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.futures import Future
+
+from arignote.base import internals
+from arignote.base.internals.reducer import Wrapper
+from arignote.drop_in.driver import Driver
+from arignote.drop_in.qsgd.sums import Sums
+
+
+@internals.not_compiled
+class Hook:
+    """Averages the gradients of one DDP wrapper.
+
+    Attributes:
+        on_pass: called before the first bucket of each pass, also on a worker under `join()`.
+    """
+
+    def __init__(self, wrapper: Wrapper, driver: Driver) -> None:
+        self._wrapper = wrapper
+        self._driver = driver
+        self._route = driver.route
+        self._timer = driver.timer
+        self._sums = Sums(driver.route, driver.timer)
+        self.on_pass: Callable[[], None] = lambda: None
+        # The attributes below describe the running backward pass.
+        self._last_index = -1
+        self._workers = 0
+        self._pending: list[tuple[Future[Tensor], Tensor]] = []
+
+    def average(self, bucket: Any) -> Future[Tensor]:
+        """Start averaging the bucket's gradients across the workers, and return a future."""
+        # Bucket indices restart in each backward pass, so a non-increasing index marks a new pass.
+        if bucket.index() <= self._last_index:
+            self._timer.end_pass(self._driver.report.sent_bytes)
+            self._driver.choose()
+        if bucket.index() <= self._last_index or self._last_index < 0:
+            self.on_pass()
+        self._last_index = bucket.index()
+        if not self._pending:
+            self._workers = self._count_workers()
+
+        gradients = bucket.buffer().detach()
+        self._driver.report.note(gradients)
+        future: Future[Tensor] = Future()
+        self._pending.append((future, gradients))
+        with self._timer.waiting():
+            # Divide first, so that a sum in fp16 cannot overflow.
+            gradients.mul_(1 / self._workers)
+            self._sums.begin(gradients, self._driver.choice.bits)
+            # If DDP skips the buckets without gradients, any bucket may be the last one.
+            if bucket.is_last() or self._wrapper.skips_buckets:
+                self._sums.finish()
+                while self._pending:
+                    waiting, mean = self._pending.pop()
+                    waiting.set_result(mean)
+        return future
+
+    def _count_workers(self) -> int:
+        """Return the divisor that DDP would use for the gradient sum. All ranks must call this."""
+        if not self._wrapper.divides_by_active_workers:
+            return int(self._route.group.size())
+        # Under `join()`, a worker that has run out of batches calls the hook without a pass.
+        is_active = internals.is_in_backward()
+        count = torch.full((1,), is_active, dtype=torch.int32, device=self._wrapper.device)
+        dist.all_reduce(count, group=self._route.group)
+        return int(count)

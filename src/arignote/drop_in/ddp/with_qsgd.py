@@ -1,0 +1,260 @@
+"""Register the gradient quantization (qsgd) communication hook on a script's DDP modules.
+
+Torch's reducer stays in place, and no session is started. This module supplies the hook with what
+it needs to know about the run, such as the host of each worker.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from arignote.base import env_vars, internals, rule_names, wording
+from arignote.base.internals import reducer
+from arignote.base.internals.ddp import patch_of_optimizers
+from arignote.base.internals.reducer import CommHook, Wrapper
+from arignote.comm.waiting import say
+from arignote.drop_in.checks import stalls, unused
+from arignote.drop_in.checks.own_exchange import own_exchange
+from arignote.drop_in.ddp import patches
+from arignote.drop_in.qsgd.choice import Choice
+from arignote.drop_in.tracking import collectives, optimizers
+from arignote.drop_in.tracking.collectives import watched
+from arignote.drop_in.unsupported import sharding
+from arignote.session.record import of_process
+
+if TYPE_CHECKING:
+    from arignote.drop_in.qsgd.route import Route
+    from arignote.drop_in.speedup.step_timer import Meter
+
+_SECONDS_WITHOUT_WRAPPER = 60.0
+"""A script that has a process group may first train something else, such as a baseline."""
+
+
+def install() -> None:
+    """Patch DDP so that the script's DDP modules use qsgd's communication hook."""
+    reducer.serve_with(_Qsgd())
+    # Patch now, because the script creates optimizers and imports names before `auto` switches.
+    patch_of_optimizers(lambda new: optimizers.created.setdefault(new, None)).hold()
+    patches.watch_collectives()
+
+
+class _Qsgd:
+    """The callbacks that set up qsgd for each DDP wrapper; implements `reducer.Rule`."""
+
+    def __init__(self) -> None:
+        self._host_groups = weakref.WeakKeyDictionary[Any, Any]()
+        """Maps each process group of all workers to the subgroup of this host's workers."""
+        # Until a wrapper is used, steps may mean that each worker trains alone.
+        self._watch = register_optimizer_step_pre_hook(self._note_step)
+        self._first_step: float | None = None
+        self._meter: Meter | None = None
+
+    def is_running(self) -> bool:
+        return rule_names.is_qsgd(rule_names.running_rule())
+
+    def before_constructor(self, arguments: dict[str, Any]) -> None:
+        from arignote.drop_in.driver import given_bits
+        from arignote.drop_in.qsgd.start import bucket_megabytes
+
+        given_bits()  # A wrong option stops the run here, before anything is sent.
+        of_process.has_wrapper = True
+        has_size = arguments.get("bucket_cap_mb") is not None or arguments.get("bucket_cap_mb_list")
+        group = reducer.group_among(arguments)
+        if dist.is_initialized() and not has_size and _spans_hosts(group):
+            hosts = len(set(_hosts_of(group)))
+            arguments["bucket_cap_mb"] = bucket_megabytes(arguments["module"], hosts)
+        if collectives.stalls is not None and group in (None, dist.group.WORLD):
+            collectives.stalls.begin(stalls.CONSTRUCTOR)
+
+    def after_constructor(self, wrapper: Wrapper) -> None:
+        from arignote.drop_in.speedup.progress import record_steps
+
+        record_steps()
+        if rule_names.is_auto(rule_names.running_rule()) and _spans_hosts(wrapper.group):
+            from arignote.drop_in.auto import trial
+
+            trial.end_trials_of(wrapper.ddp.parameters())
+        if _wants_host_group(wrapper) and wrapper.group not in self._host_groups:
+            self._host_groups[wrapper.group] = _new_host_group(wrapper.group)
+        if os.environ.get(env_vars.SHARES_VARIABLE):
+            from arignote.drop_in.shares import weighted_gradients
+
+            weighted_gradients.after_constructor(wrapper.ddp)
+
+    def to_broadcast(self, tensors: Sequence[torch.Tensor], group: Any) -> Sequence[torch.Tensor]:
+        from arignote.drop_in.qsgd.start import differing
+
+        with collectives.of_rule():
+            return differing(tensors, group) if _spans_hosts(group) else tensors
+
+    def send_buffers(self, send: Callable[[], None]) -> None:
+        send = partial(watched, stalls.BUFFERS, send)
+        if self._meter is None:
+            send()
+        else:
+            self._meter.timed("exchange", send)
+
+    def hook_for(self, wrapper: Wrapper) -> CommHook | None:
+        if not _spans_hosts(wrapper.group):
+            self.stays_plain(wrapper, "all of its workers are on the same host")
+            return None
+        from arignote.drop_in.qsgd.route import Route
+        from arignote.drop_in.speedup.step_timer import meter
+
+        self._note_use()
+        self._meter = meter()
+        host_group = self._host_groups.get(wrapper.group) if _wants_host_group(wrapper) else None
+        route = Route(wrapper.group, _hosts_of(wrapper.group), host_group)
+        return _Passes(wrapper, route, self._meter).average
+
+    def stays_plain(self, wrapper: Wrapper, reason: str) -> None:
+        self._note_use()
+        if wrapper.group.rank() == 0:
+            rule = rule_names.rule_name(rule_names.running_rule())
+            say(wording.stays_plain(wrapper.name, reason, rule))
+
+    @internals.not_compiled
+    def _note_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        # Under FSDP, no wrapper removes this hook.
+        if torch.compiler.is_compiling() or of_process.is_taken_over:
+            return
+        own_exchange.before_step(optimizer)
+        self._first_step = self._first_step or time.monotonic()
+        may_wrap_later = of_process.rank is not None and not of_process.has_wrapper
+        if not may_wrap_later or time.monotonic() > self._first_step + _SECONDS_WITHOUT_WRAPPER:
+            unused.note_step()
+
+    def _note_use(self) -> None:
+        self._watch.remove()
+        unused.note_training()
+
+
+@internals.not_compiled
+class _Passes:
+    """Wraps one DDP module's qsgd hook with stall detection, timing and weight checks."""
+
+    def __init__(self, wrapper: Wrapper, route: Route, meter: Meter) -> None:
+        from arignote.drop_in.auto import handover, trial
+        from arignote.drop_in.checks import weight_check
+        from arignote.drop_in.ddp.hook import Hook
+        from arignote.drop_in.driver import Driver, given_bits, minimum_over
+
+        self._wrapper = wrapper
+        self._meter = meter
+        self._has_all = wrapper.group.size() == dist.get_world_size()
+        self._last_index = math.inf
+        self._mail = weight_check.mail()
+        self._check: weight_check.WeightCheck | None = None
+        # Only all workers together can measure the link.
+        choice = Choice(given_bits(), trial.measure_link if self._has_all else None)
+        least, prints = minimum_over(route.group), route.rank == 0
+        self._driver = Driver(wrapper.name, route, wrapper.device, choice, least, prints=prints)
+        self._hook = Hook(wrapper, self._driver)
+        if self._has_all:
+            self._driver.start_trial(
+                reducer.averaged_parameters(wrapper.ddp.module),
+                handover.LiveWrapper(wrapper, patches.prepare_for_sessions),
+            )
+        elif rule_names.is_auto(rule_names.running_rule()):
+            trial.stay(self._driver.report, "the model is trained by only a subset of the workers")
+        self._hook.on_pass = partial(_Passes.on_pass, weakref.proxy(self))
+
+    def average(self, bucket: Any) -> Any:
+        """Start averaging a gradient bucket, while timing the call and watching for stalls."""
+        # The hook may wait for a vote before it calls `on_pass`.
+        if bucket.index() <= self._last_index and self._has_all and collectives.stalls is not None:
+            collectives.stalls.begin(stalls.PASS)
+        self._last_index = bucket.index()
+        average = partial(watched, stalls.PASS, partial(self._hook.average, bucket))
+        with collectives.of_rule():
+            return self._meter.timed("exchange", average)
+
+    def on_pass(self) -> None:
+        """Run the checks and speedup measurements at the start of a synchronizing backward pass."""
+        from arignote.drop_in.auto.step_hooks import open_trials
+
+        ddp = self._wrapper.ddp
+        if self._has_all and collectives.progress is not None:
+            collectives.progress.on_pass(-1)  # An earlier model has a session.
+        if self._check is None:
+            self._begin(ddp)
+        assert self._check is not None
+        if reducer.has_joined(ddp):
+            # A worker that has run out of batches keeps its weights, and makes no steps.
+            self._check.close()
+        # Do not warn while `auto` is deciding, because a switch would make the weights equal.
+        self._check.on_pass(may_speak=self._driver.trial not in open_trials)
+        if self._has_all:
+            module = weakref.ref(ddp.module)
+            self._driver.estimate_speedup(
+                takes_shares=not sharding.meshes,
+                is_training=lambda: getattr(module(), "training", False),
+            )
+        if self._has_all and not optimizers.created and internals.is_in_backward():
+            self._meter.after_step(self._hook)  # The script updates its weights by hand.
+        self._meter.note_pass(self._driver.choice.settled)
+
+    def _begin(self, ddp: Any) -> None:
+        from arignote.drop_in.auto import fallback, handover
+        from arignote.drop_in.checks import weight_check
+
+        handover.trained.add(ddp)
+        if self._has_all:
+            self._meter.pause()
+            self._meter.batch_counter.start()
+            fallback.before_first_pass(list(ddp.parameters()))
+        names = reducer.parameters_of_reducer(ddp).keys()
+        ranks = dist.get_process_group_ranks(self._wrapper.group)
+        title = self._wrapper.name
+        self._check = weight_check.WeightCheck(title, ddp.module, names, ranks, self._mail)
+
+
+def _hosts_of(group: Any) -> list[str]:
+    """Return the host of each member of `group`; None stands for all workers."""
+    from arignote.session.process import process
+
+    peers = process().groups.workers.peers
+    return [peers[rank].host for rank in dist.get_process_group_ranks(group or dist.group.WORLD)]
+
+
+def _spans_hosts(group: Any) -> bool:
+    return len(set(_hosts_of(group))) > 1
+
+
+def _wants_host_group(wrapper: Wrapper) -> bool:
+    """Return whether communication within each host should use a separate process group."""
+    from arignote.session.process import process
+
+    workers = process().groups.workers
+    # `new_group` needs all workers.
+    has_all = dist.get_process_group_ranks(wrapper.group) == list(range(workers.size))
+    # NCCL finds the fastest path within a host itself, and a second communicator could deadlock.
+    has_gloo = f"{wrapper.device.type}:gloo" in dist.get_backend_config(wrapper.group)
+    link_has_nccl = not (has_gloo or workers.is_forwarded or wrapper.device.type == "cpu")
+    return has_all and not link_has_nccl and 1 < workers.host_count < workers.size
+
+
+def _new_host_group(group: Any) -> Any:
+    """Create one process group per host and return this host's. All ranks must call this."""
+    from arignote.drop_in.groups import process_group
+
+    hosts = _hosts_of(None)
+    by_host = {
+        host: [rank for rank, its_host in enumerate(hosts) if its_host == host] for host in hosts
+    }
+    backend = None if group is dist.group.WORLD else dist.get_backend(group)
+    groups = {
+        host: dist.new_group(ranks, process_group.timeout, backend)
+        for host, ranks in by_host.items()
+    }
+    return groups[hosts[dist.get_rank()]]

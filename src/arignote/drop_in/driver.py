@@ -1,0 +1,137 @@
+"""The gradient quantization (qsgd) logic shared by the DDP, FSDP2 and DeepSpeed integrations.
+
+Each integration decides when its gradients are ready and which workers average them. The driver
+times those exchanges, chooses the bit width, lets `auto` decide whether to switch to `trickle`, and
+starts the speedup estimate.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from arignote.base import accelerator, internals, rule_names
+from arignote.base.errors import UserError
+from arignote.base.internals import reducer
+from arignote.comm import waiting
+from arignote.drop_in.auto import trial
+from arignote.drop_in.auto.eligibility import Watch
+from arignote.drop_in.qsgd.choice import Choice
+from arignote.drop_in.qsgd.code import BLOCK, Exact
+from arignote.drop_in.qsgd.options import checked_options
+from arignote.drop_in.qsgd.report import Report
+from arignote.drop_in.qsgd.route import Route
+from arignote.drop_in.qsgd.timer import Timer
+from arignote.drop_in.speedup.estimate import Remedies
+from arignote.drop_in.speedup.step_timer import Source, meter
+from arignote.drop_in.unsupported import rule_option, stop
+
+
+def given_bits() -> int | None:
+    """Return the bit width that the user has set, or None if qsgd chooses it."""
+    rule, exchange = os.environ[rule_names.RULE_VARIABLE], os.getenv(rule_names.EXCHANGE_VARIABLE)
+    try:
+        options = checked_options(rule, exchange)
+        internals.require(reducer.HOOKS, "qsgd")
+    except UserError as error:
+        stop(str(error))
+    return None if options.bits == "auto" else int(options.bits)
+
+
+def minimum_over(group: Any) -> Callable[[Tensor], object]:
+    """Return a function that all-reduces a tensor in place to its minimum over `group`."""
+    return partial(dist.all_reduce, op=dist.ReduceOp.MIN, group=group)
+
+
+@internals.not_compiled
+class Driver:
+    """Times qsgd's gradient exchanges, and uses the timings to pick the bit width and the rule.
+
+    Args:
+        least: see `Timer`.
+        prints: whether this worker prints the chosen bit width.
+
+    Attributes:
+        trial: set from `start_trial` until `auto` has decided.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        route: Route,
+        device: torch.device,
+        choice: Choice,
+        least: Callable[[Tensor], object],
+        *,
+        prints: bool,
+    ) -> None:
+        self.route = route
+        self.device = device
+        self.choice = choice
+        self.timer = Timer(least, device)
+        self.report = Report(name, choice, route.hosts, prints=prints)
+        self.trial: trial.Trial | None = None
+        self._is_estimating = False
+
+    def warm_up(self) -> None:
+        """Warm up NCCL by running each kind of collective once on the GPU.
+
+        All ranks of the route must call this.
+
+        NCCL allocates memory in the first call of each kind, and there may be none left later.
+        """
+        if not accelerator.is_gpu(self.device):
+            return
+        values = torch.zeros(BLOCK, dtype=torch.float32, device=self.device)
+        message = (
+            "qsgd is still waiting for its first exchange with the other hosts. Check the network "
+            "connection between the hosts."
+        )
+        with waiting.notice(message):
+            list(self.route.all_reduce_(values))
+            list(self.route.sum_(values, Exact(values.dtype), lambda: 0))
+            accelerator.wait_for_stream(self.device)
+
+    def start_trial(
+        self, parameters: Sequence[Tensor], model: trial.Model, watch: Watch | None = None
+    ) -> None:
+        """If the rule is `auto`, start evaluating whether `model` should switch to `trickle`."""
+        self.trial = trial.trial_for(parameters, model, self.choice, self.report, watch)
+
+    def choose(self) -> None:
+        """Advance `auto`'s decision or update the bit width when due. All ranks must call this.
+
+        Call it between `timer.end_pass` and the next exchange. The bit width stays at 4 while
+        `auto` is deciding.
+        """
+        if self.trial is not None and not self.trial.after_pass(self.timer):
+            self.trial = None
+        is_due = self.trial is None and self.timer.passes >= self.choice.passes
+        if is_due and (timing := self.timer.agree()):
+            self.choice.observe(timing)
+            self.route.is_eager = self.choice.settled is not None
+        self.report.end_pass()
+
+    def estimate_speedup(
+        self, *, takes_shares: bool, is_training: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Start to time steps for the speedup estimate, as soon as the bit width is chosen."""
+        if self._is_estimating or not self.choice.settled:
+            return
+        self._is_estimating = True
+        is_auto = rule_names.is_auto(rule_names.running_rule())
+        remedies = Remedies(takes_shares, "" if is_auto else rule_option(rule_names.AUTO_RULE))
+        # The meter outlives the model, so it must not refer to the driver.
+        link_seconds = partial(_link_seconds, self.choice)
+        meter().begin(Source(self.device, remedies, link_seconds, is_training))
+
+
+def _link_seconds(choice: Choice, exchange: float) -> float:
+    timing = choice.settled
+    return exchange * (1 - timing.coding / timing.wait) if timing and timing.wait else exchange

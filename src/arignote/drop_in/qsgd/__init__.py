@@ -1,0 +1,25 @@
+"""The `qsgd` rule: average gradients across hosts, quantized to 8 or 4 bits.
+
+    g = sum over the hosts of round(the sum of the host's gradients / the number of workers)
+
+`round` is unbiased stochastic rounding. All workers decode the same bytes in the same order, so
+they get the same gradient g and keep identical weights. With DDP, `qsgd` is a communication hook on
+PyTorch's own reducer, so scripts keep DDP's semantics.
+
+    sums.py       a bucket's pieces and their seeds; FSDP's units come here too
+    route.py      the messages of one piece of a bucket, within a host and between the hosts
+    over_gloo.py  point-to-point messages between hosts, for CPUs with gloo
+    pipeline.py   when each message starts, and why that order is safe
+    code.py       the reference codec; fastest.py selects a Numba or Triton version
+    step.py       how much of the step time the network causes
+    choice.py     selection of the bit width, from the timings of timer.py
+    decision.py   whether `auto` gains by switching to `trickle`
+    start.py      the size of the buckets, and the tensors that DDP's constructor sends
+
+Start reading at `ddp/hook.py`, which follows a backward pass from a bucket to its future. DDP,
+FSDP2 and DeepSpeed all use this package through `drop_in/driver.py`. The launcher imports this
+package for `options.py`, so this file imports nothing.
+
+Alistarh et al., QSGD, arXiv 1610.02132. Like Theano-MPI's `asa16`, it sends few bits and sums in
+full precision.
+"""

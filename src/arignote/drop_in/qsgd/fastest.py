@@ -1,0 +1,61 @@
+"""Select the fastest implementation of gradient quantization: Numba, Triton or plain PyTorch."""
+
+from __future__ import annotations
+
+import os
+from functools import cache
+
+import torch
+
+from arignote.base import accelerator
+from arignote.base.env_vars import NO_COMPILER_VARIABLE
+from arignote.base.log import logger
+from arignote.drop_in.qsgd.code import BLOCK, DTYPES, Code, Exact, Rounded
+from arignote.drop_in.qsgd.with_numba import NumbaCode
+
+
+@cache
+def code_for(bits: int, dtype: torch.dtype, device: torch.device) -> Code:
+    """Return the fastest codec for gradients of this bit width, dtype and device."""
+    if bits == 32 or dtype not in DTYPES:
+        return Exact(dtype)
+    if device.type == "cpu":
+        return NumbaCode(bits)
+    if accelerator.is_gpu(device) and has_kernels(device):
+        from arignote.drop_in.qsgd.with_triton import TritonCode
+
+        return TritonCode(bits)
+    return Rounded(bits)
+
+
+@cache
+def has_kernels(device: torch.device) -> bool:
+    """Return whether the Triton kernels match the reference codec on this GPU; log a failure."""
+    try:
+        from arignote.drop_in.qsgd.with_triton import TritonCode
+
+        if all(_agree(TritonCode(bits), Rounded(bits), device) for bits in (4, 8)):
+            return True
+        fault = "they returned incorrect results"
+    except Exception as error:
+        # Triton may be missing, lack a C compiler, or not know this GPU.
+        last_line = str(error).strip().rpartition("\n")[2]
+        fault = f"{type(error).__name__}: {last_line}"
+    say = logger.info if NO_COMPILER_VARIABLE in os.environ else logger.warning
+    say(
+        f"qsgd cannot use its Triton kernels on {device} ({fault}). Falling back to slower PyTorch "
+        "operations."
+    )
+    return False
+
+
+def _agree(kernels: Code, reference: Code, device: torch.device) -> bool:
+    rows = 20
+    values = torch.arange(rows * BLOCK - 5, dtype=torch.float32, device=device).tan()
+    results = []
+    for code in (kernels, reference):
+        messages = torch.stack([code.encode(values, rows, seed) for seed in (1, 2)])
+        total = torch.zeros_like(values)
+        code.decode(messages, total)
+        results.append((messages, total))
+    return all(map(torch.equal, *results))

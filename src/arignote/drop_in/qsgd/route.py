@@ -1,0 +1,199 @@
+"""A hierarchical all-reduce for quantized gradients that sends only one copy from each host.
+
+The vector is cut into *lanes*, as many as the smallest host has workers. Worker i of each host
+carries lane i over the link. With one worker on each host, only the middle stages remain.
+
+    within a host       all-to-all, and sum: worker i has the host's sum of lane i, unrounded
+    between the hosts   from three hosts on: all-to-all, and sum: each host has a part of the lane
+    between the hosts   all-gather: worker i has the rounded lane i of all hosts
+    within a host       all-gather: each worker has all messages, and decodes them
+
+Each stage is an all-to-all in which a worker sends nothing to most others. So it needs no group of
+its own, and supports any group of the script. Between the hosts, a worker sends nothing to itself.
+On CPUs under gloo, single messages replace the all-to-alls between the hosts (`over_gloo.py`).
+Through the master port, Arignote's backend is used instead of NCCL, and its `swap` replaces them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator, Sequence
+from enum import Enum, auto
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from arignote.drop_in.qsgd import over_gloo
+from arignote.drop_in.qsgd.code import BLOCK, Code, Exact
+
+
+class Pause(Enum):
+    """The next stage of a reduction that is waiting for a message between hosts."""
+
+    WILL_SEND_AGAIN = auto()
+    """The sum will send a second message over the link."""
+    WILL_GATHER = auto()
+    """The sum will end with a collective within the host."""
+    WILL_END_ALONE = auto()
+    """The sum needs no further collective, so each worker may end it at a time of its own."""
+
+
+Sum = Iterator[tuple[Pause, Any]]
+"""A sum in progress. Whenever it has started a message over the link, it yields what it will do
+next, and torch's `Work` for that message."""
+_Stages = Generator[tuple[Pause, Any], None, Tensor]
+"""A part of a `Sum`, which returns the messages that have arrived."""
+
+
+class Route:
+    """Runs the stages of the hierarchical all-reduce, and tracks this worker's partners in each.
+
+    Args:
+        hosts: the host of each member of `group`.
+        host_group: a group of the members on this host, if there is one.
+    """
+
+    def __init__(self, group: Any, hosts: Sequence[str], host_group: Any = None) -> None:
+        self.group = group
+        self.host_group = host_group
+        self.rank: int = group.rank()
+        by_host = {
+            host: [r for r, its_host in enumerate(hosts) if its_host == host] for host in hosts
+        }
+        self.hosts = len(by_host)
+        self._has_neighbors = self.hosts < len(hosts)
+        self._lanes = min(map(len, by_host.values()))
+        neighbors = by_host[hosts[self.rank]]
+        lane = neighbors.index(self.rank)
+        self._carries = lane < self._lanes
+        self._peers = sorted(ranks[lane] for ranks in by_host.values()) if self._carries else []
+        """The workers that carry this worker's lane, one on each host, including this one."""
+        self._others = [rank for rank in self._peers if rank != self.rank]
+        self._place = self._peers.index(self.rank) if self._carries else 0
+        self._neighbors = neighbors if host_group is None else list(range(len(neighbors)))
+        self.is_eager = False
+        """Whether a message may be sent before its receiver is ready (`over_gloo.py`). All workers
+        must change this in the same pass. Eager sends let workers alternate in absorbing the
+        latency, which hides it from the timings, so this is off while the rule or bit width is
+        being chosen."""
+        self._is_connected = False
+        self._channel: over_gloo.Channel | None = None
+        """The workers agree before their first message whether `over_gloo` suits."""
+
+    def all_reduce_(self, values: Tensor) -> Sum:
+        """Sum `values` in place with a single unquantized all-reduce, as DDP does."""
+        work: Any = dist.all_reduce(values, group=self.group, async_op=True)
+        yield Pause.WILL_END_ALONE, work
+        work.wait()
+
+    def sum_(self, values: Tensor, code: Code, seed: Callable[[], int]) -> Sum:
+        """Sum `values` over all workers in place, with a bitwise identical result on each."""
+        parts = self.hosts if self.hosts > 2 else 1
+        rows = parts * -(-len(values) // (BLOCK * self._lanes * parts))
+        between_hosts = self._sum_in_parts if self.hosts > 2 else self._swap
+        # The result has the dimensions [lane, summand, row, byte].
+        messages = yield from between_hosts(values, rows, code, seed)
+        if self._has_neighbors:
+            messages = self._gather_within_host(messages)
+        for summands, out in zip(messages, torch.split(values, rows * BLOCK), strict=False):
+            code.decode(summands, out)
+
+    def _swap(self, values: Tensor, rows: int, code: Code, seed: Callable[[], int]) -> _Stages:
+        """Exchange this worker's encoded slice with the other host, and return both messages."""
+        # Both messages lie where `decode` reads them, in the order of the ranks, so none is copied.
+        shape = 2, rows, code.row_bytes // code.dtype.itemsize
+        pair = torch.empty(shape, dtype=code.dtype, device=values.device)
+        own, theirs = pair[self._place], pair[1 - self._place]
+        code.encode(self._own_lane(values, rows), rows, seed(), own)
+        count = len(self._others)
+        work = self._start_between_hosts(own[None][:count], theirs[None][:count])
+        yield self._last_pause, work
+        work.wait()
+        return pair[None, : len(self._peers)].view(-1, *shape)
+
+    def _sum_in_parts(
+        self, values: Tensor, rows: int, code: Code, seed: Callable[[], int]
+    ) -> _Stages:
+        """Reduce-scatter and all-gather this worker's slice, and return the encoded sum."""
+        part_rows = rows // self.hosts
+        message = code.encode(self._own_lane(values, rows), rows, seed())
+        width = message.shape[1]
+        # Reduce-scatter: each host gets its part of every host's message.
+        stage = self._scatter(message.view(self.hosts, part_rows, width), Pause.WILL_SEND_AGAIN)
+        del message
+        summands = yield from stage
+        # All-gather: each host rounds the sum of its part again, and sends it to all others.
+        message = code.encode(_decoded(code, summands), part_rows, seed())
+        stage = self._scatter(message.expand(self.hosts, -1, -1), self._last_pause)
+        del message, summands
+        return (yield from stage).view(-1, 1, rows, width)
+
+    def _scatter(self, parts: Tensor, pause: Pause) -> _Stages:
+        """Send one of `parts` to each peer, and return one part from each, ordered by rank."""
+        place = self._place
+        parts = parts[: len(self._peers)]
+        own = parts[place : place + 1].clone()
+        leaving = torch.cat([parts[:place], parts[place + 1 :]])
+        del parts
+        arriving = torch.empty_like(leaving)
+        work = self._start_between_hosts(leaving, arriving)
+        yield pause, work
+        work.wait()
+        return torch.cat([arriving[:place], own, arriving[place:]])
+
+    @property
+    def _last_pause(self) -> Pause:
+        return Pause.WILL_GATHER if self._has_neighbors else Pause.WILL_END_ALONE
+
+    def _own_lane(self, values: Tensor, lane_rows: int) -> Tensor:
+        """Return this host's unquantized sum of the slice that this worker sends between hosts."""
+        if not self._has_neighbors:
+            return values
+        exact = Exact(values.dtype)
+        lanes = exact.encode(values, self._lanes * lane_rows, 0).view(self._lanes, lane_rows, -1)
+        senders = self._neighbors if self._carries else []
+        return _decoded(exact, self._within_host(lanes, self._neighbors[: self._lanes], senders))
+
+    def _gather_within_host(self, lane: Tensor) -> Tensor:
+        """All-gather the encoded slices among the workers of this host."""
+        receivers = self._neighbors if self._carries else []
+        copies = lane.expand(len(receivers), *lane.shape[1:])
+        return self._within_host(copies, receivers, self._neighbors[: self._lanes])
+
+    def _within_host(self, parts: Tensor, receivers: list[int], senders: list[int]) -> Tensor:
+        group = self.group if self.host_group is None else self.host_group
+        arriving = parts.new_empty((len(senders), *parts.shape[1:]))
+        _start_all_to_all(group, parts.contiguous(), arriving, receivers, senders).wait()
+        return arriving
+
+    def _start_between_hosts(self, leaving: Tensor, arriving: Tensor) -> Any:
+        group, others = self.group, self._others
+        if getattr(group, "can_swap", False):
+            return group.swap(arriving, leaving, others, is_eager=self.is_eager)
+        if not self._is_connected:
+            self._channel = over_gloo.connect(group, others, leaving.device)
+            self._is_connected = True
+        if self._channel is None:
+            return _start_all_to_all(group, leaving, arriving, others, others)
+        return self._channel.exchange(leaving, arriving, is_eager=self.is_eager)
+
+
+def _decoded(code: Code, messages: Tensor) -> Tensor:
+    """Return the decoded sum of `messages` in at least float32."""
+    dtype = torch.promote_types(messages.dtype, torch.float32)
+    total = torch.empty(messages.shape[1] * BLOCK, dtype=dtype, device=messages.device)
+    code.decode(messages, total)
+    return total
+
+
+def _start_all_to_all(
+    group: Any, leaving: Tensor, arriving: Tensor, receivers: list[int], senders: list[int]
+) -> Any:
+    """Start an all-to-all with only the given receivers and senders, and return its `Work`."""
+    size = leaving.shape[1:].numel()
+    sent = [size if rank in receivers else 0 for rank in range(group.size())]
+    received = [size if rank in senders else 0 for rank in range(group.size())]
+    return dist.all_to_all_single(
+        arriving.view(-1), leaving.view(-1), received, sent, group, async_op=True
+    )

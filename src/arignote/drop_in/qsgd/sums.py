@@ -1,0 +1,51 @@
+"""All-reduce the gradients of a DDP bucket or an FSDP unit, using 4, 8 or 32 bits."""
+
+from __future__ import annotations
+
+import torch
+import xxhash
+from torch import Tensor
+
+from arignote.drop_in.qsgd.code import Exact
+from arignote.drop_in.qsgd.fastest import code_for
+from arignote.drop_in.qsgd.pipeline import Pipeline
+from arignote.drop_in.qsgd.route import Route
+from arignote.drop_in.qsgd.timer import Timer
+
+_PIECE_ELEMENTS = 1 << 23
+"""A bucket may hold the whole model, so we code it in pieces, which bounds the temporaries."""
+
+
+class Sums:
+    """Starts and finishes asynchronous, optionally quantized all-reduces of gradients.
+
+    All workers of the route must make the same calls, and make them within `timer.waiting`.
+    """
+
+    def __init__(self, route: Route, timer: Timer) -> None:
+        self._route = route
+        self._timer = timer
+        self._pipeline = Pipeline(route)
+        self._roundings = 0
+
+    def begin(self, gradients: Tensor, bits: int) -> None:
+        """Start summing `gradients` over the workers in place."""
+        route, device = self._route, gradients.device
+        code = code_for(bits, gradients.dtype, device)
+        # Unless the hosts have groups, nothing is faster than the backend's own all-reduce.
+        is_plain = isinstance(code, Exact) and route.host_group is None
+        if is_plain or gradients.is_sparse or not gradients.numel():
+            self._pipeline.begin(route.all_reduce_(gradients), device)
+            return
+        timed = self._timer.timed(code)
+        for piece in torch.split(gradients, _PIECE_ELEMENTS):
+            self._pipeline.begin(route.sum_(piece, timed, self._next_seed), device)
+
+    def finish(self) -> None:
+        """Finish all reductions, and make the current stream wait for them."""
+        self._pipeline.finish()
+
+    def _next_seed(self) -> int:
+        """Return a distinct seed for each message and worker, so rounding errors average out."""
+        self._roundings += 1
+        return xxhash.xxh32_intdigest(self._roundings.to_bytes(8, "little"), self._route.rank) >> 1

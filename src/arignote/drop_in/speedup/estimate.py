@@ -1,0 +1,156 @@
+"""Estimate the speedup over a single host from step timings, and identify the main bottleneck.
+
+    gain = (the samples of all workers / the time of a step) / (the speed of the first host)
+
+A worker's speed is its samples divided by its compute time, which is the step time without the
+exchange and without the script's own collectives. The slowest worker waits for nobody, so the true
+cost of each of these two is the shortest time that any worker spends in it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from functools import partial
+from typing import NamedTuple
+
+from arignote.base import wording
+from arignote.base.env_vars import SHARES_VARIABLE
+from arignote.config.shares import divide, fastest_counts, ratio_text, shares_option
+from arignote.drop_in.qsgd.decision import trickle_pays
+from arignote.drop_in.qsgd.step import Timing
+
+_COSTLY = 0.1
+"""A cause is named if it takes this share of a step."""
+_ASSUMED_BATCH = 16
+"""If the batch is unknown, the advised shares divide this many samples for each worker."""
+_NEARLY = 1.03
+"""We advise the simplest shares with which a step takes at most this many times the least time."""
+
+
+class Report(NamedTuple):
+    """One worker's average step timings in seconds, with its batch size and GPU memory use."""
+
+    step: float
+    exchange: float = 0.0
+    """The part that the rule takes."""
+    link: float = 0.0
+    """The part of `exchange` that is spent waiting for the network."""
+    script: float = 0.0
+    """The part that the script's own collectives take."""
+    weight: float = 1.0
+    """The size of this worker's batch; only its ratio to those of the others counts."""
+    batch: int = 0
+    samples: int = 0
+    """The samples of one batch and of a whole step, if all workers had this one's loader; or 0."""
+    gpu_bytes: int = 0
+    gpu_capacity: int = 0
+    """The most memory that torch has held on this worker's GPU, and all that it has; or 0."""
+
+    @property
+    def waiting_share(self) -> float:
+        """The fraction of a step spent on synchronization and on the script's collectives."""
+        return 1 - self.busy / self.step if self.step > 0 else 0.0
+
+    @property
+    def busy(self) -> float:
+        """The compute time per step, excluding synchronization and the script's collectives."""
+        return max(self.step - self.exchange - self.script, 1e-9)
+
+    @property
+    def speed(self) -> float:
+        """The worker's throughput without communication, in units of `weight` per second."""
+        return self.weight / self.busy
+
+
+class Remedies(NamedTuple):
+    """The options that can still be suggested to the user for speeding up this run."""
+
+    takes_shares: bool = True
+    auto: str = ""
+    """The option that selects `auto`, if that rule could hide the communication time."""
+
+
+def gain_of(reports: Sequence[Report], hosts: Sequence[str]) -> float:
+    """Return the run's estimated speedup compared with training on the first host alone."""
+    own = (report for report, host in zip(reports, hosts, strict=True) if host == hosts[0])
+    together = sum(report.weight for report in reports) / max(report.step for report in reports)
+    return together / sum(report.speed for report in own)
+
+
+def verdict(
+    reports: Sequence[Report],
+    hosts: Sequence[str],
+    remedies: Remedies,
+    callers: Sequence[str] = (),
+) -> str:
+    """Return a message with the estimated speedup and, if there is one, the main bottleneck.
+
+    Args:
+        callers: the modules that call the optimizer's step, which show the framework.
+    """
+    advice = wording.longer_steps(callers, is_sharded=not remedies.takes_shares)
+    cause = _cause(reports, hosts, remedies, advice)
+    return wording.gain(len(set(hosts)), gain_of(reports, hosts), cause)
+
+
+def _cause(
+    reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, longer_steps: str
+) -> str:
+    step = max(report.step for report in reports)
+    balanced = sum(report.weight for report in reports) / sum(report.speed for report in reports)
+    slow = max(report.busy for report in reports) - balanced
+    exchange = min(report.exchange for report in reports)
+    # The sender of a script's large message may only wait for it in the next exchange.
+    script = min(report.exchange + report.script for report in reports) - exchange
+    most = max(slow, exchange, script)
+    if most < _COSTLY * step:
+        return ""
+    if most == slow:
+        return _slow_worker(reports, hosts, remedies)
+    if most == script:
+        return wording.script_waits(script / step)
+    link = min(report.link for report in reports)
+    is_link = link >= exchange / 2
+    advice = longer_steps
+    if is_link and remedies.auto and trickle_pays(Timing(link, step), len(set(hosts))):
+        advice = f"Use {remedies.auto} to overlap communication with computation."
+    return wording.exchange_costs((link if is_link else exchange) / step, advice, is_link=is_link)
+
+
+def _slow_worker(reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies) -> str:
+    speeds = [report.speed for report in reports]
+    names = [host for host in hosts if hosts.count(host) == 1]
+    slow, fast = (
+        hosts[rank] if hosts[rank] in names else f"worker {rank}"
+        for rank in (speeds.index(min(speeds)), speeds.index(max(speeds)))
+    )
+    finding = partial(wording.is_slower, slow, fast, min(speeds) / max(speeds))
+    if not remedies.takes_shares:
+        return finding(wording.NO_SHARES)
+    batch = reports[0].batch or _ASSUMED_BATCH * len(reports)
+    ratio = _simplest_ratio(batch, speeds)
+    step, busy = max(report.step for report in reports), max(report.busy for report in reports)
+    weights = sum(report.weight for report in reports)
+    saved = busy - _seconds(divide(batch, ratio), speeds) * weights / batch
+    if _NEARLY * (step - saved) >= step:
+        return finding(wording.TOO_FEW_FOR_SHARES)
+    better = gain_of(reports, hosts) * step / (step - saved)
+    instead = " instead" if os.environ.get(SHARES_VARIABLE) else ""
+    option = shares_option(ratio_text(ratio)) + instead
+    return finding(wording.use_shares(option, better, knows_loader=bool(reports[0].batch)))
+
+
+def _seconds(counts: Sequence[int], speeds: Sequence[float]) -> float:
+    return max(count / speed for count, speed in zip(counts, speeds, strict=True))
+
+
+def _simplest_ratio(batch: int, speeds: Sequence[float]) -> tuple[int, ...]:
+    """Return a simple ratio that splits `batch` almost optimally, such as 2,1 for 43 + 21."""
+    best = fastest_counts(batch, speeds)
+    for total in range(len(speeds), batch):
+        ratio = fastest_counts(total, speeds)
+        counts = divide(batch, ratio)
+        if all(counts) and _seconds(counts, speeds) <= _NEARLY * _seconds(best, speeds):
+            return ratio
+    return best

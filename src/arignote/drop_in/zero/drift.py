@@ -1,0 +1,94 @@
+"""Stop a DeepSpeed run if the weights diverge between hosts, which cannot happen in plain ZeRO.
+
+Before steps 1, 2, 4 and so on, the workers all-reduce the minimum and maximum of a sample of their
+weights. They read the result one step later, to avoid a GPU synchronization.
+
+Under `trickle`, the trained weights differ by design, so the rule's common weights are compared.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from arignote.base.accelerator import Reading
+from arignote.base.internals import deepspeed
+from arignote.drop_in.checks.weight_check import Layout, Values, differing
+from arignote.drop_in.unsupported import rule_option, stop
+from arignote.replica.probe import can_sample, sample
+
+if TYPE_CHECKING:
+    from arignote.drop_in.zero.with_trickle import Trickling
+
+_RARELY = 256
+"""From this step on, the weights are compared once in so many steps."""
+_ELEMENTS = 16
+"""A sample has at most this many elements of each tensor."""
+_COMMON_ELEMENTS = 4096
+
+
+class Drift:
+    """Checks that a module's weights stay equal across the ranks of `group`."""
+
+    def __init__(self, group: Any, device: torch.device) -> None:
+        self._group = group
+        self._device = device
+        self._steps = 0
+        self._taken: tuple[Layout, Reading] | None = None
+        self._first: tuple[Layout, Values] | None = None
+
+    def before_step(self, module: nn.Module, trickling: Trickling | None = None) -> None:
+        """Check the previous weight sample, and take a new one if due. All ranks must call this."""
+        if self._taken is not None:
+            self._compare(*self._taken)
+        self._steps = steps = self._steps + 1
+        is_due = steps & (steps - 1) == 0 or steps % _RARELY == 0
+        self._taken = self._take(module, trickling) if is_due else None
+
+    def _take(
+        self, module: nn.Module, trickling: Trickling | None
+    ) -> tuple[Layout, Reading] | None:
+        # Plain DeepSpeed too has a copy of each frozen weight that it does not partition.
+        parts = {
+            name: sample(part, _ELEMENTS)
+            for name, weight in module.named_parameters()
+            if (
+                trickling is None
+                if weight.requires_grad
+                else deepspeed.group_of(weight) is not None
+            )
+            if can_sample(part := deepspeed.stored_part(weight)) and part.is_floating_point()
+        }
+        if trickling is not None:
+            (common,) = trickling.rule.common_state()
+            parts["trickle's shared copy of the weights"] = sample(common, _COMMON_ELEMENTS)
+        if not parts:
+            return None
+        precisions = [torch.finfo(part.dtype).eps for part in parts.values()]
+        layout = Layout(list(parts), list(map(len, parts.values())), precisions)
+        moved = [part.float().to(self._device, non_blocking=True) for part in parts.values()]
+        rounds = torch.full((1,), trickling.slots.rounds if trickling else 0, device=self._device)
+        own = torch.cat([*moved, rounds]).nan_to_num_(0, 0, 0)
+        # A single MAX all-reduce also yields the minimum, from the negated values.
+        bounds = torch.stack([own, -own])
+        dist.all_reduce(bounds, dist.ReduceOp.MAX, self._group)
+        return layout, Reading(bounds)
+
+    def _compare(self, layout: Layout, reading: Reading) -> None:
+        bounds = reading.get().numpy()
+        if bounds[:, -1].sum():
+            return  # The common weights are only equal after the same number of rounds.
+        largest, negated = bounds[:, :-1]
+        if self._first is None or self._first[0] != layout:
+            self._first = layout, largest
+        if names := differing(largest, -negated, layout, self._first[1]):
+            more = f" and {len(names) - 1} more" if len(names) > 1 else ""
+            stop(
+                f"the weights differ between hosts before step {self._steps} (in "
+                f"{names[0]}{more}). Make sure that all workers load the same checkpoint, use the "
+                "same learning rate and modify the weights in the same way. If your script needs "
+                f"them to differ, run it without {rule_option()} instead."
+            )

@@ -1,0 +1,119 @@
+"""Check whether `auto` can switch a DeepSpeed engine to `trickle` (see `auto/trial.py`)."""
+
+from __future__ import annotations
+
+import time
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from arignote.base import accelerator
+from arignote.drop_in.auto.eligibility import Watch
+from arignote.drop_in.driver import Driver
+from arignote.drop_in.zero import hosts
+from arignote.drop_in.zero.masters import Masters, unsupported_feature
+
+
+class EngineWatch(Watch):
+    """Monitors ZeRO steps and master weights to check whether switching to `trickle` is safe.
+
+    ZeRO calls the underlying optimizer once per parameter group, so its hooks do not mark steps.
+    """
+
+    def __init__(self, weights: Sequence[Tensor], masters: Masters, inner: Optimizer) -> None:
+        super().__init__(weights)
+        self._masters = masters
+        self._inner = weakref.ref(inner)
+
+    def before_update(self, optimizer: Optimizer) -> None:
+        pass
+
+    def after_update(self) -> None:
+        pass
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        self._updating = None
+        if optimizer is not self._inner():
+            name = type(optimizer).__name__
+            self._obstacle = self._obstacle or f"the script also trains with a separate {name}"
+
+    def before_zero_step(self) -> None:
+        """Check that the script has not modified the master weights since the last step."""
+        for weight, view in zip(self._parameters, self._masters.attach(), strict=True):
+            weight.data = view
+        super().before_update(self._masters.optimizer)
+        self._updating = None
+
+    def after_zero_step(self) -> None:
+        """Count the finished ZeRO step, and record its learning rates."""
+        super().after_update()
+        self._masters.attach()
+        self._stepped.add(self._masters.optimizer)
+        self._calls += 1
+
+    def release(self) -> None:
+        """Drop the views of the master weights, so that `offload_states` can free their memory."""
+        self._masters.detach()
+        for weight in self._parameters:
+            weight.data = weight.new_empty(0)
+
+    def own_optimizers(self) -> list[Optimizer]:
+        return [self._masters.optimizer]
+
+
+class Candidate:
+    """Adapts a DeepSpeed engine to the `trial.Model` interface, so that `auto` can switch its rule.
+
+    Args:
+        start: switches the engine to the rule that it is given.
+        has_read: returns whether the script has asked for a gradient.
+    """
+
+    def __init__(
+        self,
+        engine: Any,
+        driver: Driver,
+        start: Callable[[str], None],
+        has_read: Callable[[], bool],
+    ) -> None:
+        self._has_read = has_read
+        self._start = start
+        self._device = engine.device
+        self._feature = unsupported_feature(engine)
+        self.watch: EngineWatch | None = None
+        weights: list[Tensor] = []
+        if not self._feature:
+            self._masters = Masters(engine)
+            weights = [nn.Parameter(view, requires_grad=False) for view in self._masters.attach()]
+            self.watch = EngineWatch(weights, self._masters, engine.basic_optimizer)
+        driver.start_trial(weights, self, self.watch)
+
+    def obstacle(self) -> str:
+        """Return why this engine cannot switch to `trickle`, or an empty string."""
+        if self._feature:
+            return f"the script uses {self._feature}"
+        if len(hosts.trained_engines) > 1:
+            return "the script trains several DeepSpeed engines"
+        return "the script reads the averaged gradients" if self._has_read() else ""
+
+    def has_spare_buckets(self) -> bool:
+        """Return False, because switching frees no gradient buckets under DeepSpeed."""
+        return False
+
+    def extra_seconds(self) -> float:
+        """Time the extra copy of master weights to the model that `trickle` needs in each step."""
+        start = self._idle_time()
+        self._masters.copy_to_model()
+        return self._idle_time() - start
+
+    def _idle_time(self) -> float:
+        if accelerator.is_gpu(self._device):
+            accelerator.wait_for_stream(self._device)
+        return time.perf_counter()
+
+    def hand_over(self, rule: str) -> None:
+        """Switch to the cross-host part of `rule`, since ZeRO already synchronizes each host."""
+        self._start(rule.rpartition("/")[2])

@@ -1,0 +1,153 @@
+"""Run `trickle` (local steps with sparse, asynchronous updates) on ZeRO's master weights.
+
+Each host makes its own ZeRO step. The rule then updates the master weights, which are copied to the
+model again. A step that DeepSpeed skips after an overflow is still a round of the rule.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from functools import partial
+from statistics import fmean
+from typing import Any, TypeVar
+
+import torch
+
+from arignote.base.log import logger
+from arignote.base.outage import outlasting
+from arignote.comm.link_rate import find_link_rate
+from arignote.comm.process_groups import ProcessGroups
+from arignote.config.exchange_spec import exchange_spec
+from arignote.config.rule_spec import RuleSpec
+from arignote.drop_in.frameworks import trainer
+from arignote.drop_in.groups import process_group
+from arignote.drop_in.qsgd.report import Report
+from arignote.drop_in.speedup.estimate import Remedies
+from arignote.drop_in.speedup.step_timer import Source, meter
+from arignote.drop_in.speedup.trickle_waits import UNSETTLED_STEPS, TrickleWaits
+from arignote.drop_in.tracking import collectives, workers
+from arignote.drop_in.zero import hosts
+from arignote.drop_in.zero.masters import Masters
+from arignote.engine.engine import open_rule
+from arignote.rules.base import StepInput
+from arignote.rules.driver import Driver
+from arignote.session.process import process
+
+T = TypeVar("T")
+
+
+class Trickling:
+    """Runs the `trickle` rule for one DeepSpeed engine. All ranks must create it together.
+
+    Args:
+        text: the rule, such as `trickle:delay=2`.
+    """
+
+    can_leave_alone = True
+    """See `Attachment`, whose part in ending a run this class also plays."""
+
+    def __init__(self, engine: Any, text: str) -> None:
+        self.engine = weakref.ref(engine)
+        self.is_closed = False
+        self._masters = Masters(engine)
+        workers.before_wrapper("the start of trickle", torch.distributed.group.WORLD, engine.device)
+        everyone = process().groups.workers
+        self._is_first = everyone.rank == 0
+        self._host = everyone.split(everyone.neighbors[0])
+        peers = everyone.split(self._host.rank)
+        peers.timeout_seconds = outlasting(process_group.timeout.total_seconds(), peers.host_count)
+        if not everyone.uses_gloo:
+            # If each group of peers measured the bandwidth, they would compete for it.
+            peers.link_rate = find_link_rate(everyone)
+        device = self._masters.attach()[0].device
+        groups = ProcessGroups(peers, peers, 0)
+        self.rule = open_rule(RuleSpec(text), exchange_spec("auto"), groups, device)
+        self.rule.start(self._masters)
+        self._masters.detach()
+        self.rule.recorder.start()
+        self._driver = Driver(self.rule)
+        slots, progress = self._driver.use_slots(), collectives.progress
+        assert slots is not None and progress is not None
+        self.slots, self._progress = slots, progress
+        self._number = next(progress.module_numbers)
+        self._link = self._driver.share_link(self._host)
+        progress.slots.append(slots)
+        process().rules_without_session.append(self)
+        trainer.count_tokens_alone()
+        waits = TrickleWaits(self.rule).since_last_call
+        remedies = Remedies(takes_shares=False)
+        meter().begin(Source(engine.device, remedies, waits, unsettled_steps=UNSETTLED_STEPS))
+
+    def step(self, check: Callable[[], None], update: Callable[[], T]) -> T:
+        """Run the ZeRO step `update`, then `trickle`'s update. All ranks must call this.
+
+        Args:
+            check: compares the hosts' weights before the update.
+        """
+        self._masters.attach()
+        try:
+            meter().timed("exchange", self._before_update)
+            meter().timed("exchange", check)
+            result = update()
+            meter().timed("exchange", self._after_update)
+        finally:
+            self._masters.detach()
+        return result
+
+    def _before_update(self) -> None:
+        # This lets worker 0 notice different learning rates, or a worker that has left its loop.
+        rate = fmean(float(group["lr"] or 0) for group in self._masters.optimizer.param_groups)
+        self._progress.on_pass(self._number)
+        self._progress.skips.before_step(self._number)
+        self._progress.before_rule(self._number, self.rule.steps + 1, rate)
+        if self._link is None:
+            self._open_slot()
+        else:
+            self._link.end_pass(self._open_slot)
+        self._driver.before_optimizers(self._masters)
+
+    def _open_slot(self) -> None:
+        what = f"step {self.rule.steps + 1}"
+        if self.slots.open(what, is_pass=True, wants_meeting=self._driver.wants_meeting):
+            self._driver.meet(self._masters)
+
+    def _after_update(self) -> None:
+        recorder = self.rule.recorder
+        sent_before = recorder.wire_bytes
+        with torch.no_grad():
+            self.rule.step(self._masters, StepInput(1.0))
+        self.slots.after_step()
+        self._masters.copy_to_model()
+        recorder.steps += 1
+        Report.total_bytes += (recorder.wire_bytes - sent_before) * self._host.size
+        if (announcement := self.rule.exchange.announce()) and self._is_first:
+            logger.warning(announcement["message"])
+
+    def leave_alone(self) -> None:
+        """Deliver the messages that the peers still need, before this process exits."""
+        self.rule.deliver()
+
+    def close(self) -> None:
+        """End the rule and free its state. All ranks must call this."""
+        self.is_closed = True
+        process().rules_without_session.remove(self)
+        self._progress.slots.remove(self.slots)
+        self.rule.finish(self._masters)
+        self.rule.comm.close()
+        self._host.close()
+        self._driver.free()
+
+
+def end_replaced(module: torch.nn.Module) -> None:
+    """Stop `trickle` for engines that were dropped, or that a new engine for `module` replaces.
+
+    All ranks must call this. Garbage is collected at different times on each, so they vote.
+    """
+    running: list[Trickling] = list(process().rules_without_session)
+    own = [hosts.is_replaced(trickling.engine(), module) for trickling in running]
+    vote = partial(process().groups.workers.allreduce_scalars, own, "deepspeed.initialize")
+    for trickling, votes in zip(running, hosts.together("deepspeed.initialize", vote), strict=True):
+        if votes:
+            trickling.close()
+            trainer.count_tokens_together(module)
