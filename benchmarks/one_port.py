@@ -151,9 +151,10 @@ def in_tunnel(version):
     import torch.distributed as dist
 
     try:
-        from arignote.drop_in.qsgd import code, route
+        from arignote.drop_in.qsgd import codec, route
     except ImportError:
-        from arignote.qsgd import code, route  # This is their place in 0.6.0.
+        from arignote.qsgd import code as codec  # This is their place in 0.6.0.
+        from arignote.qsgd import route
 
     dist.init_process_group("gloo")
     rank = dist.get_rank()
@@ -172,7 +173,7 @@ def in_tunnel(version):
             dist.all_to_all_single(theirs, ours, sizes, sizes, group)
 
     def sum_unrounded(way, at_once):
-        exact = code.Exact(leaving.dtype)
+        exact = codec.Exact(leaving.dtype)
         sums = [way.sum_(part, exact, lambda: 0) for part in leaving.chunk(PARTS)]
         for one in sums if at_once else ():
             next(one)

@@ -21,7 +21,7 @@ from arignote.config.model_source import find_model
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
 from arignote.recorder.summary import markdown_table
-from arignote.session.alone import note_exchange
+from arignote.session.no_exchange_warning import note_exchange
 from arignote.session.process import process
 from arignote.tools.bench.harness import Case, measure
 from arignote.trainer.torch_task import TorchTask

@@ -15,7 +15,7 @@ def register() -> None:
     import torch
 
     from arignote.compat import torch_backend
-    from arignote.session.alone import watch_if_launched
+    from arignote.session.no_exchange_warning import watch_if_launched
 
     # With MPI, remote workers get only ARIGNOTE_RELAY.
     if os.environ.keys() & {"ARIGNOTE_CONTROL", "ARIGNOTE_RELAY"}:

@@ -17,7 +17,7 @@ from arignote.rules import adpsgd, asgd, easgd, gossip
 from arignote.rules.adpsgd import ADPSGD
 from arignote.rules.easgd import Elastic
 from arignote.rules.gosgd import GOSGD
-from arignote.rules.trickle import code
+from arignote.rules.trickle import codec
 from arignote.rules.trickle.passes import with_numba
 
 
@@ -136,5 +136,5 @@ def test_the_pass_of_trickle_is_cached_for_all_processes_until_its_code_changes(
     before = with_numba._one_pass._fingerprint
     program = f"from {with_numba.__name__} import _one_pass; print(_one_pass._fingerprint)"
     assert subprocess.check_output([sys.executable, "-c", program], text=True).strip() == before
-    monkeypatch.setattr(code._encode_block._function, "__code__", (lambda: 0).__code__)
+    monkeypatch.setattr(codec._encode_block._function, "__code__", (lambda: 0).__code__)
     assert with_numba._one_pass._fingerprint != before

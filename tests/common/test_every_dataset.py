@@ -14,10 +14,10 @@ from arignote.base.errors import DataError, UserError
 from arignote.config.registry import DATA
 from arignote.config.settings import Loading, Settings
 from arignote.data.base import Batch, open_data
-from arignote.data.fed import fed_dataset
 from arignote.data.imagefolder import list_images
 from arignote.data.images import normalize
 from arignote.data.prepared import prepare
+from arignote.data.worker_dataset import fed_dataset
 
 
 def random_images(count, *shape):

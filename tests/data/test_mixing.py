@@ -10,9 +10,9 @@ from arignote.base.errors import UserError
 from arignote.config.augment_options import Mix, parse_mix
 from arignote.config.settings import Settings
 from arignote.data.base import open_data
-from arignote.data.fed import fed_dataset
 from arignote.data.images import normalize
 from arignote.data.mixing import symmetric_beta
+from arignote.data.worker_dataset import fed_dataset
 
 RANDOM = "synthetic:3x20x28,10,train=50"
 

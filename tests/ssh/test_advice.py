@@ -67,8 +67,8 @@ def test_all_else_is_a_no(site, homes, answer):
         site.customize("""
 import sys
 if "run" in sys.orig_argv:
-    import arignote.ssh.question
-    arignote.ssh.question._ANSWER_SECONDS = 0.5
+    import arignote.ssh.restart_prompt
+    arignote.ssh.restart_prompt._ANSWER_SECONDS = 0.5
 """)
     # The launcher passes typed text on to worker 0, until a Ctrl-D.
     with at_terminal(site, READS, typed_before=b"\x04y\n") as (run, shown, keys):
@@ -93,7 +93,7 @@ def test_nobody_is_asked(site, homes, has_stepped):
 def test_the_first_step_leaves_its_mark(tmp_path):
     script = """
 import os, torch
-from arignote.session.alone import watch
+from arignote.session.no_exchange_warning import watch
 watch(1)
 optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
 assert not os.path.exists("stepped")

@@ -9,7 +9,7 @@ from arignote.ssh.differences import differing_argument
 from arignote.ssh.disk.listing import is_of_each_host
 from arignote.ssh.files import missing
 from arignote.ssh.host import defaults
-from arignote.ssh.host.usual_names import UsualNames
+from arignote.ssh.host.copy_symlinks import UsualNames
 from arignote.ssh.sync.final_merge import describes_model
 
 

@@ -23,7 +23,7 @@ from arignote.comm import waiting
 from arignote.drop_in.auto import trial
 from arignote.drop_in.auto.eligibility import Watch
 from arignote.drop_in.qsgd.choice import Choice
-from arignote.drop_in.qsgd.code import BLOCK, Exact
+from arignote.drop_in.qsgd.codec import BLOCK, Exact
 from arignote.drop_in.qsgd.options import checked_options
 from arignote.drop_in.qsgd.report import Report
 from arignote.drop_in.qsgd.route import Route

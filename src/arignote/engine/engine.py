@@ -26,7 +26,7 @@ from arignote.engine.events import EventLog
 from arignote.engine.few_rounds import defaults_need_long_run
 from arignote.engine.logical import LogicalWorkers
 from arignote.engine.slow_link import LinkWatch, has_met
-from arignote.engine.unlike_workers import SpeedWatch
+from arignote.engine.slow_workers import SpeedWatch
 from arignote.exchange.buffer_mean import BufferMean
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder

@@ -17,7 +17,7 @@ from torch import Tensor
 from arignote.base.errors import UserError
 from arignote.comm.base import Communicator
 from arignote.comm.differentiable import SumOverWorkers
-from arignote.session.alone import note_exchange
+from arignote.session.no_exchange_warning import note_exchange
 from arignote.session.process import at_line, current_share, process
 
 

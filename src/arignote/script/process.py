@@ -17,7 +17,7 @@ from arignote.base.devices import DEVICES_VARIABLE
 from arignote.base.errors import UserError
 from arignote.comm.location import found_devices, pick_device
 from arignote.comm.objects import allgather_over, broadcast_over
-from arignote.session import alone, children
+from arignote.session import children, no_exchange_warning
 from arignote.session.process import at_line, identity, process
 
 T = TypeVar("T")
@@ -109,7 +109,7 @@ def allreduce(value: Any, op: str = "mean") -> Any:
         )
     workers = process().groups.workers
     what = at_line("arignote.allreduce")
-    alone.note_exchange()
+    no_exchange_warning.note_exchange()
     # All workers check all tensors, so that they raise the same error and none is left waiting.
     own = [list(tensor.shape), str(tensor.dtype)], isinstance(value, int)
     kinds, integers = zip(*workers.allgather_object(own, what), strict=True)
@@ -144,7 +144,7 @@ def allgather_object(item: T) -> list[T]:
         LostWorkerError: a worker did not respond in time.
     """
     what = at_line("arignote.allgather_object")
-    alone.note_exchange()
+    no_exchange_warning.note_exchange()
     return allgather_over(process().groups.workers, item, what)
 
 
@@ -156,5 +156,5 @@ def broadcast_object(item: T, source: int = 0) -> T:
     """
     # The source often calls this in one branch of an `if`, and the others in the other branch.
     name = "arignote.broadcast_object"
-    alone.note_exchange()
+    no_exchange_warning.note_exchange()
     return broadcast_over(process().groups.workers, item, source, at_line(name), name)

@@ -36,7 +36,7 @@ from arignote.rules.base import Rule
 from arignote.script import under_ddp
 from arignote.script.data import ShardedLoader
 from arignote.script.stepping import Stepping
-from arignote.script.unseen import UnseenUpdates
+from arignote.script.unseen_updates import UnseenUpdates
 from arignote.session import start
 from arignote.session.batches import Loop
 from arignote.session.entry_point import Advice, Choices

@@ -35,7 +35,7 @@ from arignote.comm.rendezvous import Rendezvous, default_group_size
 from arignote.comm.serial import SerialCommunicator
 from arignote.engine import faults
 from arignote.recorder.events import OUT_VARIABLE
-from arignote.session import alone, changed_batches, children
+from arignote.session import changed_batches, children, no_exchange_warning
 from arignote.session.batches import BatchInfo, Loops
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ class Process:
                 atexit.register(self.leave)  # It writes the summary.
             return
         if not self.groups.is_server:
-            alone.watch(workers.rank, has_joined=not everyone.uses_gloo)
+            no_exchange_warning.watch(workers.rank, has_joined=not everyone.uses_gloo)
         self._patches.append(internals.patch_of_exit(self._exit).hold())
         if everyone.uses_gloo and multiprocessing.parent_process() is not None:
             # A process that multiprocessing has forked runs no exit handlers.

@@ -1,7 +1,8 @@
 """Count a script's backward passes, steps and exchanges to determine whether its rule ever ran.
 
 Each session has a record, and so has the process. The advice depends on the kind of script, and is
-in `alone.py`, `attachment.py`, `drop_in/checks/unused.py` and `script/unseen.py`.
+in `no_exchange_warning.py`, `attachment.py`, `drop_in/checks/unused_rule.py` and
+`script/unseen_updates.py`.
 """
 
 from __future__ import annotations

@@ -33,8 +33,8 @@ from arignote.config.shares import shares_option
 from arignote.engine.batch_norm import sum_with, synchronized_class
 from arignote.engine.engine import Engine, StopFlag
 from arignote.engine.events import EventLog
+from arignote.engine.slow_workers import SpeedWatch
 from arignote.engine.state_files import weights_sha256
-from arignote.engine.unlike_workers import SpeedWatch
 from arignote.recorder.events import EVERY_SECONDS
 from arignote.replica.constants import set_aside
 from arignote.replica.gradients.weighted import WeightedSum
@@ -42,7 +42,7 @@ from arignote.replica.module_replica import ModuleReplica
 from arignote.replica.probe import Probe
 from arignote.rules.base import Rule, StepInput
 from arignote.rules.driver import Driver
-from arignote.session import alone, checks, events, optimizer_steps, schedule
+from arignote.session import checks, events, no_exchange_warning, optimizer_steps, schedule
 from arignote.session.attachment import Attachment, keep_alive_by_module, undo_keep_alive
 from arignote.session.averaging import Averaging
 from arignote.session.backward import Backward
@@ -163,7 +163,7 @@ class Session:
             self.backward.on_begin = self.begin_pass
             self.backward.on_late_sync = self._on_late_sync
         if self.rule.exchanges_gradients:
-            alone.note_exchange()
+            no_exchange_warning.note_exchange()
 
     def _follow_weights(self) -> None:
         self.weights: LocalWeights | None = None

@@ -23,8 +23,8 @@ from arignote.ssh.files.outside_roots import COUNT_SECONDS
 from arignote.ssh.folders import Folders
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.job import Job
-from arignote.ssh.question import Lack
 from arignote.ssh.remedy import Remedy
+from arignote.ssh.restart_prompt import Lack
 from arignote.ssh.worker.reports import Program
 
 _LAST_LINES = 4

@@ -44,7 +44,7 @@ from arignote.launch_common.rule_effect import check_rule_had_effect
 from arignote.launch_common.signals import stop_signals
 from arignote.launch_common.variables import about_secrets, secrets_left
 from arignote.recorder.events import OUT_VARIABLE, append_event
-from arignote.ssh import question
+from arignote.ssh import restart_prompt
 from arignote.ssh.advice import Advice
 from arignote.ssh.attempt import Attempt
 from arignote.ssh.cause import Failure
@@ -84,13 +84,13 @@ def run_over_ssh(job: Job, asked: list[int]) -> int:
             except StoppedError:
                 return 128 + asked[0]
             except ArignoteError as error:
-                if run.lack is None or asked or not question.can_ask():
+                if run.lack is None or asked or not restart_prompt.can_ask():
                     raise
                 sys.stderr.write(f"{as_last_line(str(error))}\n")
-                if not question.agrees(run.lack.question(), asked):
+                if not restart_prompt.agrees(run.lack.question(), asked):
                     return error.exit_code
             job, added = (
-                question.with_remedy(job, run.lack.remedy),
+                restart_prompt.with_remedy(job, run.lack.remedy),
                 added.followed_by(run.lack.remedy),
             )
             job.check()
@@ -111,7 +111,7 @@ class Run:
         self._folders = Folders(self._hosts, self._console, job)
         self._differences = Differences(self._hosts, job, self._folders.has_missed)
         self._advice = Advice(self._hosts, job, self._folders, self._differences)
-        self.lack: question.Lack | None = None
+        self.lack: restart_prompt.Lack | None = None
         """The missing inputs that made the run fail before its first step, if we can send them."""
         self._placed: tuple[Host, ...] = ()
         self._attempt: Attempt | None = None

@@ -30,8 +30,8 @@ from arignote.base.errors import UserError
 from arignote.config.settings import Settings
 from arignote.data import stages
 from arignote.data.base import Batch, Dataset, DictBatch, Split, as_batch, map_batch
-from arignote.data.fed import fed_dataset
 from arignote.data.loading.pool import Pool, SampleRequest, ServerProcess
+from arignote.data.worker_dataset import fed_dataset
 from arignote.models.base import Model
 from arignote.trainer.device import wants_channels_last
 

@@ -49,7 +49,7 @@ from arignote.engine.engine import Engine, StopFlag, open_rule
 from arignote.engine.events import EventLog
 from arignote.engine.logical import LogicalWorkers
 from arignote.engine.memory import MemoryStore
-from arignote.engine.unlike_workers import SpeedWatch
+from arignote.engine.slow_workers import SpeedWatch
 from arignote.exchange.exchange import Exchange
 from arignote.formats.settings import SECTION, version_of
 from arignote.models.base import Model

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 from torch_launch import run_workers
 
-from arignote.drop_in.checks import unused
+from arignote.drop_in.checks import unused_rule
 from arignote.session.record import Record
 
 SCRIPT = """
@@ -42,18 +42,18 @@ def test_the_line_comes_once_and_within_the_loop(cli, case, words):
 
 
 def test_the_line_comes_in_the_fifth_step(monkeypatch, capsys):
-    monkeypatch.setattr(unused, "of_process", Record(needs_wrapper=True, rank=0))
+    monkeypatch.setattr(unused_rule, "of_process", Record(needs_wrapper=True, rank=0))
     for step in range(1, 8):
-        unused.note_step()
+        unused_rule.note_step()
         assert ("no effect" in capsys.readouterr().err) == (step == 5)
 
 
 def test_updates_by_hand_get_a_warning_and_then_an_error(monkeypatch):
-    monkeypatch.setattr(unused, "of_process", Record())
-    monkeypatch.setattr(unused, "refuse", Mock())
+    monkeypatch.setattr(unused_rule, "of_process", Record())
+    monkeypatch.setattr(unused_rule, "refuse", Mock())
     session = Mock(record=Record(), optimizers=[], checksum=itertools.count().__next__)
     for passes in range(1, 257):
         session.record.passes = passes
-        unused.look_for_unseen_updates(session)
+        unused_rule.look_for_unseen_updates(session)
         assert session.warn.call_count == (passes >= 4)
-        assert unused.refuse.called == (passes == 256)
+        assert unused_rule.refuse.called == (passes == 256)

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from qsgd_vectors import DTYPES, bits_of, drawn, same_results
 
-from arignote.drop_in.qsgd.code import BLOCK, Exact, Rounded
+from arignote.drop_in.qsgd.codec import BLOCK, Exact, Rounded
 from arignote.drop_in.qsgd.with_numba import NumbaCode
 
 BITS = st.sampled_from([4, 8])

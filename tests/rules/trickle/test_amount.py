@@ -17,7 +17,7 @@ from arignote.rules.trickle.amount import (
     link_from,
     plan,
 )
-from arignote.rules.trickle.code import Code
+from arignote.rules.trickle.codec import Code
 
 OPEN = Amount(0, 0)
 

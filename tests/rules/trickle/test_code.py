@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from arignote.rules.trickle.code import COLUMNS, Code, Rows
+from arignote.rules.trickle.codec import COLUMNS, Code, Rows
 from arignote.rules.trickle.coefficients import PLAIN
 from arignote.rules.trickle.origins import Origins
 from arignote.rules.trickle.passes.base import Messages, Step, Vector

@@ -9,7 +9,7 @@ from functools import cache, partial
 import pytest
 
 from arignote.rules.trickle.amount import LADDER, Amount, GatherCost, choose
-from arignote.rules.trickle.code import Code
+from arignote.rules.trickle.codec import Code
 from arignote.rules.trickle.follower import Baseline, Follower, Timing, reconsider
 
 OPEN = Amount(0, 0)

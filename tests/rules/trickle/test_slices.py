@@ -20,7 +20,7 @@ from arignote.replica.torch_replica import TorchReplica
 from arignote.rules.base import StepInput
 from arignote.rules.trickle import amount
 from arignote.rules.trickle.amount import Amount, GatherCost
-from arignote.rules.trickle.code import Code
+from arignote.rules.trickle.codec import Code
 from arignote.rules.trickle.follower import Follower
 from arignote.rules.trickle.messages import HEADER_BYTES
 from arignote.rules.trickle.slices import Slices

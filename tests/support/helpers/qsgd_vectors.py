@@ -4,7 +4,7 @@ import random
 
 import torch
 
-from arignote.drop_in.qsgd.code import BLOCK, DTYPES
+from arignote.drop_in.qsgd.codec import BLOCK, DTYPES
 
 __all__ = ["DTYPES", "bits_of", "drawn", "same_results"]
 

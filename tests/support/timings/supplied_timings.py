@@ -177,7 +177,7 @@ SUPPLIERS = {
     "arignote.rules.trickle.cost": _pass_of_trickle,
     "arignote.drop_in.zero.switch": _copies_of_deepspeed,
     "arignote.engine.slow_link": _waits_for_the_link,
-    "arignote.engine.unlike_workers": _speeds_of_workers,
+    "arignote.engine.slow_workers": _speeds_of_workers,
     "arignote.drop_in.tracking.collectives": _collectives_of_a_script,
 }
 """Maps each module that measures time to the function that patches it after import."""

@@ -12,7 +12,7 @@ from qsgd_vectors import DTYPES, drawn, same_results
 from triton.backends.compiler import GPUTarget
 
 from arignote.drop_in.qsgd import fastest, with_triton
-from arignote.drop_in.qsgd.code import Rounded
+from arignote.drop_in.qsgd.codec import Rounded
 from arignote.drop_in.qsgd.with_numba import NumbaCode
 from arignote.drop_in.qsgd.with_triton import TritonCode
 

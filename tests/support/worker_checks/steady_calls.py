@@ -17,7 +17,7 @@ from torch import nn
 
 import arignote
 from arignote.drop_in.checks import journal
-from arignote.engine import unlike_workers
+from arignote.engine import slow_workers
 from arignote.session import overwrites
 
 SOURCE = str(Path(arignote.__file__).parent)
@@ -32,7 +32,7 @@ OPTIMIZERS = {
 }
 # Neither a slow machine nor a fast one must add calls.
 journal._SECONDS_APART = math.inf
-unlike_workers._LEAST_SECONDS = 0
+slow_workers._LEAST_SECONDS = 0
 
 
 class Model(nn.Module):

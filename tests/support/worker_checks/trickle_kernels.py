@@ -20,7 +20,7 @@ from drawn_steps import drawn_steps
 from triton.backends.compiler import GPUTarget
 from triton.runtime.interpreter import InterpreterBuilder
 
-from arignote.rules.trickle.code import Code, Rows
+from arignote.rules.trickle.codec import Code, Rows
 from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origins, Terms
 from arignote.rules.trickle.passes import kernels, with_triton

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from arignote.cli import main
-from arignote.drop_in.qsgd.code import Rounded
+from arignote.drop_in.qsgd.codec import Rounded
 from arignote.launch.host_facts import find_c_compiler
 from arignote.rules.trickle.passes.with_torch import TorchPass
 from arignote.tools.doctor import auto_trial, checks, kernels, launching, over_ssh, self_test

@@ -14,7 +14,7 @@ from arignote.config.registry import RULES
 from arignote.config.rule_spec import RuleSpec
 from arignote.exchange.routes import asa
 from arignote.exchange.servers import remote as remote_server
-from arignote.rules.trickle.code import Code
+from arignote.rules.trickle.codec import Code
 from arignote.rules.trickle.messages import HEADER_BYTES
 from arignote.tools.bench.costs import variation
 from arignote.tools.predict import formulas

@@ -25,7 +25,7 @@ from arignote.compat.torch_backend.dispatch import collective
 from arignote.compat.torch_backend.members import Members
 from arignote.compat.torch_backend.reduction import combine
 from arignote.compat.torch_backend.work import Completed, Transfer
-from arignote.session.alone import note_exchange
+from arignote.session.no_exchange_warning import note_exchange
 
 
 @backend.with_private_names

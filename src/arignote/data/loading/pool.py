@@ -34,11 +34,11 @@ from arignote.config.data_spec import parse_data_spec
 from arignote.config.registry import DATA
 from arignote.config.settings import Settings
 from arignote.data.base import Arrays, Batch, Dataset, Split
-from arignote.data.fed import fed_dataset
 from arignote.data.images import ImageDataset
 from arignote.data.loading.server import ArrayType, batch_arrays, batch_bytes
 from arignote.data.sharding import Indices, worker_slice
 from arignote.data.stages import STAGES
+from arignote.data.worker_dataset import fed_dataset
 
 _MAX_DEFAULT_LOADERS = 4
 _MAX_DEATHS = 3

@@ -35,8 +35,8 @@ from arignote.config.registry import DATA
 from arignote.config.settings import Settings
 from arignote.data import images
 from arignote.data.base import ArrayDataset, Arrays, Dataset, data_of
-from arignote.data.fed import fed_dataset
 from arignote.data.stages import stage, take_seconds
+from arignote.data.worker_dataset import fed_dataset
 
 ArrayType: TypeAlias = Sequence[Any]
 """The dtype and shape of an array, without the first axis: `["float32", [3, 224, 224]]`."""

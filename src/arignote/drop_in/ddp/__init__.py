@@ -31,12 +31,12 @@ from arignote.base.rule_names import EXCHANGE_VARIABLE, RULE_VARIABLE, is_qsgd
 from arignote.comm.connect_mode import is_forwarding_asked, keep_on_loopback
 from arignote.comm.master_port import store_patch
 from arignote.drop_in import precompile
-from arignote.drop_in.checks import same_batches, unused
+from arignote.drop_in.checks import same_batches, unused_rule
 from arignote.drop_in.ddp import lightning_sigterm, patches, with_qsgd
 from arignote.drop_in.frameworks import accelerate, lightning, resuming, ultralytics
 from arignote.drop_in.groups import isolated_hosts, own_address, process_group
 from arignote.drop_in.unsupported import has_our_launcher, refuse_fsdp1, rule_option, stop
-from arignote.session.alone import at_normal_exit
+from arignote.session.no_exchange_warning import at_normal_exit
 from arignote.session.record import of_process
 
 
@@ -67,7 +67,7 @@ def install() -> None:
     accelerate.prepare()
     lightning_sigterm.prepare()
     of_process.needs_wrapper = True
-    at_normal_exit(unused.at_exit)
+    at_normal_exit(unused_rule.at_exit)
     same_batches.watch_wrappers()
     patches.watch_waits()
     if is_qsgd(os.environ.get(RULE_VARIABLE)):
@@ -90,4 +90,4 @@ def _on_new_child(parent: torch.nn.Module, name: str, child: Any) -> None:
                 "uneven batch shares only work with a synchronization rule. Add "
                 f"{rule_option('auto')} to use them with a DDP script."
             )
-        unused.mention_rules(child)
+        unused_rule.mention_rules(child)

@@ -13,7 +13,7 @@ import torch
 from arignote.base.internals.reducer import common_parameters
 from arignote.base.log import logger
 from arignote.comm.notes import Notes, Topic
-from arignote.drop_in.checks import unused
+from arignote.drop_in.checks import unused_rule
 from arignote.drop_in.checks.desync import Progress
 from arignote.drop_in.checks.sharded_optimizers import DividedUpdates
 from arignote.drop_in.checks.weight_check import WeightCheck, mail
@@ -143,7 +143,7 @@ class Steps(EntryPoint):
             for steps in self.optimizers.adopt_masters():
                 self._make_missed_steps(steps)
         if self._pass.end() and self.number >= 0:
-            unused.look_for_unseen_updates(session)
+            unused_rule.look_for_unseen_updates(session)
         self.optimizers.before_forward()
         if session.module.training:
             rows = _rows_of(inputs)
@@ -238,7 +238,7 @@ class Steps(EntryPoint):
             step.all_samples = self._rows * len(self.session.comm.peers)
         self._rows = 0
         if record.passes and not of_process.is_taken_over:
-            unused.note_training()
+            unused_rule.note_training()
         record.most_passes = max(record.most_passes, record.passes)
         record.passes = 0
         self._after_own_step()
@@ -268,7 +268,7 @@ class Steps(EntryPoint):
         of_process.passes += 1
         trains = session.optimizers or not session.rule.exchanges_weights
         if trains and not of_process.is_taken_over:
-            unused.note_training()
+            unused_rule.note_training()
         if self._progress is not None:
             self._progress.on_pass(self.number)
         if self._frozen is not None:

@@ -23,7 +23,7 @@ from arignote.base.internals import reducer
 from arignote.base.internals.ddp import patch_of_optimizers
 from arignote.base.internals.reducer import CommHook, Wrapper
 from arignote.comm.waiting import say
-from arignote.drop_in.checks import stalls, unused
+from arignote.drop_in.checks import stalls, unused_rule
 from arignote.drop_in.checks.own_exchange import own_exchange
 from arignote.drop_in.ddp import patches
 from arignote.drop_in.qsgd.choice import Choice
@@ -132,11 +132,11 @@ class _Qsgd:
         self._first_step = self._first_step or time.monotonic()
         may_wrap_later = of_process.rank is not None and not of_process.has_wrapper
         if not may_wrap_later or time.monotonic() > self._first_step + _SECONDS_WITHOUT_WRAPPER:
-            unused.note_step()
+            unused_rule.note_step()
 
     def _note_use(self) -> None:
         self._watch.remove()
-        unused.note_training()
+        unused_rule.note_training()
 
 
 @internals.not_compiled

@@ -17,7 +17,7 @@ from torch.distributed.tensor import DTensor
 
 from arignote.base.internals import dtensor, spmd, works
 from arignote.base.internals import fsdp as internals
-from arignote.drop_in.fsdp import answers, hosts
+from arignote.drop_in.fsdp import hosts, store_agreement
 from arignote.drop_in.fsdp.resharding import placements_for
 from arignote.drop_in.tracking import collectives
 
@@ -125,7 +125,7 @@ def _mention_dimensions(call: str, dimension: int) -> None:
     if _has_said:
         return
     _has_said = True
-    answers.say(
+    store_agreement.say(
         "dimensions",
         f"{collectives.place_of(call)} does not specify a mesh dimension, so it refers to the "
         "workers on this host. Unlike in Arignote 0.5.0, parameters stay on your 2D (hosts x "

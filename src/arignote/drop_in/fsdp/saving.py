@@ -1,7 +1,7 @@
 """Stop a script from saving weights that it built by concatenating the shards of all workers.
 
 Every host holds all shards, so such a tensor contains each row once per host. We check the shapes
-of the saved tensors, and only if the script has accessed shards directly (`own_use.py`).
+of the saved tensors, and only if the script has accessed shards directly (`shard_access.py`).
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ from arignote.comm.rendezvous import dist
 from arignote.drop_in.ddp import patches
 from arignote.drop_in.frameworks import trainer
 from arignote.drop_in.fsdp import (
+    dtensor_from_local,
     generation,
     hosts,
     loading,
@@ -26,11 +27,10 @@ from arignote.drop_in.fsdp import (
     steps,
     training,
     with_qsgd,
-    wrapping,
 )
 from arignote.drop_in.fsdp.meshes import Layout, shard_on_host
-from arignote.drop_in.fsdp.own_use import own_use
 from arignote.drop_in.fsdp.refusals import obstacle_to
+from arignote.drop_in.fsdp.shard_access import own_use
 from arignote.drop_in.speedup.progress import record_steps
 from arignote.drop_in.tracking.workers import ranks_by_host
 from arignote.drop_in.unsupported import rule_option, sharding
@@ -73,7 +73,7 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
     unit = model.add(modules, qsgd, is_hybrid=layout.is_hybrid)
     if not is_kept:
         own_use.watch()
-        wrapping.follow(shard.parameter() for shard in unit.shards)
+        dtensor_from_local.follow(shard.parameter() for shard in unit.shards)
     # NCCL's average over a single worker may lose gradients in torch 2.8 (pytorch#144045).
     if (own.device_type == "cpu" and _average_is_sum(dist.group.WORLD)) or own.size() == 1:
         for sharded in filter(model.unit_of, modules):
@@ -127,7 +127,7 @@ def _patch_torch() -> None:
     model.install()
     resharding.install()
     training.install()
-    wrapping.install()
+    dtensor_from_local.install()
 
 
 def _note_cost(shards: int, asked: int) -> None:

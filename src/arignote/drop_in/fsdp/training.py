@@ -18,11 +18,11 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from arignote.base import internals, wording
 from arignote.base.internals import fsdp as internals_fsdp
-from arignote.drop_in.checks import same_batches, unused
+from arignote.drop_in.checks import same_batches, unused_rule
 from arignote.drop_in.fsdp import first_use, hosts, with_qsgd
 from arignote.drop_in.fsdp.loads import loads
 from arignote.drop_in.fsdp.model import Model, models, unit_of
-from arignote.drop_in.fsdp.own_use import own_use
+from arignote.drop_in.fsdp.shard_access import own_use
 from arignote.drop_in.fsdp.steps import ShardedSteps, hosts_differ
 from arignote.drop_in.fsdp.traffic import traffic
 from arignote.drop_in.tracking import optimizers
@@ -148,7 +148,7 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
                 "FSDP with optimizer steps inside the backward pass",
                 f"Use {equal_weights_rule()} instead.",
             )
-        unused.note_training()
+        unused_rule.note_training()
         return
     # The script may have announced a further pass, and has not made it.
     unfinished = [model for model in models if model.reduced]

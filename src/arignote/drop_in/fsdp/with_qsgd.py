@@ -23,7 +23,7 @@ from arignote.base import internals, rule_names
 from arignote.base.internals.fsdp import Reduction, has_gradient_hooks
 from arignote.comm.rendezvous import dist
 from arignote.drop_in.auto import handover, trial
-from arignote.drop_in.checks import stalls, unused
+from arignote.drop_in.checks import stalls, unused_rule
 from arignote.drop_in.ddp import patches
 from arignote.drop_in.driver import given_bits
 from arignote.drop_in.frameworks import trainer
@@ -117,7 +117,7 @@ class Qsgd:
         self._has_begun = True
         self.link.report.name = name
         self._meter.batch_counter.start()
-        unused.note_training()
+        unused_rule.note_training()
         trained = [shard for shard in shards if shard.parameter().requires_grad]
         for shard in trained:
             shard.refuse_subclass()

@@ -10,7 +10,7 @@ PyTorch's own reducer, so scripts keep DDP's semantics.
     route.py      the messages of one piece of a bucket, within a host and between the hosts
     over_gloo.py  point-to-point messages between hosts, for CPUs with gloo
     pipeline.py   when each message starts, and why that order is safe
-    code.py       the reference codec; fastest.py selects a Numba or Triton version
+    codec.py       the reference codec; fastest.py selects a Numba or Triton version
     step.py       how much of the step time the network causes
     choice.py     selection of the bit width, from the timings of timer.py
     decision.py   whether `auto` gains by switching to `trickle`

@@ -10,7 +10,7 @@ import torch
 from arignote.base import accelerator
 from arignote.base.env_vars import NO_COMPILER_VARIABLE
 from arignote.base.log import logger
-from arignote.drop_in.qsgd.code import BLOCK, DTYPES, Code, Exact, Rounded
+from arignote.drop_in.qsgd.codec import BLOCK, DTYPES, Code, Exact, Rounded
 from arignote.drop_in.qsgd.with_numba import NumbaCode
 
 

@@ -9,7 +9,7 @@ from torch import Tensor
 from arignote.base import wording
 from arignote.comm.waiting import say
 from arignote.drop_in.qsgd.choice import Choice
-from arignote.drop_in.qsgd.code import BLOCK
+from arignote.drop_in.qsgd.codec import BLOCK
 from arignote.drop_in.qsgd.fastest import code_for
 
 

@@ -25,7 +25,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from arignote.drop_in.qsgd import over_gloo
-from arignote.drop_in.qsgd.code import BLOCK, Code, Exact
+from arignote.drop_in.qsgd.codec import BLOCK, Code, Exact
 
 
 class Pause(Enum):

@@ -6,7 +6,7 @@ import torch
 import xxhash
 from torch import Tensor
 
-from arignote.drop_in.qsgd.code import Exact
+from arignote.drop_in.qsgd.codec import Exact
 from arignote.drop_in.qsgd.fastest import code_for
 from arignote.drop_in.qsgd.pipeline import Pipeline
 from arignote.drop_in.qsgd.route import Route

@@ -15,7 +15,7 @@ from torch import Tensor
 from arignote.base import accelerator
 from arignote.base.file_traffic import FileTraffic
 from arignote.drop_in.qsgd.choice import STEADY_PASSES, TRIAL_PASSES
-from arignote.drop_in.qsgd.code import Code
+from arignote.drop_in.qsgd.codec import Code
 from arignote.drop_in.qsgd.step import Timing
 from arignote.recorder.phases import Clock, HostClock
 

@@ -1,4 +1,4 @@
-"""A Numba implementation of the gradient codec in `code.py`, for CPUs."""
+"""A Numba implementation of the gradient codec in `codec.py`, for CPUs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torch import Tensor
 
 from arignote.base import precompile
 from arignote.base.jit import Floats, jit, magnitude
-from arignote.drop_in.qsgd.code import (
+from arignote.drop_in.qsgd.codec import (
     BLOCK,
     INFINITY,
     LARGEST_SCALE,

@@ -1,4 +1,4 @@
-"""A Triton implementation of the gradient codec in `code.py`, for GPUs."""
+"""A Triton implementation of the gradient codec in `codec.py`, for GPUs."""
 
 # mypy: disable-error-code="no-untyped-def, no-untyped-call, untyped-decorator"
 from __future__ import annotations
@@ -10,23 +10,23 @@ import triton.language as tl
 from torch import Tensor
 
 from arignote.base import accelerator
-from arignote.drop_in.qsgd import code
+from arignote.drop_in.qsgd import codec
 
 OPTIONS = {"enable_fp_fusion": False}
 """Fused multiply-adds would make the results differ from the CPU codec's."""
 _ROWS = tl.constexpr(16)
 """The number of blocks that one Triton program codes."""
-_BLOCK = tl.constexpr(code.BLOCK)
-_HALF = tl.constexpr(code.BLOCK // 2)
-_SCALE_BYTES = tl.constexpr(code.SCALE_BYTES)
-_LEAST_SCALE = tl.constexpr(code.LEAST_SCALE)
-_LARGEST_SCALE = tl.constexpr(code.LARGEST_SCALE)
-_NAN_SCALE = tl.constexpr(code.NAN_SCALE)
-_INFINITY = tl.constexpr(code.INFINITY)
-_MIXER_0, _MIXER_1, _MIXER_2 = map(tl.constexpr, code.MIXERS)
+_BLOCK = tl.constexpr(codec.BLOCK)
+_HALF = tl.constexpr(codec.BLOCK // 2)
+_SCALE_BYTES = tl.constexpr(codec.SCALE_BYTES)
+_LEAST_SCALE = tl.constexpr(codec.LEAST_SCALE)
+_LARGEST_SCALE = tl.constexpr(codec.LARGEST_SCALE)
+_NAN_SCALE = tl.constexpr(codec.NAN_SCALE)
+_INFINITY = tl.constexpr(codec.INFINITY)
+_MIXER_0, _MIXER_1, _MIXER_2 = map(tl.constexpr, codec.MIXERS)
 
 
-class TritonCode(code.Rounded):
+class TritonCode(codec.Rounded):
     """A gradient quantization codec for GPU tensors, whose kernels run on the current stream.
 
     The kernels only know float32, so torch converts gradients of other dtypes.

@@ -13,7 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from arignote.base import internals
 from arignote.base.internals.ddp import patch_of_optimizers
 from arignote.base.internals.fsdp import is_creating_state
-from arignote.drop_in.checks import unused
+from arignote.drop_in.checks import unused_rule
 from arignote.drop_in.checks.own_exchange import own_exchange
 from arignote.drop_in.frameworks import trainer
 from arignote.drop_in.unsupported import (
@@ -89,9 +89,9 @@ def _before_step(optimizer: Optimizer, *_: object) -> None:
             for group in optimizer.param_groups
             for parameter in group["params"]
         ):
-            unused.note_training()  # On one host, FSDP has no session that would say so.
+            unused_rule.note_training()  # On one host, FSDP has no session that would say so.
     if not of_process.is_taken_over:
         own_exchange.before_step(optimizer)
-    unused.note_step()
+    unused_rule.note_step()
     for steps in open_steps():
         steps.optimizers.note_step_of(optimizer)

@@ -19,10 +19,10 @@ import torch.distributed as dist
 from arignote.base import failure, rule_names
 from arignote.base.internals import deepspeed
 from arignote.comm.waiting import say
-from arignote.drop_in.checks import unused
+from arignote.drop_in.checks import unused_rule
 from arignote.drop_in.tracking import collectives
 from arignote.drop_in.unsupported import Obstacle, has_our_launcher, refuse, rule_option, stop
-from arignote.drop_in.zero import hosts, known, weights
+from arignote.drop_in.zero import compatibility, hosts, weights
 from arignote.drop_in.zero.masters import unsupported_feature
 from arignote.drop_in.zero.mean import Mean
 from arignote.session.process import process
@@ -58,7 +58,7 @@ def begin_init(original: Callable[..., None], /, *arguments: Any, **options: Any
     given = deepspeed.arguments_of(original, *arguments, **options)
     if _rule_applies(may_train=True) and given.get("enabled", True) and all(_building):
         deepspeed.create_default_group()
-        if hosts.are_several() and not (known.of_run() or known.of_init(given)):
+        if hosts.are_several() and not (compatibility.of_run() or compatibility.of_init(given)):
             _prepare(has_zero=True)
             return original(**given | {"data_parallel_group": hosts.grid().host})
     return original(*arguments, **options)
@@ -78,7 +78,7 @@ def build(original: Callable[..., None], engine: Any, /, *arguments: Any, **opti
     if is_served:
         _prepare(has_zero=given["config_class"].zero_enabled)
         _forget_replaced(given["model"])
-        _warn_about(*known.untested_keys(deepspeed.settings_of(given["config_class"])))
+        _warn_about(*compatibility.untested_keys(deepspeed.settings_of(given["config_class"])))
     is_within = is_served and hosts.grid().peers is not None
     with _built(is_within=is_within):
         original(engine, *arguments, **options)
@@ -98,7 +98,7 @@ def train(original: Callable[..., Any], engine: Any, /, *arguments: Any, **optio
     if engine in _obstacles:
         refuse(*_obstacles[engine])
     if not (of_process.is_taken_over or hosts.are_several()):
-        unused.note_training()
+        unused_rule.note_training()
         if not of_process.rank:
             say("the rule has no effect because all DeepSpeed workers are on the same host")
     return original(engine, *arguments, **options)
@@ -113,7 +113,7 @@ def _obstacle_of(given: dict[str, Any]) -> Obstacle | None:
         return Obstacle("DeepSpeed", advice)
     if not hosts.are_several():
         return None
-    feature = known.of_run() or known.of_engine(given)
+    feature = compatibility.of_run() or compatibility.of_engine(given)
     groups = {*map(deepspeed.group_of, given["model"].parameters())} - {None}
     if not (feature or all(map(hosts.is_of_host, groups))):
         feature = "zero.Init with a custom process group, ZeRO++ or NVMe offload"
@@ -160,14 +160,14 @@ def _warn_about(*keys: str) -> None:
         say(
             f"your DeepSpeed config has keys that Arignote does not recognize: "
             f"{', '.join(map(str, keys))}. DeepSpeed {deepspeed.version()} is newer than the last "
-            f"tested version ({known.NEWEST_TESTED}), so these keys may enable features that do "
-            f"not work correctly with {rule_option()}. In that case, run the script without "
-            f"{rule_option()}."
+            f"tested version ({compatibility.NEWEST_TESTED}), so these keys may enable features "
+            f"that do not work correctly with {rule_option()}. In that case, run the script "
+            f"without {rule_option()}."
         )
 
 
 def _serve(engine: Any) -> None:
-    feature = known.of_optimizer(type(engine.basic_optimizer).__name__)
+    feature = compatibility.of_optimizer(type(engine.basic_optimizer).__name__)
     if name := deepspeed.unknown_optimizer(engine, hosts.grid().host):
         feature = feature or f"DeepSpeed {deepspeed.version()} with {name}"
     if feature:

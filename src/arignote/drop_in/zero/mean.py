@@ -15,7 +15,7 @@ from arignote.base import internals, rule_names, wording
 from arignote.base.internals import deepspeed
 from arignote.comm.waiting import say
 from arignote.drop_in.auto import trial
-from arignote.drop_in.checks import stalls, unused
+from arignote.drop_in.checks import stalls, unused_rule
 from arignote.drop_in.driver import Driver, given_bits, minimum_over
 from arignote.drop_in.qsgd.choice import Choice
 from arignote.drop_in.qsgd.route import Route
@@ -190,7 +190,7 @@ class Mean:
 
     def _begin(self) -> None:
         self._has_begun = True
-        unused.note_training()
+        unused_rule.note_training()
         meter().batch_counter.start()
         grid, device, workers = hosts.grid(), self._device, process().groups.workers
         hosts.trained_engines.add(self._reference())

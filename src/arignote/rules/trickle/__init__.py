@@ -14,7 +14,7 @@ With means over the workers j, the rule then computes
     z    the common (global) weights, bitwise identical on all workers
     u_i  the residual of the error feedback; it is not stored, because x_i and z give it
     w    the rate of weight decay, for each tensor (`weight_decay.py`); z uses the workers' mean
-    Q    top-1 of every G elements, quantized (`code.py`)             options.one_in
+    Q    top-1 of every G elements, quantized (`codec.py`)             options.one_in
     D    the steps that a message is in flight (`amount.py`)          options.delay
     r    mean_j |d_j|^2 / |mean_j d_j|^2: 1 if the n steps are equal, and at most n
     g    that ratio before Adam's momentum: (m + n (r - 1)) / (m + r - 1), m = (1 - b)^(1/U) (n - r)
@@ -87,7 +87,7 @@ from arignote.rules.periodic import Lockstep
 from arignote.rules.slots import Slots
 from arignote.rules.trickle import loads, skips, step, stored_messages
 from arignote.rules.trickle.amount import Amount, GatherCost
-from arignote.rules.trickle.code import MOST_HEIGHT
+from arignote.rules.trickle.codec import MOST_HEIGHT
 from arignote.rules.trickle.shared_link import SharedLink
 from arignote.rules.trickle.state import State
 from arignote.rules.trickle.transport import Transport

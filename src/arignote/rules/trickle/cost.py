@@ -14,7 +14,7 @@ from torch import Tensor
 
 from arignote.base import accelerator, limits
 from arignote.rules.trickle.amount import DENSE
-from arignote.rules.trickle.code import Code, Rows
+from arignote.rules.trickle.codec import Code, Rows
 from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origins, Terms
 from arignote.rules.trickle.passes import windows

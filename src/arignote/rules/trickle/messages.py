@@ -1,6 +1,6 @@
 """The layout of the messages of `trickle`, in the rows of a ring buffer.
 
-A message consists of a header with control flags, the encoded update (`code.py`), and a tail with
+A message consists of a header with control flags, the encoded update (`codec.py`), and a tail with
 each tensor's weight decay rate and samples of the update (`coefficients.py`). While compression
 adapts to the network, the sender's timings precede the header (`follower.py`).
 
@@ -15,7 +15,7 @@ import numpy as np
 
 from arignote.base.lazy import torch
 from arignote.comm.gathers import Gather, Plan
-from arignote.rules.trickle.code import divide_up
+from arignote.rules.trickle.codec import divide_up
 
 HEADER_BYTES = 4
 """A byte for each of `Flags`, and one that aligns what follows."""

@@ -23,7 +23,7 @@ import numpy.typing as npt
 from arignote.base.accelerator import SideStream
 from arignote.base.jit import Floats, jit
 from arignote.base.lazy import torch
-from arignote.rules.trickle.code import COLUMNS, Code, Shape, _add, _encode_block
+from arignote.rules.trickle.codec import COLUMNS, Code, Shape, _add, _encode_block
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator

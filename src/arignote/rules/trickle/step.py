@@ -21,7 +21,7 @@ from arignote.base.log import session_logger
 from arignote.recorder.phases import Clock
 from arignote.rules.base import Rule, StepInput, StepResult
 from arignote.rules.trickle import changes, loads, skips, trial
-from arignote.rules.trickle.code import COLUMNS
+from arignote.rules.trickle.codec import COLUMNS
 from arignote.rules.trickle.coefficients import (
     PLAIN,
     Coefficients,

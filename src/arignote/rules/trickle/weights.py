@@ -18,7 +18,7 @@ from arignote.rules import replaced
 from arignote.rules.replaced import Part
 from arignote.rules.trickle import placement, samples
 from arignote.rules.trickle.amount import Amount
-from arignote.rules.trickle.code import Code, Rows
+from arignote.rules.trickle.codec import Code, Rows
 from arignote.rules.trickle.coefficients import Coefficients, sampled_elements
 from arignote.rules.trickle.layouts import Layouts
 from arignote.rules.trickle.messages import HEADER_BYTES, TIMING_BYTES, AllGather, Tail

@@ -66,7 +66,8 @@ class Change(NamedTuple):
     is_unannounced: bool = False
     """Whether this is a deletion in a mirror that may not come from the run; see `deletions.py`."""
     is_deferred: bool = False
-    """Whether the file is lazy only because it seems unrelated to the run; see `unknown.py`."""
+    """Whether the file is lazy only because it seems unrelated to the run; see
+    `non_worker_files.py`."""
     may_be_append: bool = False
     """Whether a shell or a native library opened the file, so that we do not know the mode."""
 

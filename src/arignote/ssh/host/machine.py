@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from arignote.ssh import facts
-from arignote.ssh.host.usual_names import UsualNames
+from arignote.ssh.host.copy_symlinks import UsualNames
 from arignote.ssh.protocol.agent import Facts, Host
 from arignote.ssh.python import triton_module
 

@@ -21,7 +21,7 @@ A *version* is a closed file, symlink or directory. The *head* is the version th
 have at a path. A version that is not the head is backed up to `.arignote/aside`.
 
 A mirror is only a cache, so its deletions are checked before they are applied (`deletions.py`).
-Files that unrelated local programs write must not stall the run (`unknown.py`).
+Files that unrelated local programs write must not stall the run (`non_worker_files.py`).
 
 Open files are the exception. `logs.py` appends new lines in place, and a barrier takes snapshots of
 memory-mapped files and of text files that end with a complete line.

@@ -22,9 +22,9 @@ from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, Move, Problem
 from arignote.ssh.disk.listing import ancestors, is_plain, parent_of
 from arignote.ssh.disk.privacy import may_be_secret
 from arignote.ssh.sync.endpoint import Endpoint
+from arignote.ssh.sync.non_worker_files import TOO_MUCH, UnknownFiles
 from arignote.ssh.sync.notices import Notices, about_sensitive
 from arignote.ssh.sync.reconcile import Outcome, decide, decide_excluded, precedes
-from arignote.ssh.sync.unknown import TOO_MUCH, UnknownFiles
 
 _REMEMBERED_SECONDS = 30.0
 """Extra time to remember renames and deletions, since a host may notice a write this late."""

@@ -20,7 +20,7 @@ from arignote.ssh.files.pieces import Carrier
 from arignote.ssh.protocol.disk import Disk, Offer
 from arignote.ssh.rpc.interfaces import text_of
 from arignote.ssh.sync.broker import Broker, Task
-from arignote.ssh.sync.unknown import is_unknown
+from arignote.ssh.sync.non_worker_files import is_unknown
 
 _SMALL_BYTES = 1 << 16
 """Up to this size, sending the data is faster than asking whether the target already has it."""

@@ -13,8 +13,8 @@ from arignote.ssh.disk.lazy import LARGE_BYTES
 from arignote.ssh.disk.listing import is_console_output, is_of_each_host
 from arignote.ssh.sync.broker import Broker, Task
 from arignote.ssh.sync.logs import Logs
+from arignote.ssh.sync.non_worker_files import REWRITTEN, is_unknown
 from arignote.ssh.sync.notices import Notices
-from arignote.ssh.sync.unknown import REWRITTEN, is_unknown
 
 LONG_SECONDS = 5.0
 """A message is printed if a wait takes longer than this."""

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from arignote.base import accelerator
-from arignote.drop_in.qsgd.code import BLOCK, Code, Rounded
+from arignote.drop_in.qsgd.codec import BLOCK, Code, Rounded
 from arignote.rules.trickle.passes import check
 from arignote.rules.trickle.passes.base import Pass, Vector
 from arignote.rules.trickle.passes.fastest import reduce_with_triton

@@ -49,7 +49,7 @@ def use_by_others():
     """Check for one warning when only nonzero ranks call `to_local`. This case must run first."""
     weight = build("bsp")[0].weight
     if RANK:
-        with patch("arignote.drop_in.fsdp.answers._LINE_SECONDS", 0.1):
+        with patch("arignote.drop_in.fsdp.store_agreement._LINE_SECONDS", 0.1):
             weight.to_local()
     assert sum("hosts holds a full set" in line for some in _of_all(lines) for line in some) == 1
 
@@ -119,7 +119,7 @@ def few_rows():
         cut = distribute_tensor(expected[name], mesh, [Shard(0)], src_data_rank=None).to_local()
         layout = {"shape": one.shape, "stride": one.stride()}
         if RANK == 0:
-            with patch("arignote.drop_in.fsdp.wrapping._ANSWER_SECONDS", 0.1):
+            with patch("arignote.drop_in.fsdp.dtensor_from_local._ANSWER_SECONDS", 0.1):
                 assert DTensor.from_local(cut, mesh, [Shard(0)], **layout).device_mesh == mesh
         for wrapped in (
             DTensor.from_local(own, mesh, [Shard(0)], **layout),

@@ -12,7 +12,7 @@ from torch.distributed._composable.fsdp import fully_shard
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from arignote.base.internals.dtensor import mesh_of as mesh_of_tensor
-from arignote.drop_in.fsdp.own_use import own_use
+from arignote.drop_in.fsdp.shard_access import own_use
 from arignote.drop_in.tracking.workers import ranks_by_host
 from arignote.drop_in.unsupported import sharding
 

@@ -8,7 +8,7 @@ import pytest
 from loops import config_for, engine_for, network, run_steps
 
 from arignote.base.errors import UserError
-from arignote.drop_in.zero import known
+from arignote.drop_in.zero import compatibility
 
 looked_up = set()
 
@@ -36,13 +36,13 @@ def every_key_that_deepspeed_reads_is_listed():
     for stage in (0, 2, 3):
         run_steps(engine_for(network(), RecordingConfig(config_for(stage))), 1)
     assert {"optimizer", "tensor_parallel", "data_efficiency"} <= looked_up, looked_up
-    unlisted = sorted(key for key in looked_up if not known.is_listed(key))
-    assert not unlisted, f"add these keys to a list in drop_in/zero/known.py: {unlisted}"
+    unlisted = sorted(key for key in looked_up if not compatibility.is_listed(key))
+    assert not unlisted, f"add these keys to a list in drop_in/zero/compatibility.py: {unlisted}"
     return {}
 
 
 def ignored_keys_are_accepted():
-    with patch.object(deepspeed, "__version__", known.NEWEST_TESTED):
+    with patch.object(deepspeed, "__version__", compatibility.NEWEST_TESTED):
         train_with(offload_optimizer={"device": "cpu"}, stage=3, vocabulary_size=64)
     return {}
 

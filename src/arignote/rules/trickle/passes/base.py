@@ -8,7 +8,7 @@ symbols of `rules/trickle/__init__.py`, it computes for each element:
     u         = origin + lower bits - z - own messages in flight
     change    = (s - 1) d - clip(k u, -4 |d|, 4 |d|)
     unsent    = u + d + change
-    message   = Q(unsent + clip(l s d, -2 |unsent|, 2 |unsent|))                (`code.py`)
+    message   = Q(unsent + clip(l s d, -2 |unsent|, 2 |unsent|))                (`codec.py`)
     z        <- z + the mean of the messages that have arrived
     x        <- x + change + that mean - this worker's message in it
 
@@ -33,7 +33,7 @@ import torch
 from torch import Tensor
 
 from arignote.base import accelerator
-from arignote.rules.trickle.code import Code, Rows
+from arignote.rules.trickle.codec import Code, Rows
 from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origins
 from arignote.rules.trickle.passes.windows import Windows

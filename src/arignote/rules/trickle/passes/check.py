@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from arignote.comm.serial import SerialCommunicator
-from arignote.rules.trickle.code import Code, Rows
+from arignote.rules.trickle.codec import Code, Rows
 from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origins, Terms
 from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector

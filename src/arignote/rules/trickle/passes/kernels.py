@@ -13,7 +13,7 @@ from typing import Any
 import triton
 import triton.language as tl
 
-from arignote.rules.trickle import code
+from arignote.rules.trickle import codec
 from arignote.rules.trickle.passes import base, tables
 
 # A kernel can only read globals of this type.
@@ -21,9 +21,9 @@ PROBES = tl.constexpr(256)
 """The samples that one program reads."""
 _ROWS = tl.constexpr(16)
 """The number of rows in a *tile*, the part of a block that a program holds in registers."""
-_COLUMNS = tl.constexpr(code.COLUMNS)
-_MOST_HEIGHT = tl.constexpr(code.MOST_HEIGHT)
-_ROUNDING_MARGIN = tl.constexpr(code._ROUNDING_MARGIN)
+_COLUMNS = tl.constexpr(codec.COLUMNS)
+_MOST_HEIGHT = tl.constexpr(codec.MOST_HEIGHT)
+_ROUNDING_MARGIN = tl.constexpr(codec._ROUNDING_MARGIN)
 _AHEAD_LIMIT = tl.constexpr(base.AHEAD_LIMIT)
 _DECAY_LIMIT = tl.constexpr(base.DECAY_LIMIT)
 _INFINITY_BITS = tl.constexpr(0x7F800000)

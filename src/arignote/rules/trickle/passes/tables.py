@@ -12,7 +12,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from arignote.rules.trickle.code import COLUMNS, Code, divide_up
+from arignote.rules.trickle.codec import COLUMNS, Code, divide_up
 from arignote.rules.trickle.passes.base import Step, Vector
 
 Table = npt.NDArray[np.int64]

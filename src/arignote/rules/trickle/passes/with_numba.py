@@ -17,7 +17,7 @@ from torch import Tensor
 
 from arignote.base import precompile
 from arignote.base.jit import Floats, jit
-from arignote.rules.trickle.code import COLUMNS, Code, Shape, _add, _encode_block
+from arignote.rules.trickle.codec import COLUMNS, Code, Shape, _add, _encode_block
 from arignote.rules.trickle.passes import check, tables
 from arignote.rules.trickle.passes.base import (
     AHEAD_LIMIT,

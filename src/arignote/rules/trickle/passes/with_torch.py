@@ -17,7 +17,7 @@ from torch import Tensor
 
 from arignote.base import accelerator, internals
 from arignote.replica.base import overwrite
-from arignote.rules.trickle.code import COLUMNS, Code, divide_up
+from arignote.rules.trickle.codec import COLUMNS, Code, divide_up
 from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origins, Terms
 from arignote.rules.trickle.passes import windows

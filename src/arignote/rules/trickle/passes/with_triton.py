@@ -13,7 +13,7 @@ import triton.language as tl
 from torch import Tensor
 
 from arignote.base import accelerator
-from arignote.rules.trickle.code import Code, divide_up
+from arignote.rules.trickle.codec import Code, divide_up
 from arignote.rules.trickle.passes import kernels, tables, windows
 from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector
 

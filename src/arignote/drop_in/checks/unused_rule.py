@@ -22,7 +22,7 @@ from arignote.drop_in.unsupported import (
     refuse,
     rule_option,
 )
-from arignote.session import alone
+from arignote.session import no_exchange_warning
 from arignote.session.record import Verdict, of_process, verdict
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ _PASSES_WITHOUT_OPTIMIZER = 256
 _CAUSES: dict[Verdict, Callable[[], str]] = {
     "wrapper not called": lambda: wording.WRAPPER_NOT_CALLED,
     "no wrapper": lambda: wording.NO_WRAPPER,
-    "no group": alone.why_no_group,
+    "no group": no_exchange_warning.why_no_group,
 }
 
 

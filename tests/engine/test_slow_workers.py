@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from thread_communicator import run_threads, thread_comms
 
-from arignote.engine.unlike_workers import SpeedWatch
+from arignote.engine.slow_workers import SpeedWatch
 from arignote.recorder.phases import Recorder
 
 

@@ -18,7 +18,7 @@ from types import FrameType
 from typing import Any
 
 from arignote.base.internals import dtensor
-from arignote.drop_in.fsdp import answers, hosts, saving
+from arignote.drop_in.fsdp import hosts, saving, store_agreement
 from arignote.drop_in.tracking import collectives
 
 _MESH = "device_mesh"
@@ -81,7 +81,7 @@ class OwnUse:
             undo()
             self.has_happened = True
             saving.install()
-            answers.say("own use", _line(name))
+            store_agreement.say("own use", _line(name))
 
 
 def _is_named(name: str) -> bool:

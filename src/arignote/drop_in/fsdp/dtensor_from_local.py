@@ -16,9 +16,9 @@ import torch
 from torch import Tensor
 
 from arignote.base.internals.fsdp import replace_from_local
-from arignote.drop_in.fsdp import answers, hosts
-from arignote.drop_in.fsdp.own_use import own_use
+from arignote.drop_in.fsdp import hosts, store_agreement
 from arignote.drop_in.fsdp.resharding import placements_for
+from arignote.drop_in.fsdp.shard_access import own_use
 from arignote.drop_in.tracking import collectives
 from arignote.drop_in.unsupported import stop
 
@@ -116,9 +116,9 @@ def _agree_on_layout(kind: Any, *, fits_host: bool, fits_mesh: bool) -> bool:
     question = f"{collectives.place_of('from_local')} {kind}"
     if fits_host == fits_mesh:
         seconds = _ANSWER_SECONDS if own_use.has_happened else 0.0
-        return answers.first(question, "mesh", after_seconds=seconds) == "host"
+        return store_agreement.first(question, "mesh", after_seconds=seconds) == "host"
     answer = "host" if fits_host else "mesh"
-    if answers.first(question, answer) != answer:
+    if store_agreement.first(question, answer) != answer:
         _refuse()
     return fits_host
 
@@ -134,7 +134,7 @@ def _compare_replicas(piece: Tensor, shape: tuple[int, ...], position: int) -> N
     if (values != values[0]).any():
         _compared.add(question)
         answer = str(zlib.crc32(values.contiguous().view(torch.uint8).cpu().numpy().data))
-        if answers.first(question, answer) != answer:
+        if store_agreement.first(question, answer) != answer:
             _refuse()
 
 
