@@ -14,7 +14,7 @@ from limits import WAIT_SECONDS
 from arignote.base import failure
 from arignote.base.env_vars import CONTROL_VARIABLE
 from arignote.base.errors import LostWorkerError, UserError
-from arignote.base.failure import Report, describe, read, write_report
+from arignote.base.failure import FailureReport, describe, read, write_report
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def control(tmp_path, monkeypatch):
 
 def test_an_error_of_ours_is_one_line():
     report = describe(LostWorkerError("worker 2 did not respond"), 1)
-    assert report == Report(
+    assert report == FailureReport(
         rank=1,
         host=platform.node(),
         exit_code=1,

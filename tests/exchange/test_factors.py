@@ -17,7 +17,7 @@ from arignote.base.errors import UserError
 from arignote.comm.base import LinkRate
 from arignote.config.rule_spec import RuleSpec
 from arignote.exchange import by_link, factors
-from arignote.exchange.by_link import Choice
+from arignote.exchange.by_link import FactorPolicy
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
 
@@ -387,7 +387,7 @@ def test_auto_sends_factors_where_they_are_faster() -> None:
 
 def test_the_limit_weighs_bytes_against_the_product() -> None:
     def most(mbit, workers=4, hosts=4, threads=1):
-        choice = Choice(mbit, workers, hosts, workers // hosts, threads)
+        choice = FactorPolicy(mbit, workers, hosts, workers // hosts, threads)
         return choice.most_rows((4096, 4096), 4, is_dense=True)
 
     # On a very slow link only the bytes count: p r < 2 in out / (in + out).

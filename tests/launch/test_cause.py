@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from arignote.base.failure import Report
+from arignote.base.failure import FailureReport
 from arignote.launch.cause import Cause, How, RunEnd, WorkerEnd, find_cause
 from arignote.launch.flavors.base import Death
 
 FAILED, LOST = WorkerEnd(How.FAILED), WorkerEnd(How.LOST)
 NAMED = Death(9, rank=1)
 SRUN = {"named": NAMED, "names_first_failure": True}
-ERROR = Report(rank=0, host="a", exit_code=1, message="KeyError", expected=False)
+ERROR = FailureReport(rank=0, host="a", exit_code=1, message="KeyError", expected=False)
 NOTICED = ERROR.model_copy(update={"message": "Connection closed", "may_pass": True})
 TIMEOUT = NOTICED.model_copy(update={"message": "worker 1 did not respond", "expected": True})
 

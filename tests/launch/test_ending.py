@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from arignote.base.errors import ArignoteError, WorkerError
-from arignote.base.failure import Report
+from arignote.base.failure import FailureReport
 from arignote.config.load import NEXT_CONFIG_FILE
 from arignote.config.settings import Launch
 from arignote.launch.ending import conclude, reason
@@ -54,7 +54,9 @@ def test_processes_left_after_the_end_are_reported(tmp_path, capsys):
 
 
 def test_an_error_while_stopping_is_reported(tmp_path):
-    report = Report(rank=1, host="a", exit_code=1, message="Traceback ...\nX", expected=False)
+    report = FailureReport(
+        rank=1, host="a", exit_code=1, message="Traceback ...\nX", expected=False
+    )
     with pytest.raises(WorkerError, match="X"):
         conclude(Outcome(1, asked_to_stop=signal.SIGTERM, report=report), tmp_path, Launch())
 
@@ -84,7 +86,7 @@ def test_a_stop_that_saved_a_checkpoint(tmp_path, capsys):
 
 
 def test_a_stop_that_saved_no_checkpoint(tmp_path, capsys):
-    report = Report(rank=0, host="a", exit_code=1, message="lost", expected=True)
+    report = FailureReport(rank=0, host="a", exit_code=1, message="lost", expected=True)
     outcome = Outcome(-15, asked_to_stop=signal.SIGTERM, report=report)
     assert conclude(outcome, tmp_path, Launch()) == 143
     assert (
@@ -145,7 +147,7 @@ def test_the_summary_of_an_earlier_part_does_not_count_if_no_worker_trained(tmp_
 
 @pytest.mark.parametrize("code", [1, 2])
 def test_a_reported_user_error(tmp_path, code):
-    report = Report(rank=1, host="a", exit_code=code, message="no file 'x'", expected=True)
+    report = FailureReport(rank=1, host="a", exit_code=code, message="no file 'x'", expected=True)
     with pytest.raises(ArignoteError) as caught:
         conclude(Outcome(9, report=report, death=Death(9)), tmp_path, Launch())
     assert (str(caught.value), caught.value.exit_code) == ("no file 'x'", code)
@@ -153,7 +155,9 @@ def test_a_reported_user_error(tmp_path, code):
 
 
 def test_a_reported_traceback(tmp_path):
-    report = Report(rank=1, host="a", exit_code=1, message="Traceback ...\nX", expected=False)
+    report = FailureReport(
+        rank=1, host="a", exit_code=1, message="Traceback ...\nX", expected=False
+    )
     with pytest.raises(WorkerError) as caught:
         conclude(Outcome(1, report=report), tmp_path, Launch())
     assert str(caught.value) == "arignote: worker 1 on a failed:\nTraceback ...\nX"
@@ -188,7 +192,9 @@ def test_a_launcher_that_failed(tmp_path):
 
 
 def test_the_reason_a_worker_reported(tmp_path):
-    report = Report(rank=1, host="a", exit_code=1, message="Traceback ...\nX: y\n", expected=False)
+    report = FailureReport(
+        rank=1, host="a", exit_code=1, message="Traceback ...\nX: y\n", expected=False
+    )
     assert reason(Outcome(1, report=report), tmp_path, Launch()) == "X: y"
 
 

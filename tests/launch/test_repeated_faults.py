@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from arignote.base.failure import Report
+from arignote.base.failure import FailureReport
 from arignote.config.settings import Settings
 from arignote.launch import train
 from arignote.launch.flavors.base import Death
@@ -37,7 +37,9 @@ def goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 def uncaught(name: str) -> Outcome:
     message = f"Traceback\nRuntimeError: {name}"
-    return Outcome(1, report=Report(rank=0, host="a", exit_code=1, message=message, expected=False))
+    return Outcome(
+        1, report=FailureReport(rank=0, host="a", exit_code=1, message=message, expected=False)
+    )
 
 
 def test_a_run_that_gets_no_further_ends(goes_on: Any) -> None:

@@ -12,7 +12,7 @@ import pytest
 from limits import WAIT_SECONDS
 
 from arignote.base.errors import ArignoteError, UserError
-from arignote.base.failure import Report
+from arignote.base.failure import FailureReport
 from arignote.config.load import resolve
 from arignote.launch import resize
 from arignote.launch.outcome import Outcome
@@ -337,7 +337,9 @@ class TestTheLauncher:
         return resizer
 
     def test_after_a_failed_start_the_old_number_is_restored(self, coming, screen, tmp_path):
-        report = Report(rank=2, host="a", exit_code=1, message="T ...\nX: no", expected=False)
+        report = FailureReport(
+            rank=2, host="a", exit_code=1, message="T ...\nX: no", expected=False
+        )
         assert coming.goes_on(Outcome(1, report=report))
         assert coming.settings.launch.workers == 2
         why = "3 workers failed to start: X: no"

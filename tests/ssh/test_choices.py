@@ -7,7 +7,7 @@ import pytest
 
 import arignote
 from arignote.base.errors import UserError
-from arignote.base.failure import Report
+from arignote.base.failure import FailureReport
 from arignote.cli import main
 from arignote.config.settings import Launch
 from arignote.launch_common.hosts import Host, parse_host
@@ -118,7 +118,7 @@ def test_public_addresses():
 
 
 def reported(host, rank, *, may_pass, message=""):
-    report = Report(
+    report = FailureReport(
         rank=rank, host=host, exit_code=1, message=message, expected=False, may_pass=may_pass
     )
     return [

@@ -18,7 +18,7 @@ from limits import WAIT_SECONDS
 from arignote.comm.relay.server import ABOUT_PORT, HEARS_AGAIN, HEARS_NOTHING
 from arignote.ssh import channel, login, tags
 from arignote.ssh.channel import Channel, Kind
-from arignote.ssh.disk.changes import HOME, Change, Move, Report
+from arignote.ssh.disk.changes import HOME, Change, ChangeReport, Move
 from arignote.ssh.disk.listing import Entry, Type
 from arignote.ssh.joins import Joins
 from arignote.ssh.outages import Watch
@@ -260,7 +260,7 @@ def test_a_rename_is_kept_until_every_host_has_reported(monkeypatch):
     def report(disk, *, changes=(), moves=()):
         now[0] += 100
         with record.changed:
-            record.submit(disk, Report(list(changes), list(moves), [], 0))
+            record.submit(disk, ChangeReport(list(changes), list(moves), [], 0))
 
     def rename(source):
         report(HOME, moves=[Move(source, f"{source}.old", now[0] + 100, True)])

@@ -64,7 +64,7 @@ advice = ""
 """Set once `auto` has switched to `trickle`. It tells the user how to stay with `qsgd`."""
 
 
-class Report(BaseModel):
+class FailureReport(BaseModel):
     """The error report of the first worker that failed, which the launcher prints."""
 
     model_config = ConfigDict(extra="forbid")
@@ -168,7 +168,7 @@ def _only_forwards(trace: TracebackType, error: BaseException) -> bool:
     return dis.opname[trace.tb_frame.f_code.co_code[trace.tb_lasti]] == "CALL_FUNCTION_EX"
 
 
-def describe(error: BaseException, rank: int) -> Report:
+def describe(error: BaseException, rank: int) -> FailureReport:
     """Return the report for an `error` that was raised on worker `rank`."""
     expected = isinstance(error, ArignoteError)
     # A `ForeignError` already holds the traceback of the other process.
@@ -184,7 +184,7 @@ def describe(error: BaseException, rank: int) -> Report:
         of_hand_over = advice and sentences(advice, "qsgd also needs less memory.")
         cause = _followed_by(memory_cause, of_hand_over)
     is_lost = LOST_LOADER.search(str(error)) or has_lost_peer(str(error))
-    return Report(
+    return FailureReport(
         rank=rank,
         host=platform.node(),
         exit_code=code,
@@ -197,7 +197,7 @@ def describe(error: BaseException, rank: int) -> Report:
     )
 
 
-def write_report(report: Report) -> None:
+def write_report(report: FailureReport) -> None:
     """Write `report` to the launcher's control directory, or to stderr if there is none."""
     folder = control.folder()
     if folder is None:
@@ -235,12 +235,12 @@ def report_and_exit(error: BaseException, rank: int) -> None:
         _exit(report.exit_code)
 
 
-def read(folder: Path) -> Report | None:
+def read(folder: Path) -> FailureReport | None:
     """Return the failure report in the control directory, or None if no worker has failed."""
     path = folder / FAILURE_FILE
     if not path.exists():
         return None
-    report = Report(**json.loads(path.read_text()))
+    report = FailureReport(**json.loads(path.read_text()))
     for mark in folder.glob(f"{control.STATUS}*"):
         report.exit_code = int(mark.name.removeprefix(control.STATUS))
     return report

@@ -59,7 +59,7 @@ class Setup:
         return self.certain + self.likely
 
 
-class _Choice(NamedTuple):
+class _InterfaceChoice(NamedTuple):
     """A new value for NCCL_SOCKET_IFNAME and the reason for it. Empty if no change is needed."""
 
     value: str = ""
@@ -137,18 +137,18 @@ def advice_for_wait(comm: Communicator) -> str:
     return advice + OR_ONE_PORT * spans_hosts
 
 
-def _best_choice(workers: _Workers, uses_nccl: bool) -> tuple[_Choice, Setup]:
+def _best_choice(workers: _Workers, uses_nccl: bool) -> tuple[_InterfaceChoice, Setup]:
     """Choose this worker's NCCL interfaces, and return the choice and the check results."""
     users = workers.gather("nccl/users", uses_nccl and bool(accelerator.nccl_version()))
     if not any(users):
-        return _Choice(), Setup()
+        return _InterfaceChoice(), Setup()
     if not all(users):
         user, other = (workers.peers[users.index(one)] for one in (True, False))
         line = (
             f"worker {user.rank} on {user.host} would use NCCL, but worker {other.rank} on "
             f'{other.host} would not. Use the "gloo" backend{OR_ONE_PORT}'
         )
-        return _Choice(), Setup(certain=[line])
+        return _InterfaceChoice(), Setup(certain=[line])
     better = _without_unknown_speeds(workers)
     setup = _examine(workers, better.value)
     if not setup.better_interfaces:
@@ -157,29 +157,29 @@ def _best_choice(workers: _Workers, uses_nccl: bool) -> tuple[_Choice, Setup]:
         own = own_endpoints(workers.host, workers.routed, better.value)
         # A working interface from NCCL's defaults may be faster than the routed interface.
         names = [one.interface for one in own if one not in setup.unreachable]
-        better = _Choice(
+        better = _InterfaceChoice(
             _pattern_for(names or [setup.better_interfaces[workers.host]]),
             "the other hosts cannot reach a network interface that NCCL would choose by default",
         )
     return better, _examine(workers, better.value)
 
 
-def _without_unknown_speeds(workers: _Workers) -> _Choice:
+def _without_unknown_speeds(workers: _Workers) -> _InterfaceChoice:
     """Exclude interfaces of unknown speed (Wi-Fi, VPNs) if a wired link reaches the other hosts.
 
     NCCL takes the fastest interface, and counts an unknown speed as 10 Gbit/s
     (`ncclNetSocketGetSpeed`). So it would prefer them to a cable of 1 or 2.5 Gbit/s.
     """
     if _setting(INTERFACE_VARIABLE) or _names_plugin():
-        return _Choice()
+        return _InterfaceChoice()
     names = [one.interface for one in own_endpoints(workers.host, workers.routed)]
     with_speed = network.interfaces_with_speed()
     known = [name for name in names if name in with_speed]
     unknown = [name for name in names if name not in with_speed]
     if workers.routed not in known or not unknown:
-        return _Choice()
+        return _InterfaceChoice()
     reason = f"NCCL might otherwise choose {' or '.join(unknown)}, whose speed is unknown"
-    return _Choice(_pattern_for(known), reason)
+    return _InterfaceChoice(_pattern_for(known), reason)
 
 
 def _pattern_for(names: Sequence[str]) -> str:

@@ -22,10 +22,10 @@ from arignote.base.internals import reducer
 from arignote.comm import waiting
 from arignote.drop_in.auto import trial
 from arignote.drop_in.auto.eligibility import Watch
-from arignote.drop_in.qsgd.choice import Choice
+from arignote.drop_in.qsgd.choice import BitWidthTuner
 from arignote.drop_in.qsgd.codec import BLOCK, Exact
 from arignote.drop_in.qsgd.options import checked_options
-from arignote.drop_in.qsgd.report import Report
+from arignote.drop_in.qsgd.report import QsgdReporter
 from arignote.drop_in.qsgd.route import Route
 from arignote.drop_in.qsgd.timer import Timer
 from arignote.drop_in.speedup.estimate import Remedies
@@ -66,7 +66,7 @@ class Driver:
         name: str,
         route: Route,
         device: torch.device,
-        choice: Choice,
+        choice: BitWidthTuner,
         least: Callable[[Tensor], object],
         *,
         prints: bool,
@@ -75,7 +75,7 @@ class Driver:
         self.device = device
         self.choice = choice
         self.timer = Timer(least, device)
-        self.report = Report(name, choice, route.hosts, prints=prints)
+        self.report = QsgdReporter(name, choice, route.hosts, prints=prints)
         self.trial: trial.Trial | None = None
         self._is_estimating = False
 
@@ -132,6 +132,6 @@ class Driver:
         meter().begin(Source(self.device, remedies, link_seconds, is_training))
 
 
-def _link_seconds(choice: Choice, exchange: float) -> float:
+def _link_seconds(choice: BitWidthTuner, exchange: float) -> float:
     timing = choice.settled
     return exchange * (1 - timing.coding / timing.wait) if timing and timing.wait else exchange

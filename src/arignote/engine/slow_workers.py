@@ -24,7 +24,7 @@ _LEAST_SECONDS = 5.0
 _LEAST_GAIN = 1.1
 
 
-class Report(NamedTuple):
+class SpeedReport(NamedTuple):
     """One worker's batch size and step timings, which it sends to worker 0."""
 
     parameters: float
@@ -38,7 +38,7 @@ class Report(NamedTuple):
     """The quartiles of the seconds in which it loaded data and computed."""
 
 
-def advice(reports: Sequence[Report], option: Callable[[str], str]) -> str:
+def advice(reports: Sequence[SpeedReport], option: Callable[[str], str]) -> str:
     """Return a message that suggests an uneven batch split, or "" if it would gain little."""
     if not all(one.batch >= 1 and one.usual > 0 for one in reports):
         return ""
@@ -86,7 +86,7 @@ class SpeedWatch:
         self._total = 0.0
         self._busy = 0.0
         self._watched_seconds = 0.0
-        self._reports: dict[int, Report] = {}
+        self._reports: dict[int, SpeedReport] = {}
         self._notes = Notes(comm, Topic.SPEED)
         # Workers that take turns on the same cores have no speeds of their own.
         self._is_done = comm.size == 1 or comm.oversubscribed
@@ -107,7 +107,7 @@ class SpeedWatch:
             self._is_done = True
             return ""
         for source, note in self._notes.arrived("the speed of a worker"):
-            report = Report(*note.value)
+            report = SpeedReport(*note.value)
             if report.parameters == self._parameters:
                 self._reports[source] = report
         if len(self._reports) < comm.size - 1:
@@ -127,6 +127,6 @@ class SpeedWatch:
         self._total = total
         self._busy = busy
 
-    def _report(self) -> Report:
+    def _report(self) -> SpeedReport:
         batches, totals, busy = zip(*self._steps, strict=True)
-        return Report(self._parameters, median(batches), median(totals), *quantiles(busy))
+        return SpeedReport(self._parameters, median(batches), median(totals), *quantiles(busy))

@@ -38,7 +38,7 @@ def nap_seconds(link_mbit: int) -> float:
 
 
 @dataclass(frozen=True)
-class Choice:
+class FactorPolicy:
     """A cost model that compares all-reducing a layer's gradient with sending its factors.
 
     The factors are the layer's inputs and output gradients.

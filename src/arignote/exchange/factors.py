@@ -32,7 +32,7 @@ from arignote.base.topology import processor_name
 from arignote.comm.base import Communicator
 from arignote.comm.ring import ring_allgather_
 from arignote.exchange.base import Route, cut
-from arignote.exchange.by_link import Choice
+from arignote.exchange.by_link import FactorPolicy
 
 if TYPE_CHECKING:
     from arignote.exchange.exchange import Exchange
@@ -188,7 +188,7 @@ class Factors:
         # their results are bitwise identical.
         self._blocks, here = max(sharing.values()), sharing[comm.peers[comm.rank].host]
         self._own_blocks = slice(comm.local_rank % here, None, here)
-        choice = Choice(
+        choice = FactorPolicy(
             route.link.mbit,
             comm.size,
             len(hosts),

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from arignote.base import control
-from arignote.base.failure import Report
+from arignote.base.failure import FailureReport
 from arignote.launch.flavors.base import Death
 
 _KILLED_EXIT_CODE = 128 + signal.SIGKILL
@@ -67,7 +67,7 @@ class RunEnd:
     """The process that the MPI launcher's messages name as killed."""
     names_first_failure: bool = False
     """Whether this MPI launcher never names a process that it has killed itself."""
-    report: Report | None = None
+    report: FailureReport | None = None
     """The first error that a worker reported in the control directory."""
     asked_to_stop: bool = False
     script_joined: bool = False
@@ -82,7 +82,7 @@ class Cause:
 
     exit_code: int
     death: Death | None = None
-    report: Report | None = None
+    report: FailureReport | None = None
     by_script: bool = False
     """Whether the script ended the run, with `sys.exit` or an error that it has printed."""
 

@@ -15,7 +15,7 @@ class Outcome:
     exit_code: int
     asked_to_stop: int = 0
     """The stop signal that the launcher received, or 0."""
-    report: failure.Report | None = None
+    report: failure.FailureReport | None = None
     """The error of the worker that failed first."""
     death: Death | None = None
     """A process that was killed from outside."""

@@ -237,7 +237,7 @@ class Supervisor:
             workers_vanished=not (self._family.workers_left or self._screen.ended),
         )
 
-    def _refusal_elsewhere(self, exit_code: int) -> failure.Report | None:
+    def _refusal_elsewhere(self, exit_code: int) -> failure.FailureReport | None:
         """Return a report for a `UserError` that only remote workers raised and printed."""
         if self._script or exit_code != UserError.exit_code or not self._output.errors:
             return None

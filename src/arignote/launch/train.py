@@ -13,7 +13,7 @@ from pathlib import Path
 from arignote.base.devices import ACCELERATOR
 from arignote.base.env_vars import HOME_VARIABLE, LAUNCHER_VARIABLE
 from arignote.base.errors import UserError, failed, sentences
-from arignote.base.failure import Report
+from arignote.base.failure import FailureReport
 from arignote.base.files import user_path
 from arignote.base.fork_server import STUB
 from arignote.config.data_spec import parse_data_spec
@@ -150,7 +150,7 @@ class Training(Recovery):
         time.sleep(_PAUSES[self._repeats])
         return True
 
-    def _may_pass(self, report: Report) -> bool:
+    def _may_pass(self, report: FailureReport) -> bool:
         """Return whether an error reported by a worker may be transient, so a restart could help.
 
         An exception in the user's code counts as transient unless it repeats or occurs at startup.

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 
 from arignote.base import wording
-from arignote.base.failure import LOST_LOADER, Report, has_lost_peer
+from arignote.base.failure import LOST_LOADER, FailureReport, has_lost_peer
 from arignote.launch_common.signals import killed_by
 from arignote.ssh.tracebacks import error_in
 
@@ -41,7 +41,7 @@ class Failure:
     code: int = 1
     """The process's exit code, or the negated number of the signal that killed it."""
     rank: int | None = None
-    report: Report | None = None
+    report: FailureReport | None = None
     why: str = ""
     is_common: bool = False
     """Whether the workers on all hosts failed in this way, so that no single host is to blame."""

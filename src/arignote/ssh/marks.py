@@ -9,7 +9,7 @@ from collections import Counter
 from dataclasses import replace
 
 from arignote.base import control
-from arignote.base.failure import FAILURE_FILE, Report
+from arignote.base.failure import FAILURE_FILE, FailureReport
 from arignote.ssh.cause import Failure, FailureKind
 from arignote.ssh.console import Console
 from arignote.ssh.host.torchrun import TORCHRUN_ENDED
@@ -56,7 +56,7 @@ class Marks:
         if name.startswith(control.STATUS):
             return Failure(host, FailureKind.CALLED_EXIT, int(name.removeprefix(control.STATUS)))
         if name == FAILURE_FILE:
-            report = Report(**json.loads(text) | {"host": host})
+            report = FailureReport(**json.loads(text) | {"host": host})
             failure = Failure(host, FailureKind.REPORTED, report.exit_code, report.rank, report)
             return replace(failure, why=self._output.as_here(host, failure.error))
         if name.startswith(TORCHRUN_ENDED):

@@ -13,12 +13,12 @@ from arignote.drop_in.frameworks.global_batch import Recipe
 from arignote.drop_in.qsgd.step import Timing
 from arignote.drop_in.speedup import step_timer as meters
 from arignote.drop_in.speedup.batch_size import describe
-from arignote.drop_in.speedup.estimate import Remedies, Report, gain_of, verdict
+from arignote.drop_in.speedup.estimate import Remedies, StepReport, gain_of, verdict
 from arignote.recorder.phases import HostClock
 
-GOOD = Report(1.0, 0.05, 0.05, batch=32, samples=64)
-SLOW = Report(2.0, batch=24)
-WAITING = Report(2.0, 1.0, 1.0, batch=24)
+GOOD = StepReport(1.0, 0.05, 0.05, batch=32, samples=64)
+SLOW = StepReport(2.0, batch=24)
+WAITING = StepReport(2.0, 1.0, 1.0, batch=24)
 BATCH_LINE = "the global batch size is 16 (2 workers x 8 per worker)"
 
 
@@ -34,8 +34,8 @@ def launcher(monkeypatch):
         ([GOOD] * 3, "aab", 1.425),
         ([WAITING, SLOW], "ab", 1.0),
         ([SLOW, WAITING], "ab", 2.0),
-        ([Report(1.0, weight=16), Report(1.0, weight=8)], "ab", 1.5),
-        ([Report(1.0, 0.1, 0.1, 0.4)] * 4, "abcd", 2.0),
+        ([StepReport(1.0, weight=16), StepReport(1.0, weight=8)], "ab", 1.5),
+        ([StepReport(1.0, 0.1, 0.1, 0.4)] * 4, "abcd", 2.0),
     ],
 )
 def test_the_gain_is_over_the_first_host(reports, hosts, gain):
@@ -43,7 +43,7 @@ def test_the_gain_is_over_the_first_host(reports, hosts, gain):
 
 
 def test_a_script_may_give_each_worker_a_batch_size_of_its_own():
-    reports = [Report(1.0, weight=size, batch=size, samples=size) for size in (64, 32)]
+    reports = [StepReport(1.0, weight=size, batch=size, samples=size) for size in (64, 32)]
     assert "at most 1.5x" in verdict(reports, "ab", Remedies())
     recipe = Recipe(("batch", "steps"), 32, 1)
     assert describe([64, 32], "ab", recipe) == "the global batch size is 48"
@@ -58,8 +58,8 @@ def test_a_good_speedup_is_an_upper_bound_and_names_no_cause():
 @pytest.mark.parametrize(
     ("reports", "hosts", "words"),
     [
-        ([Report(1, 0.46, 0.46)] * 2, "ab", "at most 1.08x.* use larger batches"),
-        ([Report(1, 0.8, 0.8)] * 2, "ab", "at most 0.40x.* use larger batches"),
+        ([StepReport(1, 0.46, 0.46)] * 2, "ab", "at most 1.08x.* use larger batches"),
+        ([StepReport(1, 0.8, 0.8)] * 2, "ab", "at most 0.40x.* use larger batches"),
         ([WAITING, SLOW], "ab", "at most 1.00x.* use --shares 2,1"),
         ([GOOD] * 9, "a" * 8 + "b", "at most 1.07x.* add more or faster workers"),
     ],
@@ -70,7 +70,7 @@ def test_a_speedup_below_1_1_says_that_one_machine_is_as_fast_and_what_helps(rep
 
 
 def test_a_speedup_above_1_1_does_not_recommend_one_machine():
-    line = verdict([Report(1, 0.44, 0.44)] * 2, "ab", Remedies())
+    line = verdict([StepReport(1, 0.44, 0.44)] * 2, "ab", Remedies())
     assert "at most 1.1x" in line and "as fast or faster" not in line
 
 
@@ -98,8 +98,8 @@ def test_shares_that_were_given_are_not_advised_again(monkeypatch):
     monkeypatch.setenv("ARIGNOTE_SHARES", "2,1")
 
     def advice(slowness):
-        reports = [Report(8.0 * slowness, 8.0 * slowness - 16, weight=16, batch=24)]
-        return verdict([*reports, Report(8.0 * slowness, weight=8, batch=24)], "ab", Remedies())
+        reports = [StepReport(8.0 * slowness, 8.0 * slowness - 16, weight=16, batch=24)]
+        return verdict([*reports, StepReport(8.0 * slowness, weight=8, batch=24)], "ab", Remedies())
 
     assert "--shares" not in advice(2) and "--shares 5,1 instead" in advice(5)
 
@@ -114,18 +114,23 @@ def test_shares_that_were_given_are_not_advised_again(monkeypatch):
         ([WAITING._replace(batch=2), SLOW], "ab", (), "Increase the batch size"),
         ([WAITING, SLOW], "ab", (False,), "FSDP and DeepSpeed wait"),
         (
-            [Report(1, 0.4, 0.35, 0.1)] * 2,
+            [StepReport(1, 0.4, 0.35, 0.1)] * 2,
             "ab",
             (True, "X"),
             "network takes 35% of each step. Use X",
         ),
-        ([Report(1, 0.4, 0.35)] * 2, "ab", (), "network takes .* use larger batches"),
-        ([Report(1, 0.1, 0.1, 0.3)] * 2, "ab", (), "its framework take 30%"),
-        ([Report(1, 0.8, 0.8), Report(1, script=0.8)], "ab", (), "its framework take 80%"),
-        ([Report(1.8, 0.3)] * 2, "ab", (True, "X"), "the workers takes 17% .* use larger"),
-        ([Report(0.1, 0.04, 0.011)] * 2, "ab", (False,), "takes 40% .*set_requires_gradient_sync"),
+        ([StepReport(1, 0.4, 0.35)] * 2, "ab", (), "network takes .* use larger batches"),
+        ([StepReport(1, 0.1, 0.1, 0.3)] * 2, "ab", (), "its framework take 30%"),
+        ([StepReport(1, 0.8, 0.8), StepReport(1, script=0.8)], "ab", (), "its framework take 80%"),
+        ([StepReport(1.8, 0.3)] * 2, "ab", (True, "X"), "the workers takes 17% .* use larger"),
+        (
+            [StepReport(0.1, 0.04, 0.011)] * 2,
+            "ab",
+            (False,),
+            "takes 40% .*set_requires_gradient_sync",
+        ),
         # With so many hosts, auto would not hand over.
-        ([Report(1, 0.15, 0.15)] * 8, "abcdefgh", (True, "X"), "network takes .* use larger"),
+        ([StepReport(1, 0.15, 0.15)] * 8, "abcdefgh", (True, "X"), "network takes .* use larger"),
         ([WAITING, SLOW], ["a" * 60, "b" * 60], (), "of b{60} is .* a{60}.* --shares 2,1"),
     ],
 )

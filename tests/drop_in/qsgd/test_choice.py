@@ -6,8 +6,8 @@ from itertools import groupby
 import pytest
 
 from arignote.base import wording
-from arignote.drop_in.qsgd.choice import Choice
-from arignote.drop_in.qsgd.report import Report
+from arignote.drop_in.qsgd.choice import BitWidthTuner
+from arignote.drop_in.qsgd.report import QsgdReporter
 from arignote.drop_in.qsgd.step import MeasuredLink, Timing
 
 GIGABIT = MeasuredLink(1.25e8, 0.0005)
@@ -28,42 +28,44 @@ def bits_of_passes(choice, passes, steps_on_link, fixed_cost=0.0):
     ("steps_on_link", "bits"), [(0.01, 32), (0.1, 32), (0.7, 8), (4, 4), (99, 4)]
 )
 def test_it_settles_on_the_most_bits_that_hardly_wait_and_rarely_leaves_them(steps_on_link, bits):
-    found = bits_of_passes(Choice(measure=lambda: GIGABIT), 2000, steps_on_link)
+    found = bits_of_passes(BitWidthTuner(measure=lambda: GIGABIT), 2000, steps_on_link)
     assert set(found[12:500]) == {bits} and found.count(bits) > 0.98 * len(found)
     assert len(list(groupby(found))) <= 16
 
 
 def test_a_slow_link_never_carries_more_than_four_bits():
-    assert set(bits_of_passes(Choice(measure=lambda: GIGABIT), 2000, 30)) == {4}
+    assert set(bits_of_passes(BitWidthTuner(measure=lambda: GIGABIT), 2000, 30)) == {4}
 
 
 def test_a_wait_that_fewer_bits_do_not_shorten_is_no_reason_for_them():
-    assert bits_of_passes(Choice(measure=lambda: GIGABIT), 100, 0.01, fixed_cost=0.3)[-1] == 32
+    assert (
+        bits_of_passes(BitWidthTuner(measure=lambda: GIGABIT), 100, 0.01, fixed_cost=0.3)[-1] == 32
+    )
 
 
 def test_coding_that_takes_longer_than_the_step_is_given_up():
-    choice = Choice()
+    choice = BitWidthTuner()
     for _ in range(3):
         choice.observe(Timing(0.3, 0.4) if choice.bits < 32 else Timing(0.01, 0.11))
     assert choice.bits == 32 and choice.settled
 
 
 def test_a_little_noise_at_8_bits_does_not_end_the_survey():
-    choice = Choice()
+    choice = BitWidthTuner()
     for wait in (0.06, 0.08, 0.02):
         choice.observe(Timing(wait, 1))
     assert choice.bits == 32 and choice.settled
 
 
 def test_it_follows_a_link_that_changes():
-    choice = Choice()
+    choice = BitWidthTuner()
     assert bits_of_passes(choice, 100, 0.1)[-1] == 32
     assert set(bits_of_passes(choice, 100, 20)[32:]) == {4}
     assert bits_of_passes(choice, 600, 0.1)[-1] == 32
 
 
 def test_fixed_bits_are_timed_only_once():
-    choice = Choice(8)
+    choice = BitWidthTuner(8)
     choice.observe(Timing(9, 10))
     assert (choice.bits, choice.settled.wait, choice.passes) == (8, 9, float("inf"))
 
@@ -72,7 +74,7 @@ def test_fixed_bits_are_timed_only_once():
 def test_no_noise_rounds_what_the_link_carries_at_once(longest):
     chance = random.Random(0)
     for _ in range(200):
-        choice, found = Choice(measure=lambda: GIGABIT), []
+        choice, found = BitWidthTuner(measure=lambda: GIGABIT), []
         for _ in range(40):
             wait = longest * chance.random()
             choice.observe(Timing(wait, 0.05 + wait, sent_bytes=33e3 * choice.bits / 32))
@@ -81,7 +83,7 @@ def test_no_noise_rounds_what_the_link_carries_at_once(longest):
 
 
 def test_a_distant_host_is_no_reason_to_round_a_short_message():
-    choice = Choice(measure=lambda: GIGABIT._replace(round_trip_seconds=0.01))
+    choice = BitWidthTuner(measure=lambda: GIGABIT._replace(round_trip_seconds=0.01))
     while choice.settled is None:
         wait = 0.06 + 0.001 * choice.bits
         choice.observe(Timing(wait, 0.01 + wait, sent_bytes=1e3 * choice.bits))
@@ -90,8 +92,8 @@ def test_a_distant_host_is_no_reason_to_round_a_short_message():
 
 def test_a_longer_wait_has_the_link_measured_again_and_gets_a_line_if_it_rounds(capsys):
     links = [GIGABIT, MeasuredLink(1e5, 0.0005)]
-    choice = Choice(measure=iter(links).__next__)
-    report = Report("DDP(Net)", choice, 2, prints=True)
+    choice = BitWidthTuner(measure=iter(links).__next__)
+    report = QsgdReporter("DDP(Net)", choice, 2, prints=True)
     for link, words in zip(links, ("uncompressed (32 kB", "to 4 bits (4 kB"), strict=True):
         for _ in range(50):
             wait = 1e3 * choice.bits / link.bytes_per_second
@@ -103,7 +105,7 @@ def test_a_longer_wait_has_the_link_measured_again_and_gets_a_line_if_it_rounds(
 
 
 def test_auto_says_its_choice_although_the_training_ends_within_the_survey(capsys):
-    report = Report("DDP(Net)", Choice(), 2, prints=True)
+    report = QsgdReporter("DDP(Net)", BitWidthTuner(), 2, prints=True)
     report.obstacle = "it must"
     report.end_pass()
     report.at_end()
@@ -122,7 +124,7 @@ def test_a_long_model_name_is_never_truncated():
 
 
 def test_the_model_is_only_named_if_there_are_several(capsys, monkeypatch):
-    monkeypatch.setattr(Report, "_models", 0)
+    monkeypatch.setattr(QsgdReporter, "_models", 0)
     for name, is_named in ("DDP(Generator)", False), ("DDP(Critic)", True):
-        Report(name, Choice(), 2, prints=True).at_end()
+        QsgdReporter(name, BitWidthTuner(), 2, prints=True).at_end()
         assert (name in capsys.readouterr().err) == is_named

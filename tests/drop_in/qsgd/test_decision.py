@@ -15,7 +15,7 @@ from arignote.comm import link_rate
 from arignote.comm.serial import SerialCommunicator
 from arignote.drop_in.auto import trial
 from arignote.drop_in.qsgd import timer as timers
-from arignote.drop_in.qsgd.choice import TRIAL_PASSES, Choice
+from arignote.drop_in.qsgd.choice import TRIAL_PASSES, BitWidthTuner
 from arignote.drop_in.qsgd.decision import FIRST_LOOK, trickle_pays
 from arignote.drop_in.qsgd.step import MeasuredLink, Timing
 from arignote.recorder.phases import HostClock
@@ -162,7 +162,7 @@ def test_messages_can_only_overlap_with_the_work_after_the_first_bucket(monkeypa
                     now[0] += coding
                 now[0] += link
         timer.end_pass(3500)
-    timing = Choice(4, lambda: MeasuredLink(1000, 0)).explain(timer.agree())
+    timing = BitWidthTuner(4, lambda: MeasuredLink(1000, 0)).explain(timer.agree())
     assert (timing.link, timing.overlap, timing.transfer) == (2, 1.5, 3.5)
     assert trickle_pays(timing, 2, FIRST_LOOK)
 
@@ -203,7 +203,7 @@ def test_after_a_hand_over_the_amount_is_a_detail_unless_it_is_too_little(
     monkeypatch.setattr(amount, "plan", lambda *_: (amount.Amount(one_in, 1), link))
     transport = Mock(device=torch.device("cpu"), senders=2, shared_link=None)
     transport.file_traffic.has_disturbed.return_value = False
-    choice = trickle_choice.Choice(amount.Amount(0, 0), "off", transport, lambda *_: 1000)
+    choice = trickle_choice.AmountTuner(amount.Amount(0, 0), "off", transport, lambda *_: 1000)
     choice.note_trial_step(0.1)
     choice.choose(SerialCommunicator())
     line = choice.announcement["message"]

@@ -18,7 +18,7 @@ import arignote
 from arignote.base.internals.fsdp import running_reduction
 from arignote.drop_in.fsdp import hosts
 from arignote.drop_in.fsdp.link import ShardExchange
-from arignote.drop_in.qsgd.choice import Choice
+from arignote.drop_in.qsgd.choice import BitWidthTuner
 from common import difference, report, simulation
 
 RANK, BITS = int(os.environ["RANK"]), int(sys.argv[1])
@@ -39,7 +39,7 @@ torch.cuda.set_device(DEVICE)
 dist.init_process_group("nccl")
 GRID = hosts.grid()
 HOST_GROUP = hosts._group_of_host("nccl")
-link = ShardExchange(hosts.group_of_peers("nccl"), DEVICE, Choice(BITS))
+link = ShardExchange(hosts.group_of_peers("nccl"), DEVICE, BitWidthTuner(BITS))
 scattering, reducing = streams.Stream(), streams.Stream()
 
 

@@ -37,7 +37,7 @@ else:
         return None
 
     amount.choose = lambda *_, **__: amount.Amount(3, 2)
-    choice.Choice.follow = follow
+    choice.AmountTuner.follow = follow
 dist.init_process_group("nccl")
 RANK = dist.get_rank()
 

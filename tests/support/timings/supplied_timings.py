@@ -121,8 +121,8 @@ def _steps_of_trickle(module):
 
         follower.observe = observe_supplied
 
-    _replace_result(module.Choice, "note_trial_step", note_trial_step)
-    _replace_result(module.Choice, "_follow_from", begin_to_follow)
+    _replace_result(module.AmountTuner, "note_trial_step", note_trial_step)
+    _replace_result(module.AmountTuner, "_follow_from", begin_to_follow)
 
 
 def _pass_of_trickle(module):

@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from arignote.base.checksums import checksum_of
 from arignote.rules.trickle.amount import Amount
-from arignote.rules.trickle.choice import Choice
+from arignote.rules.trickle.choice import AmountTuner
 from arignote.rules.trickle.state import State
 
 STEPS = 30
@@ -179,7 +179,7 @@ def weights_after_probing_passes(radius, *, first_synchronizes):
 
 def main(seed, examples):
     State.send = noting_send
-    Choice.follow = scripted_follow
+    AmountTuner.follow = scripted_follow
     train(RULES[0], compiled, ())
     gc.collect()
     gc.freeze()  # Each new wrapper collects the garbage, which is slow with all of torch in it.

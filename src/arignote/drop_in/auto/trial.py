@@ -48,8 +48,8 @@ from arignote.drop_in.auto.step_hooks import open_trials
 from arignote.drop_in.checks.payloads import dense_values
 from arignote.drop_in.groups import process_group
 from arignote.drop_in.qsgd import decision
-from arignote.drop_in.qsgd.choice import TRIAL_PASSES, Choice
-from arignote.drop_in.qsgd.report import Report
+from arignote.drop_in.qsgd.choice import TRIAL_PASSES, BitWidthTuner
+from arignote.drop_in.qsgd.report import QsgdReporter
 from arignote.drop_in.qsgd.step import MeasuredLink, Timing
 from arignote.drop_in.qsgd.timer import Timer
 from arignote.drop_in.tracking import collectives
@@ -110,7 +110,11 @@ _numbers = itertools.count()
 
 
 def trial_for(
-    parameters: Sequence[Tensor], model: Model, choice: Choice, report: Report, watch: Watch | None
+    parameters: Sequence[Tensor],
+    model: Model,
+    choice: BitWidthTuner,
+    report: QsgdReporter,
+    watch: Watch | None,
 ) -> Trial | None:
     """Start deciding whether a model should switch to `trickle`, if the rule is `auto`."""
     if not rule_names.is_auto(rule_names.running_rule()):
@@ -133,7 +137,7 @@ def end_trials_of(parameters: Iterable[Tensor]) -> None:
             trial.close()
 
 
-def stay(report: Report, obstacle: str) -> None:
+def stay(report: QsgdReporter, obstacle: str) -> None:
     """Record why `auto` stays on `qsgd`, so that the bit-width message can give the reason."""
     report.obstacle = obstacle
     process().last_words.append(report.at_end)
@@ -151,8 +155,8 @@ class Trial:
         self,
         parameters: Sequence[Tensor],
         model: Model,
-        choice: Choice,
-        report: Report,
+        choice: BitWidthTuner,
+        report: QsgdReporter,
         watch: Watch,
     ) -> None:
         self.number = next(_numbers)

@@ -104,7 +104,7 @@ class Update(NamedTuple):
     """The norm of the change, and two weighted sums of it."""
 
 
-class Report(NamedTuple):
+class UpdateReport(NamedTuple):
     """One worker's collective traffic and parameter updates during an optimizer step.
 
     Under FSDP, a replica is a host, and each worker of that host has one shard.
@@ -116,7 +116,7 @@ class Report(NamedTuple):
     updates: list[Update]
 
 
-def verdict_of(reports: Sequence[Report]) -> Verdict:
+def verdict_of(reports: Sequence[UpdateReport]) -> Verdict:
     """Decide from all workers' reports whether the optimizer sharded its update."""
     by_shard = defaultdict(list)
     for report in reports:
@@ -164,7 +164,7 @@ def verdict_of(reports: Sequence[Report]) -> Verdict:
     return Verdict.YES if is_sure and not may_be_hidden else Verdict.MAYBE
 
 
-def _filled_twice(reports: Sequence[Report]) -> int:
+def _filled_twice(reports: Sequence[UpdateReport]) -> int:
     """Estimate how many positions of the summed tensors were nonzero on more than one worker."""
     total = 0
     for marks in zip(*(report.carried.marks for report in reports), strict=False):
@@ -333,7 +333,7 @@ class DividedUpdates:
         own = [comm.rank, comm.peers[0].rank, astuple(self._carried), self._updates()]
         everyone: list[Any] = self._comm.allgather_object(own, "the comparison of the updates")
         reports = [
-            Report(replica, shard, Carried(*carried), [Update(*fields) for fields in updates])
+            UpdateReport(replica, shard, Carried(*carried), [Update(*fields) for fields in updates])
             for replica, shard, carried, updates in everyone
         ]
         # A worker that has skipped steps may have stopped taking samples at another time.

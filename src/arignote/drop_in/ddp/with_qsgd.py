@@ -26,7 +26,7 @@ from arignote.comm.waiting import say
 from arignote.drop_in.checks import stalls, unused_rule
 from arignote.drop_in.checks.own_exchange import own_exchange
 from arignote.drop_in.ddp import patches
-from arignote.drop_in.qsgd.choice import Choice
+from arignote.drop_in.qsgd.choice import BitWidthTuner
 from arignote.drop_in.tracking import collectives, optimizers
 from arignote.drop_in.tracking.collectives import watched
 from arignote.drop_in.unsupported import sharding
@@ -156,7 +156,7 @@ class _Passes:
         self._mail = weight_check.mail()
         self._check: weight_check.WeightCheck | None = None
         # Only all workers together can measure the link.
-        choice = Choice(given_bits(), trial.measure_link if self._has_all else None)
+        choice = BitWidthTuner(given_bits(), trial.measure_link if self._has_all else None)
         least, prints = minimum_over(route.group), route.rank == 0
         self._driver = Driver(wrapper.name, route, wrapper.device, choice, least, prints=prints)
         self._hook = Hook(wrapper, self._driver)

@@ -22,7 +22,7 @@ from torch import Tensor
 from arignote.base.internals.fsdp import Reduction
 from arignote.drop_in.driver import Driver
 from arignote.drop_in.fsdp import hosts
-from arignote.drop_in.qsgd.choice import Choice
+from arignote.drop_in.qsgd.choice import BitWidthTuner
 from arignote.drop_in.qsgd.route import Route
 from arignote.drop_in.qsgd.sums import Sums
 from arignote.drop_in.tracking.workers import ranks_by_host
@@ -38,7 +38,7 @@ class ShardExchange:
         has_sent: whether a sum has begun since `finish`.
     """
 
-    def __init__(self, group: Any, device: torch.device, choice: Choice) -> None:
+    def __init__(self, group: Any, device: torch.device, choice: BitWidthTuner) -> None:
         self._route = route = Route(group, list(map(str, range(group.size()))))
         prints = hosts.grid().everyone.rank == 0
         self.driver = driver = Driver("", route, device, choice, _timing_of_hosts, prints=prints)

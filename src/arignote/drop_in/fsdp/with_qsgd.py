@@ -31,7 +31,7 @@ from arignote.drop_in.fsdp import hosts
 from arignote.drop_in.fsdp.drift import Comparison
 from arignote.drop_in.fsdp.link import ShardExchange
 from arignote.drop_in.fsdp.shards import Shard
-from arignote.drop_in.qsgd.choice import Choice
+from arignote.drop_in.qsgd.choice import BitWidthTuner
 from arignote.drop_in.speedup.step_timer import meter
 from arignote.drop_in.tracking import collectives
 from arignote.drop_in.tracking.collectives import watched
@@ -55,7 +55,7 @@ def rule_for(mesh: Any, dimension: int) -> Qsgd | None:
         return None
     key = dist.group.WORLD, mesh.device_type, rule_names.running_rule()
     if key not in rules:
-        choice = Choice(given_bits(), trial.measure_link)
+        choice = BitWidthTuner(given_bits(), trial.measure_link)
         # The script may be building its model on the meta device.
         with torch.device("cpu"):
             group = hosts.group_of_peers(dist.get_backend(mesh.get_group(dimension)))

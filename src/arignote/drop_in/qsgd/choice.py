@@ -5,7 +5,7 @@ clearly slower. It starts with 4 bits, so a slow network never has to carry 32. 
 repeated if the wait grows, and periodically in case the network has become faster. Only the waiting
 time that the network can explain counts against a bit width (`step.py`).
 
-All workers give `Choice` the same timings, so they change their bits in the same pass.
+All workers give `BitWidthTuner` the same timings, so they change their bits in the same pass.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _WINDOWS_TO_NEXT_SURVEY = 16
 dozen steps, which is 2 % of this many windows."""
 
 
-class Choice:
+class BitWidthTuner:
     """Chooses the gradient bit width from the timings of recent backward passes.
 
     Args:

@@ -8,12 +8,12 @@ from torch import Tensor
 
 from arignote.base import wording
 from arignote.comm.waiting import say
-from arignote.drop_in.qsgd.choice import Choice
+from arignote.drop_in.qsgd.choice import BitWidthTuner
 from arignote.drop_in.qsgd.codec import BLOCK
 from arignote.drop_in.qsgd.fastest import code_for
 
 
-class Report:
+class QsgdReporter:
     """Prints a message when the bit width is chosen, and when quantization is turned on or off.
 
     Attributes:
@@ -25,8 +25,8 @@ class Report:
     _models = 0
     """The messages only name a model if there are several."""
 
-    def __init__(self, name: str, choice: Choice, hosts: int, *, prints: bool) -> None:
-        Report._models += 1
+    def __init__(self, name: str, choice: BitWidthTuner, hosts: int, *, prints: bool) -> None:
+        QsgdReporter._models += 1
         self.name = name
         self.obstacle: str | None = None
         self.sent_bytes = 0.0
@@ -38,14 +38,14 @@ class Report:
 
     @property
     def _shown_name(self) -> str:
-        return self.name if Report._models > 1 else ""
+        return self.name if QsgdReporter._models > 1 else ""
 
     def note(self, bucket: Tensor) -> None:
         """Add a gradient bucket to the bytes sent in the current backward pass."""
         row_bytes = code_for(self._choice.bits, bucket.dtype, bucket.device).row_bytes
         rows = math.inf if bucket.is_sparse else bucket.numel() / BLOCK
         self.sent_bytes += (size := self._copies * rows * row_bytes)
-        Report.total_bytes += size if size < math.inf else 0
+        QsgdReporter.total_bytes += size if size < math.inf else 0
 
     def end_pass(self) -> None:
         """Reset the byte count, and print the bit width if there is a new choice to report."""

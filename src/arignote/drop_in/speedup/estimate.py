@@ -28,7 +28,7 @@ _NEARLY = 1.03
 """We advise the simplest shares with which a step takes at most this many times the least time."""
 
 
-class Report(NamedTuple):
+class StepReport(NamedTuple):
     """One worker's average step timings in seconds, with its batch size and GPU memory use."""
 
     step: float
@@ -71,7 +71,7 @@ class Remedies(NamedTuple):
     """The option that selects `auto`, if that rule could hide the communication time."""
 
 
-def gain_of(reports: Sequence[Report], hosts: Sequence[str]) -> float:
+def gain_of(reports: Sequence[StepReport], hosts: Sequence[str]) -> float:
     """Return the run's estimated speedup compared with training on the first host alone."""
     own = (report for report, host in zip(reports, hosts, strict=True) if host == hosts[0])
     together = sum(report.weight for report in reports) / max(report.step for report in reports)
@@ -79,7 +79,7 @@ def gain_of(reports: Sequence[Report], hosts: Sequence[str]) -> float:
 
 
 def verdict(
-    reports: Sequence[Report],
+    reports: Sequence[StepReport],
     hosts: Sequence[str],
     remedies: Remedies,
     callers: Sequence[str] = (),
@@ -95,7 +95,7 @@ def verdict(
 
 
 def _cause(
-    reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies, longer_steps: str
+    reports: Sequence[StepReport], hosts: Sequence[str], remedies: Remedies, longer_steps: str
 ) -> str:
     step = max(report.step for report in reports)
     balanced = sum(report.weight for report in reports) / sum(report.speed for report in reports)
@@ -118,7 +118,7 @@ def _cause(
     return wording.exchange_costs((link if is_link else exchange) / step, advice, is_link=is_link)
 
 
-def _slow_worker(reports: Sequence[Report], hosts: Sequence[str], remedies: Remedies) -> str:
+def _slow_worker(reports: Sequence[StepReport], hosts: Sequence[str], remedies: Remedies) -> str:
     speeds = [report.speed for report in reports]
     names = [host for host in hosts if hosts.count(host) == 1]
     slow, fast = (

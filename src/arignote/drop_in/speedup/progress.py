@@ -25,7 +25,7 @@ from arignote.base import internals, rule_names
 from arignote.base.errors import UserError
 from arignote.base.log import logger
 from arignote.drop_in.qsgd import report as qsgd_report
-from arignote.drop_in.speedup.estimate import Report
+from arignote.drop_in.speedup.estimate import StepReport
 from arignote.recorder.events import (
     EVERY_SECONDS,
     OUT_VARIABLE,
@@ -75,7 +75,7 @@ class Progress:
         if not self._last["step"] or time.monotonic() >= self._last_time + EVERY_SECONDS:
             self._write_step()
 
-    def note_window(self, reports: Sequence[Report], hosts: Sequence[str]) -> None:
+    def note_window(self, reports: Sequence[StepReport], hosts: Sequence[str]) -> None:
         """Log each host's waiting fraction and GPU memory from one window of timed steps."""
         counts = [report.samples for report in reports]
         self._samples_each = round(fmean(counts)) if all(counts) else 0
@@ -121,7 +121,7 @@ class Progress:
             "learning_rate": self._learning_rate,
             "images_per_second": samples / seconds,
             "seconds": dict(self._seconds),
-            "wire_bytes": round(qsgd_report.Report.total_bytes),
+            "wire_bytes": round(qsgd_report.QsgdReporter.total_bytes),
         }
         self._file.write("step", **self._last)
 

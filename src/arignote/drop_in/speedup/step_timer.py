@@ -37,7 +37,7 @@ from arignote.drop_in.qsgd.step import Timing
 from arignote.drop_in.shares.samplers import global_batches
 from arignote.drop_in.speedup import estimate
 from arignote.drop_in.speedup.batch_size import BatchCounter
-from arignote.drop_in.speedup.estimate import Remedies, Report
+from arignote.drop_in.speedup.estimate import Remedies, StepReport
 from arignote.drop_in.speedup.progress import progress
 from arignote.drop_in.tracking import collectives
 from arignote.recorder.events import OUT_VARIABLE
@@ -54,7 +54,7 @@ _LEAST_SECONDS = 3.0
 """A shorter training says little, and nobody minds its speed."""
 _UNUSUAL = 2.5
 """A step that takes this many times the median has probably had an evaluation or a checkpoint."""
-_NO_STEPS = Report(step=-1.0)
+_NO_STEPS = StepReport(step=-1.0)
 """The report for a window in which file transfers saturated the network during every step."""
 
 
@@ -96,13 +96,13 @@ class Meter:
 
     def __init__(self, workers: Communicator) -> None:
         self._workers = workers
-        self.on_window: Callable[[list[Report], list[str]], None] | None = None
+        self.on_window: Callable[[list[StepReport], list[str]], None] | None = None
         self._notes = Notes(workers, Topic.GAIN)
         self.batch_counter = BatchCounter(self._notes, workers.rank, workers.size)
         self._source: Source | None = None
         self._stage = 0
         """The number of `begin` calls, used to discard late reports from an earlier stage."""
-        self._arrived: dict[tuple[int, int], dict[int, Report]] = defaultdict(dict)
+        self._arrived: dict[tuple[int, int], dict[int, StepReport]] = defaultdict(dict)
         """Worker 0's incomplete sets of reports, by their stage and the end of their window."""
         self._entered: Any = None
         self._clock: Clock = HostClock()
@@ -124,7 +124,7 @@ class Meter:
         self._steps: list[_Step] = []
         self._windows: list[tuple[int, list[_Step]]] = []
         """Those whose times the GPU may not have reached, each with the number of its last step."""
-        self._totals: list[Report] = []
+        self._totals: list[StepReport] = []
         self._covered = 0
         """The steps for which the `_totals` of the workers stand."""
 
@@ -293,7 +293,7 @@ class Meter:
             else:
                 self._notes.send([0], [key, report])
 
-    def _report(self, steps: list[_Step], source: Source) -> Report | None:
+    def _report(self, steps: list[_Step], source: Source) -> StepReport | None:
         """Return the mean timings of `steps` without outliers, or None if the GPU is not done."""
         if not (steps := [step for step in steps if not step.is_disturbed]):
             source.link_seconds(0.0)
@@ -318,7 +318,7 @@ class Meter:
         shows_memory = self._is_on_gpu and self._is_recorded
         memory = accelerator.peak_and_capacity(source.device) if shows_memory else (0, 0)
         sizes = weight, samples and self._batch, samples
-        return Report(whole, exchange, link, script, *sizes, *memory)
+        return StepReport(whole, exchange, link, script, *sizes, *memory)
 
     def _receive(self) -> None:
         for rank, note in self._notes.arrived("a worker's step times"):
@@ -326,7 +326,7 @@ class Meter:
                 self.batch_counter.note_count(rank, note.value)
                 continue
             (stage, end), report = note.value
-            self._arrived[stage, end][rank] = Report(*report)
+            self._arrived[stage, end][rank] = StepReport(*report)
         for key in sorted(self._arrived):
             stage, end = key
             if stage < self._stage:
@@ -334,7 +334,7 @@ class Meter:
             elif stage == self._stage and len(self._arrived[key]) == self._workers.size:
                 self._add([report for _, report in sorted(self._arrived.pop(key).items())], end)
 
-    def _add(self, reports: list[Report], end: int) -> None:
+    def _add(self, reports: list[StepReport], end: int) -> None:
         """Merge one timing window into the running means, weighted by the steps it represents."""
         if _NO_STEPS in reports:
             return
@@ -350,7 +350,7 @@ class Meter:
         self._covered = end
 
 
-def _mixed(old: Report, new: Report, part: float) -> Report:
+def _mixed(old: StepReport, new: StepReport, part: float) -> StepReport:
     times = ("step", "exchange", "link", "script")
     return new._replace(
         **{name: (1 - part) * getattr(old, name) + part * getattr(new, name) for name in times}

@@ -17,7 +17,7 @@ from arignote.comm.waiting import say
 from arignote.drop_in.auto import trial
 from arignote.drop_in.checks import stalls, unused_rule
 from arignote.drop_in.driver import Driver, given_bits, minimum_over
-from arignote.drop_in.qsgd.choice import Choice
+from arignote.drop_in.qsgd.choice import BitWidthTuner
 from arignote.drop_in.qsgd.route import Route
 from arignote.drop_in.speedup.progress import Progress, progress
 from arignote.drop_in.speedup.step_timer import meter
@@ -209,7 +209,7 @@ class Mean:
         name = f"DeepSpeed({type(self._engine.module).__name__})"
         least, prints = minimum_over(dist.group.WORLD), workers.rank == 0
         # The measurement sends more than many steps of LoRA do, and fixed bits do not need it.
-        choice = Choice(self._bits, None if self._bits else trial.measure_link)
+        choice = BitWidthTuner(self._bits, None if self._bits else trial.measure_link)
         self._driver = driver = Driver(name, route, device, choice, least, prints=prints)
         driver.warm_up()
         self._averager = pieces.Averager(route, driver.timer, device)

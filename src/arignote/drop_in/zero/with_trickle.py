@@ -22,7 +22,7 @@ from arignote.config.exchange_spec import exchange_spec
 from arignote.config.rule_spec import RuleSpec
 from arignote.drop_in.frameworks import trainer
 from arignote.drop_in.groups import process_group
-from arignote.drop_in.qsgd.report import Report
+from arignote.drop_in.qsgd.report import QsgdReporter
 from arignote.drop_in.speedup.estimate import Remedies
 from arignote.drop_in.speedup.step_timer import Source, meter
 from arignote.drop_in.speedup.trickle_waits import UNSETTLED_STEPS, TrickleWaits
@@ -120,7 +120,7 @@ class Trickling:
         self.slots.after_step()
         self._masters.copy_to_model()
         recorder.steps += 1
-        Report.total_bytes += (recorder.wire_bytes - sent_before) * self._host.size
+        QsgdReporter.total_bytes += (recorder.wire_bytes - sent_before) * self._host.size
         if (announcement := self.rule.exchange.announce()) and self._is_first:
             logger.warning(announcement["message"])
 

@@ -23,7 +23,7 @@ _PRINTED_CHANGES = 10
 _FEWER_LINES = "Further changes will be reported less often."
 
 
-class Choice:
+class AmountTuner:
     """Selects and tracks a run's compression ratio and delay, based on timed initial steps.
 
     Args:

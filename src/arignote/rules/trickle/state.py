@@ -11,7 +11,7 @@ from arignote.base.accelerator import DeviceClock, is_gpu
 from arignote.recorder.phases import Clock, HostClock
 from arignote.rules.base import Rule
 from arignote.rules.trickle.amount import Amount
-from arignote.rules.trickle.choice import Choice
+from arignote.rules.trickle.choice import AmountTuner
 from arignote.rules.trickle.coefficients import Ratios
 from arignote.rules.trickle.messages import AllGather, Flags
 
@@ -62,7 +62,9 @@ class State:
 
     def begin_trial(self) -> None:
         """Reset the compression settings, so that the next steps are timed to choose them again."""
-        self.choice = Choice(self._given, self._slices, self.transport, self.weights.message_bytes)
+        self.choice = AmountTuner(
+            self._given, self._slices, self.transport, self.weights.message_bytes
+        )
         self.ratios = Ratios(self.weights.sampled)
         self.trial_step_ended = -math.inf
         self.wait_ended: Any = None

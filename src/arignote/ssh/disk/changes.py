@@ -91,7 +91,7 @@ class Move(NamedTuple):
     is_folder: bool
 
 
-class Report(NamedTuple):
+class ChangeReport(NamedTuple):
     """The file changes that one copy of a synchronized directory recorded since its last report."""
 
     changes: list[Change]

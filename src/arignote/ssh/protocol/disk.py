@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from enum import Enum, auto
 from typing import NamedTuple, Protocol
 
-from arignote.ssh.disk.changes import Change, Lines, Problem, Report
+from arignote.ssh.disk.changes import Change, ChangeReport, Lines, Problem
 from arignote.ssh.disk.listing import Entry
 from arignote.ssh.disk.staging import Piece
 from arignote.ssh.rpc.interfaces import quick
@@ -112,7 +112,7 @@ class Launcher(Protocol):
     """RPC requests from a host's file sync service to the launcher; see `sync/requests.py`."""
 
     @quick
-    def publish(self, report: Report | None, count: int, lines: Sequence[Lines]) -> list[str]:
+    def publish(self, report: ChangeReport | None, count: int, lines: Sequence[Lines]) -> list[str]:
         """Submit a host's file changes and log lines; return the logs with lines still queued."""
 
     @quick

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, Move, Problem, Report
+from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, ChangeReport, Move, Problem
 from arignote.ssh.disk.listing import ancestors, is_plain, parent_of
 from arignote.ssh.disk.privacy import may_be_secret
 from arignote.ssh.sync.endpoint import Endpoint
@@ -99,7 +99,7 @@ class Broker:
         """Return the current version of a path, which all hosts should end up with."""
         return self.heads.get(path) or self.home.version_at(path)
 
-    def submit(self, disk: int, report: Report | None) -> None:
+    def submit(self, disk: int, report: ChangeReport | None) -> None:
         """Process a host's report of file changes, if there is one."""
         if report is None:
             return

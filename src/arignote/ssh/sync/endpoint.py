@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from arignote.ssh.disk import ignore
-from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, Move, Report
+from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, ChangeReport, Move
 from arignote.ssh.disk.journal import ABSENT, UNKNOWN, Journal
 from arignote.ssh.disk.lazy import is_lazy
 from arignote.ssh.disk.listing import (
@@ -206,9 +206,9 @@ class Endpoint:
         is_due = self.unfinished or self.blocked or self.lazy or self.hard_linked or self.unsettled
         return not (has_news or is_due or self.watch.why_unwatched) and self.watch.is_quiet()
 
-    def take_report(self) -> Report | None:
+    def take_report(self) -> ChangeReport | None:
         """Return the file changes recorded since the last call, or None if there are none."""
-        report = Report([*self._changes.values()], self._moves, self._closed, self.count)
+        report = ChangeReport([*self._changes.values()], self._moves, self._closed, self.count)
         self._changes, self._moves, self._closed = {}, [], []
         return report if report.changes or report.moves or report.closed else None
 

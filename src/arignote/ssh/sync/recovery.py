@@ -10,7 +10,7 @@ from contextlib import closing
 from arignote.base.errors import UserError, shorten
 from arignote.ssh.connection import AgentConnection
 from arignote.ssh.console import Console
-from arignote.ssh.disk.changes import Change, Report
+from arignote.ssh.disk.changes import Change, ChangeReport
 from arignote.ssh.disk.journal import ABSENT
 from arignote.ssh.disk.listing import is_log, is_same
 from arignote.ssh.disk.original import Original
@@ -99,5 +99,5 @@ def _submit(
             changes.append(version._replace(base=now.content_id, has_read_base=True))
         else:
             merge.late.append(version)
-    broker.submit(disk, Report(changes, [], [], 0))
+    broker.submit(disk, ChangeReport(changes, [], [], 0))
     return paths

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from arignote.ssh.connection import with_advice
 from arignote.ssh.disk import ignore
-from arignote.ssh.disk.changes import HOME, Change, Lines, Problem, Report, Why
+from arignote.ssh.disk.changes import HOME, Change, ChangeReport, Lines, Problem, Why
 from arignote.ssh.disk.journal import ABSENT
 from arignote.ssh.disk.listing import is_log, is_of_each_host, is_plain, parent_of
 from arignote.ssh.disk.privacy import why_it_stays
@@ -99,7 +99,7 @@ class Requests(Launcher):
         self._broker, self._notices, self._wait = cycle.broker, cycle.notices, cycle.waits.wait
         self._fetching: dict[str, threading.Lock] = defaultdict(threading.Lock)
 
-    def publish(self, report: Report | None, count: int, lines: Sequence[Lines]) -> list[str]:
+    def publish(self, report: ChangeReport | None, count: int, lines: Sequence[Lines]) -> list[str]:
         broker, logs, disk = self._broker, self._cycle.logs, self._disk
         siblings = self._cycle.siblings
         with broker.changed:

@@ -35,7 +35,7 @@ _NOT_BY_DEFAULT = ("swap", "two-level", "post-local")
 
 
 @dataclass(frozen=True)
-class Choice:
+class Candidate:
     """A candidate configuration: a synchronization rule and an exchange (all-reduce and codec)."""
 
     rule: RuleSpec
@@ -45,14 +45,14 @@ class Choice:
         return f"{self.rule}, {self.exchange}"
 
 
-PLAIN = Choice(RuleSpec("bsp"), ExchangeSpec(AUTO))
+PLAIN = Candidate(RuleSpec("bsp"), ExchangeSpec(AUTO))
 
 
 @dataclass(frozen=True)
 class Prediction:
     """The predicted step time and scaling efficiency of one configuration on one cluster."""
 
-    choice: Choice
+    choice: Candidate
     workers: int
     step: Step
     efficiency: float
@@ -83,7 +83,7 @@ def choices_of(
     exchanges: Sequence[str] | None,
     largest: Cluster,
     settings: Settings,
-) -> tuple[list[Choice], list[str]]:
+) -> tuple[list[Candidate], list[str]]:
     """Return the valid rule and exchange combinations, and the reasons why others were skipped.
 
     The first combination is always plain gradient averaging.
@@ -103,7 +103,7 @@ def choices_of(
     found, impossible = [PLAIN], {}
     grid = product(map(RuleSpec, rules), map(ExchangeSpec, exchanges or all_exchanges))
     for rule, exchange in grid:
-        carries, choice = rule.options.carries, Choice(rule, exchange)
+        carries, choice = rule.options.carries, Candidate(rule, exchange)
         require_formula(rule)
         exchange.check()
         try:
@@ -127,7 +127,7 @@ def choices_of(
     return list(dict.fromkeys(found)), lines
 
 
-def predictions(costs: Costs, cluster: Cluster, choices: Sequence[Choice]) -> list[Prediction]:
+def predictions(costs: Costs, cluster: Cluster, choices: Sequence[Candidate]) -> list[Prediction]:
     """Return a step time prediction for each configuration whose codec was measured."""
     alone, found = costs.compute_seconds + costs.local_update_seconds, []
     one_machine = None
@@ -145,7 +145,7 @@ def predictions(costs: Costs, cluster: Cluster, choices: Sequence[Choice]) -> li
 
 
 def with_shares(
-    costs: Costs, cluster: Cluster, choices: Sequence[Choice], batch_size: int
+    costs: Costs, cluster: Cluster, choices: Sequence[Candidate], batch_size: int
 ) -> tuple[str, list[Prediction]]:
     """Return the best batch split for uneven worker speeds, and the predictions with that split.
 
@@ -243,7 +243,7 @@ def _against_one_machine(rows: Sequence[Prediction]) -> str:
     return text if max(speeds.values()) > 1 else f"{text} A single machine is faster."
 
 
-def _name(choice: Choice) -> str:
+def _name(choice: Candidate) -> str:
     if choice == PLAIN:
         return "plain averaging"
     return str(choice.rule) if choice.exchange.is_auto else f"{choice.rule} and {choice.exchange}"

@@ -33,7 +33,7 @@ from arignote.comm.ring import WINDOW, message_bytes, ring_wins
 from arignote.config.exchange_spec import ExchangeSpec
 from arignote.config.registry import RULES
 from arignote.config.rule_spec import TWO_LEVEL, RuleSpec
-from arignote.exchange.by_link import Choice, bucket_elements, row_bytes
+from arignote.exchange.by_link import FactorPolicy, bucket_elements, row_bytes
 from arignote.rules.trickle import amount
 from arignote.rules.trickle.messages import HEADER_BYTES
 
@@ -340,7 +340,9 @@ class _Formulas:
         if not costs.gradients or self.exchange.codec != "fp32":
             return [_Bucket(ready, part) for ready, part in costs.buckets]
         sharing = cluster.workers - (cluster.hosts - 1) * cluster.local if self.hierarchical else 1
-        choice = Choice(self.link_mbit, cluster.workers, cluster.hosts, sharing, cluster.threads)
+        choice = FactorPolicy(
+            self.link_mbit, cluster.workers, cluster.hosts, sharing, cluster.threads
+        )
         may_choose = options.factors == "auto" and self.follows_link
         found: list[_Bucket] = []
         held = least = bucket_elements(self.link_mbit if self.follows_link else 0)
