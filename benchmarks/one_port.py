@@ -151,10 +151,11 @@ def in_tunnel(version):
     import torch.distributed as dist
 
     try:
-        from arignote.drop_in.qsgd import codec, route
+        from arignote.drop_in.qsgd import route
+        from arignote.drop_in.qsgd.codec import ExactCodec
     except ImportError:
-        from arignote.qsgd import code as codec  # This is their place in 0.6.0.
-        from arignote.qsgd import route
+        from arignote.qsgd import route  # This is their place in 0.6.0.
+        from arignote.qsgd.code import Exact as ExactCodec
 
     dist.init_process_group("gloo")
     rank = dist.get_rank()
@@ -173,7 +174,7 @@ def in_tunnel(version):
             dist.all_to_all_single(theirs, ours, sizes, sizes, group)
 
     def sum_unrounded(way, at_once):
-        exact = codec.Exact(leaving.dtype)
+        exact = ExactCodec(leaving.dtype)
         sums = [way.sum_(part, exact, lambda: 0) for part in leaving.chunk(PARTS)]
         for one in sums if at_once else ():
             next(one)

@@ -134,7 +134,9 @@ def test_the_line_about_secrets_says_what_to_add(plan, monkeypatch):
 
 @pytest.mark.parametrize("flavor", [OpenMPI(), MPICH(), IntelMPI(), Slurm("pmix")])
 def test_no_value_is_on_a_command_line(flavor, monkeypatch):
-    monkeypatch.setattr(command, "find_launcher", lambda _: command.Found("start", flavor, "", ""))
+    monkeypatch.setattr(
+        command, "find_launcher", lambda _: command.FoundLauncher("start", flavor, "", "")
+    )
     for name in ("HF_TOKEN", "HF_HOME", "WANDB_API_KEY"):
         monkeypatch.setenv(name, "a-value")
     settings = Launch(workers=2, hosts=["a:1", "b:1"], environment=["HF_TOKEN"])

@@ -17,7 +17,7 @@ from arignote.data.base import Batch, open_data
 from arignote.data.imagefolder import list_images
 from arignote.data.images import normalize
 from arignote.data.prepared import prepare
-from arignote.data.worker_dataset import fed_dataset
+from arignote.data.worker_dataset import dataset_for_worker
 
 
 def random_images(count, *shape):
@@ -280,7 +280,7 @@ def test_validation_is_not_augmented(images, augment):
 
 def test_images_as_bytes_for_a_device_that_normalizes(images):
     data = open_data(images, "crop+mirror")
-    in_bytes = fed_dataset(data, Settings(loading=Loading(normalize="device")))
+    in_bytes = dataset_for_worker(data, Settings(loading=Loading(normalize="device")))
     batch = data.train_batch(np.arange(9), seed=1, epoch=2)
     raw = in_bytes.train_batch(np.arange(9), seed=1, epoch=2)
     expected = np.empty(batch.inputs.shape, np.float32)

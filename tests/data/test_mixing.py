@@ -12,14 +12,14 @@ from arignote.config.settings import Settings
 from arignote.data.base import open_data
 from arignote.data.images import normalize
 from arignote.data.mixing import symmetric_beta
-from arignote.data.worker_dataset import fed_dataset
+from arignote.data.worker_dataset import dataset_for_worker
 
 RANDOM = "synthetic:3x20x28,10,train=50"
 
 
 def fed(spec, augment="none", mix="none", normalize="loader"):
     settings = Settings(train={"mix": mix}, loading={"normalize": normalize})
-    return fed_dataset(open_data(spec, augment), settings)
+    return dataset_for_worker(open_data(spec, augment), settings)
 
 
 def fingerprint(batch):

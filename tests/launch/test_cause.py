@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from arignote.base.failure import FailureReport
-from arignote.launch.cause import Cause, How, RunEnd, WorkerEnd, find_cause
+from arignote.launch.cause import Cause, EndKind, RunEnd, WorkerEnd, find_cause
 from arignote.launch.flavors.base import Death
 
-FAILED, LOST = WorkerEnd(How.FAILED), WorkerEnd(How.LOST)
+FAILED, LOST = WorkerEnd(EndKind.FAILED), WorkerEnd(EndKind.LOST)
 NAMED = Death(9, rank=1)
 SRUN = {"named": NAMED, "names_first_failure": True}
 ERROR = FailureReport(rank=0, host="a", exit_code=1, message="KeyError", expected=False)
@@ -17,11 +17,11 @@ TIMEOUT = NOTICED.model_copy(update={"message": "worker 1 did not respond", "exp
 
 
 def died(rank, number):
-    return WorkerEnd(How.DIED, death=Death(number, rank=rank))
+    return WorkerEnd(EndKind.DIED, death=Death(number, rank=rank))
 
 
 def exited(code):
-    return WorkerEnd(How.EXITED, exit_code=code)
+    return WorkerEnd(EndKind.EXITED, exit_code=code)
 
 
 @pytest.mark.parametrize(

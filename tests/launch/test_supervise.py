@@ -419,7 +419,7 @@ def test_outside_the_main_thread_signals_are_left_alone(screen):
 
 
 def test_a_nested_launch_has_its_own_control_folder(monkeypatch):
-    added = env_vars.of_control_folder("/x", {}, on_one_host=True)
+    added = env_vars.control_folder_variables("/x", {}, on_one_host=True)
     assert len(added) > 1
     for name, value in {**added, "OTHER": "1"}.items():
         monkeypatch.setenv(name, value)

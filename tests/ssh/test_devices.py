@@ -73,17 +73,18 @@ def test_a_gpu_beside_a_torch_for_cpus_stays_idle(host, monkeypatch, tmp_path):
 
 def test_the_torch_of_a_machine_that_only_launches_does_not_count(host):
     a, b, older = host("a", torch="9.1.0"), host("b", torch="9.1.2+cu130"), host("c", torch="9.0")
-    assert checks.unlike_torch([a, b], ()) == {}
-    (line,) = checks.unlike_torch([a, older], ()).values()
+    assert checks.torch_mismatches([a, b], ()) == {}
+    (line,) = checks.torch_mismatches([a, older], ()).values()
     assert (
         "c has torch 9.0, but a has torch 9.1.0" in line
         and "torch==9.1.0" in line
         and "copy" not in line
     )
     assert (
-        "Install torch==9.1.0 locally" in checks.unlike_torch([host("bare"), a], ["bare"])["bare"]
+        "Install torch==9.1.0 locally"
+        in checks.torch_mismatches([host("bare"), a], ["bare"])["bare"]
     )
-    assert "but the local host has" in checks.unlike_torch([host("localhost"), a], ())["a"]
+    assert "but the local host has" in checks.torch_mismatches([host("localhost"), a], ())["a"]
     for with_torch in (True, False):
         differences = Differences()
         differences.compare("a", a.facts.packages | {"torch": "9.1.0"}, with_torch=with_torch)
@@ -95,7 +96,7 @@ def test_the_torch_of_a_machine_that_only_launches_does_not_count(host):
 )
 def test_the_advice_names_an_installer_that_the_host_has(host, packages, command):
     hosts = [host("localhost"), host(torch="9.1.0", packages=packages)]
-    assert command in checks.unlike_torch(hosts, ())["b"]
+    assert command in checks.torch_mismatches(hosts, ())["b"]
 
 
 def test_a_lack_of_memory_gets_shares_only_if_another_card_may_have_room():

@@ -9,7 +9,7 @@ from arignote.ssh.differences import differing_argument
 from arignote.ssh.disk.listing import is_of_each_host
 from arignote.ssh.files import missing
 from arignote.ssh.host import defaults
-from arignote.ssh.host.copy_symlinks import UsualNames
+from arignote.ssh.host.copy_symlinks import CopySymlinks
 from arignote.ssh.sync.final_merge import describes_model
 
 
@@ -164,11 +164,11 @@ def test_a_path_that_cannot_be_copied_stops_the_run(site, homes, options, words)
 
 def test_the_next_agent_removes_the_links_of_a_killed_one(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    (first := UsualNames()).add({f"{tmp_path}/sets/a": str(tmp_path)})
-    UsualNames().remove()
+    (first := CopySymlinks()).add({f"{tmp_path}/sets/a": str(tmp_path)})
+    CopySymlinks().remove()
     assert (tmp_path / "sets/a").is_symlink()
     first._record.close()
-    UsualNames().remove()
+    CopySymlinks().remove()
     assert list(tmp_path.rglob("*")) == [tmp_path / "arignote"]
 
 

@@ -11,7 +11,7 @@ import pytest
 from arignote.base.errors import UserError
 from arignote.ssh.disk.journal import UNKNOWN, Journal
 from arignote.ssh.disk.listing import entry_at, stays_inside
-from arignote.ssh.disk.privacy import why_it_stays
+from arignote.ssh.disk.privacy import why_kept_local
 from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.disk.tree import Scan, digest, unpacked
 from arignote.ssh.files import caches
@@ -46,7 +46,7 @@ def test_caches_stay_behind_silently_and_secrets_by_name(tmp_path):
     make(tmp_path, {".env.example": ""})
     found = dict((scan := Scan(tmp_path, is_filtered=True)).folders())
     listing = unpacked(found, found)
-    with_keys = [path for path, entry in listing.items() if why_it_stays(tmp_path, path, entry)]
+    with_keys = [path for path, entry in listing.items() if why_kept_local(tmp_path, path, entry)]
     assert sorted(with_keys) == sorted(keys)
     copied = [".env.example", "a", "a/keys.py", "a/near", "env", "env/maze.py"]
     assert sorted(listing.keys() - keys) == copied and listing["a/near"].target == "../env"

@@ -24,11 +24,11 @@ def load(tmp_path):
 
     def load(data):
         (root / ignore.FILE).write_bytes(data.encode() if isinstance(data, str) else data)
-        ignore.load(root, privacy.why_never)
+        ignore.load(root, privacy.why_never_copied)
 
     load.root = root
     yield load
-    ignore.load(tmp_path, privacy.why_never)
+    ignore.load(tmp_path, privacy.why_never_copied)
 
 
 def create(top, *paths):
@@ -110,7 +110,7 @@ def test_an_unusable_file_is_an_error(load, data, message):
 def test_something_that_is_not_a_file_is_an_error(load, make):
     make(load.root / ignore.FILE)
     with pytest.raises(UserError, match="not a UTF-8 text file"):
-        ignore.load(load.root, privacy.why_never)
+        ignore.load(load.root, privacy.why_never_copied)
 
 
 def test_gitignore_is_not_read(load):
@@ -161,7 +161,7 @@ import pathspec
 from arignote.ssh.disk import ignore, privacy
 from arignote.ssh.python.contents import Contents
 sys.path[:] = before
-ignore.load(pathlib.Path.cwd(), privacy.why_never)
+ignore.load(pathlib.Path.cwd(), privacy.why_never_copied)
 print(*Contents().files, sep="\\n")
 """
     done = subprocess.run(

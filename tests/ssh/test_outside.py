@@ -76,8 +76,10 @@ def test_homes_secrets_and_the_system_are_never_copied(tmp_path, monkeypatch):
     (home / "plain.txt").symlink_to(".ssh/config")
     never += ["", "..", "env", "plain.txt", ".cache", ".cache/huggingface"]
     never += ["/", "/tmp", "/dev/null", "/dev/shm", "/usr/bin/x", "/etc/passwd", "/proc/self"]
-    assert [one for one in never if not privacy.why_never(home / one)] == []
-    assert [one for one in [*fine, "data", "/dev/shm/x"] if privacy.why_never(home / one)] == []
+    assert [one for one in never if not privacy.why_never_copied(home / one)] == []
+    assert [
+        one for one in [*fine, "data", "/dev/shm/x"] if privacy.why_never_copied(home / one)
+    ] == []
 
 
 @pytest.mark.parametrize("program", ["rsync", "tar"])
@@ -161,7 +163,7 @@ def test_the_settings_of_other_programs_and_folders_of_secrets_are_never_copied(
     make(tmp_path, dict.fromkeys([".config/gcloud/a", ".docker/config.json", "secrets/a"], ""))
     for path in (".config/gcloud", ".docker/config.json", "secrets", "wandb_key.txt"):
         (tmp_path / "wandb_key.txt").touch()
-        assert privacy.why_never(tmp_path / path) == "looks like a secret", path
+        assert privacy.why_never_copied(tmp_path / path) == "looks like a secret", path
 
 
 def test_each_worker_finds_its_own_last_checkpoint_in_the_next_run(site, disk):

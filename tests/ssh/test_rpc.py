@@ -12,7 +12,7 @@ from typing import Protocol
 
 import pytest
 
-from arignote.ssh.disk.changes import Change, Lines, Problem, Why
+from arignote.ssh.disk.changes import Change, Lines, Problem, ProblemKind
 from arignote.ssh.disk.listing import Entry, Type
 from arignote.ssh.protocol.agent import Agent
 from arignote.ssh.protocol.disk import Launcher
@@ -30,7 +30,7 @@ CHANGE = Change("a\n\udcff", Entry(Type.SYMLINK, 7, target="b"), "1.2")
     ("hint", "value"),
     [
         (Sequence[Lines], [Lines(CHANGE, 0, True, data) for data in (b"\n\0", b"", b"[")]),
-        (dict[str, Problem], {"a": Why.LATER, "b": "LATER", "c": "later", "d": ""}),
+        (dict[str, Problem], {"a": ProblemKind.LATER, "b": "LATER", "c": "later", "d": ""}),
         (list[tuple[Change, Entry | None]], [(CHANGE, None), (Change("gone"), CHANGE.entry)]),
         (Access, Access.MOVE),
     ],

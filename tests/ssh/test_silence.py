@@ -23,12 +23,12 @@ from arignote.ssh.disk.listing import Entry, Type
 from arignote.ssh.joins import Joins
 from arignote.ssh.outages import Watch
 from arignote.ssh.output import Output
-from arignote.ssh.probe import Found, Probe
+from arignote.ssh.probe import Probe, ProbeResult
 from arignote.ssh.protocol.process import Identity
 from arignote.ssh.sync import broker
 from arignote.ssh.worker.reports import Joining
 
-ALIVE, GONE, NO_ANSWER, REFUSED = Found
+ALIVE, GONE, NO_ANSWER, REFUSED = ProbeResult
 
 
 def follow(found_at, silences, limit=300, most=float("inf")):

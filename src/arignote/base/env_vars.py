@@ -67,7 +67,7 @@ def leave_mpi_job(joined: str) -> None:
     os.environ[JOINED_VARIABLE] = " ".join([pid, str(checksum(*OF_JOB)), *rest])
 
 
-def of_control_folder(
+def control_folder_variables(
     folder: str, environment: dict[str, str], *, on_one_host: bool
 ) -> dict[str, str]:
     """Return the environment variables that point a run's processes to the launcher's directory."""

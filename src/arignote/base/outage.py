@@ -23,11 +23,13 @@ def variables(start_timeout_seconds: float) -> dict[str, str]:
     return {} if is_default else {PATIENCE_VARIABLE: repr(start_timeout_seconds)}
 
 
-def outlasting(timeout_seconds: float, hosts: int) -> float:
+def timeout_for_outage(timeout_seconds: float, hosts: int) -> float:
     """Return a timeout that is long enough for an outage, unless the user has chosen a short one.
 
-    >>> outlasting(300, hosts=2), outlasting(300, hosts=1), outlasting(60, hosts=2)
-    (600.0, 300, 60)
+    >>> timeout_for_outage(300, hosts=2), timeout_for_outage(300, hosts=1)
+    (600.0, 300)
+    >>> timeout_for_outage(60, hosts=2)
+    60
     """
     if hosts == 1 or timeout_seconds < _SHORTEST_DEFAULT_SECONDS:
         return timeout_seconds

@@ -36,7 +36,7 @@ def seconds_of_silence(timeout_seconds: float) -> float:
     Over ssh, the launcher decides when a host is lost, even if the script's timeout is short.
     """
     least = outage.DEFAULT_SECONDS if HOSTS_VARIABLE in os.environ else 0.0
-    return outage.outlasting(max(timeout_seconds, least), hosts=2)
+    return outage.timeout_for_outage(max(timeout_seconds, least), hosts=2)
 
 
 class Keepalive:

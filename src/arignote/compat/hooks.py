@@ -20,7 +20,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from arignote.base.errors import CheckpointError, UserError
 from arignote.base.internals import not_compiled
-from arignote.base.outage import outlasting
+from arignote.base.outage import timeout_for_outage
 from arignote.comm.mpi_group import MPIGroup
 from arignote.comm.process_groups import require_mpi
 from arignote.comm.serial import SerialCommunicator
@@ -104,7 +104,7 @@ class CodecState:
         )
         # MPI would wait forever for a worker that does not create the communicator.
         group.agree("CodecState", self._codec)
-        seconds = outlasting(self._seconds, process().groups.workers.host_count)
+        seconds = timeout_for_outage(self._seconds, process().groups.workers.host_count)
         if group.workers:
             self._comm = MPIGroup(group.workers, 0, seconds)
             self._comm.timeout_name = "the timeout_seconds argument of CodecState"

@@ -14,7 +14,7 @@ from arignote.data.sharding import Indices
 from arignote.data.stages import stage
 
 
-class FedImages(ArrayDataset):
+class WorkerImages(ArrayDataset):
     """A wrapper for an image dataset that applies mixup or cutmix, or returns raw uint8 images.
 
     Args:
@@ -53,7 +53,7 @@ class FedImages(ArrayDataset):
                 normalize(pixels, images.mean, images.deviation, out.inputs)
 
 
-def fed_dataset(dataset: Dataset, settings: Settings) -> Dataset:
+def dataset_for_worker(dataset: Dataset, settings: Settings) -> Dataset:
     """Wrap `dataset` if the settings enable mixup, cutmix or normalization on the device.
 
     Raises:
@@ -68,4 +68,4 @@ def fed_dataset(dataset: Dataset, settings: Settings) -> Dataset:
             f"{setting} works only with Arignote's built-in image datasets, not with "
             f"{type(dataset).__name__}. Keep the default value, {'none' if mix else 'loader'!r}."
         )
-    return FedImages(dataset, mix, as_bytes=as_bytes)
+    return WorkerImages(dataset, mix, as_bytes=as_bytes)

@@ -23,7 +23,7 @@ from arignote.comm import waiting
 from arignote.drop_in.auto import trial
 from arignote.drop_in.auto.eligibility import Watch
 from arignote.drop_in.qsgd.choice import BitWidthTuner
-from arignote.drop_in.qsgd.codec import BLOCK, Exact
+from arignote.drop_in.qsgd.codec import BLOCK, ExactCodec
 from arignote.drop_in.qsgd.options import checked_options
 from arignote.drop_in.qsgd.report import QsgdReporter
 from arignote.drop_in.qsgd.route import Route
@@ -95,7 +95,7 @@ class Driver:
         )
         with waiting.notice(message):
             list(self.route.all_reduce_(values))
-            list(self.route.sum_(values, Exact(values.dtype), lambda: 0))
+            list(self.route.sum_(values, ExactCodec(values.dtype), lambda: 0))
             accelerator.wait_for_stream(self.device)
 
     def start_trial(

@@ -31,7 +31,7 @@ from arignote.exchange.buffer_mean import BufferMean
 from arignote.exchange.exchange import open_exchange
 from arignote.recorder.phases import Recorder
 from arignote.replica.base import Replica
-from arignote.replica.probe import every
+from arignote.replica.probe import strided_sample
 from arignote.rules import replaced
 from arignote.rules.base import Rule, StepInput, StepResult
 from arignote.rules.driver import Driver, uses_route
@@ -86,7 +86,11 @@ def _checksum(replica: Replica, part: replaced.Part) -> int:
 def _sample(replica: Replica, part: replaced.Part) -> Any:
     values = part.of(replica.parameters)
     # Other positions could judge a change of few elements differently, and so change a run.
-    return every(values, (len(values) // 4096) | 1).to("cpu", torch.float64, copy=True).numpy()
+    return (
+        strided_sample(values, (len(values) // 4096) | 1)
+        .to("cpu", torch.float64, copy=True)
+        .numpy()
+    )
 
 
 @dataclass

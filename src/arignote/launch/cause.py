@@ -19,7 +19,7 @@ from arignote.launch.flavors.base import Death
 _KILLED_EXIT_CODE = 128 + signal.SIGKILL
 
 
-class How(Enum):
+class EndKind(Enum):
     """The ways in which a worker process can terminate early."""
 
     DIED = auto()
@@ -36,7 +36,7 @@ class How(Enum):
 class WorkerEnd:
     """Describes how a worker terminated, as recorded by a marker file."""
 
-    how: How
+    how: EndKind
     death: Death | None = None
     """The worker's rank and the signal, if it died."""
     exit_code: int | None = None
@@ -47,10 +47,10 @@ class WorkerEnd:
         """Parse a marker file's name, or return None if it does not report a worker's exit."""
         if name.startswith(control.DIED):
             rank, number = name.removeprefix(control.DIED).split("-")
-            return cls(How.DIED, death=Death(int(number), rank=int(rank)))
+            return cls(EndKind.DIED, death=Death(int(number), rank=int(rank)))
         if name.startswith(control.STATUS):
-            return cls(How.EXITED, exit_code=int(name.removeprefix(control.STATUS)))
-        how = {control.FAILED: How.FAILED, control.LOST: How.LOST}.get(name)
+            return cls(EndKind.EXITED, exit_code=int(name.removeprefix(control.STATUS)))
+        how = {control.FAILED: EndKind.FAILED, control.LOST: EndKind.LOST}.get(name)
         return None if how is None else cls(how)
 
 
@@ -96,13 +96,13 @@ def find_cause(workers: Sequence[WorkerEnd], run: RunEnd) -> Cause:
     first = workers[0].how if workers else None
     if run.names_first_failure and run.named is not None and run.named.signal:
         # Other workers may have reacted to the MPI launcher's cleanup before its message arrived.
-        first = How.LOST
-    by_script = first in (How.EXITED, How.FAILED)
+        first = EndKind.LOST
+    by_script = first in (EndKind.EXITED, EndKind.FAILED)
     if by_script:
         # The deaths that follow are the MPI launcher's clean-up.
         exit_code, death = _exit_code_of_script(workers, run), None
     else:
-        exit_code, death = run.exit_code, _death(workers, run, is_lost=first is How.LOST)
+        exit_code, death = run.exit_code, _death(workers, run, is_lost=first is EndKind.LOST)
 
     # SIGTERM is how the MPI launcher ends the others after a report.
     has_other_cause = by_script or (death is not None and death.signal != signal.SIGTERM)

@@ -186,7 +186,7 @@ def forwarded_environment(
 
 
 @dataclass(frozen=True)
-class Found:
+class FoundLauncher:
     """A launcher program, such as mpirun or srun, that was found on this machine."""
 
     program: str
@@ -196,7 +196,7 @@ class Found:
     """The path of the matching MPI library, or empty if mpi4py must find the library itself."""
 
 
-def find_launcher(settings: Launch) -> Found:
+def find_launcher(settings: Launch) -> FoundLauncher:
     """Choose how to start the workers: with srun, with mpirun, or directly without MPI.
 
     Raises:
@@ -210,7 +210,7 @@ def find_launcher(settings: Launch) -> Found:
         )
     alone = settings.workers == 1 and not settings.hosts and not settings.hostfile
     if alone and not _outside_our_nodes():
-        return Found("", Direct(), "", "")
+        return FoundLauncher("", Direct(), "", "")
     mpirun = find_mpirun(settings)
     asked = settings.launcher == "srun"
     if asked or (settings.launcher == "auto" and "SLURM_JOB_ID" in os.environ):
@@ -221,7 +221,7 @@ def find_launcher(settings: Launch) -> Found:
         raise UserError(NO_MPI)
     version = _version(mpirun)
     flavor = _flavor(mpirun, version)
-    return Found(mpirun, flavor, _title(version), _library(mpirun, flavor))
+    return FoundLauncher(mpirun, flavor, _title(version), _library(mpirun, flavor))
 
 
 def _outside_our_nodes() -> bool:
@@ -229,7 +229,7 @@ def _outside_our_nodes() -> bool:
     return "SLURM_JOB_ID" in os.environ and "SLURMD_NODENAME" not in os.environ
 
 
-def _srun(mpirun: str | None, *, alone: bool, asked: bool) -> Found | None:
+def _srun(mpirun: str | None, *, alone: bool, asked: bool) -> FoundLauncher | None:
     """Return srun with a PMI plugin that our MPI supports, or None to fall back to mpirun.
 
     Raises:
@@ -243,7 +243,7 @@ def _srun(mpirun: str | None, *, alone: bool, asked: bool) -> Found | None:
     if srun is None:
         return None
     if alone:
-        return Found(srun, Slurm("none"), "Slurm", "")
+        return FoundLauncher(srun, Slurm("none"), "Slurm", "")
     version = "" if mpirun is None else _version(mpirun)
     flavor = OpenMPI() if "Open MPI" in version else MPICH()
     try:
@@ -252,7 +252,9 @@ def _srun(mpirun: str | None, *, alone: bool, asked: bool) -> Found | None:
         if asked or mpirun is None:
             raise
         return None
-    return Found(srun, Slurm(pmi), f"Slurm ({pmi})", _library(mpirun, flavor) if mpirun else "")
+    return FoundLauncher(
+        srun, Slurm(pmi), f"Slurm ({pmi})", _library(mpirun, flavor) if mpirun else ""
+    )
 
 
 def _version(program: str) -> str:

@@ -98,7 +98,9 @@ def reason(outcome: Outcome, run_folder: Path | None, settings: Launch) -> str:
         return f"{late}. Run `arignote doctor`, and check whether this machine is overloaded."
     if outcome.death is not None:
         # Until the new workers have joined, the event log still describes the previous workers.
-        return who(outcome.death, run_folder if outcome.joined else None, settings.workers)
+        return describe_death(
+            outcome.death, run_folder if outcome.joined else None, settings.workers
+        )
     if outcome.exit_code:
         return f"the launcher exited with code {outcome.exit_code}"
     return "the workers exited without an error before the run had finished"
@@ -120,7 +122,7 @@ def raise_report(outcome: Outcome) -> None:
     raise error
 
 
-def who(death: Death, run_folder: Path | None, workers: int) -> str:
+def describe_death(death: Death, run_folder: Path | None, workers: int) -> str:
     """Describe a worker's death, for example `worker 1 (host a, pid 7) was killed by SIGKILL`.
 
     Args:

@@ -20,7 +20,7 @@ from arignote.config.settings import Launch, Settings
 from arignote.config.shares import as_likely_cause
 from arignote.launch import ranks
 from arignote.launch.command import Launched, prepare
-from arignote.launch.ending import raise_report, who
+from arignote.launch.ending import describe_death, raise_report
 from arignote.launch.forkserver.stub import REPLACEABLE, SCRIPT
 from arignote.launch.hostcheck import check_hosts
 from arignote.launch.outcome import Outcome
@@ -188,7 +188,7 @@ def run_script(
         if outcome.divided:
             hint += f" Hint: {shares}"
         raise failed(
-            f"{who(outcome.death, None, settings.workers)}. All other processes were "
+            f"{describe_death(outcome.death, None, settings.workers)}. All other processes were "
             f"terminated.{hint}"
         )
     if outcome.divided and outcome.exit_code:

@@ -89,7 +89,7 @@ class Supervisor:
         on_one_host = self._launched.local_processes > 0
         if on_one_host:
             environment = self._leftovers.variables | environment
-        added = env_vars.of_control_folder(str(folder), environment, on_one_host=on_one_host)
+        added = env_vars.control_folder_variables(str(folder), environment, on_one_host=on_one_host)
         process = subprocess.Popen(
             self._launched.argv,
             env=environment | added,

@@ -19,7 +19,7 @@ from arignote.replica import views
 from arignote.replica.base import Allocate, FlatCopies, by_dtype, real, shapes_of
 from arignote.replica.gradients.flat import FlatGradients
 from arignote.replica.groups import Groups
-from arignote.replica.optimizers import behind, only_follows
+from arignote.replica.optimizers import only_follows, wrapped_optimizers
 from arignote.replica.torch_replica import (
     BaseModuleReplica,
     plain_vector,
@@ -135,7 +135,7 @@ class ModuleReplica(BaseModuleReplica):
         parameters = views.all_optimized(self._in_order) if self._has_views else self._in_order
         if known is None or list(map(id, known.contents(self.optimizers, parameters))) != known.ids:
             leading = (one for one in self.optimizers if not self.is_follower(one))
-            updating = {id(inner): inner for one in leading for inner in behind(one)}
+            updating = {id(inner): inner for one in leading for inner in wrapped_optimizers(one)}
             known = Groups(list(updating.values()), parameters, self.optimizers)
             self._known_groups = known
         return known

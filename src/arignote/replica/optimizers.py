@@ -11,7 +11,7 @@ from arignote.replica.groups import is_normalizing
 from arignote.replica.views import local
 
 
-def behind(optimizer: Optimizer) -> list[Optimizer]:
+def wrapped_optimizers(optimizer: Optimizer) -> list[Optimizer]:
     """Return the Adam-like optimizers that `optimizer` wraps, or `[optimizer]` if there are none.
 
     A wrapper of SGD counts as an optimizer of its own, because LARS is written that way.

@@ -20,7 +20,7 @@ Values = NDArray[np.float64]
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
-def every(tensor: Tensor, stride: int) -> Tensor:
+def strided_sample(tensor: Tensor, stride: int) -> Tensor:
     """Return every `stride`-th element in row-major order, regardless of the memory format."""
     if tensor.is_contiguous() or tensor.ndim == 1:
         return tensor.detach().view(-1)[::stride]
@@ -37,7 +37,7 @@ def sample(tensor: Tensor, elements: int = 64) -> Tensor:
     """Return up to `elements` evenly spaced elements of `tensor`."""
     # The default of 64 is not tuned; an optimizer step changes most elements anyway.
     # An odd stride does not stay in one column of the usual matrices.
-    return every(tensor, -(-tensor.numel() // elements) | 1)
+    return strided_sample(tensor, -(-tensor.numel() // elements) | 1)
 
 
 def flat_view(parameter: Tensor) -> Tensor:

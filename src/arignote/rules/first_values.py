@@ -32,7 +32,7 @@ _STAGED_BYTES = 1 << 28
 """The approximate number of bytes staged in host memory, in worker 0's dtypes."""
 
 
-class _Unlike(NamedTuple):
+class _MixedDtypes(NamedTuple):
     """A tensor whose dtype differs between workers, with its dtype on each worker."""
 
     tensor: Tensor
@@ -69,9 +69,9 @@ def broadcast_differing_(tensors: Sequence[Tensor], comm: Communicator, what: st
             )
         elif len(set(checksums)) > len(set(dtypes)):
             # It differs even between workers with the same dtype.
-            to_convert.append(_Unlike(tensor, dtypes))
+            to_convert.append(_MixedDtypes(tensor, dtypes))
         else:
-            to_compare.append(_Unlike(tensor, dtypes))
+            to_compare.append(_MixedDtypes(tensor, dtypes))
     bulk.broadcast_(differing, comm, what)
     if to_compare:
         to_convert += _beyond_rounding(to_compare, comm, what)
@@ -79,7 +79,9 @@ def broadcast_differing_(tensors: Sequence[Tensor], comm: Communicator, what: st
     return sum(one.nbytes for one in differing) + sum(one.tensor.nbytes for one in to_convert)
 
 
-def _beyond_rounding(unlike: list[_Unlike], comm: Communicator, what: str) -> list[_Unlike]:
+def _beyond_rounding(
+    unlike: list[_MixedDtypes], comm: Communicator, what: str
+) -> list[_MixedDtypes]:
     """Return the tensors that differ from worker 0's beyond rounding. All ranks must call this."""
     generator = torch.Generator("cpu").manual_seed(0)
     bits = torch.randint(2, (_BLOCK_ELEMENTS, _SUMS), generator=generator, device="cpu")
@@ -95,7 +97,7 @@ def _beyond_rounding(unlike: list[_Unlike], comm: Communicator, what: str) -> li
     return [one for one, *votes in zip(unlike, *by_worker, strict=True) if not all(votes)]
 
 
-def _sums_of(unlike: _Unlike, signs: Tensor) -> tuple[Tensor, Tensor]:
+def _sums_of(unlike: _MixedDtypes, signs: Tensor) -> tuple[Tensor, Tensor]:
     """Return randomly signed sums over each block of a tensor, and their rounding tolerance."""
     formats = [torch.finfo(dtype) for dtype in unlike.dtypes]
     precision = max(one.eps for one in formats)
@@ -115,7 +117,7 @@ def _sums_of(unlike: _Unlike, signs: Tensor) -> tuple[Tensor, Tensor]:
     return torch.cat(sums).float(), 2 * (precision * torch.cat(norms) + smallest * length**0.5)
 
 
-def _broadcast_converted_(unlike: list[_Unlike], comm: Communicator, what: str) -> None:
+def _broadcast_converted_(unlike: list[_MixedDtypes], comm: Communicator, what: str) -> None:
     staged: list[tuple[Tensor, Tensor]] = []
     for number, (tensor, dtypes) in enumerate(unlike, start=1):
         received = tensor

@@ -34,7 +34,7 @@ _PROBED_GRADIENTS = 50
 """The number of initial exchanges in which the workers check for identical gradients."""
 
 
-class Late(NamedTuple):
+class LateGradients(NamedTuple):
     """Gradients that reach `optimizer.step()` without having been averaged."""
 
     was_changed: bool
@@ -83,7 +83,7 @@ class Averaging:
             self._probe = Reading(gradients.some_values(parameter))
 
     def average(
-        self, loop: Loop, batch: BatchInfo, *, terms: int, late: Late | None = None
+        self, loop: Loop, batch: BatchInfo, *, terms: int, late: LateGradients | None = None
     ) -> None:
         """Average the gradients and buffers across workers. All ranks must call this.
 
@@ -165,7 +165,7 @@ class Averaging:
         if not lates:
             self._warn_of_same_batches(result)
 
-    def describe_late(self, parameters: Sequence[torch.Tensor]) -> Late:
+    def describe_late(self, parameters: Sequence[torch.Tensor]) -> LateGradients:
         """Return a checksum of the unweighted gradients, and whether any was modified in place."""
         found = [p.grad for p in parameters if p.grad is not None]
         dense = [gradient.to_dense().resolve_conj() for gradient in found]
@@ -175,7 +175,7 @@ class Averaging:
         )
         # The checksum is never 0, which stands for "no probe".
         checksum = checksum_of(dense) % ((1 << 20) - 1) + 1
-        return Late(was_changed, checksum)
+        return LateGradients(was_changed, checksum)
 
     def check_same_gradients(self) -> None:
         """Check that gradients match across workers. All ranks must call this if `was_partly_late`.

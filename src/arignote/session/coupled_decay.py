@@ -27,8 +27,8 @@ from arignote.base.accelerator import Reading
 from arignote.comm.base import Communicator
 from arignote.comm.notes import Notes, Topic
 from arignote.replica.module_replica import ModuleReplica
-from arignote.replica.optimizers import behind
-from arignote.replica.probe import Probe, every, values_of
+from arignote.replica.optimizers import wrapped_optimizers
+from arignote.replica.probe import Probe, strided_sample, values_of
 from arignote.replica.views import all_optimized, local, local_parts
 from arignote.rules.trickle.weight_decay import is_decoupled
 
@@ -109,7 +109,7 @@ class DecayCheck:
     def _groups_of(self, optimizer: Optimizer) -> _Groups:
         """Return the parameter groups whose weight decay may be added to the gradient."""
         groups = []
-        for inner in behind(optimizer):
+        for inner in wrapped_optimizers(optimizer):
             is_seen_itself = inner is not optimizer and inner in self._replica.optimizers
             if is_seen_itself or isinstance(inner, SGD):
                 continue
@@ -183,7 +183,7 @@ class _Tally:
         self._largest = np.zeros(elements)
 
     def pick(self, tensor: Tensor) -> Tensor:
-        return every(tensor, self._strides[tensor.numel()])
+        return strided_sample(tensor, self._strides[tensor.numel()])
 
     def before_update(self, decayed: _Decayed) -> None:
         self._before = decayed.probe.read()

@@ -56,7 +56,7 @@ _OF_TORCH = {
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
-class Kept(NamedTuple):
+class OptimizerTensor(NamedTuple):
     """A tensor stored by an optimizer, which may turn out to be a master copy of the weights."""
 
     place: str
@@ -210,7 +210,7 @@ class MasterWeights:
                 for master, weights in _pieces(pair.master, pair.parameter.data):
                     _follow(master, weights.to(master.device))
 
-    def unexplained(self, optimizer: Optimizer) -> list[Kept]:
+    def unexplained(self, optimizer: Optimizer) -> list[OptimizerTensor]:
         """Return the tensors stored in `optimizer` that are not known to be master weights."""
         places = {pair.place for pair in self._record(optimizer).kept}
         return [kept for kept in self._kept_by(optimizer) if kept.place not in places]
@@ -219,7 +219,7 @@ class MasterWeights:
         own = set(map(id, parameters_of(optimizer)))
         return [p for p in self._parameters if id(p) in own]
 
-    def _kept_by(self, optimizer: Optimizer) -> list[Kept]:
+    def _kept_by(self, optimizer: Optimizer) -> list[OptimizerTensor]:
         own = parameters_of(optimizer)
         seen = set(map(id, own))
         found = list(_walk(optimizer, "optimizer", None, seen, _DEPTH))
@@ -243,7 +243,7 @@ class MasterWeights:
             other = self._record(rival)
             taken.update(id(pair.parameter) for pair in other.stepped if pair.key in other.proven)
         free = [p for p in self._parameters if id(p) not in taken]
-        pairs = _equal_pairs([Kept(_STEPPED, tensor, None) for tensor in foreign], free)
+        pairs = _equal_pairs([OptimizerTensor(_STEPPED, tensor, None) for tensor in foreign], free)
         record.stepped = record.accept(pairs, record.at_last_search)
         record.at_last_search = _checksums(free)
         record.rivals.clear()
@@ -267,7 +267,7 @@ def _is_plain(tensor: Tensor) -> bool:
 
 def _walk(
     value: object, place: str, owner: Tensor | None, seen: set[int], depth: int
-) -> Iterator[Kept]:
+) -> Iterator[OptimizerTensor]:
     """Yield the tensors in nested containers and optimizers, each once."""
     if isinstance(value, Tensor):
         value = local(value)
@@ -276,7 +276,7 @@ def _walk(
     if isinstance(value, Tensor):
         seen.add(id(value))
         if _is_plain(value):
-            yield Kept(place, value, owner)
+            yield OptimizerTensor(place, value, owner)
     elif isinstance(value, list | tuple):
         for item in value:
             yield from _walk(item, f"{place}[...]", owner, seen, depth - 1)
@@ -297,7 +297,7 @@ def _walk(
             yield from _walk(item, f"{place}.{name}", owner, seen, depth - 1)
 
 
-def _equal_pairs(tensors: Sequence[Kept], parameters: Sequence[Tensor]) -> list[_Pair]:
+def _equal_pairs(tensors: Sequence[OptimizerTensor], parameters: Sequence[Tensor]) -> list[_Pair]:
     """Match each parameter with the tensors or slices that equal it after a cast to its dtype."""
     if not tensors or not parameters:
         return []
@@ -321,7 +321,7 @@ class _Index:
             for condition in (id(parameter), parameter.shape, None):
                 self._numbers[parameter.dtype, first, condition].append(number)
 
-    def pairs(self, kept: Kept, first: float) -> Iterator[_Pair]:
+    def pairs(self, kept: OptimizerTensor, first: float) -> Iterator[_Pair]:
         """Yield the parameter matches for a stored tensor, as a whole or as consecutive slices."""
         tensor = kept.tensor
         if kept.owner is not None:
@@ -335,7 +335,9 @@ class _Index:
                 return
             pair = self._match(kept, offset, tensor.detach().view(-1)[offset].item(), None)
 
-    def _match(self, kept: Kept, offset: int, first: float, condition: object) -> _Pair | None:
+    def _match(
+        self, kept: OptimizerTensor, offset: int, first: float, condition: object
+    ) -> _Pair | None:
         for number in islice(self._options(kept, first, condition), _TRIES):
             pair = _Pair(kept.place, self._parameters[number], kept.tensor, offset)
             if _fits(pair) and not _differs(pair, is_sampled=False):
@@ -344,7 +346,7 @@ class _Index:
                 return pair
         return None
 
-    def _options(self, kept: Kept, first: float, condition: object) -> Iterator[int]:
+    def _options(self, kept: OptimizerTensor, first: float, condition: object) -> Iterator[int]:
         for dtype in self._dtypes:
             if dtype != kept.tensor.dtype and dtype.itemsize >= kept.tensor.dtype.itemsize:
                 continue

@@ -29,7 +29,7 @@ from arignote.base import (
 from arignote.base.env_vars import RUN_VARIABLE
 from arignote.base.errors import ArignoteError, UserError
 from arignote.base.orphans import die_with_parent
-from arignote.base.outage import outlasting
+from arignote.base.outage import timeout_for_outage
 from arignote.comm.process_groups import ProcessGroups, open_groups, started_by_mpi
 from arignote.comm.rendezvous import Rendezvous, default_group_size
 from arignote.comm.serial import SerialCommunicator
@@ -97,7 +97,7 @@ class Process:
         if not logging.getLogger().hasHandlers():
             log.set_up(self._rank)
         for comm in (everyone, workers):
-            comm.timeout_seconds = outlasting(comm.timeout_seconds, everyone.host_count)
+            comm.timeout_seconds = timeout_for_outage(comm.timeout_seconds, everyone.host_count)
             comm.timeout_name = "timeout_seconds in arignote.attach"
         if faults.VARIABLE in os.environ:
             faults.install()

@@ -12,7 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from arignote.base.errors import UserError
-from arignote.base.outage import outlasting
+from arignote.base.outage import timeout_for_outage
 from arignote.comm.base import Communicator
 from arignote.comm.process_groups import ProcessGroups, require_mpi
 from arignote.config.exchange_spec import ExchangeSpec
@@ -57,7 +57,7 @@ def start_session(
     exchange.check_rule(rule.name, rule.options.carries)
     _check_run(here, rule)
     groups = here.groups if peers is None else ProcessGroups(peers, peers, 0)
-    groups.workers.timeout_seconds = outlasting(timeout_seconds, groups.whole.host_count)
+    groups.workers.timeout_seconds = timeout_for_outage(timeout_seconds, groups.whole.host_count)
     trained = {id(parameter) for parameter in trained_parameters(module, optimizers)}
     checks.check_same_model(module, groups.workers, at_line(choices.advice.start))
     check_same_shares(groups.workers)

@@ -79,7 +79,9 @@ def _pip_of(connection: AgentConnection) -> str:
     return f"{python} -m pip install" if has_pip else f"uv pip install --python {python}"
 
 
-def unlike_torch(connections: Sequence[AgentConnection], copied: Collection[str]) -> dict[str, str]:
+def torch_mismatches(
+    connections: Sequence[AgentConnection], copied: Collection[str]
+) -> dict[str, str]:
     """Return an error message for each host whose torch version does not match the others.
 
     Args:

@@ -129,7 +129,7 @@ class Differences:
     def _tell_outdated(self, host: str, path: Path) -> None:
         """Warn, once per directory, that a remote worker read a file that differs from ours."""
         is_known = any(map(path.is_relative_to, (*self._known, *self._outdated)))
-        if is_known or len(self._outdated) >= _MOST_OUTDATED or privacy.why_never(path):
+        if is_known or len(self._outdated) >= _MOST_OUTDATED or privacy.why_never_copied(path):
             return
         fits = self.may_advise(path.parent) and measure_path(path.parent, self._job, 0).tree
         self._outdated.append(whole := path.parent if fits else path)
@@ -225,11 +225,11 @@ class Differences:
         )
 
     def _may_copy(self, folder: Path) -> bool:
-        return not (privacy.why_never(folder) or Path.cwd().is_relative_to(folder))
+        return not (privacy.why_never_copied(folder) or Path.cwd().is_relative_to(folder))
 
     def _remedy(self, missed: MissingPath, whole: Path) -> str:
         connection = self._hosts.by_name[missed.use.host]
-        if privacy.why_never(whole) or not self._job.settings.copy_gb:
+        if privacy.why_never_copied(whole) or not self._job.settings.copy_gb:
             there = Path(missed.use.path)
             return f"Run {missing.how_to_copy(missed.path, connection, there)} to copy it."
         if is_folder(whole) and self.is_too_broad(whole):

@@ -116,7 +116,7 @@ class Folders:
 
     def read_ignore_file(self) -> None:
         """Load `.arignoteignore` before anything is copied, including the Python environment."""
-        ignore.load(self.root, privacy.why_never)
+        ignore.load(self.root, privacy.why_never_copied)
         for path in filter(ignore.excludes_target, self._job.copies):
             raise UserError(
                 f"--copy {path} is {ignore.EXCLUDED}. Remove either the option or the pattern."

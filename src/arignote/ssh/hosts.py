@@ -15,7 +15,7 @@ from arignote.base.errors import ArignoteError, UserError
 from arignote.config.settings import Launch
 from arignote.launch_common.software import code_hash, version_of
 from arignote.ssh import tags
-from arignote.ssh.checks import about_gpus, ask_and_check, unlike_torch
+from arignote.ssh.checks import about_gpus, ask_and_check, torch_mismatches
 from arignote.ssh.connection import AgentConnection, Event, Events, LostHostError
 from arignote.ssh.console import Console
 from arignote.ssh.outages import Outages
@@ -63,7 +63,10 @@ class Hosts:
         self._former: set[str] = set()
         """The tags of the agents whose connections we have abandoned."""
         self._on_event = on_event
-        self._pythons, self.misses = Pythons(settings, console), program.Misses(settings, console)
+        self._pythons, self.misses = (
+            Pythons(settings, console),
+            program.MissingVariables(settings, console),
+        )
         self.differences = Differences()
         self.obeyed = 0
         """How many of the signals in `asked` have been dealt with."""
@@ -261,7 +264,7 @@ class Hosts:
 
         found = self.each(open_one, names)
         if self._settings.check_hosts and not any(found.values()):
-            unlike = unlike_torch(self.connections, self._pythons.copied)
+            unlike = torch_mismatches(self.connections, self._pythons.copied)
             # When reconnecting, attribute a mismatch to the hosts that have just come back.
             found |= {name: unlike.get(name) or line for name, line in found.items()}
             if unlike and not any(found.values()):

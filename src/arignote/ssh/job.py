@@ -107,7 +107,7 @@ class Job:
                 f"--copy {path} cannot be read or created on the local host. Check the path and "
                 "its permissions."
             )
-        if why := privacy.why_never(path):
+        if why := privacy.why_never_copied(path):
             raise UserError(
                 f"--copy {path} is not allowed ({why}). Move the files that you want to share with "
                 "other hosts into the working directory."
@@ -218,7 +218,7 @@ def torchrun_options(hosts: Sequence[Host], index: int, address: str, port: obje
     ]
 
 
-def moved(variables: Mapping[str, str], root: str, folder: str) -> dict[str, str]:
+def relocated_variables(variables: Mapping[str, str], root: str, folder: str) -> dict[str, str]:
     """Replace the local working directory `root` with `folder` in environment variable values."""
     inside = re.compile(rf"(?<![^:=,]){re.escape(root)}(?![^/:,])")
     return {name: inside.sub(lambda _: folder, value) for name, value in variables.items()}

@@ -20,7 +20,7 @@ from functools import partial
 
 from arignote.ssh.channel import SILENT_SECONDS
 from arignote.ssh.connection import AgentConnection
-from arignote.ssh.probe import Found, Probe
+from arignote.ssh.probe import Probe, ProbeResult
 
 PAUSE_SECONDS = 130.0
 """TCP's longest retransmission interval, plus a margin."""
@@ -56,7 +56,7 @@ class Watch:
         self.close()
         self._seconds = self._probed_at = 0.0
         self._deadline = self._limit
-        self._found = Found.NO_ANSWER
+        self._found = ProbeResult.NO_ANSWER
 
     def look(self, seconds: float, most_seconds: float = math.inf) -> None:
         """Check an unresponsive host, and decide whether to warn, probe it or give up.
@@ -83,7 +83,7 @@ class Watch:
             self.connection.give_up(f"{name} is not responding")
         elif (found := self._probed()) is not None:
             self._decide(found)
-        self.connection.away_seconds = seconds if self._found is Found.NO_ANSWER else 0.0
+        self.connection.away_seconds = seconds if self._found is ProbeResult.NO_ANSWER else 0.0
 
     def close(self) -> None:
         """Cancel the probe login, if one is in progress."""
@@ -91,34 +91,37 @@ class Watch:
             self._probe.close()
             self._probe = None
 
-    def _probed(self) -> Found | None:
+    def _probed(self) -> ProbeResult | None:
         """Start a probe login if one is due, and return its result once it has finished."""
         if self._probe is None:
             # Repeated authentication failures could get the local host banned.
-            pause = math.inf if self._found is Found.REFUSED else _PROBE_SECONDS
+            pause = math.inf if self._found is ProbeResult.REFUSED else _PROBE_SECONDS
             if self._seconds < min(self._probed_at + pause, self._deadline):
                 return None
             self._probed_at = self._seconds
             try:
                 self._probe = self._new_probe()
             except OSError:
-                return Found.NO_ANSWER
+                return ProbeResult.NO_ANSWER
         found = self._probe.poll()
         # The final probe must start after the deadline, since the network may just have recovered.
         is_early = self._probed_at < self._deadline <= self._seconds
         if found is None and self._seconds < self._probed_at + _LOGIN_SECONDS and not is_early:
             return None
         self.close()
-        return found or Found.NO_ANSWER
+        return found or ProbeResult.NO_ANSWER
 
-    def _decide(self, found: Found) -> None:
+    def _decide(self, found: ProbeResult) -> None:
         name = self.connection.name
         # Even a rejected login shows that the network is back.
-        if found in (Found.ALIVE, Found.REFUSED) and self._found is Found.NO_ANSWER:
+        if (
+            found in (ProbeResult.ALIVE, ProbeResult.REFUSED)
+            and self._found is ProbeResult.NO_ANSWER
+        ):
             self._deadline = max(self._deadline, self._seconds + PAUSE_SECONDS)
         self._found = found
         why = f"{name} has not responded for {self._deadline:g} s"
-        if found is Found.GONE:
+        if found is ProbeResult.GONE:
             why = (
                 f"the ssh connection to {name} was lost and the Arignote processes on that host "
                 "are gone"
@@ -126,7 +129,7 @@ class Watch:
             self.connection.give_up(f"{why} (it may have rebooted)", has_ended=True)
         elif self._probed_at >= self._deadline:
             hint = ", although it accepts new ssh logins (an IP address may have changed)"
-            self.connection.give_up(why + hint * (found is Found.ALIVE))
+            self.connection.give_up(why + hint * (found is ProbeResult.ALIVE))
 
 
 class Outages:

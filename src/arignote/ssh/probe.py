@@ -14,7 +14,7 @@ from arignote.ssh import login, tags
 from arignote.ssh.protocol.process import Identity
 
 
-class Found(Enum):
+class ProbeResult(Enum):
     """The result of probing an unresponsive host with a new ssh login."""
 
     ALIVE = auto()
@@ -44,16 +44,20 @@ class Probe:
                 start_new_session=True,
             )
 
-    def poll(self) -> Found | None:
+    def poll(self) -> ProbeResult | None:
         """Return the probe's result, or None if the login is still in progress."""
         has_ended = self._process.poll() is not None
         file = self._output.fileno()
         text = os.pread(file, os.fstat(file).st_size, 0).decode(errors="replace")
         if answer := re.search(f"{login.GREETING}(.*)\n", text):
-            return Found.ALIVE if tags.start_in(answer[1]) == self._agent.start else Found.GONE
+            return (
+                ProbeResult.ALIVE
+                if tags.start_in(answer[1]) == self._agent.start
+                else ProbeResult.GONE
+            )
         if not has_ended:
             return None
-        return Found.REFUSED if re.search(login.REFUSAL, text) else Found.NO_ANSWER
+        return ProbeResult.REFUSED if re.search(login.REFUSAL, text) else ProbeResult.NO_ANSWER
 
     def close(self) -> None:
         """Kill the ssh process if it is still running, and discard its output."""

@@ -43,7 +43,7 @@ def can_ask() -> bool:
     return False
 
 
-def agrees(question: str, asked: Sized) -> bool:
+def confirm(question: str, asked: Sized) -> bool:
     """Ask a yes/no question on the terminal. A timeout or a signal in `asked` counts as no."""
     answer, deadline = b"", time.monotonic() + _ANSWER_SECONDS
     with suppress(OSError, termios.error):

@@ -87,7 +87,7 @@ def run_over_ssh(job: Job, asked: list[int]) -> int:
                 if run.lack is None or asked or not restart_prompt.can_ask():
                     raise
                 sys.stderr.write(f"{as_last_line(str(error))}\n")
-                if not restart_prompt.agrees(run.lack.question(), asked):
+                if not restart_prompt.confirm(run.lack.question(), asked):
                     return error.exit_code
             job, added = (
                 restart_prompt.with_remedy(job, run.lack.remedy),

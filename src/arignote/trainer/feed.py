@@ -31,7 +31,7 @@ from arignote.config.settings import Settings
 from arignote.data import stages
 from arignote.data.base import Batch, Dataset, DictBatch, Split, as_batch, map_batch
 from arignote.data.loading.pool import Pool, SampleRequest, ServerProcess
-from arignote.data.worker_dataset import fed_dataset
+from arignote.data.worker_dataset import dataset_for_worker
 from arignote.models.base import Model
 from arignote.trainer.device import wants_channels_last
 
@@ -243,7 +243,7 @@ def open_feed(
         worker: the worker's rank.
 
     Raises:
-        UserError: see `fed_dataset`; or loaders were requested for dicts.
+        UserError: see `dataset_for_worker`; or loaders were requested for dicts.
     """
     if has_dicts and settings.loading.loaders:
         raise UserError(
@@ -254,7 +254,7 @@ def open_feed(
         server.close()
         server = None
     if server is None:
-        return OwnFeed(fed_dataset(dataset, settings), settings.run.seed)
+        return OwnFeed(dataset_for_worker(dataset, settings), settings.run.seed)
     pool = Pool(server, settings, dataset, samples=samples, worker=worker, own_data=own_data)
     if device.type == "cpu":
         return LoaderFeed(pool)

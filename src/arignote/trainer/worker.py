@@ -25,7 +25,7 @@ from arignote.base.env_vars import own_rank
 from arignote.base.errors import UserError
 from arignote.base.files import user_path
 from arignote.base.orphans import die_with_parent
-from arignote.base.outage import outlasting
+from arignote.base.outage import timeout_for_outage
 from arignote.base.seeds import seed_build
 from arignote.comm.base import Communicator, LinkRate
 from arignote.comm.location import Location, computed_with, locate
@@ -102,7 +102,7 @@ def main(arguments: list[str]) -> None:
         else:
             for comm in (groups.whole, groups.workers):
                 hosts = groups.whole.host_count
-                comm.timeout_seconds = outlasting(settings.train.timeout_seconds, hosts)
+                comm.timeout_seconds = timeout_for_outage(settings.train.timeout_seconds, hosts)
             workers, helpers = groups.workers, [] if server is None else [server.pid]
             children.of_trainer = children.Identity(workers.rank, workers.size, workers.local_rank)
             if workers.size > 1:

@@ -249,7 +249,7 @@ def test_a_run_of_two_steps_prints_the_global_batch(run):
 
 
 def test_a_run_of_one_step_prints_the_global_batch_of_its_framework(run, monkeypatch):
-    monkeypatch.setattr(global_batch, "of_caller", lambda: Recipe(("batch", "steps"), 4, 2))
+    monkeypatch.setattr(global_batch, "recipe_of_caller", lambda: Recipe(("batch", "steps"), 4, 2))
     run.steps(1, busy=0.001)
     run.meters[0].at_end()
     (line,) = run.batch_lines

@@ -17,7 +17,7 @@ class Net(torch.nn.Linear):
     recipe = "unseen"
 
     def forward(self, x):
-        self.recipe = global_batch.of_caller()
+        self.recipe = global_batch.recipe_of_caller()
         return {"loss": super().forward(x).square().mean()}
 
 
@@ -44,7 +44,7 @@ def train(tmp_path, monkeypatch, capsys):
 def test_a_step_finds_the_settings_of_its_trainer(train):
     assert train(3, 2)[0][1:] == (3, 2)
     assert train(3, 2, accelerator_config={"split_batches": True})[0] is None
-    assert global_batch.of_caller() is None
+    assert global_batch.recipe_of_caller() is None
 
 
 LIGHTNING = """
@@ -57,7 +57,7 @@ class Model(lightning.LightningModule):
         self.net = torch.nn.Linear(2, 1)
 
     def training_step(self, batch):
-        self.recipe = global_batch.of_caller()
+        self.recipe = global_batch.recipe_of_caller()
         return self.net(batch).sum()
 
     def configure_optimizers(self):

@@ -6,12 +6,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from qsgd_vectors import DTYPES, bits_of, drawn, same_results
 
-from arignote.drop_in.qsgd.codec import BLOCK, Exact, Rounded
-from arignote.drop_in.qsgd.with_numba import NumbaCode
+from arignote.drop_in.qsgd.codec import BLOCK, ExactCodec, QuantizingCodec
+from arignote.drop_in.qsgd.with_numba import NumbaCodec
 
 BITS = st.sampled_from([4, 8])
 SEEDS = st.integers(0, 2**31 - 1)
-both = pytest.mark.parametrize("kind", [Rounded, NumbaCode])
+both = pytest.mark.parametrize("kind", [QuantizingCodec, NumbaCodec])
 each_width = pytest.mark.parametrize("bits", [4, 8])
 
 
@@ -24,7 +24,7 @@ def rounded(code, values, seed=0):
 @settings(max_examples=150)
 @given(BITS, st.integers(1, 700), st.sampled_from(DTYPES), SEEDS)
 def test_numba_has_the_bits_of_the_reference(bits, size, dtype, seed):
-    assert same_results(NumbaCode(bits), Rounded(bits), drawn(size, dtype, seed), seed)
+    assert same_results(NumbaCodec(bits), QuantizingCodec(bits), drawn(size, dtype, seed), seed)
 
 
 @both
@@ -104,6 +104,6 @@ def test_a_worker_that_flushes_denormal_numbers_decodes_the_same(kind):
 
 def test_other_dtypes_lose_nothing():
     values, out = torch.linspace(0, 1, 70, dtype=torch.float64), torch.empty(70).double()
-    code = Exact(torch.float64)
+    code = ExactCodec(torch.float64)
     code.decode(torch.stack([code.encode(values, 2, 0)] * 2), out)
     assert torch.equal(out, 2 * values)

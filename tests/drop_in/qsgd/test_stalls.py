@@ -20,7 +20,7 @@ from arignote.drop_in.checks.stalls import (
     PASS,
     Position,
     awaited,
-    parted,
+    describe_mismatch,
 )
 
 NAMES = ["worker 0", "worker 1", "worker 2"]
@@ -127,18 +127,18 @@ for step in range(10_000):
     ],
 )
 def test_the_batches_are_blamed_only_if_the_calls_differ(theirs, is_blamed):
-    line = parted(0, {0: IN_PASS, 1: theirs}, CALLS, NAMES)
+    line = describe_mismatch(0, {0: IN_PASS, 1: theirs}, CALLS, NAMES)
     assert ("same number of batches" in line) == bool(line) == is_blamed
 
 
 def test_a_worker_with_a_further_batch_may_wait_in_the_broadcast_of_buffers():
     positions = {0: Position(49, PASS, 49, BUFFERS), 1: Position(50, "barrier", 49, "barrier")}
-    assert "number of batches" in parted(1, positions, CALLS | {50: "barrier"}, NAMES)
+    assert "number of batches" in describe_mismatch(1, positions, CALLS | {50: "barrier"}, NAMES)
 
 
 def test_a_call_that_has_returned_is_named_if_it_was_the_wrong_one():
     positions = {0: IN_PASS, 1: Position(51, PASS, 50, PASS)}
-    line = parted(1, positions, CALLS | {50: "all_reduce", 51: PASS}, NAMES)
+    line = describe_mismatch(1, positions, CALLS | {50: "all_reduce", 51: PASS}, NAMES)
     assert line.startswith("worker 1 has started all_reduce, but worker 0 is at a backward pass")
 
 

@@ -17,13 +17,13 @@ from arignote.rules.trickle.amount import (
     link_from,
     plan,
 )
-from arignote.rules.trickle.codec import Code
+from arignote.rules.trickle.codec import SparseCodec
 
 OPEN = Amount(0, 0)
 
 
 def bytes_for(one_in):
-    return Code(one_in, [80_000_000]).message_bytes
+    return SparseCodec(one_in, [80_000_000]).message_bytes
 
 
 def test_each_rung_sends_less():
@@ -60,7 +60,7 @@ def test_a_sparser_message_is_better_than_a_further_step_of_delay():
 
 def planned(weights, senders, mbit, seconds, latency=0.0, *, are_on_gpus=True):
     def size(one_in, is_sliced):
-        return Code(one_in, [weights]).message_bytes * (2 / senders if is_sliced else 1)
+        return SparseCodec(one_in, [weights]).message_bytes * (2 / senders if is_sliced else 1)
 
     link = GatherCost(latency, mbit * 1e6 / 8 / (senders - 1))
     chosen, used = plan(link, seconds, size, OPEN, Senders(senders, are_on_gpus, "auto"))

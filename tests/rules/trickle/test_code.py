@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from arignote.rules.trickle.codec import COLUMNS, Code, Rows
+from arignote.rules.trickle.codec import COLUMNS, Rows, SparseCodec
 from arignote.rules.trickle.coefficients import PLAIN
 from arignote.rules.trickle.origins import Origins
 from arignote.rules.trickle.passes.base import Messages, Step, Vector
@@ -15,7 +15,7 @@ from arignote.rules.trickle.passes.fastest import FastestPass
 
 def encoded(values, height, dtype=torch.float32):
     """The decoded message for a step of `values` from 0."""
-    code = Code(height, [len(values)], header_bytes=8)
+    code = SparseCodec(height, [len(values)], header_bytes=8)
     buffer = torch.zeros(1, code.message_bytes, dtype=torch.uint8)
     tensors = [values.to(dtype, copy=True)]
     vector = Vector(tensors, {0: range(len(values))}, [range(0)])
@@ -84,5 +84,5 @@ def test_a_high_block_sends_the_band_of_its_largest_element(height, rows, dtype)
 
 @pytest.mark.parametrize("height", [7, 127, 361])
 def test_the_size_of_a_message(height):
-    code = Code(height, [10 * height * COLUMNS, 1], header_bytes=12)
+    code = SparseCodec(height, [10 * height * COLUMNS, 1], header_bytes=12)
     assert code.message_bytes == 12 + 11 * (4 + COLUMNS)

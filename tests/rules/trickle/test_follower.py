@@ -9,7 +9,7 @@ from functools import cache, partial
 import pytest
 
 from arignote.rules.trickle.amount import LADDER, Amount, GatherCost, choose
-from arignote.rules.trickle.codec import Code
+from arignote.rules.trickle.codec import SparseCodec
 from arignote.rules.trickle.follower import Baseline, Follower, Timing, reconsider
 
 OPEN = Amount(0, 0)
@@ -18,7 +18,7 @@ LATENCY = 0.025
 
 @cache
 def bytes_for(one_in, weights=80_000_000):
-    return Code(one_in, [weights]).message_bytes
+    return SparseCodec(one_in, [weights]).message_bytes
 
 
 @dataclass(frozen=True)

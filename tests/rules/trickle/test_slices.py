@@ -20,7 +20,7 @@ from arignote.replica.torch_replica import TorchReplica
 from arignote.rules.base import StepInput
 from arignote.rules.trickle import amount
 from arignote.rules.trickle.amount import Amount, GatherCost
-from arignote.rules.trickle.codec import Code
+from arignote.rules.trickle.codec import SparseCodec
 from arignote.rules.trickle.follower import Follower
 from arignote.rules.trickle.messages import HEADER_BYTES
 from arignote.rules.trickle.slices import Slices
@@ -175,7 +175,7 @@ def test_loading_the_own_state_changes_no_bit():
 def test_the_remainders_of_all_amounts_are_allocated_on_one_stream():
     streams = set()
     for one_in in (15, 21):
-        slices = Slices(Code(one_in, [ELEMENTS]), [ELEMENTS], SerialCommunicator())
+        slices = Slices(SparseCodec(one_in, [ELEMENTS]), [ELEMENTS], SerialCommunicator())
         slices.use_kernel(print, torch.device("cpu"))
         streams.add(slices._on_gpu[-1])
     assert len(streams) == 1

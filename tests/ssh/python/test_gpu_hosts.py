@@ -170,5 +170,5 @@ def test_each_obstacle_has_its_own_advice(monkeypatch, answers, file, advice):
     fit = compatibility.Machine(f"Linux {platform.machine()}", "glibc 2.39", "", "", "/bin/tar")
     assert fit.why_unfit(((2, 38), file), may_use_gpus=True) is None
     obstacle = fit._replace(**answers).why_unfit(((2, 38), file), may_use_gpus=True)
-    line = str(compatibility.unfit("b", *obstacle))
+    line = str(compatibility.incompatibility_error("b", *obstacle))
     assert re.search(advice, line) and ("pip install" in line) == file.endswith(".so")

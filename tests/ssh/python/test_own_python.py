@@ -8,7 +8,7 @@ import pytest
 import small_python
 from small_python import install
 
-from arignote.ssh.python.program import staying
+from arignote.ssh.python.program import unforwarded_variables
 
 
 @pytest.fixture
@@ -92,7 +92,7 @@ def test_the_variables_of_a_login_are_never_named():
         OMP_NUM_THREADS HF_TOKEN HF_HOME VSCODE_PID TMUX SSL_CERT_FILE WAYLAND_DISPLAY USER"""
     own = ["DATA_SET", "SEED", "OPENAI_API_KEY", "AWS_PROFILE", "DATA_PATH", "DEBUG", "lr"]
     own += ["DETERMINISTIC", "COLOR_JITTER", "LONG_TERM", "DISPLAY_EVERY"]
-    assert staying(dict.fromkeys([*usual.split(), *own], "text")) == own
+    assert unforwarded_variables(dict.fromkeys([*usual.split(), *own], "text")) == own
 
 
 def test_the_version_of_an_editable_package_follows_its_source(tmp_path):

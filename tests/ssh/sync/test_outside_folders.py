@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from arignote.ssh.disk.listing import entry_at
-from arignote.ssh.disk.privacy import why_it_stays
+from arignote.ssh.disk.privacy import why_kept_local
 from arignote.ssh.disk.tree import names_in
 from arignote.ssh.files.outside_roots import OutsideScan
 from arignote.ssh.worker.scope import Scope
@@ -228,7 +228,7 @@ def test_a_token_stays_if_its_folder_is_copied_from_the_top(tmp_path, monkeypatc
     path = str(tmp_path)[1:]
     found = dict(OutsideScan(Path("/"), Scope([path])).folders())
     assert names_in(found[f"{path}/"]) == ["other"]
-    assert why_it_stays(Path("/"), f"{path}/token", entry_at(tmp_path, "token"))
+    assert why_kept_local(Path("/"), f"{path}/token", entry_at(tmp_path, "token"))
 
 
 def test_a_host_with_other_shards_of_the_same_size_is_named(site):

@@ -623,14 +623,14 @@ def train(name, job):
 def main(hosts, plan, *modules):
     from arignote.comm import rendezvous
     from arignote.drop_in.ddp import reducer  # noqa: F401
-    from arignote.drop_in.qsgd.fastest import code_for
+    from arignote.drop_in.qsgd.fastest import codec_for
 
     # The compiler's import and Numba's start take longer than a job.
     import_module("torch._dynamo").reset()
     for module in modules:
         import_module(module)
     for bits in (4, 8):
-        code = code_for(bits, torch.float32, torch.device("cpu"))
+        code = codec_for(bits, torch.float32, torch.device("cpu"))
         code.decode(code.encode(torch.ones(64), 1, 0)[None], torch.ones(64))
     rendezvous.host_names = lambda _: list(hosts)
     pretend_link(0.9)

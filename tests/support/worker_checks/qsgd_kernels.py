@@ -12,9 +12,9 @@ from qsgd_vectors import DTYPES, drawn, same_results
 from triton.backends.compiler import GPUTarget
 
 from arignote.drop_in.qsgd import fastest, with_triton
-from arignote.drop_in.qsgd.codec import Rounded
-from arignote.drop_in.qsgd.with_numba import NumbaCode
-from arignote.drop_in.qsgd.with_triton import TritonCode
+from arignote.drop_in.qsgd.codec import QuantizingCodec
+from arignote.drop_in.qsgd.with_numba import NumbaCodec
+from arignote.drop_in.qsgd.with_triton import TritonCodec
 
 
 def agree():
@@ -23,8 +23,8 @@ def agree():
     for seed, size in enumerate((1, 63, 64, 65, 1023, 2500, 6400, 6401, 9999)):
         values = drawn(size, DTYPES[seed % 3], seed)
         for bits in (4, 8):
-            for other in (Rounded(bits), NumbaCode(bits)):
-                assert same_results(TritonCode(bits), other, values, 2**31 - 1 >> seed), size
+            for other in (QuantizingCodec(bits), NumbaCodec(bits)):
+                assert same_results(TritonCodec(bits), other, values, 2**31 - 1 >> seed), size
 
 
 def compile_for(backend, architecture, warp_size):
@@ -44,7 +44,7 @@ def compile_for(backend, architecture, warp_size):
     with_triton.launch = compile_only
     for bits in (4, 8):
         for size in (1, 64, 1000):
-            code, values = TritonCode(bits), torch.ones(size)
+            code, values = TritonCodec(bits), torch.ones(size)
             code.decode(code.encode(values, 16, size)[None], values)
     assert len(binaries) == 4
 

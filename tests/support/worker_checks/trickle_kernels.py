@@ -20,7 +20,7 @@ from drawn_steps import drawn_steps
 from triton.backends.compiler import GPUTarget
 from triton.runtime.interpreter import InterpreterBuilder
 
-from arignote.rules.trickle.codec import Code, Rows
+from arignote.rules.trickle.codec import Rows, SparseCodec
 from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origins, Terms
 from arignote.rules.trickle.passes import kernels, with_triton
@@ -64,7 +64,7 @@ def far_offsets():
         vector = Vector([weights], {0: range(start, start + 300)}, [range(start, start + 300, 7)])
         vector.common[start:] = torch.randn(300)
         weights[start:] = torch.randn(300)
-        code = Code(3, [300])
+        code = SparseCodec(3, [300])
         buffer = torch.zeros(1, code.message_bytes, dtype=torch.uint8)
         origins = Origins(np.array([Terms(a=0.1)]), [weights], [None], [None])
         step = Step([weights], origins, np.array([0.9]), Coefficients(1.3, 0.2, 1.0))

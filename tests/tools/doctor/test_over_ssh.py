@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from arignote.cli import main
-from arignote.drop_in.qsgd.codec import Rounded
+from arignote.drop_in.qsgd.codec import QuantizingCodec
 from arignote.launch.host_facts import find_c_compiler
 from arignote.rules.trickle.passes.with_torch import TorchPass
 from arignote.tools.doctor import auto_trial, checks, kernels, launching, over_ssh, self_test
@@ -186,7 +186,7 @@ def test_mpi_only_fails_the_training_once_its_workers_run(lab, with_mpi, monkeyp
 
 
 def test_wrong_kernels_are_found(monkeypatch):
-    class WrongCode(Rounded):
+    class WrongCode(QuantizingCodec):
         def decode(self, messages, out):
             super().decode(messages, out)
             out[-1] += 1
@@ -197,7 +197,7 @@ def test_wrong_kernels_are_found(monkeypatch):
             self.vector.common.add_(1)
 
     assert kernels.compare(CPU) == {"qsgd": RIGHT, "trickle": RIGHT}
-    monkeypatch.setattr("arignote.drop_in.qsgd.with_numba.NumbaCode", WrongCode)
+    monkeypatch.setattr("arignote.drop_in.qsgd.with_numba.NumbaCodec", WrongCode)
     monkeypatch.setattr("arignote.rules.trickle.passes.with_numba.NumbaPass", WrongPass)
     assert [row["difference"] for row in kernels.compare(CPU).values()] == [1, 1]
 

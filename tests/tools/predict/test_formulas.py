@@ -14,7 +14,7 @@ from arignote.config.registry import RULES
 from arignote.config.rule_spec import RuleSpec
 from arignote.exchange.routes import asa
 from arignote.exchange.servers import remote as remote_server
-from arignote.rules.trickle.codec import Code
+from arignote.rules.trickle.codec import SparseCodec
 from arignote.rules.trickle.messages import HEADER_BYTES
 from arignote.tools.bench.costs import variation
 from arignote.tools.predict import formulas
@@ -167,5 +167,5 @@ def test_its_constants_are_those_of_the_exchange() -> None:
     assert formulas._CHUNKS_IN_FLIGHT == asa.AHEAD
     assert formulas._SERVER_CHUNK_ELEMENTS == remote_server.CHUNK_ELEMENTS
     for one_in in (7, 127, 128, 1023):
-        sent = Code(one_in, [10**7], HEADER_BYTES).message_bytes
+        sent = SparseCodec(one_in, [10**7], HEADER_BYTES).message_bytes
         assert formulas.trickle_bytes(10**7, one_in) == about(sent)

@@ -38,7 +38,7 @@ from arignote.data.images import ImageDataset
 from arignote.data.loading.server import ArrayType, batch_arrays, batch_bytes
 from arignote.data.sharding import Indices, worker_slice
 from arignote.data.stages import STAGES
-from arignote.data.worker_dataset import fed_dataset
+from arignote.data.worker_dataset import dataset_for_worker
 
 _MAX_DEFAULT_LOADERS = 4
 _MAX_DEATHS = 3
@@ -171,7 +171,7 @@ class Pool:
         self._timeout_seconds = settings.loading.timeout_seconds
         self._opened_by = time.monotonic() + 2 * getattr(dataset, "open_seconds", 0.0)
         """When the server should have opened the dataset; the timeout only counts from then."""
-        self._types = _array_types(fed_dataset(dataset, settings))
+        self._types = _array_types(dataset_for_worker(dataset, settings))
         self._requested: dict[_Key, _Batch] = {}
         """The batches that have not been taken yet, with the oldest request first."""
         self._taken: deque[_Batch] = deque()

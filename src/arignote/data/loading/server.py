@@ -36,7 +36,7 @@ from arignote.config.settings import Settings
 from arignote.data import images
 from arignote.data.base import ArrayDataset, Arrays, Dataset, data_of
 from arignote.data.stages import stage, take_seconds
-from arignote.data.worker_dataset import fed_dataset
+from arignote.data.worker_dataset import dataset_for_worker
 
 ArrayType: TypeAlias = Sequence[Any]
 """The dtype and shape of an array, without the first axis: `["float32", [3, 224, 224]]`."""
@@ -106,7 +106,7 @@ def _open(given: Message) -> Dataset:
         ignore_sampler(dataset, split)
     if isinstance(dataset, images.ImageDataset):
         dataset.statistics = given["statistics"]
-    return fed_dataset(dataset, settings)
+    return dataset_for_worker(dataset, settings)
 
 
 def _report_end(number: int, process: int) -> None:

@@ -83,7 +83,7 @@ class Position(NamedTuple):
         return f"{name} ({self.line})" if name and self.line else name or self.line or "its start"
 
 
-def parted(
+def describe_mismatch(
     rank: int, positions: Mapping[int, Position], calls: Mapping[int, str], names: Sequence[str]
 ) -> str:
     """Return a message if another worker's calls do not match this worker's, otherwise "".
@@ -318,7 +318,7 @@ class StallWatch:
     def _parted(self, positions: Mapping[int, Position]) -> str:
         if not rule_names.is_qsgd(rule_names.running_rule()):
             return ""
-        return parted(self._workers.rank, positions, self._own_calls(), self._names)
+        return describe_mismatch(self._workers.rank, positions, self._own_calls(), self._names)
 
     def _mention_wait(self, positions: Mapping[int, Position], waited: float) -> None:
         rank = self._workers.rank

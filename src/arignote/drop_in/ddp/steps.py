@@ -337,7 +337,9 @@ def _trickles(session: Session) -> bool:
 
 
 def _weighted_steps(session: Session) -> WeightedSteps | None:
-    division = division_for(session.rule, is_new=not weighted_gradients.serves(session.module))
+    division = division_for(
+        session.rule, is_new=not weighted_gradients.are_weighted(session.module)
+    )
     if division is None:
         return None
     weighted = WeightedSteps(session.module, Weighting(division, session.rule.comm, session.rule))

@@ -94,7 +94,7 @@ class _Qsgd:
     def to_broadcast(self, tensors: Sequence[torch.Tensor], group: Any) -> Sequence[torch.Tensor]:
         from arignote.drop_in.qsgd.start import differing
 
-        with collectives.of_rule():
+        with collectives.within_rule():
             return differing(tensors, group) if _spans_hosts(group) else tensors
 
     def send_buffers(self, send: Callable[[], None]) -> None:
@@ -176,7 +176,7 @@ class _Passes:
             collectives.stalls.begin(stalls.PASS)
         self._last_index = bucket.index()
         average = partial(watched, stalls.PASS, partial(self._hook.average, bucket))
-        with collectives.of_rule():
+        with collectives.within_rule():
             return self._meter.timed("exchange", average)
 
     def on_pass(self) -> None:

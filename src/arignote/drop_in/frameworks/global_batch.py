@@ -44,7 +44,7 @@ class Recipe(NamedTuple):
         return f"{self.names[0]}={batch} and {self.names[1]}={samples // batch}"
 
 
-def of_trainer(arguments: Any) -> Recipe:
+def recipe_of_trainer(arguments: Any) -> Recipe:
     """Return the batch size and gradient accumulation settings of `TrainingArguments`."""
     sizes = arguments.per_device_train_batch_size, arguments.gradient_accumulation_steps
     return Recipe(_OF_TRAINER, *sizes)
@@ -58,7 +58,7 @@ def splits_batches(arguments: Any) -> bool:
     )
 
 
-def of_caller() -> Recipe | None:
+def recipe_of_caller() -> Recipe | None:
     """Return the batch settings of the framework found on the call stack, or None.
 
     The result is also None if the global batch size does not depend on the number of workers.
@@ -69,7 +69,7 @@ def of_caller() -> Recipe | None:
         module, function = str(frame.f_globals.get("__name__")), frame.f_code.co_name
         if (module, function) == ("transformers.trainer", "train"):
             arguments = frame.f_locals["self"].args
-            return None if splits_batches(arguments) else of_trainer(arguments)
+            return None if splits_batches(arguments) else recipe_of_trainer(arguments)
         if function == "fit" and module.removesuffix(".trainer.trainer") in PACKAGES:
             return _of_lightning(frame.f_locals["self"])
         # A framework that wraps DeepSpeed writes its config, so the framework's names take

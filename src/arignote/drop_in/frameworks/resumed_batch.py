@@ -33,7 +33,7 @@ def check(arguments: Any, checkpoint: Any) -> None:
         folder = arguments.output_dir
         checkpoint = Path(folder).is_dir() and get_last_checkpoint(folder)
     saved = saved_batch(Path(checkpoint)) if checkpoint else 0
-    recipe = global_batch.of_trainer(arguments)
+    recipe = global_batch.recipe_of_trainer(arguments)
     own = recipe.batch, recipe.accumulation, arguments.n_gpu, arguments.world_size
     now = _product(*own, splits=global_batch.splits_batches(arguments))
     if saved and saved != now:

@@ -18,7 +18,7 @@ from torch import Tensor
 from arignote.base.internals.fsdp import replace_from_local
 from arignote.drop_in.fsdp import hosts, store_agreement
 from arignote.drop_in.fsdp.resharding import placements_for
-from arignote.drop_in.fsdp.shard_access import own_use
+from arignote.drop_in.fsdp.shard_access import shard_access
 from arignote.drop_in.tracking import collectives
 from arignote.drop_in.unsupported import stop
 
@@ -90,7 +90,7 @@ def _is_shard_of_host(
     if parts == grid.host.size:
         # The pieces have the same sizes on both meshes, but may lie on other workers.
         whole = tuple(shape or whole)
-        is_suspect = own_use.has_happened and whole in _shapes and not options.get("run_check")
+        is_suspect = shard_access.has_happened and whole in _shapes and not options.get("run_check")
         if is_suspect and not hosts.lies_within_hosts(mesh, along[0]):
             _compare_replicas(piece, whole, mesh.get_local_rank(along[0]))
         return False
@@ -115,10 +115,10 @@ def _agree_on_layout(kind: Any, *, fits_host: bool, fits_mesh: bool) -> bool:
     """Agree with the other workers on whether this `from_local` call wraps per-host shards."""
     question = f"{collectives.place_of('from_local')} {kind}"
     if fits_host == fits_mesh:
-        seconds = _ANSWER_SECONDS if own_use.has_happened else 0.0
-        return store_agreement.first(question, "mesh", after_seconds=seconds) == "host"
+        seconds = _ANSWER_SECONDS if shard_access.has_happened else 0.0
+        return store_agreement.first_answer(question, "mesh", after_seconds=seconds) == "host"
     answer = "host" if fits_host else "mesh"
-    if store_agreement.first(question, answer) != answer:
+    if store_agreement.first_answer(question, answer) != answer:
         _refuse()
     return fits_host
 
@@ -134,7 +134,7 @@ def _compare_replicas(piece: Tensor, shape: tuple[int, ...], position: int) -> N
     if (values != values[0]).any():
         _compared.add(question)
         answer = str(zlib.crc32(values.contiguous().view(torch.uint8).cpu().numpy().data))
-        if store_agreement.first(question, answer) != answer:
+        if store_agreement.first_answer(question, answer) != answer:
             _refuse()
 
 

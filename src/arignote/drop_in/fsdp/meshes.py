@@ -125,7 +125,7 @@ def _mention_dimensions(call: str, dimension: int) -> None:
     if _has_said:
         return
     _has_said = True
-    store_agreement.say(
+    store_agreement.warn_on_one_worker(
         "dimensions",
         f"{collectives.place_of(call)} does not specify a mesh dimension, so it refers to the "
         "workers on this host. Unlike in Arignote 0.5.0, parameters stay on your 2D (hosts x "

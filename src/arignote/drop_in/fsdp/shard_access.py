@@ -40,7 +40,7 @@ _FIRST_STEPS = 8
 """A library that accesses shards in every step does so within this many steps (an estimate)."""
 
 
-class OwnUse:
+class ShardAccessWatcher:
     """Detects when the script accesses the local shard or mesh of a DTensor on a per-host mesh."""
 
     def __init__(self) -> None:
@@ -74,14 +74,14 @@ class OwnUse:
         if f"{module}.".startswith(_KNOWN_RIGHT) and not dtensor.is_traced(name, frame):
             self._ignored.add(module)
             return
-        if not _is_own_use(tensor, name, frame):
+        if not _is_direct_access(tensor, name, frame):
             return
         undo, self._undo = self._undo, None
         if undo is not None:
             undo()
             self.has_happened = True
             saving.install()
-            store_agreement.say("own use", _line(name))
+            store_agreement.warn_on_one_worker("own use", _line(name))
 
 
 def _is_named(name: str) -> bool:
@@ -96,7 +96,7 @@ def _is_named(name: str) -> bool:
     return False
 
 
-def _is_own_use(tensor: Any, name: str, frame: FrameType) -> bool:
+def _is_direct_access(tensor: Any, name: str, frame: FrameType) -> bool:
     if dtensor.mesh_of(tensor) not in hosts.substitutes.values():
         return False
     file = frame.f_code.co_filename
@@ -137,4 +137,4 @@ def _line(name: str) -> str:
     )
 
 
-own_use = OwnUse()
+shard_access = ShardAccessWatcher()

@@ -30,7 +30,7 @@ from arignote.drop_in.fsdp import (
 )
 from arignote.drop_in.fsdp.meshes import Layout, shard_on_host
 from arignote.drop_in.fsdp.refusals import obstacle_to
-from arignote.drop_in.fsdp.shard_access import own_use
+from arignote.drop_in.fsdp.shard_access import shard_access
 from arignote.drop_in.speedup.progress import record_steps
 from arignote.drop_in.tracking.workers import ranks_by_host
 from arignote.drop_in.unsupported import rule_option, sharding
@@ -72,7 +72,7 @@ def fully_shard(original: Any, module: Any, *, mesh: Any = None, **options: Any)
     returned = shard_on_host(functools.partial(original, module), modules, layout, own, options)
     unit = model.add(modules, qsgd, is_hybrid=layout.is_hybrid)
     if not is_kept:
-        own_use.watch()
+        shard_access.watch()
         dtensor_from_local.follow(shard.parameter() for shard in unit.shards)
     # NCCL's average over a single worker may lose gradients in torch 2.8 (pytorch#144045).
     if (own.device_type == "cpu" and _average_is_sum(dist.group.WORLD)) or own.size() == 1:

@@ -17,7 +17,7 @@ _LINE_SECONDS = 5.0
 _known: dict[str, str] = {}
 
 
-def first(question: str, answer: str, *, after_seconds: float = 0.0) -> str:
+def first_answer(question: str, answer: str, *, after_seconds: float = 0.0) -> str:
     """Return the first answer to `question` that any worker has stored.
 
     Wait up to `after_seconds` for another worker's answer before proposing `answer`.
@@ -33,12 +33,12 @@ def first(question: str, answer: str, *, after_seconds: float = 0.0) -> str:
     return _known[question]
 
 
-def say(subject: str, line: str) -> None:
+def warn_on_one_worker(subject: str, line: str) -> None:
     """Log a warning on rank 0, or on one other rank if rank 0 does not make this call in time."""
     rank = hosts.grid().everyone.rank
     speaker = str(rank)
     # The script may have destroyed its process group.
     with suppress(RuntimeError, ValueError):
-        speaker = first(subject, speaker, after_seconds=_LINE_SECONDS if rank else 0.0)
+        speaker = first_answer(subject, speaker, after_seconds=_LINE_SECONDS if rank else 0.0)
     if rank in (0, int(speaker)):
         logger.warning(line)

@@ -22,7 +22,7 @@ from arignote.drop_in.checks import same_batches, unused_rule
 from arignote.drop_in.fsdp import first_use, hosts, with_qsgd
 from arignote.drop_in.fsdp.loads import loads
 from arignote.drop_in.fsdp.model import Model, models, unit_of
-from arignote.drop_in.fsdp.shard_access import own_use
+from arignote.drop_in.fsdp.shard_access import shard_access
 from arignote.drop_in.fsdp.steps import ShardedSteps, hosts_differ
 from arignote.drop_in.fsdp.traffic import traffic
 from arignote.drop_in.tracking import optimizers
@@ -141,7 +141,7 @@ def _steps_of(some: Sequence[Model]) -> list[ShardedSteps]:
 def _before_step(optimizer: Optimizer, *_: object) -> None:
     if torch.compiler.is_compiling() or internals_fsdp.is_creating_state(optimizer):
         return
-    own_use.note_step()
+    shard_access.note_step()
     if internals.is_in_backward():
         if hosts_differ() and any(map(hosts.is_ours, optimizer.param_groups[0]["params"])):
             refuse(

@@ -22,7 +22,7 @@ from arignote.base.errors import UserError
 from arignote.base.internals import ddp as internals
 from arignote.base.internals import deepspeed
 from arignote.base.internals import rendezvous as patches
-from arignote.base.outage import outlasting
+from arignote.base.outage import timeout_for_outage
 from arignote.base.rule_names import EXCHANGE_VARIABLE, RULE_VARIABLE
 from arignote.comm import waiting
 from arignote.drop_in.frameworks import accelerate
@@ -95,7 +95,7 @@ def init_process_group(original: Callable[..., None], *arguments: Any, **options
         )
     of_process.rank = workers.rank
     timeout, _default_timeout = (
-        timedelta(seconds=outlasting(one.total_seconds(), workers.host_count))
+        timedelta(seconds=timeout_for_outage(one.total_seconds(), workers.host_count))
         for one in (timeout, _default_timeout)
     )
     if workers.local_rank == 0:

@@ -38,7 +38,7 @@ MIXERS = (0x61C88647, 0x7FEB352D, 0x2C1B3C6D)
 """The odd factors of the hash. They are below 2^31, so that they fit a signed integer."""
 
 
-class Code(Protocol):
+class GradientCodec(Protocol):
     """A gradient codec, which encodes a vector in blocks, and decodes and sums such messages."""
 
     row_bytes: int
@@ -57,7 +57,7 @@ class Code(Protocol):
         """Decode and sum `messages` in at least float32, and write the unpadded sum to `out`."""
 
 
-class Exact:
+class ExactCodec:
     """The codec for `bits=32`, which sends gradients unquantized in their own dtype."""
 
     def __init__(self, dtype: torch.dtype) -> None:
@@ -73,7 +73,7 @@ class Exact:
         out.copy_(messages.flatten(1)[:, : len(out)].sum(0, dtype=wide))
 
 
-class Rounded:
+class QuantizingCodec:
     """The reference codec for 8-bit or 4-bit quantization, which runs on any device."""
 
     dtype = torch.uint8

@@ -10,31 +10,31 @@ import torch
 from arignote.base import accelerator
 from arignote.base.env_vars import NO_COMPILER_VARIABLE
 from arignote.base.log import logger
-from arignote.drop_in.qsgd.codec import BLOCK, DTYPES, Code, Exact, Rounded
-from arignote.drop_in.qsgd.with_numba import NumbaCode
+from arignote.drop_in.qsgd.codec import BLOCK, DTYPES, ExactCodec, GradientCodec, QuantizingCodec
+from arignote.drop_in.qsgd.with_numba import NumbaCodec
 
 
 @cache
-def code_for(bits: int, dtype: torch.dtype, device: torch.device) -> Code:
+def codec_for(bits: int, dtype: torch.dtype, device: torch.device) -> GradientCodec:
     """Return the fastest codec for gradients of this bit width, dtype and device."""
     if bits == 32 or dtype not in DTYPES:
-        return Exact(dtype)
+        return ExactCodec(dtype)
     if device.type == "cpu":
-        return NumbaCode(bits)
+        return NumbaCodec(bits)
     if accelerator.is_gpu(device) and has_kernels(device):
-        from arignote.drop_in.qsgd.with_triton import TritonCode
+        from arignote.drop_in.qsgd.with_triton import TritonCodec
 
-        return TritonCode(bits)
-    return Rounded(bits)
+        return TritonCodec(bits)
+    return QuantizingCodec(bits)
 
 
 @cache
 def has_kernels(device: torch.device) -> bool:
     """Return whether the Triton kernels match the reference codec on this GPU; log a failure."""
     try:
-        from arignote.drop_in.qsgd.with_triton import TritonCode
+        from arignote.drop_in.qsgd.with_triton import TritonCodec
 
-        if all(_agree(TritonCode(bits), Rounded(bits), device) for bits in (4, 8)):
+        if all(_agree(TritonCodec(bits), QuantizingCodec(bits), device) for bits in (4, 8)):
             return True
         fault = "they returned incorrect results"
     except Exception as error:
@@ -49,7 +49,7 @@ def has_kernels(device: torch.device) -> bool:
     return False
 
 
-def _agree(kernels: Code, reference: Code, device: torch.device) -> bool:
+def _agree(kernels: GradientCodec, reference: GradientCodec, device: torch.device) -> bool:
     rows = 20
     values = torch.arange(rows * BLOCK - 5, dtype=torch.float32, device=device).tan()
     results = []

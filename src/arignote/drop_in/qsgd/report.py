@@ -10,7 +10,7 @@ from arignote.base import wording
 from arignote.comm.waiting import say
 from arignote.drop_in.qsgd.choice import BitWidthTuner
 from arignote.drop_in.qsgd.codec import BLOCK
-from arignote.drop_in.qsgd.fastest import code_for
+from arignote.drop_in.qsgd.fastest import codec_for
 
 
 class QsgdReporter:
@@ -42,7 +42,7 @@ class QsgdReporter:
 
     def note(self, bucket: Tensor) -> None:
         """Add a gradient bucket to the bytes sent in the current backward pass."""
-        row_bytes = code_for(self._choice.bits, bucket.dtype, bucket.device).row_bytes
+        row_bytes = codec_for(self._choice.bits, bucket.dtype, bucket.device).row_bytes
         rows = math.inf if bucket.is_sparse else bucket.numel() / BLOCK
         self.sent_bytes += (size := self._copies * rows * row_bytes)
         QsgdReporter.total_bytes += size if size < math.inf else 0

@@ -25,7 +25,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from arignote.drop_in.qsgd import over_gloo
-from arignote.drop_in.qsgd.codec import BLOCK, Code, Exact
+from arignote.drop_in.qsgd.codec import BLOCK, ExactCodec, GradientCodec
 
 
 class Pause(Enum):
@@ -87,7 +87,7 @@ class Route:
         yield Pause.WILL_END_ALONE, work
         work.wait()
 
-    def sum_(self, values: Tensor, code: Code, seed: Callable[[], int]) -> Sum:
+    def sum_(self, values: Tensor, code: GradientCodec, seed: Callable[[], int]) -> Sum:
         """Sum `values` over all workers in place, with a bitwise identical result on each."""
         parts = self.hosts if self.hosts > 2 else 1
         rows = parts * -(-len(values) // (BLOCK * self._lanes * parts))
@@ -99,7 +99,9 @@ class Route:
         for summands, out in zip(messages, torch.split(values, rows * BLOCK), strict=False):
             code.decode(summands, out)
 
-    def _swap(self, values: Tensor, rows: int, code: Code, seed: Callable[[], int]) -> _Stages:
+    def _swap(
+        self, values: Tensor, rows: int, code: GradientCodec, seed: Callable[[], int]
+    ) -> _Stages:
         """Exchange this worker's encoded slice with the other host, and return both messages."""
         # Both messages lie where `decode` reads them, in the order of the ranks, so none is copied.
         shape = 2, rows, code.row_bytes // code.dtype.itemsize
@@ -113,7 +115,7 @@ class Route:
         return pair[None, : len(self._peers)].view(-1, *shape)
 
     def _sum_in_parts(
-        self, values: Tensor, rows: int, code: Code, seed: Callable[[], int]
+        self, values: Tensor, rows: int, code: GradientCodec, seed: Callable[[], int]
     ) -> _Stages:
         """Reduce-scatter and all-gather this worker's slice, and return the encoded sum."""
         part_rows = rows // self.hosts
@@ -150,7 +152,7 @@ class Route:
         """Return this host's unquantized sum of the slice that this worker sends between hosts."""
         if not self._has_neighbors:
             return values
-        exact = Exact(values.dtype)
+        exact = ExactCodec(values.dtype)
         lanes = exact.encode(values, self._lanes * lane_rows, 0).view(self._lanes, lane_rows, -1)
         senders = self._neighbors if self._carries else []
         return _decoded(exact, self._within_host(lanes, self._neighbors[: self._lanes], senders))
@@ -179,7 +181,7 @@ class Route:
         return self._channel.exchange(leaving, arriving, is_eager=self.is_eager)
 
 
-def _decoded(code: Code, messages: Tensor) -> Tensor:
+def _decoded(code: GradientCodec, messages: Tensor) -> Tensor:
     """Return the decoded sum of `messages` in at least float32."""
     dtype = torch.promote_types(messages.dtype, torch.float32)
     total = torch.empty(messages.shape[1] * BLOCK, dtype=dtype, device=messages.device)

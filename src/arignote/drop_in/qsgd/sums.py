@@ -6,8 +6,8 @@ import torch
 import xxhash
 from torch import Tensor
 
-from arignote.drop_in.qsgd.codec import Exact
-from arignote.drop_in.qsgd.fastest import code_for
+from arignote.drop_in.qsgd.codec import ExactCodec
+from arignote.drop_in.qsgd.fastest import codec_for
 from arignote.drop_in.qsgd.pipeline import Pipeline
 from arignote.drop_in.qsgd.route import Route
 from arignote.drop_in.qsgd.timer import Timer
@@ -31,9 +31,9 @@ class Sums:
     def begin(self, gradients: Tensor, bits: int) -> None:
         """Start summing `gradients` over the workers in place."""
         route, device = self._route, gradients.device
-        code = code_for(bits, gradients.dtype, device)
+        code = codec_for(bits, gradients.dtype, device)
         # Unless the hosts have groups, nothing is faster than the backend's own all-reduce.
-        is_plain = isinstance(code, Exact) and route.host_group is None
+        is_plain = isinstance(code, ExactCodec) and route.host_group is None
         if is_plain or gradients.is_sparse or not gradients.numel():
             self._pipeline.begin(route.all_reduce_(gradients), device)
             return

@@ -15,7 +15,7 @@ from torch import Tensor
 from arignote.base import accelerator
 from arignote.base.file_traffic import FileTraffic
 from arignote.drop_in.qsgd.choice import STEADY_PASSES, TRIAL_PASSES
-from arignote.drop_in.qsgd.codec import Code
+from arignote.drop_in.qsgd.codec import GradientCodec
 from arignote.drop_in.qsgd.step import Timing
 from arignote.recorder.phases import Clock, HostClock
 
@@ -75,9 +75,9 @@ class Timer:
         yield
         self._codings.append((begun, self._clock.now()))
 
-    def timed(self, code: Code) -> Code:
+    def timed(self, code: GradientCodec) -> GradientCodec:
         """Wrap a codec to time its calls, except on a GPU, where it runs on a side stream."""
-        return code if accelerator.is_gpu(self._device) else _TimedCode(code, self)
+        return code if accelerator.is_gpu(self._device) else _TimedCodec(code, self)
 
     def end_pass(self, sent_bytes: float = 0.0) -> None:
         """Record the end of a backward pass.
@@ -126,8 +126,8 @@ class Timer:
         return sum(self._clock.seconds(*span, wait=True) or 0.0 for span in spans)
 
 
-class _TimedCode:
-    def __init__(self, code: Code, timer: Timer) -> None:
+class _TimedCodec:
+    def __init__(self, code: GradientCodec, timer: Timer) -> None:
         self._code = code
         self._timer = timer
         self.row_bytes = code.row_bytes

@@ -18,7 +18,7 @@ from arignote.drop_in.qsgd.codec import (
     MIXERS,
     NAN_SCALE,
     SCALE_BYTES,
-    Rounded,
+    QuantizingCodec,
 )
 
 _HALF = BLOCK // 2
@@ -28,7 +28,7 @@ _i32: Any = np.int32
 _u32: Any = np.uint32
 
 
-class NumbaCode(Rounded):
+class NumbaCodec(QuantizingCodec):
     """A gradient quantization codec for CPU tensors, compiled with Numba."""
 
     def __init__(self, bits: int) -> None:
@@ -49,7 +49,7 @@ class NumbaCode(Rounded):
 
 def compile_loops() -> None:
     """Compile the Numba loops by running them on a small input; see `base/precompile.py`."""
-    code, values = NumbaCode(4), torch.zeros(2 * BLOCK, dtype=torch.float32, device="cpu")
+    code, values = NumbaCodec(4), torch.zeros(2 * BLOCK, dtype=torch.float32, device="cpu")
     code.decode(code.encode(values, 2, 0)[None], values)
 
 

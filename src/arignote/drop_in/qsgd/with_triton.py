@@ -26,7 +26,7 @@ _INFINITY = tl.constexpr(codec.INFINITY)
 _MIXER_0, _MIXER_1, _MIXER_2 = map(tl.constexpr, codec.MIXERS)
 
 
-class TritonCode(codec.Rounded):
+class TritonCodec(codec.QuantizingCodec):
     """A gradient quantization codec for GPU tensors, whose kernels run on the current stream.
 
     The kernels only know float32, so torch converts gradients of other dtypes.
@@ -57,7 +57,7 @@ def launch(kernel: Any, programs: int, *arguments: Any) -> None:
 # Triton would otherwise compile again for numbers that are 1 or multiples of 16.
 @triton.jit(do_not_specialize=["count", "rows", "seed"])
 def encode(values, message, count, rows, seed, h: tl.constexpr, row_bytes: tl.constexpr):
-    """Quantize `values` into `message`, exactly as `Rounded.encode` does."""
+    """Quantize `values` into `message`, exactly as `QuantizingCodec.encode` does."""
     # Each half of a block is a tile of its own, because with 4 bits the halves share bytes.
     row = tl.program_id(0) * _ROWS + tl.arange(0, _ROWS)[:, None]
     column = tl.arange(0, _HALF)[None, :]

@@ -76,7 +76,7 @@ def checked(call: Call, run: Callable[[], Any]) -> Any:
         UserError: the workers have different sizes.
     """
     thread = threading.get_ident()
-    if thread in _inside or call.group is None or collectives.is_of_rule():
+    if thread in _inside or call.group is None or collectives.is_within_rule():
         return run()
     _inside.add(thread)
     try:

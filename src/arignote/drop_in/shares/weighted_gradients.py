@@ -135,7 +135,7 @@ def _refuse(what: str, advice: str) -> None:
     stop(str(division.refusal(what, advice)))
 
 
-def serves(module: nn.Module) -> bool:
+def are_weighted(module: nn.Module) -> bool:
     """Return whether a DDP wrapper of `module` already has gradient weighting hooks."""
     return any(ddp.module is module for ddp in list(_of_wrapper))
 

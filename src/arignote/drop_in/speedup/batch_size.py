@@ -54,7 +54,7 @@ class BatchCounter:
         """End a step and report its sample count. Only the first optimizer's steps are counted."""
         if (first := self._owner()) is None:
             self._owner = weakref.ref(owner)
-            self._recipe = global_batch.of_caller()
+            self._recipe = global_batch.recipe_of_caller()
         elif first is not owner:
             return
         self._steps += 1

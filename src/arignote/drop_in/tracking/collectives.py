@@ -69,7 +69,7 @@ timed: Callable[[Collective, Callable[[], Any]], Any] | None = None
 _is_inside = False
 """Whether the main thread is within a collective, which may be built from others."""
 _of_all = threading.local()
-_of_rule = threading.local()
+_rule_scope = threading.local()
 _measured = threading.local()
 
 
@@ -179,18 +179,18 @@ volume = Volume()
 
 
 @contextmanager
-def of_rule() -> Iterator[None]:
+def within_rule() -> Iterator[None]:
     """Treat this thread's collectives within the block as Arignote's, so they are not tracked."""
-    before, _of_rule.is_inside = is_of_rule(), True
+    before, _rule_scope.is_inside = is_within_rule(), True
     try:
         yield
     finally:
-        _of_rule.is_inside = before
+        _rule_scope.is_inside = before
 
 
-def is_of_rule() -> bool:
-    """Return whether this thread is inside an `of_rule()` block."""
-    return getattr(_of_rule, "is_inside", False)
+def is_within_rule() -> bool:
+    """Return whether this thread is inside an `within_rule()` block."""
+    return getattr(_rule_scope, "is_inside", False)
 
 
 def watched(name: str, run: Callable[[], T]) -> T:
@@ -201,7 +201,7 @@ def watched(name: str, run: Callable[[], T]) -> T:
 @internals.not_compiled
 def call(collective: Collective, run: Callable[[], Any]) -> Any:
     """Run one of the script's torch.distributed calls, with tracking, timing and checks."""
-    if is_of_rule():
+    if is_within_rule():
         return run()
     if observer is not None:
         observer(collective)

@@ -79,7 +79,7 @@ _FEATURES = {
 """The usual name of what a setting turns on."""
 
 
-def of_run() -> str:
+def unsupported_in_run() -> str:
     """Describe an unsupported DeepSpeed version or run option, or return an empty string."""
     version = deepspeed.version()
     if _release(version) < _LOWEST:
@@ -91,7 +91,7 @@ def of_run() -> str:
     return "DeepSpeed together with --shares" if os.environ.get(SHARES_VARIABLE) else ""
 
 
-def of_init(given: dict[str, Any]) -> str:
+def unsupported_in_init(given: dict[str, Any]) -> str:
     """Describe an unsupported argument of `zero.Init`, or return an empty string."""
     group = given.get("data_parallel_group")
     if group is not None and group.size() != sum(hosts.sizes()):
@@ -99,11 +99,17 @@ def of_init(given: dict[str, Any]) -> str:
     if given.get("remote_device") == "nvme":
         return "DeepSpeed's NVMe offload"
     config = deepspeed.config_of_init(given)
-    unknown = _unknown({name: value for name, value in given.items() if value}, _OF_INIT)
-    return unknown or _of_hosts() or (_of_zero(config.zero_config) if config else "")
+    unknown = _unsupported_setting(
+        {name: value for name, value in given.items() if value}, _OF_INIT
+    )
+    return (
+        unknown
+        or _unsupported_hosts()
+        or (_unsupported_in_zero(config.zero_config) if config else "")
+    )
 
 
-def of_engine(given: dict[str, Any]) -> str:
+def unsupported_in_engine(given: dict[str, Any]) -> str:
     """Describe an unsupported feature in an engine's arguments, or return an empty string."""
     config, layers = given["config_class"], list(given["model"].modules())
     settings = deepspeed.settings_of(config)
@@ -115,7 +121,7 @@ def of_engine(given: dict[str, Any]) -> str:
     ):
         return "DeepSpeed's mixture-of-experts layers"
     unsupported = {name: value for name, value in settings.items() if _is_unsupported(name)}
-    if unknown := _unknown(unsupported) or _of_zero(config.zero_config):
+    if unknown := _unsupported_setting(unsupported) or _unsupported_in_zero(config.zero_config):
         return unknown
     if given.get("mpu") or given.get("mesh_device") or deepspeed.has_other_parallelism():
         return "DeepSpeed's tensor or sequence parallelism"
@@ -123,10 +129,12 @@ def of_engine(given: dict[str, Any]) -> str:
         return "DeepSpeed's setting checkpoint.writer"
     optimizer = given.get("optimizer")
     name = config.optimizer_name if optimizer is None else type(optimizer).__name__
-    return of_optimizer(name or "") or (_of_hosts() if config.zero_enabled else "")
+    return unsupported_optimizer(name or "") or (
+        _unsupported_hosts() if config.zero_enabled else ""
+    )
 
 
-def of_optimizer(name: str) -> str:
+def unsupported_optimizer(name: str) -> str:
     """Describe the optimizer if it is unsupported (1-bit or Muon), or return an empty string.
 
     These optimizers process or send gradients before Arignote can average them.
@@ -158,24 +166,26 @@ def _release(version: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", version)[:3]))
 
 
-def _of_hosts() -> str:
+def _unsupported_hosts() -> str:
     sizes = hosts.sizes()
     counts = ", ".join(map(str, sizes))
     return f"ZeRO on hosts with different numbers of workers ({counts})" * (len(set(sizes)) > 1)
 
 
-def _of_zero(section: Any) -> str:
+def _unsupported_in_zero(section: Any) -> str:
     changes = deepspeed.changes_of(section)
     for offload in filter(None, map(changes.get, ("offload_optimizer", "offload_param"))):
         if offload.device == "nvme":
             return "DeepSpeed's NVMe offload"
-        if unknown := _unknown(deepspeed.changes_of(offload), _OF_OFFLOAD):
+        if unknown := _unsupported_setting(deepspeed.changes_of(offload), _OF_OFFLOAD):
             return unknown
     # Each of these differs from its default, so even False turns something on.
-    return _unknown({name: value is False or value for name, value in changes.items()}, _OF_ZERO)
+    return _unsupported_setting(
+        {name: value is False or value for name, value in changes.items()}, _OF_ZERO
+    )
 
 
-def _unknown(settings: dict[str, Any], known: str = "") -> str:
+def _unsupported_setting(settings: dict[str, Any], known: str = "") -> str:
     for name, value in settings.items():
         if name not in known.split() and _is_on(name, value):
             usual = (its for pattern, its in _FEATURES.items() if re.search(pattern, name))

@@ -58,7 +58,9 @@ def begin_init(original: Callable[..., None], /, *arguments: Any, **options: Any
     given = deepspeed.arguments_of(original, *arguments, **options)
     if _rule_applies(may_train=True) and given.get("enabled", True) and all(_building):
         deepspeed.create_default_group()
-        if hosts.are_several() and not (compatibility.of_run() or compatibility.of_init(given)):
+        if hosts.is_multi_host() and not (
+            compatibility.unsupported_in_run() or compatibility.unsupported_in_init(given)
+        ):
             _prepare(has_zero=True)
             return original(**given | {"data_parallel_group": hosts.grid().host})
     return original(*arguments, **options)
@@ -74,7 +76,7 @@ def build(original: Callable[..., None], engine: Any, /, *arguments: Any, **opti
         if is_trained and given.get("optimizer") is not None:
             refuse(*obstacle)
         _obstacles[engine] = obstacle
-    is_served = obstacle is None and hosts.are_several()
+    is_served = obstacle is None and hosts.is_multi_host()
     if is_served:
         _prepare(has_zero=given["config_class"].zero_enabled)
         _forget_replaced(given["model"])
@@ -97,7 +99,7 @@ def train(original: Callable[..., Any], engine: Any, /, *arguments: Any, **optio
     """Wrap an engine's training methods to stop with an error if the engine is unsupported."""
     if engine in _obstacles:
         refuse(*_obstacles[engine])
-    if not (of_process.is_taken_over or hosts.are_several()):
+    if not (of_process.is_taken_over or hosts.is_multi_host()):
         unused_rule.note_training()
         if not of_process.rank:
             say("the rule has no effect because all DeepSpeed workers are on the same host")
@@ -111,9 +113,9 @@ def _obstacle_of(given: dict[str, Any]) -> Obstacle | None:
             f"Use {rule_option(rule_names.AUTO_RULE)} instead, or run the script without a rule."
         )
         return Obstacle("DeepSpeed", advice)
-    if not hosts.are_several():
+    if not hosts.is_multi_host():
         return None
-    feature = compatibility.of_run() or compatibility.of_engine(given)
+    feature = compatibility.unsupported_in_run() or compatibility.unsupported_in_engine(given)
     groups = {*map(deepspeed.group_of, given["model"].parameters())} - {None}
     if not (feature or all(map(hosts.is_of_host, groups))):
         feature = "zero.Init with a custom process group, ZeRO++ or NVMe offload"
@@ -167,7 +169,7 @@ def _warn_about(*keys: str) -> None:
 
 
 def _serve(engine: Any) -> None:
-    feature = compatibility.of_optimizer(type(engine.basic_optimizer).__name__)
+    feature = compatibility.unsupported_optimizer(type(engine.basic_optimizer).__name__)
     if name := deepspeed.unknown_optimizer(engine, hosts.grid().host):
         feature = feature or f"DeepSpeed {deepspeed.version()} with {name}"
     if feature:
@@ -252,7 +254,7 @@ def _place_model(original: Callable[..., None], engine: Any, model: Any) -> None
     if _building and _building[-1] and parts:
         source = hosts.grid().ranks[0][hosts.grid().own.index(dist.get_rank())]
         take = functools.partial(weights.take_from_, source, parts, engine.device)
-        hosts.together("deepspeed.initialize", take)
+        hosts.run_collective("deepspeed.initialize", take)
 
 
 def _load_module(

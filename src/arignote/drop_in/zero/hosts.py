@@ -22,7 +22,7 @@ trained_engines: WeakSet[Any] = WeakSet()
 """The engines that have made a step, and that the script has not replaced."""
 
 
-def are_several() -> bool:
+def is_multi_host() -> bool:
     """Return whether the default process group contains all workers and spans multiple hosts."""
     has_joined = dist.is_initialized() and of_process.rank is not None
     workers = process().groups.workers if has_joined else None
@@ -80,11 +80,11 @@ def is_of_host(group: Any) -> bool:
     return has_grid() and group is grid().host
 
 
-def together(name: str, call: Callable[[], T]) -> T:
+def run_collective(name: str, call: Callable[[], T]) -> T:
     """Run the collective operation `call`, with a warning if some ranks do not join it."""
     if collectives.stalls is not None:
         collectives.stalls.begin(name)
-    with collectives.of_rule():
+    with collectives.within_rule():
         try:
             return collectives.watched(name, call)
         except RuntimeError:

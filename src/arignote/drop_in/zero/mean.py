@@ -63,11 +63,13 @@ class Mean:
     def step(self, update: Callable[[], T]) -> T:
         """Run the ZeRO step `update` under the selected rule. All ranks must call this."""
         if not self._has_begun:
-            hosts.together("the first step of DeepSpeed", self._begin)
+            hosts.run_collective("the first step of DeepSpeed", self._begin)
         if self._rule:
             trickling = self._running_rule()
             check = partial(self._drift.before_step, self._engine.module, trickling)
-            return trickling.step(partial(hosts.together, "a step of DeepSpeed", check), update)
+            return trickling.step(
+                partial(hosts.run_collective, "a step of DeepSpeed", check), update
+            )
         watch = self._candidate and self._candidate.watch
         if watch:
             watch.before_zero_step()
@@ -131,7 +133,9 @@ class Mean:
             return overflow
         flag = torch.full((1,), bool(overflow), dtype=torch.int32, device=self._device)
         share = partial(dist.all_reduce, flag, dist.ReduceOp.MAX, hosts.grid().peers)
-        meter().timed("exchange", partial(hosts.together, "DeepSpeed's overflow check", share))
+        meter().timed(
+            "exchange", partial(hosts.run_collective, "DeepSpeed's overflow check", share)
+        )
         return bool(flag)
 
     def after_verdict(self) -> None:
@@ -186,7 +190,7 @@ class Mean:
             meter().note_pass(driver.choice.settled)
             return norms
 
-        return meter().timed("exchange", partial(hosts.together, stalls.PASS, average))
+        return meter().timed("exchange", partial(hosts.run_collective, stalls.PASS, average))
 
     def _begin(self) -> None:
         self._has_begun = True

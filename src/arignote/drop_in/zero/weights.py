@@ -78,7 +78,7 @@ def _broadcast(
     place = _place_of(source)
     is_carrier = grid.own[place] == dist.get_rank() and tensor.data_ptr() not in _unmodified
     carried = [tensor] if is_carrier else []
-    hosts.together(_WHAT, functools.partial(take_from_, source, carried, tensor.device))
+    hosts.run_collective(_WHAT, functools.partial(take_from_, source, carried, tensor.device))
     return original(tensor, grid.own[place], group, *more, **named)
 
 
@@ -130,7 +130,7 @@ def _end_gathering(original: Callable[..., Any], context: Any, *error: Any) -> A
     _writer[:] = [_writers[context]] if context in _writers else []
     try:
         if context in _checksums:
-            hosts.together(_WHAT, functools.partial(_note_unmodified, context))
+            hosts.run_collective(_WHAT, functools.partial(_note_unmodified, context))
         return original(context, *error)
     finally:
         _writer.clear()

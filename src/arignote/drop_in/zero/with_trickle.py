@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import torch
 
 from arignote.base.log import logger
-from arignote.base.outage import outlasting
+from arignote.base.outage import timeout_for_outage
 from arignote.comm.link_rate import find_link_rate
 from arignote.comm.process_groups import ProcessGroups
 from arignote.config.exchange_spec import exchange_spec
@@ -56,7 +56,9 @@ class Trickling:
         self._is_first = everyone.rank == 0
         self._host = everyone.split(everyone.neighbors[0])
         peers = everyone.split(self._host.rank)
-        peers.timeout_seconds = outlasting(process_group.timeout.total_seconds(), peers.host_count)
+        peers.timeout_seconds = timeout_for_outage(
+            process_group.timeout.total_seconds(), peers.host_count
+        )
         if not everyone.uses_gloo:
             # If each group of peers measured the bandwidth, they would compete for it.
             peers.link_rate = find_link_rate(everyone)
@@ -147,7 +149,9 @@ def end_replaced(module: torch.nn.Module) -> None:
     running: list[Trickling] = list(process().rules_without_session)
     own = [hosts.is_replaced(trickling.engine(), module) for trickling in running]
     vote = partial(process().groups.workers.allreduce_scalars, own, "deepspeed.initialize")
-    for trickling, votes in zip(running, hosts.together("deepspeed.initialize", vote), strict=True):
+    for trickling, votes in zip(
+        running, hosts.run_collective("deepspeed.initialize", vote), strict=True
+    ):
         if votes:
             trickling.close()
             trainer.count_tokens_together(module)

@@ -69,7 +69,7 @@ def divide_up(dividend: int, divisor: int) -> int:
     return (dividend + divisor - 1) // divisor
 
 
-class Code:
+class SparseCodec:
     """A sparse codec that keeps one in every `height` elements of a list of vectors.
 
     A message has `header_bytes` for the caller, the scales of all blocks, and then their codes.

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from arignote.base import accelerator, limits
 from arignote.rules.trickle.amount import DENSE
-from arignote.rules.trickle.codec import Code, Rows
+from arignote.rules.trickle.codec import Rows, SparseCodec
 from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origins, Terms
 from arignote.rules.trickle.passes import windows
@@ -71,7 +71,7 @@ def time_sample(
     weights, first, second = (noise.repeat(count // len(noise) + 1)[:count] for _ in range(3))
     vector = Vector([weights], {0: range(count)}, [range(1)], is_on_host=state == "host")
     vector.common.zero_()
-    code = Code(one_in, [count])
+    code = SparseCodec(one_in, [count])
     buffer = torch.zeros(4, code.message_bytes, dtype=torch.uint8, device=device)
     messages = Messages(code, buffer, Rows([0, 2], [0, 1], 3), [0.5, 0.5])
     origins = Origins(np.array([Terms(1e-2, 1e-3, is_adam=True)]), [first], [second], [None])

@@ -23,7 +23,7 @@ import numpy.typing as npt
 from arignote.base.accelerator import SideStream
 from arignote.base.jit import Floats, jit
 from arignote.base.lazy import torch
-from arignote.rules.trickle.codec import COLUMNS, Code, Shape, _add, _encode_block
+from arignote.rules.trickle.codec import COLUMNS, Shape, SparseCodec, _add, _encode_block
 
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
@@ -44,7 +44,7 @@ class Slices:
         comm: the senders.
     """
 
-    def __init__(self, code: Code, lengths: Sequence[int], comm: Communicator) -> None:
+    def __init__(self, code: SparseCodec, lengths: Sequence[int], comm: Communicator) -> None:
         self._code = code
         self._comm = comm
         vectors = pairwise(accumulate(lengths, initial=0))
@@ -60,7 +60,7 @@ class Slices:
         self.remainder = torch.zeros(int(self._bounds[-1]), dtype=torch.float32, device="cpu")
         self._on_gpu: tuple[Callable[..., None], torch.device, SideStream] | None = None
 
-    def has(self, code: Code) -> bool:
+    def has(self, code: SparseCodec) -> bool:
         """Return whether these slices were built for the same block layout as `code`."""
         return (code.height, code.rows) == (self._code.height, self._code.rows)
 

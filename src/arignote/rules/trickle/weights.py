@@ -18,7 +18,7 @@ from arignote.rules import replaced
 from arignote.rules.replaced import Part
 from arignote.rules.trickle import placement, samples
 from arignote.rules.trickle.amount import Amount
-from arignote.rules.trickle.codec import Code, Rows
+from arignote.rules.trickle.codec import Rows, SparseCodec
 from arignote.rules.trickle.coefficients import Coefficients, sampled_elements
 from arignote.rules.trickle.layouts import Layouts
 from arignote.rules.trickle.messages import HEADER_BYTES, TIMING_BYTES, AllGather, Tail
@@ -177,7 +177,7 @@ class Weights:
         """Allocate message buffers for new settings. Pending messages must have arrived.
 
         Args:
-            has_bands: see `Code`.
+            has_bands: see `SparseCodec`.
         """
         self.transport.background.wait()
         self.amount = sent
@@ -196,7 +196,7 @@ class Weights:
         """Repartition the slices for a new compression ratio. All senders must call this."""
         self._cut_slices(self._code_for(one_in))
 
-    def _cut_slices(self, code: Code) -> None:
+    def _cut_slices(self, code: SparseCodec) -> None:
         transport = self.transport
         if not (transport.is_sliced and transport.uses_network):
             transport.slices = None
@@ -210,13 +210,13 @@ class Weights:
             slices.use_kernel(reduce_with_triton, transport.device)
         transport.slices = slices
 
-    def _code_for(self, one_in: int, *, has_bands: bool = True) -> Code:
-        return Code(one_in, self._lengths, TIMING_BYTES + HEADER_BYTES, has_bands=has_bands)
+    def _code_for(self, one_in: int, *, has_bands: bool = True) -> SparseCodec:
+        return SparseCodec(one_in, self._lengths, TIMING_BYTES + HEADER_BYTES, has_bands=has_bands)
 
     def message_bytes(self, one_in: int, is_sliced: bool = False) -> int:
         """Return the bytes sent to each other sender per step at compression ratio `one_in`."""
         if one_in not in self._message_bytes:
-            self._message_bytes[one_in] = Code(one_in, self._lengths).message_bytes
+            self._message_bytes[one_in] = SparseCodec(one_in, self._lengths).message_bytes
         encoded_bytes = self._message_bytes[one_in]
         if is_sliced:
             encoded_bytes = 2 * encoded_bytes // self.transport.senders

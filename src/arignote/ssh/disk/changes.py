@@ -19,7 +19,7 @@ START = "start:"
 """Followed by the path, the content ID of a file that existed when the workers started."""
 
 
-class Why(Enum):
+class ProblemKind(Enum):
     """The reason why a host could not apply a file change or provide a version of a file."""
 
     OPEN = "the file is open for writing"
@@ -32,8 +32,8 @@ class Why(Enum):
         return self.value
 
 
-Problem = Why | str
-"""A `Why` or an error message from the host. An empty string means success."""
+Problem = ProblemKind | str
+"""A `ProblemKind` or an error message from the host. An empty string means success."""
 
 
 class Change(NamedTuple):

@@ -103,13 +103,14 @@ _environments: list[str] = []
 """Exempt from the patterns, because a copied `.gitignore` lists `.venv` and `lib/`."""
 
 
-def load(root: Path, why_never: Callable[[Path], str]) -> None:
+def load(root: Path, why_never_copied: Callable[[Path], str]) -> None:
     """Load `.arignoteignore` from `root` if it exists, and raise a UserError if it is invalid.
 
     Skipping an invalid ignore file would upload files that the user meant to exclude.
 
     Args:
-        why_never: returns why an outside path is never copied. Symlinks to such paths are skipped.
+        why_never_copied: returns why an outside path is never copied. Symlinks to such paths are
+            skipped.
     """
     for loaded in (_patterns, _prefixes, _symlinks, _environments):
         loaded.clear()
@@ -121,7 +122,7 @@ def load(root: Path, why_never: Callable[[Path], str]) -> None:
     _environments.extend(f"{p}/" for p in prefixes if is_cache(p) and not root.is_relative_to(p))
     for link in [entry.path for entry in entries_below(str(root)) if entry.is_symlink()]:
         target = Path(os.path.realpath(link))
-        is_copied = root in target.parents or (target != root and not why_never(target))
+        is_copied = root in target.parents or (target != root and not why_never_copied(target))
         if is_copied and (os.path.isdir(target) or not os.path.lexists(target)):  # noqa: PTH112
             _prefixes.setdefault(str(target), []).append(f"{os.path.relpath(link, root)}/")
             _symlinks.add(link)

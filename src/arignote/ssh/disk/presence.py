@@ -43,7 +43,7 @@ def examine(locations: list[str], since_ns: int, *, lists: bool) -> Presence | N
     return max(found, key=lambda presence: presence.is_new, default=None)
 
 
-def counts(name: str) -> bool:
+def is_significant_name(name: str) -> bool:
     """Return False for hidden, temporary, cache, log and secret file names, and True otherwise."""
     is_passing = name.startswith((".", "tmp")) or name.endswith(_TEMPORARY)
     return not (is_passing or name in CACHES or is_log(name) or is_secret(name))
@@ -64,7 +64,7 @@ def _names_in(folder: Path, since_ns: int) -> dict[str, bool] | None:
     names = {}
     for entry in entries:
         name = entry.name
-        if counts(name):
+        if is_significant_name(name):
             with suppress(OSError):
                 # A placeholder is a dangling symlink, but its file is downloaded on demand.
                 is_lazy = entry.is_symlink() and is_placeholder(str(Path(entry).readlink()))

@@ -1,7 +1,7 @@
 """Decide which files may be sent to other hosts, so that secrets stay on the local host.
 
-`why_it_stays` checks each file just before its contents are sent. `why_never` adds the checks for a
-whole path outside the working directory.
+`why_kept_local` checks each file just before its contents are sent. `why_never_copied` adds the
+checks for a whole path outside the working directory.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ def _tokens(*_: str | None) -> list[tuple[str, str]]:
     return [os.path.split(file) for file in hub_cache.token_files()]
 
 
-def why_it_stays(root: Path, path: str, entry: Entry) -> str:
+def why_kept_local(root: Path, path: str, entry: Entry) -> str:
     """Return why a file must not be sent to another host, or "" if it may be sent.
 
     Small files are read to check for private keys.
@@ -111,7 +111,7 @@ def why_it_stays(root: Path, path: str, entry: Entry) -> str:
     return ""
 
 
-def why_never(path: Path) -> str:
+def why_never_copied(path: Path) -> str:
     """Return why a path outside the working directory must never be copied, or "" if it may be."""
     homes, caches, tokens = _known_paths(os.environ.get("HOME"), os.environ.get("HF_HOME"))
     real, mode = Path(os.path.realpath(path)), stat.S_IFREG
@@ -136,7 +136,7 @@ def why_never(path: Path) -> str:
         return "cache or Python environment"
     if stat.S_ISREG(mode) and (entry := entry_at(real.parent, real.name)):
         is_token = _TOKEN.fullmatch(real.name) and entry.size < _MOST_TOKEN_BYTES
-        return LOOKS_SECRET if is_token else why_it_stays(real.parent, real.name, entry)
+        return LOOKS_SECRET if is_token else why_kept_local(real.parent, real.name, entry)
     return ""
 
 

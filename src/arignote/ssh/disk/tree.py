@@ -46,7 +46,7 @@ class Scan:
 
     Args:
         is_filtered: whether to skip secret names and symlinks that point outside `root`. Checks
-            that need a file's contents are left to `privacy.why_it_stays`.
+            that need a file's contents are left to `privacy.why_kept_local`.
         keeps_symlinks: whether to list symlinks that point outside `root` despite the filter.
         before_reading: called before each directory is read, so that it can be watched first.
 

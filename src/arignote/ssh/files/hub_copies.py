@@ -16,7 +16,7 @@ from arignote.ssh.console import Console
 from arignote.ssh.disk import hub_cache, tree
 from arignote.ssh.disk.amount import Amount
 from arignote.ssh.disk.listing import Type
-from arignote.ssh.disk.privacy import why_it_stays
+from arignote.ssh.disk.privacy import why_kept_local
 from arignote.ssh.files import refusals
 from arignote.ssh.files.mirror_set import send_files
 from arignote.ssh.files.outside_roots import OutsideRoot
@@ -80,7 +80,7 @@ class HubCopies:
             if hub_cache.is_needed(cache, path, commits)
             and entry.type != Type.FOLDER
             and (root / path).is_file()
-            and not why_it_stays(root, path, entry)
+            and not why_kept_local(root, path, entry)
         }
 
         def ask(connection: AgentConnection) -> list[str] | None:

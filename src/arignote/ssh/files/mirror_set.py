@@ -14,7 +14,7 @@ from arignote.ssh.console import Console
 from arignote.ssh.disk import tree
 from arignote.ssh.disk.listing import Listing, parent_of
 from arignote.ssh.disk.original import Original
-from arignote.ssh.disk.privacy import LEADS_OUTSIDE, why_it_stays
+from arignote.ssh.disk.privacy import LEADS_OUTSIDE, why_kept_local
 from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.disk.tree import Scan, Tree
 from arignote.ssh.disk.watch import MOUNTED, Writes
@@ -177,7 +177,7 @@ class MirrorSet:
         entries = tree.unpacked(self.tree, set(map(parent_of, asked)))
         self._files[name], self._withheld[name] = {}, []
         for path in filter(entries.__contains__, asked):
-            if why := why_it_stays(self.root, path, entries[path]):
+            if why := why_kept_local(self.root, path, entries[path]):
                 self.left_out[path] = why
                 self._withheld[name].append(path)
             elif not doubtful.get(path) or doubtful[path] != digest_at(self.root / path):

@@ -22,7 +22,7 @@ from arignote.ssh.disk.listing import Listing, Type, entry_at, parent_of, stays_
 from arignote.ssh.disk.tree import Scan, Tree
 from arignote.ssh.files.argument_paths import is_folder, real_path
 from arignote.ssh.files.mirror_store import mirrors_folder
-from arignote.ssh.worker.scope import Scope, upward
+from arignote.ssh.worker.scope import Scope, path_and_parents
 
 _MOST_ROOTS, _MOST_NAMED = 16, 1000
 COUNT_SECONDS = 10.0
@@ -130,7 +130,9 @@ def siblings_in(root: Path, scope: Scope) -> list[str]:
     """Return the copyable files named after a user-specified path, like `run.log` for `run`."""
     folders = {parent_of(stem) for stem in scope.fields()[1]}
     paths = (folder + name for folder in folders for name in scope.names_in(root, folder))
-    return sorted(p for p in filter(scope.sibling_of, paths) if not privacy.why_never(root / p))
+    return sorted(
+        p for p in filter(scope.sibling_of, paths) if not privacy.why_never_copied(root / p)
+    )
 
 
 def nearest_folder(path: Path) -> Path:
@@ -149,7 +151,7 @@ class OutsideScan(Scan):
 
     def is_behind_symlink(self, path: str) -> bool:
         """Return whether the scan reached `path` by following a symlink."""
-        return bool(self.followed) and any(map(self.followed.__contains__, upward(path)))
+        return bool(self.followed) and any(map(self.followed.__contains__, path_and_parents(path)))
 
     def _read(self, folder: str) -> tuple[list[str], list[bytes]]:
         scope = self._scope
@@ -177,7 +179,7 @@ class OutsideScan(Scan):
                 ):
                     # Another run created this symlink for `--copy`, and removes it when it ends.
                     del rows[name]
-                elif why := privacy.why_never(real):
+                elif why := privacy.why_never_copied(real):
                     self.left_out[folder + name] = why
                     del rows[name]
                 elif self._must_follow(folder + name, real):
@@ -194,7 +196,7 @@ class OutsideScan(Scan):
         return target
 
     def _must_follow(self, path: str, real: Path) -> bool:
-        above = [self.root / folder for folder in upward(parent_of(path)[:-1])]
+        above = [self.root / folder for folder in path_and_parents(parent_of(path)[:-1])]
         resolved = [folder.resolve() for folder in above]
         if resolved[0].is_relative_to(Path.cwd()) and not self.root.is_relative_to(Path.cwd()):
             return False  # Another host may have created a symlink in the working directory.

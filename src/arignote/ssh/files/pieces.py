@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from arignote.ssh.disk.changes import Problem, Why
+from arignote.ssh.disk.changes import Problem, ProblemKind
 from arignote.ssh.disk.staging import Piece
 from arignote.ssh.protocol.disk import Read
 from arignote.ssh.rpc.interfaces import text_of
@@ -57,7 +57,7 @@ class Carrier:
 
         def work() -> None:
             while pieces := self._cut(waiting, problems):
-                problems.update({p.key: Why.STALE for p in pieces if not is_wanted(p.key)})
+                problems.update({p.key: ProblemKind.STALE for p in pieces if not is_wanted(p.key)})
                 try:
                     problems.update(self._request(pieces))
                 except OSError as error:

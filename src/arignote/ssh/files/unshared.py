@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from arignote.ssh.disk import privacy
 from arignote.ssh.disk.listing import file_time_ns
-from arignote.ssh.disk.presence import Presence, counts, examine
+from arignote.ssh.disk.presence import Presence, examine, is_significant_name
 from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.protocol.agent import Outside
 from arignote.ssh.worker.outside_uses import LISTS, MISSES, READS, WRITES
@@ -162,7 +162,7 @@ class Unshared:
         known = {Path(write.path).name for write in writes if write.host == use.host}
         lacking = sorted(names.keys() - known - set((own and own.names) or ()))
         # Report only one old and one new name as examples.
-        firsts = {names[name]: name for name in reversed(lacking) if counts(name)}
+        firsts = {names[name]: name for name in reversed(lacking) if is_significant_name(name)}
         return [
             MissingPath(use._replace(path=f"{use.path}/{name}"), path / name, owner, is_new)
             for is_new, name in firsts.items()
@@ -172,7 +172,10 @@ class Unshared:
         """Return whether `path` is a directory like `/tmp` or `~` that always differs by host."""
         if self._names[HERE].folder.is_relative_to(path):
             return True
-        return os.path.lexists(path) and privacy.why_never(path) in (privacy.HOME, privacy.SYSTEM)
+        return os.path.lexists(path) and privacy.why_never_copied(path) in (
+            privacy.HOME,
+            privacy.SYSTEM,
+        )
 
     def _confirm(self, *, is_last: bool) -> None:
         due = [missed for missed in self._suspected if is_last or self._is_due(missed)]

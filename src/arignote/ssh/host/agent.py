@@ -54,7 +54,7 @@ class Agent:
         threading.excepthook = lambda failed: self._crash(failed.exc_value)
         threading.Thread(target=self._read, daemon=True).start()
         try:
-            self.host.usual_names.remove()
+            self.host.copy_symlinks.remove()
             while True:
                 self._next_request()()
         except Exception as error:
@@ -110,7 +110,7 @@ class Agent:
         end_descendants()
         self.torchrun.remove_folder()
         self.mirrors.end_services()
-        self.host.usual_names.remove()
+        self.host.copy_symlinks.remove()
         self.process.end_tunnels()
 
 

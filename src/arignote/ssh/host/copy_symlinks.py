@@ -19,7 +19,7 @@ from arignote.ssh.files.mirror_store import mirrors_folder
 _PREFIX = "links-"
 
 
-class UsualNames:
+class CopySymlinks:
     """Creates and removes the symlinks from the original paths of copied files to the copies.
 
     They are listed in a locked file, so that the next agent can clean up if this agent is killed.

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from arignote.ssh import facts
-from arignote.ssh.host.copy_symlinks import UsualNames
+from arignote.ssh.host.copy_symlinks import CopySymlinks
 from arignote.ssh.protocol.agent import Facts, Host
 from arignote.ssh.python import triton_module
 
@@ -16,7 +16,7 @@ class Machine(Host):
     """Answers the launcher's queries about this host, and sets the agent's working directory."""
 
     def __init__(self) -> None:
-        self.usual_names = UsualNames()
+        self.copy_symlinks = CopySymlinks()
 
     def facts(self, *, counts_gpus: bool, is_remote: bool, offered: dict[str, str]) -> Facts:
         return facts.collect(counts_gpus=counts_gpus, is_remote=is_remote, offered=offered)
@@ -38,4 +38,4 @@ class Machine(Host):
 
     def add_usual_names(self, targets: dict[str, str], *, only_existing: bool) -> None:
         wanted = (name for name in targets if os.path.lexists(targets[name]) or not only_existing)
-        self.usual_names.add({name: targets[name] for name in wanted})
+        self.copy_symlinks.add({name: targets[name] for name in wanted})

@@ -51,7 +51,8 @@ class OutsidePaths:
 
     Attributes:
         own: for each host, the paths that already exist there.
-        why_never: for each path in the command, why it is never copied, or an empty string.
+        never_copied_reasons: for each path in the command, why it is never copied, or an empty
+            string.
         allows_lazy: whether checkpoints can be downloaded on demand (not for shell scripts).
     """
 
@@ -69,7 +70,7 @@ class OutsidePaths:
         self.named = NamedPaths(self._root, job.words, job.copies)
         self.allows_lazy = not command.is_shell_script(job.words)
         self.own = {name: OwnPaths(hosts, name) for name in names}
-        self.why_never: dict[Path, str] = {}
+        self.never_copied_reasons: dict[Path, str] = {}
         self.copies: list[OutsideMirrors] = []
         self.remarks = OutsideRemarks(hosts, console)
         self._has_chosen = False
@@ -141,7 +142,7 @@ class OutsidePaths:
 
     def there(self, name: str, path: Path) -> str | None:
         """Return the location of `path` on a host, whether it is a copy or an existing file."""
-        copy = None if self.why_never.get(path) else self.in_copy(name, path)
+        copy = None if self.never_copied_reasons.get(path) else self.in_copy(name, path)
         return copy or self.own[name].real.get(path)
 
     def name_unshared_writes(self) -> None:
@@ -159,11 +160,13 @@ class OutsidePaths:
         named = {one.text: one.path for one in spellings if self.own}
         self._outputs = {one.path for one in spellings if speaks_of_output(one.option)}
         self._stems = {one.path for one in spellings if one.is_stem}
-        self.why_never = {path: privacy.why_never(path) for path in named.values()}
+        self.never_copied_reasons = {
+            path: privacy.why_never_copied(path) for path in named.values()
+        }
         if not named:
             return
         # Also ask for each path as typed, since its symlinks may resolve differently on each host.
-        asked = [*((str(path), path) for path in self.why_never), *named.items()]
+        asked = [*((str(path), path) for path in self.never_copied_reasons), *named.items()]
         texts = [text for text, _ in asked]
 
         def ask(connection: AgentConnection) -> tuple[int, list[str]]:
@@ -174,8 +177,12 @@ class OutsidePaths:
             self.own[name].begun_ns = begun_ns
             self.own[name].real = {p: r for (_, p), r in zip(asked, reals, strict=True) if r}
             self.own[name].spellings = {text for text, r in zip(texts, reals, strict=True) if r}
-        existing = {path: why for path, why in self.why_never.items() if os.access(path, os.F_OK)}
-        self._absent = {p for p, why in self.why_never.items() if not (why or p in existing)}
+        existing = {
+            path: why for path, why in self.never_copied_reasons.items() if os.access(path, os.F_OK)
+        }
+        self._absent = {
+            p for p, why in self.never_copied_reasons.items() if not (why or p in existing)
+        }
         new = self._new_paths()
         had = (path for host in self.own.values() for path in host.real)
         self._apart = [*existing, *new, *had]
@@ -205,7 +212,7 @@ class OutsidePaths:
                 found.append(path)
             elif having:
                 self.remarks.only_there(path, having)
-            elif new_paths.counts(path, is_output=is_output, has_worker_here=has_worker_here):
+            elif new_paths.needs_mirror(path, is_output=is_output, has_worker_here=has_worker_here):
                 found.append(path)
         return found
 
@@ -321,7 +328,7 @@ class OutsidePaths:
         host = self.own[name]
         paths = {
             host.real.get(path, str(path)): path
-            for path, why in self.why_never.items()
+            for path, why in self.never_copied_reasons.items()
             if not (why or self.in_copy(name, path))
         }
         # Native code bypasses the redirection, so it may have written to the host's own directory.

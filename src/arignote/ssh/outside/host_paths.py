@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from arignote.ssh.disk.privacy import why_never
+from arignote.ssh.disk.privacy import why_never_copied
 from arignote.ssh.files.argument_paths import Named, is_folder, paths_in, rewritten
 from arignote.ssh.files.fingerprint import has_files
 from arignote.ssh.files.outside_roots import OutsideRoot
 from arignote.ssh.files.path_names import PathNames
 from arignote.ssh.hosts import Hosts
-from arignote.ssh.job import moved
+from arignote.ssh.job import relocated_variables
 from arignote.ssh.outside.choice import OutsidePaths
 from arignote.ssh.worker.protocol import WORKING
 from arignote.ssh.worker.reports import Program
@@ -60,7 +60,7 @@ class HostPaths:
 
     def variables_for(self, name: str, variables: Mapping[str, str]) -> dict[str, str]:
         """Return the environment variables with local paths replaced by the host's copies."""
-        found = moved(variables, str(self._root), self._folders[name])
+        found = relocated_variables(variables, str(self._root), self._folders[name])
         if any(name in copies.names for copies in self._outside.copies):
             for key, value in found.items():
                 named = list(paths_in(value, self._root))
@@ -69,8 +69,10 @@ class HostPaths:
 
     def in_mirror(self, name: str, path: Path) -> str | None:
         """Return a host's copy of `path`, if it is under a path from the command line."""
-        is_named = any(path.is_relative_to(named) for named in self._outside.why_never)
-        return self._outside.in_copy(name, path) if is_named and not why_never(path) else None
+        is_named = any(path.is_relative_to(named) for named in self._outside.never_copied_reasons)
+        return (
+            self._outside.in_copy(name, path) if is_named and not why_never_copied(path) else None
+        )
 
     def missing_arguments(self, name: str, program: Program) -> dict[Path, str]:
         """Find path arguments that are missing on a remote host. Returns {path: argument text}."""
@@ -159,7 +161,11 @@ class HostPaths:
     def _originals(self, name: str) -> dict[str, str]:
         """Map each existing directory that a host uses instead of a copy to its local path."""
         real = self._outside.own[name].real if name in self._outside.own else {}
-        own = (path for path in real if not self._outside.why_never[path] and is_folder(path))
+        own = (
+            path
+            for path in real
+            if not self._outside.never_copied_reasons[path] and is_folder(path)
+        )
         return {real[path]: str(path) for path in own}
 
     def _as_siblings(self, outside: OutsideRoot) -> dict[str, str]:

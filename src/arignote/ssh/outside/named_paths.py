@@ -48,7 +48,7 @@ class NamedPaths:
         for path, target in symlinks.items():
             real = Path(os.path.realpath(self.root / path))
             # wandb links to its logs, and no script reads them.
-            if not (is_log(path) or privacy.why_never(real) == privacy.HOME):
+            if not (is_log(path) or privacy.why_never_copied(real) == privacy.HOME):
                 self.symlinks[path, target] = real
 
     def spellings(self) -> Iterator[Spelling]:
@@ -60,7 +60,7 @@ class NamedPaths:
         for before, word, named in zip(["", *self.words], self.words, self.arguments, strict=False):
             for argument in named:
                 text = self._absolute(word[argument.start : argument.end] or "/")
-                if argument.matches and not privacy.why_never(argument.path):
+                if argument.matches and not privacy.why_never_copied(argument.path):
                     yield from (Spelling(f"{text}/{path.name}", path) for path in argument.matches)
                 else:
                     option = f"{before} {word[: argument.start]}"

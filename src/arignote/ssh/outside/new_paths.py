@@ -14,7 +14,7 @@ from arignote.ssh.files.outside_roots import nearest_folder
 from arignote.ssh.hosts import Hosts
 
 
-def counts(path: Path, *, is_output: bool, has_worker_here: bool) -> bool:
+def needs_mirror(path: Path, *, is_output: bool, has_worker_here: bool) -> bool:
     """Return whether a path that does not exist yet should be synced as a likely output.
 
     Args:
@@ -25,7 +25,7 @@ def counts(path: Path, *, is_output: bool, has_worker_here: bool) -> bool:
     can_create = os.access(folder, os.W_OK | os.X_OK) and not os.path.lexists(
         folder / missing.parts[0]
     )
-    if not (can_create and is_plain(str(missing))) or privacy.why_never(path):
+    if not (can_create and is_plain(str(missing))) or privacy.why_never_copied(path):
         return False
     if path.is_relative_to(home) and home.name:
         return True

@@ -78,7 +78,7 @@ class Bundle:
     def _withhold(self) -> None:
         for path in self._contents.unread:
             entry = listing.Entry(listing.Type.FILE, 0, self._contents.files[path][0])
-            if why := privacy.why_it_stays(Path(path).parent, Path(path).name, entry):
+            if why := privacy.why_kept_local(Path(path).parent, Path(path).name, entry):
                 self.left_out[path] = why
                 self.files.pop(ROOT + path, None)
         # System packages contain a few files that only root can read.

@@ -110,7 +110,7 @@ def old_driver(driver: str, cuda: str) -> Obstacle | None:
     )
 
 
-def unfit(host: str, why: str, advice: str = "") -> UserError:
+def incompatibility_error(host: str, why: str, advice: str = "") -> UserError:
     """Return the error to raise when the copied Python environment cannot run on `host`."""
     return UserError(
         f"a copy of the local Python environment cannot run on {host} ({why}). "

@@ -40,7 +40,7 @@ _OF_EACH_HOST = re.compile(
 """Environment variables that Python and libraries read, and that should differ between hosts."""
 
 
-class Misses:
+class MissingVariables:
     """Warns when a remote worker reads an environment variable that is only set locally."""
 
     def __init__(self, settings: Launch, console: Console) -> None:
@@ -70,10 +70,10 @@ class Misses:
 @cache
 def setup() -> dict[str, Any]:
     """Return the working directory's modules and the names of unforwarded environment variables."""
-    return {"modules": working_modules(), "variables": staying(dict(os.environ))}
+    return {"modules": working_modules(), "variables": unforwarded_variables(dict(os.environ))}
 
 
-def staying(environment: dict[str, str]) -> list[str]:
+def unforwarded_variables(environment: dict[str, str]) -> list[str]:
     """Return the unforwarded environment variables to warn about if a remote worker reads them."""
     known = {*for_other_hosts(environment, ()), *secrets_left(environment, ())}
     return [

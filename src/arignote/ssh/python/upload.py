@@ -167,7 +167,7 @@ class Upload:
         glibc = self._bundle.glibc if is_strict else ((), "")
         may_use_gpus = is_strict and self._settings.devices != ["cpu"]
         if obstacle := machine.why_unfit(glibc, may_use_gpus=may_use_gpus):
-            raise compatibility.unfit(self._name, *obstacle)
+            raise compatibility.incompatibility_error(self._name, *obstacle)
         # A conda environment may include its own compiler.
         brings_one = any(
             path.endswith(("/bin/gcc", "-gcc", "/bin/clang")) for path in self._bundle.files
@@ -247,12 +247,14 @@ class Upload:
     def _checked(self, text: str) -> list[Any]:
         """Decode a reply from the receiver script, and raise a UserError if the script failed."""
         if not text.startswith('["'):
-            raise compatibility.unfit(self._name, text[-200:] or "Python was killed")
+            raise compatibility.incompatibility_error(
+                self._name, text[-200:] or "Python was killed"
+            )
         kind, *fields = answer = json.loads(text)
         if kind == "full":
             raise compatibility.too_full(self._name, *fields)
         if kind == "unfit":
-            raise compatibility.unfit(self._name, *fields)
+            raise compatibility.incompatibility_error(self._name, *fields)
         if kind == "error":
             raise self._failure(*fields)
         return list(answer)

@@ -22,7 +22,7 @@ from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, ChangeReport,
 from arignote.ssh.disk.listing import ancestors, is_plain, parent_of
 from arignote.ssh.disk.privacy import may_be_secret
 from arignote.ssh.sync.endpoint import Endpoint
-from arignote.ssh.sync.non_worker_files import TOO_MUCH, UnknownFiles
+from arignote.ssh.sync.non_worker_files import TOO_MUCH, NonWorkerFiles
 from arignote.ssh.sync.notices import Notices, about_sensitive
 from arignote.ssh.sync.reconcile import Outcome, decide, decide_excluded, precedes
 
@@ -80,7 +80,7 @@ class Broker:
         self.seen = [0] * len(ranks)
         self.losers: dict[tuple[int, str], Change] = {}
         self.refused: set[str] = set()
-        self.unknown = UnknownFiles(most_bytes, notices.deferred, home.scanner.scope)
+        self.non_worker_files = NonWorkerFiles(most_bytes, notices.deferred, home.scanner.scope)
         self.paths: dict[str, str] = {}
         self.lazy_bytes: Counter[str] = Counter()
         self.excluded_on_mirrors: set[tuple[int, str]] = set()
@@ -138,9 +138,9 @@ class Broker:
 
     def set_head(self, head: Change, holders: Iterable[int], since: int | None = None) -> None:
         """Make `head` a file's current version, and schedule it for all hosts not in `holders`."""
-        if not self.unknown.admit(head, self.paths.get(head.content_id)):
+        if not self.non_worker_files.admit(head, self.paths.get(head.content_id)):
             for mirror in range(HOME + 1, len(self.tasks)):
-                self.unknown.defer(mirror, head.path, TOO_MUCH)
+                self.non_worker_files.defer(mirror, head.path, TOO_MUCH)
         self.lazy_bytes[parent_of(head.path)] += head.size if head.is_lazy else 0
         if old := self.heads.get(head.path):
             self.lazy_bytes[parent_of(head.path)] -= old.size if old.is_lazy and old.time else 0
@@ -172,8 +172,8 @@ class Broker:
 
     def defer(self, disk: int, path: str, why: str) -> None:
         """Send a remote host a placeholder for `path`, so that it is only downloaded on demand."""
-        if not self.unknown.is_deferred(disk, path):
-            self.unknown.defer(disk, path, why)
+        if not self.non_worker_files.is_deferred(disk, path):
+            self.non_worker_files.defer(disk, path, why)
             self.assign(disk, path)
             self.changed.notify_all()
 

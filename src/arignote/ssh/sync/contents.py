@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from arignote.ssh.disk.changes import HOME, START, Change, Problem, Why
+from arignote.ssh.disk.changes import HOME, START, Change, Problem, ProblemKind
 from arignote.ssh.disk.listing import Type, has_only_folders_above
-from arignote.ssh.disk.privacy import why_it_stays
+from arignote.ssh.disk.privacy import why_kept_local
 from arignote.ssh.disk.staging import CHUNK_BYTES, Piece, Staging, digest_of, hard_link_or_copy
 from arignote.ssh.disk.writers import READ_FLAGS
 from arignote.ssh.protocol.disk import Offer, Read
@@ -25,7 +25,7 @@ _SHARE_OF_ROOM = 0.9
 
 class _StaleError(OSError):
     def __init__(self) -> None:
-        super().__init__(errno.ESTALE, str(Why.STALE))
+        super().__init__(errno.ESTALE, str(ProblemKind.STALE))
 
 
 class Contents:
@@ -68,13 +68,13 @@ class Contents:
                 data = self._read(content_id, offset, size)
             except OSError as error:
                 problems[content_id] = (
-                    Why.STALE if isinstance(error, _StaleError) else text_of(error)
+                    ProblemKind.STALE if isinstance(error, _StaleError) else text_of(error)
                 )
                 continue
             if len(data) == size:
                 parts.append(data)
             else:
-                problems[content_id] = Why.STALE
+                problems[content_id] = ProblemKind.STALE
         return Read(problems, b"".join(parts))
 
     def digest(self, content_id: str, size: int) -> str:
@@ -176,7 +176,7 @@ class Contents:
         if self._endpoint.disk != HOME or version.entry is None:
             return False
         return bool(
-            version.is_private or why_it_stays(self._endpoint.root, version.path, version.entry)
+            version.is_private or why_kept_local(self._endpoint.root, version.path, version.entry)
         )
 
     @contextmanager

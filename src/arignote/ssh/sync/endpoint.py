@@ -22,7 +22,7 @@ from arignote.ssh.disk.listing import (
     parent_of,
     stays_in_scope,
 )
-from arignote.ssh.disk.privacy import why_it_stays
+from arignote.ssh.disk.privacy import why_kept_local
 from arignote.ssh.disk.staging import move
 from arignote.ssh.disk.tree import MOST_HARD_LINKED
 from arignote.ssh.disk.writers import is_being_written
@@ -341,7 +341,7 @@ class Endpoint:
             entry,
             FOLDER if entry.type == Type.FOLDER else content_id,
             is_lazy=is_lazy(self.root, path, entry),
-            is_private=bool(why_it_stays(self.root, path, entry))
+            is_private=bool(why_kept_local(self.root, path, entry))
             or self._leaves_scope(path, entry),
         )
 

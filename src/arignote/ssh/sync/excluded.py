@@ -18,7 +18,7 @@ from arignote.ssh.disk import ignore
 from arignote.ssh.disk.changes import FOLDER, Change
 from arignote.ssh.disk.lazy import SUFFIXES
 from arignote.ssh.disk.listing import ancestors, files_at, is_cache, is_plain, parent_of
-from arignote.ssh.disk.presence import counts
+from arignote.ssh.disk.presence import is_significant_name
 from arignote.ssh.sync.broker import Broker
 from arignote.ssh.worker.protocol import Access
 
@@ -73,6 +73,8 @@ def _candidates(root: Path, path: str, access: Access) -> Iterator[str]:
 def _in(root: Path, folder: str, *, all_kinds: bool) -> list[str]:
     names = []
     with suppress(OSError), os.scandir(root / folder) as entries:
-        names = [entry.name for entry in islice(entries, _MOST_NAMES) if counts(entry.name)]
+        names = [
+            entry.name for entry in islice(entries, _MOST_NAMES) if is_significant_name(entry.name)
+        ]
     names = [n for n in names if all_kinds or n.endswith(SUFFIXES) or _NUMBERED_SAVE.search(n)]
     return [folder + name for name in ignore.excluded_in(f"{root}/{folder}", names)]

@@ -21,7 +21,7 @@ from pathlib import Path
 from arignote.base.errors import quantity, shorten
 from arignote.ssh.console import Console, with_tilde
 from arignote.ssh.disk import listing
-from arignote.ssh.disk.changes import HOME, START, Change, Problem, Why
+from arignote.ssh.disk.changes import HOME, START, Change, Problem, ProblemKind
 from arignote.ssh.disk.listing import Type, is_log, is_of_each_host, is_plain, stays_inside
 from arignote.ssh.disk.staging import digest_at
 from arignote.ssh.files import shards
@@ -203,7 +203,7 @@ class FinalMerge:
                 # A stale version was overwritten by the host that wrote it, so nothing is lost.
                 elif (
                     problem := problems.get(version.content_id, "the file was deleted")
-                ) != Why.STALE:
+                ) != ProblemKind.STALE:
                     self._lacking[version] = problem
             except OSError as error:
                 self._lacking[version] = str(error.strerror)

@@ -13,18 +13,18 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 
-from arignote.ssh.disk.changes import FOLDER, HOME, Change, Problem, Why
+from arignote.ssh.disk.changes import FOLDER, HOME, Change, Problem, ProblemKind
 from arignote.ssh.disk.lazy import LARGE_BYTES
 from arignote.ssh.disk.staging import Piece
 from arignote.ssh.files.pieces import Carrier
 from arignote.ssh.protocol.disk import Disk, Offer
 from arignote.ssh.rpc.interfaces import text_of
 from arignote.ssh.sync.broker import Broker, Task
-from arignote.ssh.sync.non_worker_files import is_unknown
+from arignote.ssh.sync.non_worker_files import is_non_worker_file
 
 _SMALL_BYTES = 1 << 16
 """Up to this size, sending the data is faster than asking whether the target already has it."""
-_RETRY_SECONDS: dict[Problem, float] = {Why.LATER: 0.02, Why.OPEN: math.inf}
+_RETRY_SECONDS: dict[Problem, float] = {ProblemKind.LATER: 0.02, ProblemKind.OPEN: math.inf}
 """Retry delays; the default is `_FAILED_SECONDS`. An open file is retried when it is closed."""
 _EARLY_BYTES = 1 << 22
 _FAILED_SECONDS = 2.0
@@ -88,9 +88,9 @@ class Flow:
         problems, parts = dict[str, Problem](), []
         for version, offer in zip(versions, offers, strict=True):
             if offer.is_open:
-                problems[version.content_id] = Why.OPEN
-            elif not offer.has_room and is_unknown(version):
-                problems[version.content_id] = Why.FULL
+                problems[version.content_id] = ProblemKind.OPEN
+            elif not offer.has_room and is_non_worker_file(version):
+                problems[version.content_id] = ProblemKind.FULL
             elif not offer.has_all:
                 start = self._reuse(version, offer.old_id, offer.old_size)
                 if not start or start < version.size:
@@ -130,7 +130,9 @@ class Flow:
                 if soonest <= now:
                     # Retry all postponed tasks in one batch, even if some are not due yet.
                     due = (
-                        p for p, t in ours.items() if t.retry_at <= now or t.problem == Why.LATER
+                        p
+                        for p, t in ours.items()
+                        if t.retry_at <= now or t.problem == ProblemKind.LATER
                     )
                     return {path: (broker.heads[path], ours[path]) for path in due}
                 broker.changed.wait(min(soonest - now, _FAILED_SECONDS))
@@ -150,7 +152,7 @@ class Flow:
         return is_wanted and not (self._broker.why_closed or (head and self._is_lazy(head)))
 
     def _is_lazy(self, head: Change) -> bool:
-        is_deferred = self._broker.unknown.is_deferred(self._to, head.path)
+        is_deferred = self._broker.non_worker_files.is_deferred(self._to, head.path)
         return self._to != HOME and (head.is_lazy or is_deferred or self._is_excluded(head))
 
     def _is_excluded(self, head: Change) -> bool:
@@ -189,7 +191,7 @@ class Flow:
                 now = broker.heads[path] if path in self._tasks else Change(path, disk=-1)
                 holds = now is head or (now.disk == head.disk and now.is_file and head.is_file)
                 if not holds or (head.is_file and head.content_id in keys):
-                    problems[path] = Why.LATER
+                    problems[path] = ProblemKind.LATER
                 elif path not in problems:
                     changes.append(head)
                     keys.add(head.content_id)
@@ -210,7 +212,7 @@ class Flow:
         if head.entry and self._is_excluded(head):
             # Send a deletion: this version is excluded, and workers must not read the previous one.
             return Change(head.path, disk=head.disk, barriers=head.barriers)
-        if self._broker.unknown.is_deferred(self._to, head.path):
+        if self._broker.non_worker_files.is_deferred(self._to, head.path):
             head = head._replace(is_lazy=True, is_deferred=True)
         is_there = head.is_file and home.version_at(head.path).content_id == head.content_id
         return head._replace(entry=home.scanner.get(head.path)) if is_there else head
@@ -225,17 +227,19 @@ class Flow:
                     # return.
                     if current and not why:
                         current.since = task.number + 1
-                elif why == Why.OBSTRUCTED and self._to == HOME:
+                elif why == ProblemKind.OBSTRUCTED and self._to == HOME:
                     self._broker.give_up(path)
-                elif why in ("", Why.OBSTRUCTED):
+                elif why in ("", ProblemKind.OBSTRUCTED):
                     del self._tasks[path]
                 elif self._must_defer(head, why):
                     self._broker.defer(self._to, path, str(why))
                 else:
                     # Tolerate one failure, since the user may have just renamed or deleted a
                     # directory.
-                    task.failures += 0 if why in (Why.LATER, Why.OPEN) else 1
-                    task.problem = why if why == Why.OPEN or task.failures > 1 else Why.LATER
+                    task.failures += 0 if why in (ProblemKind.LATER, ProblemKind.OPEN) else 1
+                    task.problem = (
+                        why if why == ProblemKind.OPEN or task.failures > 1 else ProblemKind.LATER
+                    )
                     task.retry_at = now + _RETRY_SECONDS.get(task.problem, _FAILED_SECONDS)
             self._broker.changed.notify_all()
 
@@ -243,7 +247,11 @@ class Flow:
         broker = self._broker
         if self._to == HOME or broker.why_closed or broker.is_lost(self._to) or self._is_lazy(head):
             return False
-        return is_unknown(head) and why not in (Why.LATER, Why.OPEN, Why.STALE)
+        return is_non_worker_file(head) and why not in (
+            ProblemKind.LATER,
+            ProblemKind.OPEN,
+            ProblemKind.STALE,
+        )
 
 
 def _held_back(changes: Sequence[Change], failed: dict[Change, Problem]) -> dict[str, Problem]:
@@ -252,9 +260,11 @@ def _held_back(changes: Sequence[Change], failed: dict[Change, Problem]) -> dict
     Deletions wait, so that older checkpoints survive until the new one is here. After an error,
     later writes wait too, since they may include a marker file that points to the new checkpoint.
     """
-    large = [head for head, why in failed.items() if head.size >= LARGE_BYTES and why != Why.OPEN]
+    large = [
+        head for head, why in failed.items() if head.size >= LARGE_BYTES and why != ProblemKind.OPEN
+    ]
     if not large:
         return {}
     first = min(large, key=lambda head: head.time)
-    after = math.inf if failed[first] in (Why.LATER, Why.STALE) else first.time
+    after = math.inf if failed[first] in (ProblemKind.LATER, ProblemKind.STALE) else first.time
     return {head.path: failed[first] for head in changes if not head.entry or head.time >= after}

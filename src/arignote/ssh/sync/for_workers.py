@@ -27,7 +27,7 @@ from arignote.ssh.protocol.disk import Claim
 from arignote.ssh.sync.listing_order import in_order
 from arignote.ssh.sync.service import Service
 from arignote.ssh.worker.protocol import Access, FolderRequests, Need
-from arignote.ssh.worker.scope import Scope, upward
+from arignote.ssh.worker.scope import Scope, path_and_parents
 
 _BURST = 32
 _SHARE = 0.01
@@ -62,7 +62,7 @@ class ForWorkers(FolderRequests):
         key: identifies the directory.
         scope: the part of the directory that we may share.
         theirs: on a remote host, the listing of the local host's directory; otherwise None.
-        has_missed: on the local host, `OfRun.has_missed`; otherwise None.
+        has_missed: on the local host, `SharedRunState.has_missed`; otherwise None.
     """
 
     def __init__(
@@ -302,7 +302,7 @@ class ForWorkers(FolderRequests):
 
     def _is_unclaimed(self, path: str) -> bool:
         is_sibling = bool(self._scope.sibling_of(path))
-        return is_sibling and self._claimed.isdisjoint(upward(path))
+        return is_sibling and self._claimed.isdisjoint(path_and_parents(path))
 
     def _may_be_hidden(self, path: str, access: Access) -> bool:
         """Return whether the local host may have files at `path` that it shares only on request."""

@@ -17,13 +17,13 @@ REWRITTEN = "the file changes faster than it can be copied"
 TOO_MUCH = "new files written by other programs exceed the launch.copy_gb limit"
 
 
-def is_unknown(head: Change) -> bool:
+def is_non_worker_file(head: Change) -> bool:
     """Return whether a file to sync was written locally during the run by an unknown program."""
     is_new = head.disk == HOME and head.is_file and not head.content_id.startswith(START)
     return is_new and not (head.by_worker or head.is_lazy or head.is_private or head.is_snapshot)
 
 
-class UnknownFiles:
+class NonWorkerFiles:
     """Limits uploads of files that no worker wrote. Callers must hold the broker's lock.
 
     Args:
@@ -49,7 +49,7 @@ class UnknownFiles:
         """
         size = head.size if before is None else self._sizes.get(before, 0)
         self._bytes -= self._sizes.pop(head.path, 0)
-        if not (is_unknown(head) and self._scope.covers(head.path)):
+        if not (is_non_worker_file(head) and self._scope.covers(head.path)):
             self._deferred.pop(head.path, None)
             return True
         if before in self._deferred:

@@ -20,7 +20,7 @@ from arignote.ssh.files.outside_roots import OutsideScan
 from arignote.ssh.hosts import Hosts
 from arignote.ssh.protocol.agent import Leftover, WriteState
 from arignote.ssh.sync.final_merge import FinalMerge
-from arignote.ssh.sync.requests import OfRun
+from arignote.ssh.sync.requests import SharedRunState
 from arignote.ssh.sync.scanner import Scanner
 from arignote.ssh.sync.session import Session
 from arignote.ssh.sync.traffic import clock_ahead
@@ -49,7 +49,7 @@ def recover(hosts: Hosts, console: Console, original: Original, names: Sequence[
     tree, found = hosts.beside(lambda: dict(scan.folders()), ask, names)
     scanner = Scanner(Writes(root, why_unwatched="no worker runs"), tree, scope, scan.followed)
     ranks = {"localhost": [], **{name: [rank] for rank, name in enumerate(names, 1)}}
-    without_workers = OfRun(lambda _, __, names: names, math.inf, threading.Event())
+    without_workers = SharedRunState(lambda _, __, names: names, math.inf, threading.Event())
     with closing(Session(hosts, original, scanner, ranks, {}, without_workers)) as session:
         merge = FinalMerge(session, hosts, console)
         for disk, name in enumerate(names, 1):

@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 
 from arignote.ssh.connection import with_advice
 from arignote.ssh.disk import ignore
-from arignote.ssh.disk.changes import HOME, Change, ChangeReport, Lines, Problem, Why
+from arignote.ssh.disk.changes import HOME, Change, ChangeReport, Lines, Problem, ProblemKind
 from arignote.ssh.disk.journal import ABSENT
 from arignote.ssh.disk.listing import is_log, is_of_each_host, is_plain, parent_of
-from arignote.ssh.disk.privacy import why_it_stays
+from arignote.ssh.disk.privacy import why_kept_local
 from arignote.ssh.protocol.disk import Claim, Disk, Launcher
 from arignote.ssh.sync import excluded
 from arignote.ssh.sync.broker import Broker
@@ -35,7 +35,7 @@ _RETRY_SECONDS = 0.05
 
 
 @dataclass
-class OfRun:
+class SharedRunState:
     """State that is shared by all synced directories of a run.
 
     Attributes:
@@ -73,7 +73,7 @@ class Cycle:
     disks: list[Disk]
     flows: dict[tuple[int, int], Flow]
     traffic: Traffic
-    run: OfRun
+    run: SharedRunState
     scans: bool = False
     owners: dict[str, tuple[int, float]] = field(default_factory=dict)
     locking: threading.Lock = field(default_factory=threading.Lock)
@@ -87,7 +87,7 @@ class Cycle:
                 return not self.logs.waiting
             # Logs may stay open on several hosts for the whole run.
             tasks = (item for tasks in self.broker.tasks for item in tasks.items())
-            is_idle = all(task.problem == Why.OPEN and is_log(path) for path, task in tasks)
+            is_idle = all(task.problem == ProblemKind.OPEN and is_log(path) for path, task in tasks)
             return is_idle and not self.logs.waiting
 
 
@@ -174,7 +174,7 @@ class Requests(Launcher):
         if exists and access is Access.READ and not broker.home.excludes(path):
             with broker.changed:
                 head = broker.head(path) if is_plain(path) else Change(path)
-                is_secret = disk != HOME and why_it_stays(
+                is_secret = disk != HOME and why_kept_local(
                     broker.home.root, path, head.entry or ABSENT
                 )
                 is_cached = not (head.entry or broker.head(parent_of(path)[:-1]).entry)
@@ -219,9 +219,9 @@ class Requests(Launcher):
                 self._cycle.siblings.note_sent(disk, version)
             # Cap each attempt's time, so that a network outage does not count as a stuck file.
             waited += min(time.monotonic() - begun, LONG_SECONDS) + _RETRY_SECONDS
-            if problem not in (Why.STALE, Why.LATER) or waited > STUCK_SECONDS:
-                return "" if problem == Why.OPEN else with_advice(str(problem))
-            if problem == Why.STALE and not waits:
+            if problem not in (ProblemKind.STALE, ProblemKind.LATER) or waited > STUCK_SECONDS:
+                return "" if problem == ProblemKind.OPEN else with_advice(str(problem))
+            if problem == ProblemKind.STALE and not waits:
                 break
             if waited > LONG_SECONDS:
                 self._notices.once(

@@ -21,7 +21,7 @@ from arignote.ssh.disk.listing import (
 )
 from arignote.ssh.disk.tree import Scan, Tree, names_in, unpacked
 from arignote.ssh.disk.watch import Writes
-from arignote.ssh.worker.scope import Scope, upward
+from arignote.ssh.worker.scope import Scope, path_and_parents
 
 _MOST_TICK_NS = 10_000_000
 _MOST_LOOKS = 5
@@ -61,7 +61,9 @@ class Scanner:
 
     def is_behind_symlink(self, path: str) -> bool:
         """Return whether `path` was reached through a symlink, so its changes are not tracked."""
-        for part in filter(self._followed.__contains__, upward(path) if self._followed else ()):
+        for part in filter(
+            self._followed.__contains__, path_and_parents(path) if self._followed else ()
+        ):
             entry = entry_at(self.root, part)
             if entry and (entry.type, entry.inode) == (Type.SYMLINK, self._followed[part]):
                 return True

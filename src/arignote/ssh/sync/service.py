@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from arignote.ssh.disk.backups import Aside
-from arignote.ssh.disk.changes import Change, Problem, Why
+from arignote.ssh.disk.changes import Change, Problem, ProblemKind
 from arignote.ssh.disk.listing import Entry, entry_at, is_log
 from arignote.ssh.disk.staging import Piece, Staging
 from arignote.ssh.disk.writers import is_locked
@@ -187,7 +187,7 @@ class Service(Disk):
     def deliver(self, version: Change, seen: int) -> Problem:
         real = version._replace(is_lazy=False)
         with self.endpoint.lock:
-            problem: Problem = Why.LATER if real.path in self.endpoint.lazy else ""
+            problem: Problem = ProblemKind.LATER if real.path in self.endpoint.lazy else ""
             if problem and self.endpoint.version_at(real.path).content_id == real.content_id:
                 problem = self.transition.apply([real], seen, None).get(real.path, "")
             else:

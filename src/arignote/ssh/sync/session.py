@@ -10,7 +10,7 @@ from functools import partial
 
 from arignote.ssh.connection import Event
 from arignote.ssh.disk.backups import Aside, label_of
-from arignote.ssh.disk.changes import HOME, Why
+from arignote.ssh.disk.changes import HOME, ProblemKind
 from arignote.ssh.disk.listing import OURS, Listing
 from arignote.ssh.disk.original import Original
 from arignote.ssh.disk.staging import Staging
@@ -23,7 +23,7 @@ from arignote.ssh.sync.endpoint import Endpoint
 from arignote.ssh.sync.flow import Flow
 from arignote.ssh.sync.logs import Logs
 from arignote.ssh.sync.notices import Notices
-from arignote.ssh.sync.requests import Cycle, OfRun, Requests
+from arignote.ssh.sync.requests import Cycle, Requests, SharedRunState
 from arignote.ssh.sync.scanner import Scanner
 from arignote.ssh.sync.service import Service
 from arignote.ssh.sync.siblings import Siblings
@@ -50,7 +50,7 @@ class Session:
         scanner: Scanner,
         ranks: Mapping[str, Sequence[int]],
         lazy: Listing,
-        run: OfRun,
+        run: SharedRunState,
     ) -> None:
         self._hosts, self.original, self.ranks, self.names = hosts, original, ranks, list(ranks)
         self.root, ours = original.root, original.working / OURS
@@ -118,7 +118,7 @@ class Session:
             if broker.is_lost(disk) or broker.is_lost(broker.heads[path].disk):
                 return False
             task = broker.tasks[HOME].get(path) or broker.tasks[disk][path]
-            return task.problem in ("", Why.LATER)
+            return task.problem in ("", ProblemKind.LATER)
 
         self._waits.wait(
             disks,

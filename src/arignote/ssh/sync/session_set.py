@@ -19,7 +19,7 @@ from arignote.ssh.sync.final_merge import FinalMerge
 from arignote.ssh.sync.for_workers import ForWorkers
 from arignote.ssh.sync.listener import WorkerSocket
 from arignote.ssh.sync.listing_order import Orders
-from arignote.ssh.sync.requests import OfRun
+from arignote.ssh.sync.requests import SharedRunState
 from arignote.ssh.sync.router import Router
 from arignote.ssh.sync.scanner import Scanner
 from arignote.ssh.sync.session import Session
@@ -34,7 +34,7 @@ class SessionSet:
     Args:
         ranks: the workers of each host.
         own: the local paths of directories for which some host uses its existing files.
-        has_missed: set once a worker could not get a file; see `OfRun`.
+        has_missed: set once a worker could not get a file; see `SharedRunState`.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class SessionSet:
         self._hosts, self._copies, self._ranks = hosts, copies, ranks
         self._console = console
         self._begun_ns, self._orders = file_time_ns(), Orders()
-        self._of_run = OfRun(self._order, most_gb, has_missed)
+        self._run_state = SharedRunState(self._order, most_gb, has_missed)
         self._sessions = {some.original.key: self._session_for(some) for some in copies}
         self._listed = {path: (Path(path), Scope()) for path in own}
         """The directories whose order a host may ask for."""
@@ -160,7 +160,9 @@ class SessionSet:
         assert copies.watch is not None
         scope = copies.original.scope.without_siblings()
         scanner = Scanner(copies.watch, copies.tree, scope, copies.listed.followed)
-        session = Session(self._hosts, copies.original, scanner, ranks, copies.lazy, self._of_run)
+        session = Session(
+            self._hosts, copies.original, scanner, ranks, copies.lazy, self._run_state
+        )
         session.broker.home.hard_linked.update(copies.listed.hard_linked)
         # Workers on a host that mounts an outside directory report no barriers for it, so rescan.
         session.cycle.scans = copies.is_mounted and not is_working

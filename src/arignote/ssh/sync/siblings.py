@@ -37,7 +37,7 @@ from arignote.ssh.files.outside_roots import OutsideScan, measure, siblings_in, 
 from arignote.ssh.sync.broker import Broker
 from arignote.ssh.sync.notices import Notices
 from arignote.ssh.worker.protocol import Access
-from arignote.ssh.worker.scope import Scope, upward
+from arignote.ssh.worker.scope import Scope, path_and_parents
 
 _MOST_SYMLINKS = 8
 _MOST_IN_FOLDER, _MOST_NAMED = 3, 20
@@ -80,7 +80,7 @@ class Siblings:
         """Share the paths that a remote worker's lookup needs. Return the newly shared paths."""
         if not self._all.reaches(path) or self._known.covers(path):
             return set()
-        if (sibling := self._all.sibling_of(path)) and (why := self._why_never(path)):
+        if (sibling := self._all.sibling_of(path)) and (why := self._why_never_copied(path)):
             advice = (
                 "Use --copy to upload the symlink's target." if why == privacy.LEADS_OUTSIDE else ""
             )
@@ -95,7 +95,11 @@ class Siblings:
         if not self._is_hidden(path) or self._known.has(path):
             return []
         with self._broker.changed:
-            parts = [p for p in upward(path) if self._all.sibling_of(p) and not self._known.has(p)]
+            parts = [
+                p
+                for p in path_and_parents(path)
+                if self._all.sibling_of(p) and not self._known.has(p)
+            ]
             found = []
             for part in parts:
                 self._known.add(part, or_below=False)
@@ -120,7 +124,7 @@ class Siblings:
     def claim(self, path: str) -> list[str]:
         """Start syncing a path that a worker is about to write, and return the claimed paths."""
         sibling = self._all.sibling_of(path)
-        if not is_plain(path) or not sibling or self._why_never(path):
+        if not is_plain(path) or not sibling or self._why_never_copied(path):
             return []
         named = [one for one in dict.fromkeys([sibling, path]) if self._is_small(one)][:1]
         with self._broker.changed:
@@ -130,7 +134,7 @@ class Siblings:
                 shown = [p for p in self._broker.heads if p.startswith(f"{top}/")]
                 # Do not upload the old version, which is about to be overwritten.
                 for disk in self._mirrors if self._home.version_at(path).is_file else ():
-                    self._broker.unknown.defer(disk, path, "")
+                    self._broker.non_worker_files.defer(disk, path, "")
                 self._known.add(top, or_below=True)
                 self._assign(shown)
                 for version in map(self._home.version_at, [*shown, *self._discover([top])]):
@@ -179,15 +183,15 @@ class Siblings:
 
     def _is_hidden(self, path: str) -> bool:
         is_sibling = self._all.sibling_of(path) and not self._known.covers(path)
-        return bool(is_sibling and is_plain(path) and not self._why_never(path))
+        return bool(is_sibling and is_plain(path) and not self._why_never_copied(path))
 
-    def _why_never(self, path: str) -> str:
+    def _why_never_copied(self, path: str) -> str:
         sibling = self._all.sibling_of(path)
         if self._known.has(sibling) or not (entry := entry_at(self._root, sibling)):
             return ""
         if entry.type == Type.SYMLINK and not stays_in_scope(sibling, entry.target, self._all):
             return privacy.LEADS_OUTSIDE
-        return privacy.why_never(self._root / sibling)
+        return privacy.why_never_copied(self._root / sibling)
 
     def _below(self, path: str, access: Access) -> Iterator[str]:
         """Yield the paths under a directory that must be revealed to list, move or delete it."""
@@ -201,7 +205,7 @@ class Siblings:
 
     def _targets(self, path: str) -> Iterator[str]:
         """Yield `path` as resolved through each of its symlinks, which the worker will follow."""
-        for part in filter(self._all.sibling_of, upward(path)):
+        for part in filter(self._all.sibling_of, path_and_parents(path)):
             if (entry := entry_at(self._root, part)) and entry.type == Type.SYMLINK:
                 yield os.path.normpath(parent_of(part) + entry.target + path[len(part) :])
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from arignote.ssh.disk.backups import Aside, remove_empty_folders
-from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, Problem, Why
+from arignote.ssh.disk.changes import FOLDER, HOME, START, Change, Problem, ProblemKind
 from arignote.ssh.disk.lazy import LARGE_BYTES
 from arignote.ssh.disk.listing import (
     Entry,
@@ -72,11 +72,11 @@ class Transition:
             endpoint.refresh(change.path for change in wanted if change.content_id != FOLDER)
             wanted = [change for change in wanted if not self._has(change)]
             problems = {c.path: why for c in wanted if (why := self._why_not(c, seen))}
-            delayed = (c for c in wanted if c.entry and problems.get(c.path) == Why.LATER)
+            delayed = (c for c in wanted if c.entry and problems.get(c.path) == ProblemKind.LATER)
             if any(c.size >= LARGE_BYTES or not endpoint.scanner.get(c.path) for c in delayed):
                 # Postpone the whole batch, so that no marker file or deletion overtakes an earlier
                 # file.
-                return {change.path: Why.LATER for change in wanted} | problems
+                return {change.path: ProblemKind.LATER for change in wanted} | problems
             wanted = [change for change in wanted if change.path not in problems]
             try:
                 with keeping_times(self._root, wanted):
@@ -146,20 +146,20 @@ class Transition:
         if endpoint.is_open(path) or path in endpoint.watch.incomplete:
             if path not in endpoint.watch.incomplete:
                 endpoint.blocked.add(path)
-            return Why.OPEN
+            return ProblemKind.OPEN
         is_unrecorded = path in endpoint.unfinished or path in endpoint.unsettled
         if endpoint.changed_at.get(path, 0) > seen or is_unrecorded:
             # The broker has not seen this host's latest change. Applying its decision could destroy
             # that version, so wait until the change has been reported.
-            return Why.LATER
+            return ProblemKind.LATER
         if not change.entry:
-            return Why.LATER if self.in_use.get(path, 0) > now else ""
+            return ProblemKind.LATER if self.in_use.get(path, 0) > now else ""
         if change.entry.type == Type.SYMLINK and not stays_inside(path, change.entry.target):
-            return Why.OBSTRUCTED
+            return ProblemKind.OBSTRUCTED
         deleted_at = endpoint.deleted_in.get(top := path.partition("/")[0], 0)
         is_early = now - deleted_at < _QUIET_SECONDS and endpoint.scanner.get(path) is None
         if is_early and now - self._deferred_at.setdefault(top, now) < _MOST_QUIET_SECONDS:
-            return Why.LATER
+            return ProblemKind.LATER
         return ""
 
     def _apply(self, changes: list[Change], problems: dict[str, Problem], kept: set[str]) -> None:
@@ -195,7 +195,7 @@ class Transition:
                 problems[change.path] = why
             if why and change.entry:
                 self._unprepare(change, ready[change.path])
-                stop = "" if why == Why.OBSTRUCTED else why
+                stop = "" if why == ProblemKind.OBSTRUCTED else why
         for version in versions:
             # A file that was only renamed needs no backup.
             if version.path not in problems and version.content_id in self._contents.displaced:
@@ -243,19 +243,19 @@ class Transition:
         if not (
             self.make_parents(path) if change.entry else has_only_folders_above(self._root, path)
         ):
-            return Why.OBSTRUCTED
+            return ProblemKind.OBSTRUCTED
         if old.content_id == FOLDER:
             if not _remove_folder(whole):
                 # Keep a directory that still has files that the other host did not delete.
                 below = {why for other, why in problems.items() if other.startswith(f"{path}/")}
-                return Why.LATER if Why.LATER in below else Why.OBSTRUCTED
+                return ProblemKind.LATER if ProblemKind.LATER in below else ProblemKind.OBSTRUCTED
             endpoint.note(Change(path), old_entry := None)
         elif old_entry is None and os.path.lexists(whole):
             endpoint.refresh([path])
             return (
-                Why.LATER
+                ProblemKind.LATER
                 if endpoint.scanner.get(path) or path in endpoint.unfinished
-                else Why.OBSTRUCTED
+                else ProblemKind.OBSTRUCTED
             )
         entry = change.entry if change.content_id != FOLDER else None
         if entry and entry.type == Type.FILE:
@@ -265,7 +265,7 @@ class Transition:
         elif entry or old_entry:
             is_swapped, entry = _swap_checked(new, whole, old_entry, entry)
             if not is_swapped:
-                return Why.LATER
+                return ProblemKind.LATER
             if change.is_unannounced:
                 self._spared.add(old.content_id)
             if old_entry and path not in endpoint.lazy:
@@ -374,4 +374,4 @@ def _remove_folder(folder: Path) -> bool:
 
 
 def _problem(error: OSError) -> Problem:
-    return Why.LATER if isinstance(error, _RACES) else text_of(error)
+    return ProblemKind.LATER if isinstance(error, _RACES) else text_of(error)

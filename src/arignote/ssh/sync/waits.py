@@ -8,12 +8,12 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 from arignote.base.errors import shorten
-from arignote.ssh.disk.changes import HOME, Why
+from arignote.ssh.disk.changes import HOME, ProblemKind
 from arignote.ssh.disk.lazy import LARGE_BYTES
 from arignote.ssh.disk.listing import is_console_output, is_of_each_host
 from arignote.ssh.sync.broker import Broker, Task
 from arignote.ssh.sync.logs import Logs
-from arignote.ssh.sync.non_worker_files import REWRITTEN, is_unknown
+from arignote.ssh.sync.non_worker_files import REWRITTEN, is_non_worker_file
 from arignote.ssh.sync.notices import Notices
 
 LONG_SECONDS = 5.0
@@ -59,7 +59,9 @@ class Waits:
                     raise OSError(errno.EIO, broker.why_closed)
                 # A long-overdue retry is waiting for the network, so the file does not count as
                 # stuck.
-                if any(t.problem != Why.LATER or now > t.retry_at + 20 for _, _, t in pending):
+                if any(
+                    t.problem != ProblemKind.LATER or now > t.retry_at + 20 for _, _, t in pending
+                ):
                     stuck_at = now + STUCK_SECONDS
                 elif now > stuck_at:
                     paths = shorten([head.path for head in heads])
@@ -96,7 +98,7 @@ class Waits:
         for disk, path, _ in pending:
             head = self._broker.heads[path]
             is_rewritten = awaited.setdefault(path, head.content_id) != head.content_id
-            if is_rewritten and is_unknown(head) and head.size >= LARGE_BYTES:
+            if is_rewritten and is_non_worker_file(head) and head.size >= LARGE_BYTES:
                 self._broker.defer(disk, path, REWRITTEN)
 
     def _pending(
@@ -112,14 +114,14 @@ class Waits:
                 first = HOME if path in broker.tasks[HOME] else disk
                 task, writer = broker.tasks[first][path], broker.heads[path].disk
                 is_lost = broker.is_lost(first) or broker.is_lost(writer)
-                if task.problem in ("", Why.LATER) or is_lost:
+                if task.problem in ("", ProblemKind.LATER) or is_lost:
                     found.append((first, path, task))
                     if len(found) == _MOST_NAMED:
                         return found
-                elif task.problem == Why.OPEN and not (
+                elif task.problem == ProblemKind.OPEN and not (
                     is_console_output(path) or path.endswith(".lock") or is_of_each_host(path)
                 ):
                     self._notices.blocked(first, path)
-                elif task.problem not in (Why.OPEN, Why.STALE):
+                elif task.problem not in (ProblemKind.OPEN, ProblemKind.STALE):
                     raise OSError(errno.EIO, self._notices.failed(first, path, str(task.problem)))
         return found

@@ -6,7 +6,7 @@ import os
 import posix
 from typing import Any
 
-from arignote.ssh.worker.scope import Scope, upward
+from arignote.ssh.worker.scope import Scope, path_and_parents
 
 
 class Folder:
@@ -26,7 +26,11 @@ class Folder:
         self._above: dict[str, str] = {}
         """Like `names`, for the parent directories of paths next to which the run may write."""
         for name in self._stems:
-            self._above |= zip(list(upward(name))[1:], list(upward(names[name]))[1:], strict=False)
+            self._above |= zip(
+                list(path_and_parents(name))[1:],
+                list(path_and_parents(names[name]))[1:],
+                strict=False,
+            )
 
     def path_of(self, whole: str) -> str | None:
         """Return the relative form of a synced path or its parent, or None for any other path."""
@@ -35,7 +39,7 @@ class Folder:
 
     def located(self, whole: str) -> str:
         """Translate an alias of a synced path to this host's path, or return ""."""
-        exact = filter(self.names.__contains__, upward(whole))
+        exact = filter(self.names.__contains__, path_and_parents(whole))
         for name in (*exact, *filter(whole.startswith, self._stems)):
             longer = name + whole[len(name) :].partition("/")[0]
             is_own = longer != name and posix.access(longer, os.F_OK)
@@ -93,5 +97,5 @@ class Outside:
 
 def _is_denied(path: str) -> bool:
     """Return whether a directory is missing, and this user cannot create it."""
-    nearest = next(part for part in upward(path) if posix.access(part or "/", os.F_OK))
+    nearest = next(part for part in path_and_parents(path) if posix.access(part or "/", os.F_OK))
     return nearest != path and not posix.access(nearest or "/", os.W_OK)

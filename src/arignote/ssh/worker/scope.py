@@ -56,7 +56,7 @@ class Scope:
         """Return whether `path` is in the scope, not counting paths added without `or_below`."""
         if self.is_whole:
             return True
-        for part in upward(path):
+        for part in path_and_parents(path):
             if part in self._excluded:
                 return False
             if part in self._named or self._extends(part):
@@ -75,7 +75,7 @@ class Scope:
         """Return the part of `path` that adds a suffix to a named path (`a.pt` for `a`), or ""."""
         if not path.startswith(self._stems):
             return ""
-        parts = list(upward(path))
+        parts = list(path_and_parents(path))
         if any(part in self._named or part in self._excluded for part in parts):
             return ""
         return next(filter(self._extends, reversed(parts)), "")
@@ -100,7 +100,7 @@ class Scope:
         return [name for parent, slash, name in pairs if parent + slash == folder]
 
     def _lead_to(self, path: str) -> None:
-        for part in filter(None, upward(path)):
+        for part in filter(None, path_and_parents(path)):
             folder, _, name = part.rpartition("/")
             self._above.setdefault(folder, {})[name] = None
 
@@ -113,7 +113,7 @@ class Scope:
         return False
 
 
-def upward(path: str) -> Iterator[str]:
+def path_and_parents(path: str) -> Iterator[str]:
     """Yield `path` and each of its parent directories, ending with "" for the root."""
     yield path
     while path:

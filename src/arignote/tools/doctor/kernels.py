@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from arignote.base import accelerator
-from arignote.drop_in.qsgd.codec import BLOCK, Code, Rounded
+from arignote.drop_in.qsgd.codec import BLOCK, GradientCodec, QuantizingCodec
 from arignote.rules.trickle.passes import check
 from arignote.rules.trickle.passes.base import Pass, Vector
 from arignote.rules.trickle.passes.fastest import reduce_with_triton
@@ -48,23 +48,23 @@ def _fault_of_qsgd(device: torch.device) -> str:
     values = torch.arange(_ROWS * BLOCK - 5, dtype=torch.float32, device="cpu").tan()
     for bits in (4, 8):
         found = _coded(_compiled_code(device, bits), values.to(device))
-        wanted = _coded(Rounded(bits), values)
+        wanted = _coded(QuantizingCodec(bits), values)
         if not all(map(torch.equal, found, wanted)):
             return f"at {bits} bits, the kernels give different results than the CPU implementation"
     return ""
 
 
-def _compiled_code(device: torch.device, bits: int) -> Code:
+def _compiled_code(device: torch.device, bits: int) -> GradientCodec:
     if accelerator.is_gpu(device):
-        from arignote.drop_in.qsgd.with_triton import TritonCode
+        from arignote.drop_in.qsgd.with_triton import TritonCodec
 
-        return TritonCode(bits)
-    from arignote.drop_in.qsgd.with_numba import NumbaCode
+        return TritonCodec(bits)
+    from arignote.drop_in.qsgd.with_numba import NumbaCodec
 
-    return NumbaCode(bits)
+    return NumbaCodec(bits)
 
 
-def _coded(code: Code, values: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+def _coded(code: GradientCodec, values: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Encode `values` with two seeds, and return the messages and their decoded sum on the CPU."""
     messages = torch.stack([code.encode(values, _ROWS, seed) for seed in (1, 2)])
     total = torch.zeros_like(values)

@@ -214,7 +214,7 @@ def choose_kernels(has_triton):
 
     JITFunction.run = lambda *_, **__: cuda_stand_in.runtime().stand_in_begin_kernel(None)
     of_trickle.has_kernel = of_qsgd.has_kernels = lambda *_: has_triton
-    of_qsgd.code_for.cache_clear()
+    of_qsgd.codec_for.cache_clear()
 
 
 def run(loop, model, optimizer, steps, rule="", dtype="float32", gated=(), has_triton=None):

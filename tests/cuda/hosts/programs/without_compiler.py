@@ -34,7 +34,7 @@ def main():
         cubins[kernel.__name__] = compiled.asm["cubin"][1:4].decode()
 
     qsgd.launch = trickle.launch = compile_only
-    code, values = qsgd.TritonCode(4), torch.ones(1000)
+    code, values = qsgd.TritonCodec(4), torch.ones(1000)
     code.decode(code.encode(values, 16, 0)[None], values)
     Example(torch.float32, 15).run(trickle.TritonPass)
     Path("cubins.json").write_text(json.dumps(cubins))

@@ -17,10 +17,10 @@ from sides import (
     RANK,
     SIZE,
     assert_close,
-    forget_own_use,
+    forget_shard_access,
     hybrid_mesh,
     lines,
-    lines_of_own_use,
+    lines_of_shard_access,
     mesh_of,
     sharder,
     whole,
@@ -63,7 +63,7 @@ def first_use():
         "float": lambda one: float(one.grad.sum()),
     }
     for name, use in uses.items():
-        forget_own_use()
+        forget_shard_access()
         model = build("bsp")
         train(model, 9)
         backward(model)
@@ -73,10 +73,10 @@ def first_use():
         distribute_tensor(torch.ones(9, 6), weight.device_mesh, weight.placements)
         distribute_tensor(torch.ones(8), mesh_of(dp=SIZE), [Shard(0)]).to_local()
         copy.deepcopy(model.state_dict())
-        assert not lines_of_own_use()
+        assert not lines_of_shard_access()
         use(weight)
         uses["to_local"](weight)
-        (line,) = lines_of_own_use()
+        (line,) = lines_of_shard_access()
         assert line.startswith(f"{name} (by_hand.py:{use.__code__.co_firstlineno}) accesses "), line
 
 
@@ -214,7 +214,7 @@ def compiled_on_kept_mesh():
 
 
 def kept_mesh():
-    forget_own_use()
+    forget_shard_access()
     mesh = hybrid_mesh()
     model = build(TRICKLE, mesh)
     backward(model)
@@ -230,7 +230,7 @@ def kept_mesh():
     old._dim_group_names = ["gone"]
     model.load_state_dict({"0.weight": stored}, strict=False)
     assert_close(weight.full_tensor(), torch.ones(9, 6))
-    assert not lines_of_own_use()
+    assert not lines_of_shard_access()
 
 
 def operations_stay_on_host():
@@ -270,7 +270,7 @@ def spmd():
             optimizer.zero_grad()
         return whole(model), model[0].weight
 
-    forget_own_use()
+    forget_shard_access()
     for mesh, dims in [
         (mesh_of(dp=SIZE), Dims("dp")),
         (mesh_of(dp=SIZE), Dims(replicate="dp")),
@@ -282,7 +282,7 @@ def spmd():
             assert hosts.is_ours(weight)
             assert_close(ours, script("plain", mesh, dims, seed)[0])
     assert weight.device_mesh == mesh
-    assert not lines_of_own_use()
+    assert not lines_of_shard_access()
     with pytest.raises(UserError, match="FSDP on only 2 of the 4 workers"):
         script("bsp", mesh_of(data=2, tp=2), Dims("data"))
     sharding.obstacle = None
@@ -340,7 +340,7 @@ def annotated():
 
 def compiled_use():
     """Check that detecting direct shard access does not break `torch.compile` on DTensors."""
-    forget_own_use()
+    forget_shard_access()
     weight = build("bsp")[0].weight.detach()
 
     @torch.compile(backend="aot_eager", fullgraph=True)
@@ -349,7 +349,7 @@ def compiled_use():
         return DTensor.from_local(one.to_local() * 2, one.device_mesh, one.placements, **layout)
 
     assert_close(doubled(weight).full_tensor(), 2 * weight.full_tensor())
-    (line,) = lines_of_own_use()
+    (line,) = lines_of_shard_access()
     assert line.startswith("to_local (by_hand.py:"), line
 
 

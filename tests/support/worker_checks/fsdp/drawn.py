@@ -14,10 +14,10 @@ from sides import (
     RANK,
     SIZE,
     assert_close,
-    forget_own_use,
+    forget_shard_access,
     hybrid_mesh,
     lines,
-    lines_of_own_use,
+    lines_of_shard_access,
     mesh_of,
     of_worker_0,
     sharder,
@@ -237,15 +237,15 @@ def by_hand(habits):
     is_hybrid = habits["mesh"] == "hybrid"
     # With equal data on all hosts, a rule on weights has plain FSDP's result too.
     for rule, seed in [("bsp", RANK), (TRICKLE, LOCAL_RANK)][: 1 + (habits["by hand"] != "data")]:
-        assert not lines_of_own_use()
+        assert not lines_of_shard_access()
         ours = script(rule, seed)
-        said = lines_of_own_use()
+        said = lines_of_shard_access()
         assert len(said) == (not is_hybrid), said
         assert all("(hands.py:" in line for line in said), said
         if is_hybrid or HANDS[habits["by hand"]].is_right:
             assert_close(ours, script("plain", seed))
         assert_no_false_alarm()
-        forget_own_use()
+        forget_shard_access()
 
 
 def periodic(habits):
@@ -272,12 +272,12 @@ def scripts(seed):
 
 
 def main(seed, number, *checks):
-    forget_own_use()
+    forget_shard_access()
     for _, habits in zip(range(int(number)), scripts(int(seed)), strict=False):
         for check in checks:
             print(check, habits, file=sys.stderr)
             globals()[check](habits)
-    assert not lines_of_own_use()
+    assert not lines_of_shard_access()
     assert_no_false_alarm()
 
 

@@ -12,7 +12,7 @@ from torch.distributed._composable.fsdp import fully_shard
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from arignote.base.internals.dtensor import mesh_of as mesh_of_tensor
-from arignote.drop_in.fsdp.shard_access import own_use
+from arignote.drop_in.fsdp.shard_access import shard_access
 from arignote.drop_in.tracking.workers import ranks_by_host
 from arignote.drop_in.unsupported import sharding
 
@@ -68,13 +68,13 @@ def hybrid_mesh():
     return mesh_of(replicate=len(HOSTS), shard=len(HOSTS[0]))
 
 
-def forget_own_use():
+def forget_shard_access():
     """Reset Arignote's record of direct shard access, and clear the captured messages."""
-    own_use.has_happened = False
+    shard_access.has_happened = False
     lines.clear()
 
 
-def lines_of_own_use():
+def lines_of_shard_access():
     return of_worker_0([line for line in lines if "hosts holds a full set" in line])
 
 

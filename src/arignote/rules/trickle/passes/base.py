@@ -33,7 +33,7 @@ import torch
 from torch import Tensor
 
 from arignote.base import accelerator
-from arignote.rules.trickle.codec import Code, Rows
+from arignote.rules.trickle.codec import Rows, SparseCodec
 from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origins
 from arignote.rules.trickle.passes.windows import Windows
@@ -51,7 +51,7 @@ class Vector:
     """`trickle`'s flat state for all parameters that have the same dtype and device.
 
     Args:
-        segments: the element range of each segment, keyed by its index in the `Code`.
+        segments: the element range of each segment, keyed by its index in the `SparseCodec`.
         sampled: the elements of each tensor that are read before and after a step.
         is_on_host: keep the state (`common` and `lower_bits`) of GPU tensors in host memory.
     """
@@ -114,7 +114,7 @@ class Vector:
 class Messages(NamedTuple):
     """The message buffer for an update pass, with its codec and the rows to read and write."""
 
-    code: Code
+    code: SparseCodec
     buffer: Tensor
     """A matrix of bytes on the device of the weights, with a row for each message."""
     rows: Rows

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from arignote.comm.serial import SerialCommunicator
-from arignote.rules.trickle.codec import Code, Rows
+from arignote.rules.trickle.codec import Rows, SparseCodec
 from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origins, Terms
 from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector
@@ -63,7 +63,9 @@ class Example:
         return kinds[number % len(kinds)]
 
     def _messages(self, segments: dict[int, range], device: torch.device) -> Messages:
-        code = Code(self.height, [len(elements) for elements in segments.values()], header_bytes=4)
+        code = SparseCodec(
+            self.height, [len(elements) for elements in segments.values()], header_bytes=4
+        )
         new = self.delay + len(self.shares)
         buffer = torch.zeros(new + 1, code.message_bytes, dtype=torch.uint8, device=_CPU)
         for message in buffer[:new]:

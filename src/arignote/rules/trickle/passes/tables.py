@@ -12,7 +12,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from arignote.rules.trickle.codec import COLUMNS, Code, divide_up
+from arignote.rules.trickle.codec import COLUMNS, SparseCodec, divide_up
 from arignote.rules.trickle.passes.base import Step, Vector
 
 Table = npt.NDArray[np.int64]
@@ -86,7 +86,7 @@ def numbers_of(step: Step, dtype: npt.DTypeLike) -> npt.NDArray[Any]:
     return table
 
 
-def windows_of(vector: Vector, code: Code, elements: int | None) -> list[tuple[Table, int]]:
+def windows_of(vector: Vector, code: SparseCodec, elements: int | None) -> list[tuple[Table, int]]:
     """Split a vector into block-aligned ranges of about `elements` elements, or a single range.
 
     Returns:
@@ -111,6 +111,6 @@ def windows_of(vector: Vector, code: Code, elements: int | None) -> list[tuple[T
     return [(np.array(rows, np.int64), count) for rows, count in zip(windows, counts, strict=True)]
 
 
-def shape_of(code: Code) -> npt.NDArray[np.int32]:
+def shape_of(code: SparseCodec) -> npt.NDArray[np.int32]:
     """Return the codec's dimensions as an int32 array for the Triton kernels."""
     return np.array([code.height, code.rows, code.band_bits, code.levels], np.int32)

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from arignote.base import precompile
 from arignote.base.jit import Floats, jit
-from arignote.rules.trickle.codec import COLUMNS, Code, Shape, _add, _encode_block
+from arignote.rules.trickle.codec import COLUMNS, Shape, SparseCodec, _add, _encode_block
 from arignote.rules.trickle.passes import check, tables
 from arignote.rules.trickle.passes.base import (
     AHEAD_LIMIT,
@@ -42,7 +42,7 @@ _WINDOW_ELEMENTS = 1 << 20
 class NumbaPass(Pass):
     """Runs the update pass on the CPU with Numba, accessing the tensors through raw pointers."""
 
-    _views: tuple[Code, Tensor, tuple[list[Table], Floats, _Values]] | None = None
+    _views: tuple[SparseCodec, Tensor, tuple[list[Table], Floats, _Values]] | None = None
     """The last codec and buffer, with their windows and the buffer's views as scales and codes."""
 
     def __init__(self, vector: Vector) -> None:

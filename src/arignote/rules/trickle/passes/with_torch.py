@@ -17,7 +17,7 @@ from torch import Tensor
 
 from arignote.base import accelerator, internals
 from arignote.replica.base import overwrite
-from arignote.rules.trickle.codec import COLUMNS, Code, divide_up
+from arignote.rules.trickle.codec import COLUMNS, SparseCodec, divide_up
 from arignote.rules.trickle.coefficients import Coefficients
 from arignote.rules.trickle.origins import Origins, Terms
 from arignote.rules.trickle.passes import windows
@@ -143,7 +143,7 @@ class _Chunk:
 class TorchPass(Pass):
     """Runs the update pass with PyTorch operations, one flattened chunk at a time."""
 
-    _code: Code | None = None
+    _code: SparseCodec | None = None
     _chunks: Sequence[_Chunk] = ()
 
     @cached_property
@@ -156,7 +156,7 @@ class TorchPass(Pass):
             )
         return chunk
 
-    def _cut(self, code: Code) -> Iterator[_Chunk]:
+    def _cut(self, code: SparseCodec) -> Iterator[_Chunk]:
         size = code.height * COLUMNS
         most = chunk_elements(len(self.vector.common))
         if self.vector.samples.is_cpu:

@@ -13,7 +13,7 @@ import triton.language as tl
 from torch import Tensor
 
 from arignote.base import accelerator
-from arignote.rules.trickle.codec import Code, divide_up
+from arignote.rules.trickle.codec import SparseCodec, divide_up
 from arignote.rules.trickle.passes import kernels, tables, windows
 from arignote.rules.trickle.passes.base import Messages, Pass, Step, Vector
 
@@ -32,7 +32,7 @@ class TritonPass(Pass):
         if vector.dtype not in _DTYPES:
             raise NotImplementedError(f"weights of dtype {vector.dtype} are not supported")
         self._dtype = _DTYPES[vector.dtype]
-        self._code: Code | None = None
+        self._code: SparseCodec | None = None
         self._sampling_programs = divide_up(vector.samples.shape[1], kernels.PROBES.value)
         self._probes, self._bounds = upload(vector.device, vector.probes, vector.bounds)
 
@@ -100,7 +100,7 @@ def reduce(
     scales: Tensor,
     codes: Tensor,
     shares: Sequence[float],
-    code: Code,
+    code: SparseCodec,
 ) -> None:
     """Average this sender's slice of the messages on the GPU, and wait for the result.
 
