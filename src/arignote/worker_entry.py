@@ -34,8 +34,14 @@ def register() -> None:
     watch_if_launched()
     if torch.distributed.is_available():
         torch_backend.add_to(torch.distributed)
-        names = ("RULE", "EXCHANGE", "STARTED", "SHARES", "CONNECT")
-        if any(os.environ.get(f"ARIGNOTE_{name}") for name in names):
+        names = (
+            "ARIGNOTE_RULE",
+            "ARIGNOTE_EXCHANGE",
+            "ARIGNOTE_STARTED",
+            "ARIGNOTE_SHARES",
+            "ARIGNOTE_CONNECT",
+        )
+        if any(os.environ.get(name) for name in names):
             from arignote.drop_in import ddp, fsdp, zero
             from arignote.drop_in.groups import process_group
 
