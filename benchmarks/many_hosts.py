@@ -76,7 +76,7 @@ class Run(NamedTuple):
     def arguments(self) -> list[str]:
         # DDP's default would put this small model into two buckets, which could hardly overlap.
         options = [] if self.method in RULES else ["--bucket-mb=0.25"]
-        options += ["--fp16"] * (self.method == "fp16")
+        options += ["--fp16"] if self.method == "fp16" else []
         return ["sleeping_ddp.py", str(self.seconds), str(sum(self.steps)), *options]
 
 
@@ -100,8 +100,8 @@ def commands(run: Run, folder: str, arguments: list[str]) -> str:
     # Eight torchruns would only lengthen the start.
     variables = ["OMP_NUM_THREADS=1", "GLOO_SOCKET_IFNAME=eth0", f"WORLD_SIZE={run.hosts}"]
     variables += ["MASTER_ADDR=h0", "MASTER_PORT=29500", "LOCAL_RANK=0", "LOCAL_WORLD_SIZE=1"]
-    variables += [f"ARIGNOTE_RULE={run.method}"] * (run.method not in ("DDP", "fp16"))
-    variables += [f"NUMBA_CACHE_DIR={folder}/numba"] * (run.way == "cold")
+    variables += [f"ARIGNOTE_RULE={run.method}"] if run.method not in ("DDP", "fp16") else []
+    variables += [f"NUMBA_CACHE_DIR={folder}/numba"] if run.way == "cold" else []
     lines = []
     for rank in range(run.hosts):
         worker = ["env", "-C", folder, *variables, f"RANK={rank}", sys.executable, *arguments]
@@ -112,7 +112,7 @@ def commands(run: Run, folder: str, arguments: list[str]) -> str:
 def measure(run: Run, arguments: list[str] | None = None) -> dict:
     """Execute a run, and return the end time of each step and the rule's log messages."""
     link = [str(run.hosts), f"{GRADIENT_MBIT / run.ratio / run.seconds:.2f}mbit"]
-    link += ["--delay", str(ROUND_TRIP_MS)] * (run.way in ("direct", "ssh"))
+    link += ["--delay", str(ROUND_TRIP_MS)] if run.way in ("direct", "ssh") else []
     with TemporaryDirectory() as folder:
         Path(folder, "setup.sh").write_text(obstacles.OWN_MACHINE)
         for script in ROOT.glob("benchmarks/sleeping_*.py"):

@@ -128,7 +128,7 @@ def workers_in(output: str) -> list[Result]:
 
 def whole_command(job: str, data: Path, python: str) -> Result:
     """Run a job end to end, and return its loss and its timings relative to the launch."""
-    steps, mode = DDP_STEPS if job == "ddp" else STEPS, "fp16-hook" * (job == "fp16")
+    steps, mode = DDP_STEPS if job == "ddp" else STEPS, "fp16-hook" if job == "fp16" else ""
     command = command_of(job, data, python, steps, mode)
     source = subprocess.check_output([python, "-c", "import arignote; print(*arignote.__path__)"])
     describe = "git", "describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"

@@ -96,7 +96,7 @@ def main(starts: int, bare: str | None, cache: Path | None) -> None:
         Path(folder, "setup.sh").write_text(obstacles.OWN_MACHINE)
         Path(folder, "train.py").write_text(SCRIPT)
         cache = (cache or Path(folder, "cache")).absolute()
-        kinds = "-warm-up" * (not cache.exists()) + " ''" * starts
+        kinds = ("-warm-up" if not cache.exists() else "") + " ''" * starts
         cache.mkdir(exist_ok=True)
         places = {"python": sys.executable, "prefix": sys.prefix, "cache": cache}
         lines = (LINES + steps).format(starts=starts, kinds=kinds, **places)

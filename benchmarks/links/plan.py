@@ -119,10 +119,12 @@ class Run:
     def name(self) -> str:
         """The run's path-like name. A prefix of it selects runs on the command line."""
         task = (
-            self.task.name + "-hasty" * (self.task in HASTY) + "-short" * (self.task == SHORT_GPT)
+            self.task.name
+            + ("-hasty" if self.task in HASTY else "")
+            + ("-short" if self.task == SHORT_GPT else "")
         )
-        task += "-small-batch" * (self.task == SMALL_BATCH_GPT)
-        method = self.method + f"-of-{self.workers}" * (self.workers != 2)
+        task += "-small-batch" if self.task == SMALL_BATCH_GPT else ""
+        method = self.method + (f"-of-{self.workers}" if self.workers != 2 else "")
         return f"{self.part}/{task}/{self.ratio:g}/{method}/{self.seed}"
 
     @property

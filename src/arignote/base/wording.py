@@ -30,7 +30,7 @@ def starting(workers: Sequence[tuple[str, int, str]], how: str) -> list[str]:
     places = ", ".join(f"{count} on {host} ({device})" for host, count, device in workers)
     if len(workers) > 2 and len(alike) < len(workers):
         places = "; ".join(
-            f"{count}{' each' * (len(hosts) > 1)} on {', '.join(hosts)} ({device})"
+            f"{count}{' each' if len(hosts) > 1 else ''} on {', '.join(hosts)} ({device})"
             for (count, device), hosts in alike.items()
         )
     return [sentences(f"starting {total}: {places}", how and f"{WORKERS_CONNECT} {how}.")]
@@ -350,7 +350,7 @@ def frozen_weights_differ(
 def _where(names: Sequence[str], workers: tuple[str, str], steps: tuple[int, int]) -> str:
     first, last = steps
     since = f"step {last}" if first >= last else f"some point between steps {first} and {last}"
-    more = f" and {len(names) - 1:,} more" * (len(names) > 1)
+    more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
     return (
         f"between {workers[0]} and {workers[1]} (in {names[0]}{more}, since "
         f"{since if first else 'the start'})"

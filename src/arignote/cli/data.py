@@ -39,9 +39,8 @@ def info(folder: Path) -> None:
     classes = dataset.classes
     click.echo(f"training    {dataset.train_size:,} images")
     click.echo(f"validation  {dataset.validation_size:,} images")
-    click.echo(
-        f"classes     {len(classes):,}: {', '.join(classes[:5])}{', ...' * (len(classes) > 5)}"
-    )
+    more = ", ..." if len(classes) > 5 else ""
+    click.echo(f"classes     {len(classes):,}: {', '.join(classes[:5])}{more}")
     click.echo(f"size        {size}x{size}")
     click.echo(f"bytes       {(dataset.train_size + dataset.validation_size) * size * size * 3:,}")
     _echo_statistics(dataset.mean, dataset.deviation)

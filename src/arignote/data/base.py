@@ -62,7 +62,7 @@ class DictBatch(Batch):
 
     def keys(self) -> list[str]:
         """Return the input names, plus "labels" if the batch has labels."""
-        return [*self.inputs, *["labels"] * (self.targets.shape[1:] != (0,))]
+        return [*self.inputs, *(["labels"] if self.targets.shape[1:] != (0,) else [])]
 
     def items(self) -> list[tuple[str, torch.Tensor]]:
         """Return the batch's (name, tensor) pairs."""

@@ -180,8 +180,9 @@ class Folders:
                 + (
                     ". If this split is unlabeled, add validation=0.1 to validate on part of the "
                     "training set."
+                    if split_in(folder.name) == "test"
+                    else ""
                 )
-                * (split_in(folder.name) == "test")
             )
         return found
 

@@ -104,7 +104,7 @@ def find_levels(images: Iterable[Image.Image]) -> tuple[float, ...]:
         values = values[np.isfinite(values) & (values > _NO_DATA)]
         low, high = min(low, float(values.min(initial=0))), max(high, float(values.max(initial=0)))
         has_floats |= image.mode == "F"
-    usual = [1.0] * has_floats + [2.0**depth - 1 for depth in _DEPTHS]
+    usual = ([1.0] if has_floats else []) + [2.0**depth - 1 for depth in _DEPTHS]
     white = next((level for level in usual if high <= level), math.inf)
     # Floats such as 0 to 3 would keep only a few levels in the next usual range.
     if low < 0 or math.isinf(white) or (has_floats and 0 < high < white / 4):

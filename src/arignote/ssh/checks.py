@@ -144,7 +144,7 @@ def devices_of(facts: Facts, ranks: range, devices: Sequence[str]) -> str:
     # CUDA and NVML order mixed GPUs differently, so we cannot tell which ones are used.
     uses_all = min(len(on_gpus), facts.visible_gpus) >= len(facts.gpu_names)
     gpus = [(" and " if uses_all else " or ").join(models) or "GPU"] if on_gpus else []
-    return " and ".join(gpus + ["CPU"] * (len(on_gpus) < len(ranks)))
+    return " and ".join(gpus + (["CPU"] if len(on_gpus) < len(ranks) else []))
 
 
 def _release(version: str) -> list[str]:

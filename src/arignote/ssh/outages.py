@@ -129,7 +129,7 @@ class Watch:
             self.connection.give_up(f"{why} (it may have rebooted)", has_ended=True)
         elif self._probed_at >= self._deadline:
             hint = ", although it accepts new ssh logins (an IP address may have changed)"
-            self.connection.give_up(why + hint * (found is ProbeResult.ALIVE))
+            self.connection.give_up(why + (hint if found is ProbeResult.ALIVE else ""))
 
 
 class Outages:

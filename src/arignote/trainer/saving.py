@@ -327,7 +327,9 @@ class Saver:
     def _changes(self, common: Any, stored: stored_settings.Stored) -> list[str]:
         """List how the resumed run's settings and hardware differ from the checkpoint's."""
         before, now = int(common["workers"]), self.store.comm.size
-        changes = [f"{now} worker{'s' * (now > 1)} instead of {before}"] if before != now else []
+        changes = (
+            [f"{now} worker{'s' if now > 1 else ''} instead of {before}"] if before != now else []
+        )
         settings, old_settings = self.settings.model_dump(), stored.settings
         # With equal defaults, the specs of a user's own classes are compared as they are written.
         if stored.defaults != defaults_of(settings):

@@ -321,7 +321,10 @@ def start_in_place(
             )
             raise SystemExit(2)
         words = [] if given.no_python else [sys.executable, "-u", *["-m"] * given.module]
-        words += [given.user_script, *["--local_rank=${local_rank}"] * (not given.no_local_rank)]
+        words += [
+            given.user_script,
+            *(["--local_rank=${local_rank}"] if not given.no_local_rank else []),
+        ]
         prepare(given.include, given.exclude)
         size, local_size = (int(os.getenv(f"{n}WORLD_SIZE", "1")) for n in ("", "LOCAL_"))
         os.environ["LOCAL_SIZE"], os.environ["CROSS_SIZE"] = (

@@ -52,7 +52,7 @@ def monitored_barrier(
     if late:
         named = late if wait_all_ranks else late[:1]
         raise LostWorkerError(
-            f"Rank{'s' * wait_all_ranks} {', '.join(map(str, named))} failed to pass "
+            f"Rank{'s' if wait_all_ranks else ''} {', '.join(map(str, named))} failed to pass "
             f"monitoredBarrier in {seconds * 1000:.0f} ms: check "
             + ", ".join(str(comm.peers[rank]) for rank in named)
         )

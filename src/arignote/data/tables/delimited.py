@@ -117,7 +117,7 @@ def _find_header(
     with open_text(path, encoding) as file:
         lines = list(islice(iter(lambda: file.readline(_LONGEST_FIELD), ""), _FIRST_LINES))
     stated = re.fullmatch(r'"?sep=(.)"?[\r\n]+', lines[0], re.IGNORECASE) if lines else None
-    lines[: bool(stated)] = [""] * bool(stated)
+    lines[: bool(stated)] = [""] if stated else []
     wanted = set(map(column_key, filter(None, asked)))
     found: list[tuple[tuple[float, ...], _Layout]] = []
     for separator in stated[1] if stated else _SEPARATORS:
@@ -185,7 +185,7 @@ def _find_quotes(layout: _Layout) -> tuple[_Layout, int]:
     except DataError as error:
         problem = error
     # Literal quotes can merge rows by mistake. Prefer a style that gives more rows, all complete.
-    for quotes in ("escaped", "loose", "none") if problem else ("none",) * bool(strict.long):
+    for quotes in ("escaped", "loose", "none") if problem else (("none",) if strict.long else ()):
         with suppress(DataError):
             count = replace(layout, quotes=quotes).count()
             if count.rows == count.whole > strict.rows:

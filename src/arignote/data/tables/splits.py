@@ -51,7 +51,7 @@ def find_splits(path: Path, options: ColumnOptions) -> dict[str, Found]:
         return _by_library(path)
     readers: dict[tuple[str, ...], Callable[[list[Path]], Table]] = {
         _PARQUET: _parquet,
-        (*delimited.SUFFIXES, *(".txt", ".dat") * path.is_file()): partial(
+        (*delimited.SUFFIXES, *((".txt", ".dat") if path.is_file() else ())): partial(
             delimited.DelimitedTable,
             encoding=options.encoding,
             asked=(options.image, options.text, options.label),

@@ -169,7 +169,9 @@ def _release(version: str) -> tuple[int, ...]:
 def _unsupported_hosts() -> str:
     sizes = hosts.sizes()
     counts = ", ".join(map(str, sizes))
-    return f"ZeRO on hosts with different numbers of workers ({counts})" * (len(set(sizes)) > 1)
+    return (
+        f"ZeRO on hosts with different numbers of workers ({counts})" if len(set(sizes)) > 1 else ""
+    )
 
 
 def _unsupported_in_zero(section: Any) -> str:

@@ -92,7 +92,7 @@ def _measure(options: dict[str, Any], loaders: int, groups: ProcessGroups) -> It
         cases.append(_torch_case(_torch_loader(options, dataset, loaders, batches)))
     for case in cases:
         case.samples = batch_size * 4 * loaders
-    group = f"{loaders} loader{'s' * (loaders != 1)}, {size} x {size} pixels"
+    group = f"{loaders} loader{'s' if loaders != 1 else ''}, {size} x {size} pixels"
     yield from measure(group, cases, groups.workers, options["seconds"])
     for feed in feeds:
         feed.close()
@@ -131,7 +131,7 @@ def _measure_startup(options: dict[str, Any], loaders: int, starts: int) -> Iter
             del loader, case
         else:
             feed.close()
-    group = f"{loaders} new loader{'s' * (loaders != 1)}"
+    group = f"{loaders} new loader{'s' if loaders != 1 else ''}"
     for name, times in first.items():
         yield _row(f"{group}, first batch", name, times, batch_size, kind="first")
     for name, times in later.items():

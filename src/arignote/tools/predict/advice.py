@@ -98,7 +98,7 @@ def choices_of(
     route = "hier" if largest.hosts > 1 and largest.per_host > 1 else "asa"
     if not rules:
         rules = [entry.name for entry in RULES if entry.name not in _NOT_BY_DEFAULT]
-        rules += ["bsp:delay=1", *["bsp/trickle", "bsp/diloco"] * (route == "hier")]
+        rules += ["bsp:delay=1", *(["bsp/trickle", "bsp/diloco"] if route == "hier" else [])]
     all_exchanges = [AUTO, *(f"{route}:{entry.name}" for entry in CODECS if entry.name != "fp32")]
     found, impossible = [PLAIN], {}
     grid = product(map(RuleSpec, rules), map(ExchangeSpec, exchanges or all_exchanges))
