@@ -131,6 +131,14 @@ def test_a_pipe_in_a_shell_script_ends_quietly(site, start):
     assert "error" not in finish(site, start("train.sh"))
 
 
+@pytest.mark.parametrize("redirect", ["", "> training.log 2>&1"])
+def test_an_error_that_was_redirected_points_to_the_log(site, start, redirect):
+    (site.project / "train.py").write_text("print('oops'")
+    (site.project / "train.sh").write_text(f"#!/bin/sh\npython train.py {redirect}\n")
+    output = finish(site, start("train.sh"), code=1)
+    assert ("look for the error in the log file" in output) == bool(redirect)
+
+
 @pytest.mark.parametrize("code", [3, 137])
 def test_an_exit_code_passes_through_the_shell_without_a_restart(site, start, code):
     (site.project / "train.py").write_text(f"import os; exit({code} * int(os.environ['RANK']))")

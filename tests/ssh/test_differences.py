@@ -226,6 +226,7 @@ def test_a_transfer_leaves_one_line_and_guesses_no_time_from_its_first_bytes(cap
     console.summarize("copied"), console.summarize("copied")
     early, later, summary = "".join(capfd.readouterr()).splitlines()
     assert early.endswith("20 B of 92.8 kB") and later.endswith("kB of 92.8 kB, about 60 s left")
+    assert summary.startswith("arignote: copied ~/sets/0 plus ~/sets/1, ~/sets/2, ")
     assert summary.endswith("~/sets/28, ~/sets/29 to b (30.0 kB)")
 
 

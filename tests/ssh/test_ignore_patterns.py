@@ -106,6 +106,36 @@ def test_an_unusable_file_is_an_error(load, data, message):
         load(data)
 
 
+@pytest.mark.parametrize(
+    ("text", "missed", "fixed"),
+    [
+        ("./notes/", "notes", "/notes/"),
+        ("notes/  # mine", "notes", "notes/"),
+        ("./data/raw\t# large", "data/raw", "/data/raw"),
+        ("*.csv\n!a.csv # labels", "notes/a.csv", "!a.csv"),
+    ],
+)
+def test_a_pattern_that_misses_its_path_is_an_error(load, text, missed, fixed):
+    create(load.root.parent, "project/notes/a.csv", "linked/raw/b")
+    (load.root / "data").symlink_to("../linked")
+    with pytest.raises(UserError, match=f"does not match {missed}: .* to `{fixed}`"):
+        load(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "kept"),
+    [
+        ("./build/\ndist/  # wheels\n  # take", {"take", "take #2"}),
+        ("./take\ntake", {"take #2"}),
+        ("take #2", {"take"}),
+    ],
+)
+def test_a_dot_slash_or_comment_that_misses_nothing_is_accepted(load, text, kept):
+    create(load.root, "take", "take #2")
+    load(text)
+    assert scanned(load.root) == kept
+
+
 @pytest.mark.parametrize("make", [os.mkdir, os.mkfifo, lambda path: path.symlink_to("gone")])
 def test_something_that_is_not_a_file_is_an_error(load, make):
     make(load.root / ignore.FILE)

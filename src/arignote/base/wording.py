@@ -320,14 +320,16 @@ def weights_differ(
 ) -> str:
     """Return the warning that the workers' weights have diverged under `qsgd`.
 
+    The warning does not name `qsgd`, because the user may have chosen `auto`.
+
     Args:
         steps: the range of steps in which the divergence began, where 0 is the start of training.
     """
     return (
-        f"the weights of {model} differ {_where(names, workers, steps)}, and qsgd does not "
-        "resynchronize weights. Check that all hosts use the same code, settings and files "
-        "(including checkpoints), and that the script does not modify weights or gradients with "
-        "values that differ between workers."
+        f"the weights of {model} differ {_where(names, workers, steps)}, and Arignote does not "
+        "resynchronize weights while it synchronizes gradients. Check that all hosts use the same "
+        "code, settings and files (including checkpoints), and that the script does not modify "
+        "weights or gradients with values that differ between workers."
     )
 
 

@@ -104,6 +104,8 @@ def run(script: str, arguments: tuple[str, ...], dry_run: bool, module: bool, **
     and copies the results back. If Arignote is not installed there, it also copies your Python
     environment. With --rule auto or qsgd, it starts one worker per GPU.
 
+    To keep files off the remote hosts, list them in .arignoteignore, which uses gitignore syntax.
+
     SCRIPT is a Python script written for torchrun, or any other training command, such as `trl
     sft`, `accelerate launch train.py` or a shell script. Put Arignote's options before SCRIPT.
     Everything after it is passed to your script.

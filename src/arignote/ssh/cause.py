@@ -58,6 +58,12 @@ class Failure:
         return last if self.report.expected else error_in(message) or last
 
     @property
+    def is_unexplained(self) -> bool:
+        """Whether a worker exited with a nonzero code and nothing is known about the reason."""
+        has_exited = self.how in (FailureKind.ENDED, FailureKind.CALLED_EXIT) and self.code > 0
+        return has_exited and not self.error and self.outlived is None
+
+    @property
     def is_alone(self) -> bool:
         """Whether Arignote stopped the worker because it would have trained without the others."""
         return self.error.startswith(wording.ALONE)

@@ -195,11 +195,12 @@ class Console:
     def summarize(self, verb: str) -> None:
         """Print a one-line summary of the transfers since the previous summary."""
         if self._transfers:
-            parts = "; ".join(
-                f"{', '.join(dict.fromkeys(things))} {way}"
-                for way, things in self._transfers.items()
-            )
-            self.say(f"{verb} {parts} ({size_text(self._transferred_bytes)})")
+            parts = []
+            for way, things in self._transfers.items():
+                # After "1 file from the working directory", a comma would seem to name that file.
+                first, *rest = dict.fromkeys(things)
+                parts.append(f"{first} plus {', '.join(rest)} {way}" if rest else f"{first} {way}")
+            self.say(f"{verb} {'; '.join(parts)} ({size_text(self._transferred_bytes)})")
         self._transfers.clear()
         self._transferred_bytes = 0
 

@@ -282,10 +282,15 @@ class Folders:
     def _check_script(self, host: str) -> None:
         """Raise a UserError if the script is excluded, even if it follows `python` or `bash`."""
         first, *rest = command.portable(self._job.words)
+        if first == "python":
+            # Skip the interpreter's options, of which -X and -W take a value.
+            while rest and rest[0].startswith("-") and rest[0] != "-m":
+                rest = rest[2 if rest[0] in ("-X", "-W") else 1 :]
+            first, *rest = rest or [first]
         scripts = [first]
         if first == "-m" and rest:
             scripts = [rest[0].replace(".", "/") + end for end in (".py", "/__main__.py")]
-        elif first == "python" or (command.is_shell_script([first]) and not Path(first).is_file()):
+        elif command.is_shell_script([first]) and not Path(first).is_file():
             scripts = [word for word in rest if not word.startswith("-")][:1]
         for script in scripts:
             if os.path.isfile(path := self.root / script) and ignore.excludes_target(path):  # noqa: PTH113

@@ -356,6 +356,11 @@ class Run:
             error = WorkerError("\narignote: ".join([text, *advice]))
         else:
             parts = [cause.line()]
+            if cause.is_unexplained and not stderr.strip():
+                parts.append(
+                    "Arignote found no error message in the workers' output. If your command "
+                    "redirects its output, look for the error in the log file."
+                )
             lost = [one for one in self._hosts.connections if one.is_remote and not one.is_open]
             if seconds := max((one.seconds_left for one in lost), default=0):
                 parts.append(

@@ -77,6 +77,7 @@ def test_weights_may_differ_within_a_pass(lines_of):
 def test_one_line_says_where_and_since_when(lines_of, step, steps, since):
     (line,) = lines_of(steps, shift_at(step))
     assert f"between worker 0 on a and worker 1 on b (in 1.bias, since {since})," in line
+    assert "qsgd" not in line  # The user may have chosen auto.
 
 
 def test_a_long_run_is_still_checked(lines_of):

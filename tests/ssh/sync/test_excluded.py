@@ -69,7 +69,7 @@ for step in range(3):
     remote = hosts.split(",").index("me@b")
     assert results(site, site.project / "ckpt") == {"0.pt": "new 0 2", "1.pt": "new 1 2"}
     assert backups(site) == [f"old {remote}"]
-    assert f"{remote}.pt, which remote hosts cannot see" in err and "a worker on" not in err
+    assert f"{remote}.pt. Because .arignoteignore kept" in err and "a worker on" not in err
     assert b"old " not in site.traces_on().replace(b"old files", b"")
 
 
@@ -247,6 +247,8 @@ time.sleep(3600)
     [
         ("*.py", [], {}, "cannot run train.py on me@b, because the file is excluded"),
         ("*.sh", [], {"program": "sh", "arguments": ["go.sh"]}, "cannot run go.sh on me@b"),
+        ("go.py", [], {"program": "python", "arguments": ["-u", "-m", "go"]}, "cannot run go.py"),
+        ("go.py", [], {"program": "python", "arguments": ["-X", "dev", "go.py"]}, "run go.py on"),
         ("data/", ["--copy=data"], {}, "data is excluded by .arignoteignore"),
         ("a\\b", [], {}, "line 1 of .arignoteignore is not a valid pattern"),
         ("", ["--set=launch.copy_gb=0.000001"], {}, "does not need in .arignoteignore"),
@@ -255,7 +257,7 @@ time.sleep(3600)
 def test_mistakes_stop_the_run_before_anything_is_sent(
     site, disk, patterns, options, given, message
 ):
-    prepare(site, patterns, {"go.sh": "SECRET"})
+    prepare(site, patterns, {"go.sh": "SECRET", "go.py": "SECRET"})
     (site.project / "data").symlink_to(disk)
     assert message in site.run("", *options, code=2, **given)[1]
     assert b"SECRET" not in site.traces_on()

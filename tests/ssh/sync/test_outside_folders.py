@@ -259,3 +259,10 @@ assert bool(rank) == ("/mirrors/" in sys.argv[1])
         "out/0",
         "out/1",
     }
+
+
+def test_the_summary_names_the_directory_of_the_retrieved_files(site, disk):
+    (disk / "results/run1").mkdir(parents=True)
+    script = "rank and Path(sys.argv[1], 'run1/r1.txt').write_text('x')"
+    _, err = site.run(script, arguments=[f"{disk}/results"])
+    assert re.search(r"retrieved .*1 file in .+/results/run1 from me@b", err), err

@@ -22,6 +22,7 @@ FILE = ".arignoteignore"
 EXCLUDED = f"excluded by {FILE}"
 _END = "\0"
 """Appended to patterns and paths, so that a pattern cannot match just a parent of the path."""
+_NEWLINE = re.compile(r"\r\n?|\n")
 _MISREAD = {
     re.compile(r"(?<!\\)\\[^\W_]"): "use forward slashes to separate directories",
     re.compile(r"\[:\w+:\]"): "use a range such as [0-9] instead of a named character class",
@@ -36,7 +37,7 @@ class Patterns:
     """
 
     def __init__(self, text: str) -> None:
-        lines = enumerate(re.split(r"\r\n?|\n", text), 1)
+        lines = enumerate(_NEWLINE.split(text), 1)
         rules = [rule for number, line in lines if (rule := _parse(number, line))][::-1]
         self._for_files = _matcher([rule for rule in rules if not rule[2]])
         self._for_directories = _matcher(rules)
@@ -116,7 +117,8 @@ def load(root: Path, why_never_copied: Callable[[Path], str]) -> None:
         loaded.clear()
     if not os.path.lexists(root / FILE):
         return
-    _patterns.append(Patterns(_read(root / FILE)))
+    text = _read(root / FILE)
+    _patterns.append(Patterns(text))
     _prefixes[str(root)] = [""]
     prefixes = (Path(os.path.realpath(prefix)) for prefix in (sys.prefix, sys.base_prefix))
     _environments.extend(f"{p}/" for p in prefixes if is_cache(p) and not root.is_relative_to(p))
@@ -126,6 +128,33 @@ def load(root: Path, why_never_copied: Callable[[Path], str]) -> None:
         if is_copied and (os.path.isdir(target) or not os.path.lexists(target)):  # noqa: PTH112
             _prefixes.setdefault(str(target), []).append(f"{os.path.relpath(link, root)}/")
             _symlinks.add(link)
+    for number, line in enumerate(_NEWLINE.split(text), 1):
+        _check_effect(number, line)
+
+
+def _check_effect(number: int, line: str) -> None:
+    """Raise a UserError if a leading `./` or a trailing comment makes a pattern miss a path.
+
+    Such lines are accepted if they miss nothing, because a copied `.gitignore` may contain them.
+    """
+    fixed = re.sub(r"^(!?)\./+", r"\1/", re.sub(r"(?<!\\)[ \t]+#.*", "", line))
+    if fixed == line or not _parse(number, fixed):
+        return
+    written, meant = (Patterns(pattern.removeprefix("!")) for pattern in (line, fixed))
+    missed = ""
+    for top, prefixes in _prefixes.items():
+        for entry, prefix in ((entry, p) for entry in entries_below(top) for p in prefixes):
+            path, is_directory = prefix + entry.path[len(top) + 1 :], entry.is_dir
+            if written.excludes(path, is_directory):
+                return  # The `#` is part of a file name.
+            if not missed and meant.excludes(path, is_directory):
+                is_handled = _patterns[0].excludes(path, is_directory) != line.startswith("!")
+                missed = "" if is_handled else path
+    if missed:
+        raise UserError(
+            f"line {number} of {FILE} does not match {missed}: {line}. As in git, a pattern cannot "
+            f"start with ./ or be followed by a comment. Change the line to `{fixed}`."
+        )
 
 
 def _read(file: Path) -> str:

@@ -53,8 +53,8 @@ class _Reason(Enum):
         "version was saved in {} as a backup."
     )
     EXCLUDED = (
-        "the run overwrote, moved or deleted {}, which remote hosts cannot see because of "
-        ".arignoteignore. The previous version was saved in {} as a backup."
+        "the run overwrote, moved or deleted your local {}. Because .arignoteignore kept the "
+        "previous version off the remote hosts, it was saved in {} as a backup."
     )
     SYMLINK = (
         "the symlink {} from another host points outside the synced directory, so it was moved to "
@@ -308,7 +308,10 @@ class FinalMerge:
         if files := [head for head in heads if head.path not in self._broker.tasks[HOME]]:
             writers = shorten(sorted({self._session.names[head.disk] for head in files}))
             size = sum(head.size for head in files)
-            what = quantity(len(files), "file") + (prefix and f" in {with_tilde(Path(prefix))}")
+            what = quantity(len(files), "file")
+            if prefix:
+                folder = os.path.commonpath([Path(prefix, head.path).parent for head in files])
+                what += f" in {with_tilde(Path(folder))}"
             self._console.note_transfer(what, f"from {writers}", size)
         for kind, paths in self._kept.items():
             location = os.path.relpath(self._service.transition.aside.folder, working)
