@@ -29,6 +29,8 @@ KNOW_THE_WORD = {
     *("ssh/python/compatibility.py", "ssh/python/libraries.py"),
     *("ssh/checks.py", "ssh/facts.py", "ssh/protocol/agent.py", "ssh/host/environment.py"),
     *("ssh/python/triton_module.py", "ssh/worker/outside_uses.py"),
+    # These decide what DeepSpeed can compile on a host, also without torch.
+    *("launch_common/cuda_archs.py", "launch_common/deepspeed_compilers.py", "ssh/job.py"),
     "drop_in/frameworks/ultralytics.py",  # it only has DDP on such devices
     "base/internals/deepspeed.py",  # what the option --include of its command sets
     "drop_in/precompile.py",  # the name in torch's version.py

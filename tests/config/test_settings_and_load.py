@@ -93,7 +93,7 @@ def test_settings_do_not_change():
         ),
         (
             {"optimizer": {"name": "rmsprop", "fused": True}},
-            r"^optimizer: there is no fused rmsprop in PyTorch. Remove",
+            r"^optimizer: there is no fused rmsprop optimizer in PyTorch. Remove",
         ),
         (
             {"schedule": {"name": "step"}},

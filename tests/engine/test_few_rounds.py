@@ -96,4 +96,4 @@ def test_a_script_gets_values_for_its_length_at_the_end(caplog):
     run_threads(thread_comms(2), work)
     (line,) = caplog.messages
     assert "this run of 30 steps synchronizes in only 3 rounds" in line
-    assert line.endswith("Set period=3,outer_momentum=0.5 in the rule's options.")
+    assert "Set period=3,outer_momentum=0.5 in the rule's options to synchronize" in line

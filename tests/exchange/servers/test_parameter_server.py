@@ -211,7 +211,7 @@ def test_what_is_written_is_read(servers: int, hosts: list[str] | None) -> None:
 
 
 def test_refusals() -> None:
-    message = r"tensor of 3 elements across 4 parameter servers. Pass --servers 3 or fewer"
+    message = r"tensor of 3 elements across 4 parameter servers. Pass --servers 3 or a smaller"
     with pytest.raises(UserError, match=message):
         with_server(2, 4, 3, Elastic(), lambda groups, server: None)
     with pytest.raises(UserError, match=r"the codec fp16 has no benefit here"):

@@ -84,7 +84,7 @@ def test_the_state_and_a_copy_give_the_same_run_even_with_a_skipped_step(kind, m
         return found
 
     from_state = on_workers(work, 2)
-    monkeypatch.setattr(origins, "_is_known", lambda _: False)
+    monkeypatch.setattr(origins, "is_known", lambda _: False)
     torch.testing.assert_close(from_state, on_workers(work, 2))
 
 
