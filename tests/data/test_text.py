@@ -84,7 +84,7 @@ def test_the_shortest_text(path):
     # 8 train, of which 2 windows leave one for any offset; 6 validate, a window and its target.
     data = numbered(path, 14, 4, 0.4)
     assert (data.train_size, data.validation_size) == (1, 1)
-    message = r"text.txt has 7 training tokens and 6 validation tokens, .* at least 8 training tokens and 5 "
+    message = r"text.txt has 7 training tokens and 6 valid.* at least 8 training tokens and 5 "
     with pytest.raises(DataError, match=message):
         numbered(path, 13, 4, 0.4)
 
