@@ -54,7 +54,7 @@ def why_unusable(most: int | None = None) -> str:
 
     If `most` is set, only that many GPUs are tested.
 
-    Torch calls a GPU available even if it is full, or if this build has no kernels for it.
+    Torch reports a GPU as available even if it is full, or if this build has no kernels for it.
     """
     if problem := why_none():
         return problem
@@ -157,11 +157,14 @@ def peak_and_capacity(device: torch.device) -> tuple[int, int]:
 
 
 def spare_bytes(device: torch.device) -> tuple[int, int]:
-    """Return the available GPU bytes at peak usage and now, counting PyTorch's cache as free."""
+    """Return how many bytes of GPU memory were free at peak usage, and how many are free now.
+
+    Memory in PyTorch's caching allocator counts as free.
+    """
     free, _ = memory_bytes(device.index)
     try:
         usable = free + torch.cuda.memory_reserved(device)
-        # This peak may be older than the steps, but the script may rely on it, so it is not reset.
+        # The peak may predate training, but we do not reset it, since the script may rely on it.
         peak = torch.cuda.max_memory_allocated(device)
         return max(usable - peak, 0), usable - torch.cuda.memory_allocated(device)
     except RuntimeError:
@@ -215,7 +218,7 @@ class PinnedMemory:
     """Pins (page-locks) existing host memory, so that a GPU can copy from it directly.
 
     Args:
-        memory: the memory to pin. The driver may refuse if too much memory is locked.
+        memory: the memory to pin. Pinning may fail if too much memory is locked.
     """
 
     def __init__(self, memory: mmap.mmap) -> None:
@@ -224,7 +227,7 @@ class PinnedMemory:
         self.is_pinned = int(self._runtime.cudaHostRegister(self._address, len(memory), 0)) == 0
         if not self.is_pinned:
             # The error stays pending, and the next kernel would raise it. Torch has no call that
-            # clears it, so we let an idle kernel take it.
+            # clears it, so launch a dummy kernel to consume it.
             with suppress(RuntimeError):
                 torch.ones(1, device=ACCELERATOR)
 
@@ -342,7 +345,7 @@ class SideStream:
         if self._stream is None:
             yield
             return
-        # Alone, `stream` also touches the previous device, which is GPU 0 without `set_device`.
+        # Set the device first, or `stream` would also touch the current device, GPU 0 by default.
         with using(self._device), torch.cuda.stream(self._stream):
             yield
 
@@ -399,8 +402,8 @@ def borrow(loan: dict[str, Any], like: torch.Tensor) -> torch.Tensor:
     """Open a GPU tensor that another process shared with `lend`, with the shape of `like`.
 
     Raises:
-        LookupError: this process does not see its device.
-        RuntimeError: the driver refuses.
+        LookupError: the tensor's GPU is not visible to this process.
+        RuntimeError: the driver cannot open the handle.
     """
     here = {identity(torch.device(ACCELERATOR, n)): n for n in range(count())}
     if loan["device"] not in here:

@@ -53,7 +53,7 @@ _PICKLED = """
     unchanged                   drop_in
     drop_in.ddp.unlike_buffers  drop_in.ddp.mismatched_buffers
 """
-"""Old paths of hooks that Arignote registers on a model, which `torch.save(model)` stores."""
+"""Old module paths of Arignote's model hooks, which `torch.save(model)` has stored in pickles."""
 _ROWS = [line.split() for line in (_TABLE + _PICKLED).splitlines() if line]
 ALIASES = {f"arignote.{alias}": f"arignote.{module}" for alias, module, *_ in _ROWS}
 DEPRECATED = {f"arignote.{alias}" for alias, _, *warns in _ROWS if warns}
@@ -74,7 +74,7 @@ def submodule(package: str, name: str) -> ModuleType:
         AttributeError: there is no such module.
     """
     path = f"{package}.{name}"
-    # Tools ask modules for special names, and to import `__main__` would run the command line.
+    # Tools ask modules for special names, and importing `__main__` would run the CLI.
     if name.startswith("_") or not name.isidentifier() or not find_spec(real_name(path)):
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
     module = _import(path)
@@ -113,7 +113,7 @@ class _Loader(SourceFileLoader):
 class _Finder:
     """An import finder that resolves aliases to the real modules, so no class is defined twice.
 
-    It also gives our modules their loader.
+    It also makes Arignote's modules load through `_Loader`.
     """
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:

@@ -48,7 +48,7 @@ def claim_folders_of_multiprocessing() -> None:
 
     patch_of_temporary_folder(claim).hold()
     if control.folder() is None:
-        # Otherwise each loader of each epoch would start a shell.
+        # Start the shell before forking, or every data loader process would start its own.
         os.register_at_fork(before=share_shell)
 
 
@@ -58,7 +58,7 @@ def _pipe_to_shell() -> int:
     theirs, ours = os.pipe()
     try:
         subprocess.run(
-            # The shell that waits is not our child, since a script may wait for any of those.
+            # Detach the waiting shell, because a script may wait for all of its child processes.
             ["/bin/sh", "-c", f"exec 3<&0; ({REMOVE}) <&3 &"],
             cwd="/",
             env={"PATH": os.environ.get("PATH", os.defpath)},
@@ -77,7 +77,7 @@ def _pipe_to_shell() -> int:
 def remove_claimed(control_folder: Path) -> None:
     """Remove the temporary paths that this host's workers registered. Call it after they exit."""
     claimed: list[bytes] = []
-    # Once the folder has been removed, anybody could create it again.
+    # Check the owner, because any user could recreate the directory after it was removed.
     if control.is_own_folder(control_folder):
         with suppress(OSError):
             claimed = (control_folder / FILE).read_bytes().split(b"\0")

@@ -38,7 +38,7 @@ ALONE = "alone"
 HAS_TRAINER = "has-trainer"
 """File: a Hugging Face Trainer has begun to train, and will find its checkpoint after a restart."""
 TRANSFER = "transfer"
-"""File: in a run over ssh, it is touched four times a second while file transfers are running."""
+"""File: touched four times a second while a run over ssh is transferring files."""
 DIVIDED = "divided"
 """File: `--shares` has changed the script's batch sizes."""
 RESIZE_REQUEST = ".resize-request.json"
@@ -46,9 +46,10 @@ RESIZE_REQUEST = ".resize-request.json"
 STATUS = "status-"
 """File: a worker of a user's script has called sys.exit with the exit code after the dash."""
 DIED = "died-"
-"""File: a worker died; the name ends with its rank and the signal, as in `1-9`; 0: `os._exit`."""
+"""File: a worker died. The name ends with its rank and the signal (0 for `os._exit`), as in
+`1-9`."""
 FAILED, LOST = "failed", "lost"
-"""Files: a script on another host has printed an error of its own; a worker is lost."""
+"""Files: a remote worker has printed its error report. LOST means that a retry may succeed."""
 RELAYED = "arignote-mark: "
 """The prefix of a line on stderr that reports a mark to the launcher."""
 
@@ -97,7 +98,7 @@ def note_exits() -> internals.Holder:
     pid = os.getpid()
 
     def mark_death() -> None:
-        # Forked children, such as those of multiprocessing, call it too, to end normally.
+        # Forked children, such as those of multiprocessing, also call `os._exit` to exit normally.
         if os.getpid() == pid:
             mark(f"{DIED}{own_rank()}-0")
 

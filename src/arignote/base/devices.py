@@ -36,7 +36,7 @@ def parse_device(text: str) -> str:
     ('cuda:1', 'cpu')
 
     Raises:
-        UserError: it is not a device name.
+        UserError: `text` is not a device name.
     """
     match = _DEVICE.match(text.strip())
     if match is None:
@@ -60,7 +60,7 @@ def same_for_all(devices: Sequence[str]) -> bool:
 
 def count_workers(devices: object) -> bool:
     """Return whether a `devices` setting lists one device per worker, implying the worker count."""
-    # Anything but a list of names is reported when the layers are merged.
+    # Anything but a list of names is reported later, when the settings are merged.
     if not isinstance(devices, list) or not all(isinstance(device, str) for device in devices):
         return False
     return bool(devices) and not same_for_all(devices)

@@ -48,7 +48,7 @@ _RANKS = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK", "SLURM_PROCID")
 """The variables in which launchers tell a process its rank."""
 _OF_PMI = ("PMIX_NAMESPACE", "PMI_FD", "PMI_PORT")
 OF_JOB = (CONTROL_VARIABLE, *_OF_PMI, "SLURM_STEP_ID", "ARIGNOTE_STARTED")
-"""Variables that change if a worker starts a whole run of its own with a launcher of MPI."""
+"""The environment variables that change if a worker starts a nested run with an MPI launcher."""
 
 
 def checksum(*variables: str) -> int:

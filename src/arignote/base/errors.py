@@ -1,16 +1,16 @@
 """Arignote's exception types, and helpers for formatting error messages.
 
     ArignoteError                    one line for the user, no traceback
-    ├── UserError                    a mistake in what was asked: exit code 2
-    │   └── DataError                a data set that is not what it should be
-    ├── NotANumberError              the loss stopped being a number: exit code 2
+    ├── UserError                    an invalid command, setting or call: exit code 2
+    │   └── DataError                a missing or malformed dataset
+    ├── NotANumberError              the loss is NaN or infinite: exit code 2
     ├── CheckpointError              a checkpoint that cannot be used: exit code 2
-    ├── RunFolderError               a run can no longer write into its folder: exit code 1
+    ├── RunFolderError               the run directory is no longer writable: exit code 1
     ├── LoaderError                  a loader did not deliver a batch: exit code 1
     ├── WorkerError                  an uncaught exception in a worker: exit code 1
     └── LostWorkerError              a worker did not respond in time: exit code 1
 
-    ForeignError                     an exception from other people's code in another process
+    ForeignError                     an exception from non-Arignote code in another process
 
 A message says what we got, what is allowed and what to do, in one line.
 """
@@ -48,7 +48,7 @@ class CheckpointError(ArignoteError):
 
 
 class LostWorkerError(ArignoteError):
-    """A worker did not respond before the deadline; the message names it."""
+    """A worker did not respond before the timeout. The message names the worker."""
 
     exit_code = 1
 

@@ -2,9 +2,9 @@
 
 If a worker simply raised, it would block in MPI_Finalize while the others wait for it forever; or
 all would raise the same error, and the user would read it several times. So the first worker that
-fails writes its report to the launcher's control folder, and the launcher prints it. Then the
-worker calls `os._exit`, which makes mpirun end the others. On hosts that do not see the control
-folder the report goes to stderr.
+fails writes its report to the launcher's control directory, and the launcher prints it. Then the
+worker calls `os._exit`, which makes mpirun end the others. On hosts that cannot access that
+directory, the report goes to stderr.
 """
 
 from __future__ import annotations
@@ -57,9 +57,9 @@ _WRONG_CALL = re.compile(r"\(\) (got an unexpected|got multiple|missing \d+|take
 substituted_arguments: set[str] = set()
 """Lowercase names for the arguments that the rule has replaced in the script's calls to torch."""
 likely_cause = ""
-"""Set once shares have changed the batches or a worker has left. Appended to later failures."""
+"""An explanation to append to failures after `--shares` changed the batches or a worker left."""
 memory_cause = ""
-"""Set once a batch or FSDP's shards were enlarged. Appended to out-of-memory errors instead."""
+"""An explanation to append to out-of-memory errors after a batch or FSDP's shards were enlarged."""
 advice = ""
 """Set once `auto` has switched to `trickle`. It tells the user how to stay with `qsgd`."""
 
@@ -123,7 +123,7 @@ def _doubt_about_rule(error: BaseException) -> str:
     """Suggest running without the synchronization rule if it appears to have caused `error`."""
     if not (os.environ.get(rule_names.RULE_VARIABLE) and isinstance(error, Exception)):
         return ""
-    # A framework may have raised an error of its own from the first one.
+    # A framework may have wrapped the original error, so follow the chain of causes.
     chain: list[BaseException] = [error]
     while (earlier := chain[-1].__cause__) is not None and earlier not in chain:
         chain.append(earlier)

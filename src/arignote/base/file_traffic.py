@@ -15,7 +15,7 @@ LASTING_SECONDS = 600.0
 
 
 class FileTraffic:
-    """Detects file transfers on this host by watching a marker file. Other hosts may disagree."""
+    """Detects file transfers by watching a marker file. The result applies only to this host."""
 
     def __init__(self) -> None:
         folder = control.folder()
@@ -31,7 +31,7 @@ class FileTraffic:
             return False
         now = monotonic()
         with suppress(OSError):
-            # The file system may have another clock, so only a change of the time counts.
+            # The file system may use a different clock, so only check whether the mtime changed.
             if (renewal := self._mark.stat().st_mtime_ns) != self._renewal:
                 self._renewal, self._quiet_from = renewal, now + _QUIET_SECONDS
         if now >= self._quiet_from:

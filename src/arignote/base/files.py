@@ -20,7 +20,7 @@ def memory_file(name: str) -> int:
     """Create an anonymous in-memory file, even if `os.memfd_create` is missing, as with conda.
 
     Raises:
-        OSError: the system refuses it.
+        OSError: the system call failed.
     """
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)  # noqa: TID251
@@ -35,7 +35,7 @@ def open_regular(path: Path) -> BinaryIO:
     """Open a file for reading, rejecting FIFOs and devices, which could block or never end.
 
     Raises:
-        OSError: it cannot be opened, or is something else.
+        OSError: the path cannot be opened, or is not a regular file.
     """
     if not stat.S_ISREG(path.stat().st_mode):
         raise OSError(errno.EINVAL, "Not a regular file", str(path))
@@ -46,7 +46,7 @@ def read_bytes(path: Path, *, most_bytes: int = 2**20) -> bytes:
     """Return the content of a regular file.
 
     Raises:
-        OSError: it cannot be read, is not a regular file, or is larger than `most_bytes`.
+        OSError: the path cannot be read, is not a regular file, or is larger than `most_bytes`.
     """
     with open_regular(path) as file:
         content = file.read(most_bytes + 1)
@@ -60,7 +60,7 @@ def read_text(path: Path, *, most_bytes: int = 2**20, errors: str = "strict") ->
 
     Raises:
         OSError: see `read_bytes`.
-        UnicodeDecodeError: it has another encoding.
+        UnicodeDecodeError: the content is not valid in that encoding.
     """
     content = read_bytes(path, most_bytes=most_bytes)
     return content.decode(marked_encoding(content) or "utf-8", errors)

@@ -24,7 +24,7 @@ from arignote.base.env_vars import LAUNCHER_VARIABLE
 
 FORK_SERVER = "arignote.launch.forkserver.server"
 STUB = "arignote.launch.forkserver.stub"
-"""The module that stands in for a forked worker."""
+"""The module for a *stub*, the process that the launcher starts in place of a forked worker."""
 SHARED_SERVER = "ARIGNOTE_FORK_SERVER"
 """Holds the process ID and name of a server that is shared by several consecutive runs."""
 FILES_VARIABLE = "ARIGNOTE_MEMORY_FILES"
@@ -46,7 +46,7 @@ def connect(run_folder: str) -> socket.socket | None:
             channel.connect(str(_address(run_folder)))
         except OSError:
             channel.close()
-            # Another stub may have been quicker.
+            # This fails if another stub has just started the server.
             with suppress(OSError):
                 start_server(run_folder, os.environ)
             continue
@@ -61,7 +61,7 @@ def _address(run_folder: str) -> Path:
     """Return the path of the socket for a run's fork server.
 
     Raises:
-        OSError: there is no private folder for it.
+        OSError: no private directory is available for the socket.
     """
     return _private_folder() / _socket_name(run_folder, os.environ)
 
@@ -75,7 +75,7 @@ def _private_folder() -> Path:
     """Return the directory for this user's sockets on this host, creating it if necessary.
 
     Raises:
-        OSError: it cannot be created, or others have access to it.
+        OSError: the directory cannot be created, or other users have access to it.
     """
     # Hosts may share /tmp, and the path of a socket must be short.
     name = f"arignote-sockets-{os.getuid()}-{_digest(platform.node())[:8]}"
@@ -92,7 +92,7 @@ def _create(folder: Path) -> os.stat_result:
     while True:
         with suppress(FileExistsError):
             folder.mkdir(mode=0o700)
-        # A server that ends may remove it at any time.
+        # An exiting server may remove the directory at any time.
         with suppress(FileNotFoundError):
             return folder.lstat()
 
@@ -117,7 +117,7 @@ def _locked_folder() -> Iterator[Path]:
             continue
         try:
             fcntl.flock(file, fcntl.LOCK_EX)
-            # The last holder of the lock may have removed the folder.
+            # The last holder of the lock may have removed the directory.
             locked = os.fstat(file)
             if _is_private(locked) and os.path.samestat(locked, _create(folder)):
                 yield folder
@@ -129,7 +129,8 @@ def _locked_folder() -> Iterator[Path]:
 def _remove_dead_sockets(folder: Path) -> None:
     """Remove stale socket files, such as those left behind by killed servers."""
     for path in folder.iterdir():
-        # A socket of another type is turned away with another error, and the server never sees it.
+        # Probe with a datagram socket. For a live server, this fails with a different error, and
+        # the server never sees the attempt.
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe, suppress(OSError):
             try:
                 probe.connect(str(path))
@@ -152,7 +153,7 @@ def end_server(
     """Kill a fork server that `start_server` started, and remove its socket."""
     server.kill()
     server.wait()
-    # By name, because the server's child goes on listening for a moment.
+    # Remove the socket by name: the server's child listens briefly, so it does not look stale yet.
     remove_sockets(_socket_name(run_folder, environment))
 
 
@@ -165,7 +166,7 @@ def start_server(
         lasts: keep the server alive until this process exits, rather than until its last stub does.
 
     Raises:
-        OSError: there is one already, or no private folder for its socket.
+        OSError: a server is already running, or there is no private directory for its socket.
     """
     try:
         _private_folder()
@@ -188,7 +189,8 @@ def start_server(
             [*command, str(os.getpid())] if lasts else command,
             pass_fds=[number],
             env={k: v for k, v in environment.items() if not k.startswith(_RANK_PREFIXES)},
-            # Launchers signal process groups, and a signal for one worker is not for all.
+            # Launchers signal process groups, and a signal for one worker must not reach the
+            # server.
             start_new_session=True,
             # The launcher waits until all processes have closed these streams.
             stdin=subprocess.DEVNULL,

@@ -1,8 +1,8 @@
 """Decorators that compile loops over large arrays with Numba, so that no C compiler is needed.
 
 With `jit`, sums and products are rounded separately (no fused multiply-add), so the results do not
-depend on the machine. Numba caches compiled loops on disk; without a writable folder, each process
-compiles them.
+depend on the machine. Numba caches compiled loops on disk; without a writable directory, each
+process compiles them.
 """
 
 from __future__ import annotations
@@ -50,8 +50,9 @@ class Loop:
     def _dispatcher(self) -> Any:
         import numba
 
-        # Numba only checks its cache against the function's own file, although it compiles in the
-        # loops and constants of other files. It names the cache's files after the function.
+        # Numba validates its cache only against the function's own file, although it inlines loops
+        # and constants from other files. Cache files are named after the function, so add a
+        # fingerprint of those dependencies to the name.
         self._function.__qualname__ = f"{self._function.__name__}_{self._fingerprint}"
         try:
             compiled = numba.njit(cache=True, **self._options)(self._function)
@@ -95,7 +96,7 @@ def _describe(value: Any, names: Sequence[str], seen: set[object]) -> Iterator[s
         parts = [value.__code__, value.__defaults__, *map(value.__globals__.get, names)]
     elif isinstance(value, ModuleType):
         seen.add((value, *names))
-        # Numba has its own versions of their functions.
+        # Skip NumPy and Numba, whose functions Numba implements itself.
         is_library = value.__name__.partition(".")[0] in ("numpy", "numba")
         parts = [] if is_library else [vars(value).get(name) for name in names]
     elif isinstance(value, CodeType):
@@ -139,8 +140,9 @@ def jit_measure(function: Callable[..., Any]) -> Any:
 def load(loops: Iterable[Any], dtypes: Iterable[np.dtype[Any]]) -> None:
     """Compile `loops` for arguments of these dtypes now, or load them from the cache.
 
-    Parameters annotated `Array` get arrays, the others numbers. Otherwise the first call would
-    compile, which takes 0.4 s with a warm cache and seconds without, while other workers wait.
+    Each loop is called with arrays for parameters annotated `Array`, and scalars for the rest.
+    Otherwise the first real call would compile the loop, which takes 0.4 s with a warm cache and
+    seconds without, while other workers wait.
     """
     for loop in loops:
         parameters = inspect.signature(loop).parameters.values()

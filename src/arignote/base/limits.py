@@ -58,7 +58,7 @@ def _groups(controller: str) -> Iterator[tuple[Path, bool]]:
         _, controllers, name = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue
-        # A container may see its own group as the top one, although `name` is the host's for it.
+        # A container may see its own group as the top one, while `name` is the path on the host.
         group = Path(name.lstrip("/"))
         for part in (group, *group.parents):
             yield _CGROUPS / controllers / part, bool(controllers)

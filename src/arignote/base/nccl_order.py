@@ -1,13 +1,13 @@
 """Order the collectives of all NCCL communicators in this process to prevent deadlocks.
 
 NCCL may deadlock unless all workers launch on their communicators in the same order, and each
-collective has ended on the GPU before that of another communicator begins. A process has one
+collective finishes on the GPU before a collective on another communicator starts. A process has one
 communicator for each attached module, and one for each process group of its script.
 
 The script's calls have a consistent order, but gradient buckets that overlap with backward do not:
 a worker whose batch skipped a layer launches them later. Nothing else may launch during an overlap.
 
-- With several modules, or beside a group of torch's own NCCL backend, buckets wait for the end of
+- With several modules, or if the script uses torch's own NCCL backend, buckets wait for the end of
   backward (`may_overlap`).
 - During backward, the collectives of our backend go through host memory (`is_taken`).
 
@@ -25,9 +25,10 @@ from arignote.base.lazy import torch
 modules: WeakSet[object] = WeakSet()
 """An object for each attached module that is on a GPU."""
 overlaps: WeakSet[object] = WeakSet()
-"""The overlaps whose buckets are sent with NCCL. All workers add and remove an entry together."""
+"""The objects that send gradient buckets with NCCL during backward. All workers add and remove an
+entry together."""
 running_exchanges: WeakKeyDictionary[object, Callable[[], object]] = WeakKeyDictionary()
-"""For each background exchange, a function that lets the current stream wait for it."""
+"""For each background exchange, a function that makes the current stream wait for it."""
 running_groups: WeakKeyDictionary[object, Callable[[], object]] = WeakKeyDictionary()
 """For each group of our backend, a function that waits for its last asynchronous collective."""
 has_own_subgroup = False

@@ -14,7 +14,7 @@ DEFAULT_SECONDS = 300.0
 _PAUSES_SECONDS = 300.0
 """Covers two TCP backoffs of 130 s, plus a margin so that the launcher reports before a worker."""
 _SHORTEST_DEFAULT_SECONDS = 300.0
-"""No default in Arignote, PyTorch or a framework is shorter, so a shorter timeout is the user's."""
+"""No default in Arignote, PyTorch or a framework is shorter, so the user chose any shorter one."""
 
 
 def variables(start_timeout_seconds: float) -> dict[str, str]:

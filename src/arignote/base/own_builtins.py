@@ -65,6 +65,6 @@ def own_builtins() -> Iterator[None]:
         with _lock:
             _users.pop()
             if not _users:
-                # What another thread has replaced meanwhile stays.
+                # Keep any builtin that another thread has replaced in the meantime.
                 _NAMES.update(_of_script | _replaced())
                 _of_script.clear()

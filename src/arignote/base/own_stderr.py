@@ -1,4 +1,4 @@
-"""Copy a worker's error report to its own stderr, in case the user has redirected that to a log.
+"""Copy a worker's error report to the worker's stderr, which may be redirected to a log file.
 
 The launcher prints the report once for the whole run, so the copy must not reach the terminal.
 """
@@ -58,7 +58,7 @@ def _is_redirected(descriptor: int) -> bool:
     if folder is None:
         return False  # Without a launcher, the report itself is written to the real stderr.
     status = os.fstat(descriptor)
-    # Over ssh, the pipes and terminals that lead to the launcher are in the control folder.
+    # Over ssh, the pipes and terminals that lead to the launcher are in the control directory.
     if streams := list(folder.glob("stream-*-[12]")):
         return not any(os.path.samestat(status, stream.stat()) for stream in streams)
     # MPI's launchers never give a worker a regular file.

@@ -1,8 +1,9 @@
 """Precompile Numba kernels in a helper process while the training script is starting.
 
-A thread would hold the GIL, and a loader's fork could inherit its locks. The helper is not our
-child either, because a script may wait for any of its children. It ends when its work is done, or
-when the process that has started it ends. A lock lets one helper serve all workers of a host.
+A thread would hold the GIL, and forked data loaders could inherit its locks. The helper is not a
+child process either, because a script may wait for any of its children. It ends when its work is
+done, or when the process that has started it ends. A lock ensures that the workers of a host share
+one helper.
 
 Nothing depends on the helper: if it fails, each loop is compiled at its first call, as always.
 """
@@ -26,17 +27,17 @@ from typing import NamedTuple
 from arignote.base.internals.numba_cache import cache_folder, has_entry
 
 _WAIT_SECONDS = 60.0
-"""After waiting so long for a helper, a worker compiles the loops itself."""
+"""After waiting this long for a helper, a worker compiles the loops itself."""
 _END_SECONDS = 2.0
 _LOW_PRIORITY = 10
 _NAP_SECONDS = 0.1
 _PACKAGES = Path(__file__).parents[2]
 _FIRST_HELPER = Path(__file__)
-"""The first helper locks this file's cache directory; a later helper locks that of its loops."""
+"""The first helper locks this file's cache directory. Later ones lock their kernels' directory."""
 
 
 class Loops(NamedTuple):
-    """A reference to a module's Numba kernels, which its `compile_loops` function compiles."""
+    """Identifies a module whose Numba kernels can be precompiled by calling its `compile_loops`."""
 
     rule: str
     module: str
@@ -58,14 +59,14 @@ _needed: set[Loops] = set()
 
 
 def expect(loops: Loops, say: Callable[[str], None]) -> None:
-    """Register kernels for `wait_for`, which calls `say` to tell the user about a long wait."""
+    """Register kernels that `wait_for` should wait for. `say` tells the user about a long wait."""
     _expected[loops.module] = loops, say
 
 
 def start(needed: Sequence[Loops], possible: Sequence[Loops] = ()) -> None:
     """Start compiling uncached kernels in a background process, unless one is already running.
 
-    The `possible` loops come last and at a low priority, so that they slow no steps down.
+    The `possible` kernels are compiled last and at low priority, so they do not slow training.
     """
     _needed.update(needed)
     modules = [[one.module for one in some if not one.are_cached()] for some in (needed, possible)]
@@ -139,7 +140,7 @@ def _is_helper_running(source: Path = _FIRST_HELPER) -> bool:
 
 
 def _start_helper(modules: Sequence[str], lock: int) -> None:
-    # The helper is no worker, but it must import the same packages as this process.
+    # The helper is not a worker, but it must import the same packages as this process.
     environment = {name: text for name, text in os.environ.items() if "ARIGNOTE_" not in name}
     environment |= {"TORCH_DEVICE_BACKEND_AUTOLOAD": "0", "OMP_NUM_THREADS": "1"}
     path = [str(folder) for folder in (*sys.path, _PACKAGES) if folder]

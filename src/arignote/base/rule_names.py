@@ -23,7 +23,10 @@ def running_rule() -> str | None:
 
 
 def rule_of_sessions() -> str | None:
-    """Return the rule that `auto` last switched to (ignoring `go_back`), or the user's rule."""
+    """Return the rule that `auto` last switched to, or the user's rule if it never switched.
+
+    Unlike `running_rule`, this is not affected by `go_back`.
+    """
     return _handed_over_to or os.environ.get(RULE_VARIABLE)
 
 

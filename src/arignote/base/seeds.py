@@ -62,5 +62,5 @@ def load_random_state(state: dict[str, Any]) -> None:
     if ACCELERATOR in state and accelerator.available():
         for index, saved in enumerate(state.get(_EVERY_GPU, [])[: accelerator.count()]):
             accelerator.set_random_state(saved, index)
-        # This comes last, because the worker may have another GPU than when it saved.
+        # This comes last, because the worker may now have a different GPU than when it saved.
         accelerator.set_random_state(state[ACCELERATOR])

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 _NAMES = ("mpich_shm_", "sm_segment.", "vader_segment.")
-"""How MPIs name their segments; no other file is touched."""
+"""The file name prefixes of MPI's shared memory segments. All other files are ignored."""
 SHARED = Path("/dev/shm")
 
 

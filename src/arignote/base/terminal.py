@@ -23,7 +23,7 @@ def take_terminal() -> None:
     """Print directly to the launcher's terminal, if there is one.
 
     Open MPI forwards whole lines only, which breaks progress bars and the prompt of `input`. MPI's
-    own messages still go through the launcher, which searches them for the reason of a failure.
+    own messages still go through the launcher, which searches them for the cause of a failure.
     """
     here = control.folder()
     if here is None:

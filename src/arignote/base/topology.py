@@ -1,6 +1,6 @@
 """Describe the cores and GPUs of this machine without importing torch.
 
-NVIDIA's driver is asked through NVML (`nvidia-ml-py`). AMD GPUs are only known to torch.
+NVIDIA GPUs are queried through NVML (`nvidia-ml-py`). Only torch can query AMD GPUs.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ def _nvml() -> Iterator[Any]:
 def nvidia_gpus() -> list[dict[str, Any]]:
     """Return the `name` and the memory (`free_gib` of `gib`) of each NVIDIA GPU of this machine.
 
-    The memory is None if the driver does not tell it, as under MIG, or if it is the host's (GB10).
+    The memory is None if the driver does not report it, as with MIG or unified memory (GB10).
     """
     found = []
     with _nvml() as nvml:
@@ -240,10 +240,10 @@ def has_gpu() -> bool:
     variables = VISIBLE_OF_AMD if is_for_amd else (VISIBLE,)
     if any(os.environ.get(variable) in ("", "-1") for variable in variables):
         return False
-    # Many processors include graphics of AMD, so those only count if torch is built for them.
+    # Many CPUs have integrated AMD graphics, so AMD GPUs count only if torch is built for ROCm.
     makers = ("NVIDIA", "AMD") if is_for_amd else ("NVIDIA",)
     is_on_bus = any(maker in makers for maker in _gpus_on_bus().values())
-    # Under WSL, only NVML knows the GPU. The kernel's module needs no library to answer.
+    # Under WSL, only NVML knows the GPU. The driver's /proc file works even without NVML.
     return is_on_bus or bool(_read(_DRIVER) or nvidia_gpus())
 
 

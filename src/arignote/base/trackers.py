@@ -1,8 +1,8 @@
 """Keep resource tracker processes alive after a script is killed, so they can free shared memory.
 
 The semaphores and shared memory of `multiprocessing` are files in /dev/shm. If a script is killed,
-its resource tracker removes them as soon as the script's last process has ended. So neither our
-launchers nor MPI's must kill the tracker with the rest.
+its resource tracker removes them as soon as the script's last process has ended. So Arignote's and
+MPI's launchers must not kill the tracker along with the workers.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
     import psutil
 
 TRACKER_SECONDS = 6.0
-"""How long a tracker may outlive the killed processes. A loader notices an end within 5 s."""
+"""How long a tracker may outlive the killed processes. Data loaders take up to 5 s to exit."""
 _TRACKER = "resource_tracker import main"
 """This is part of the command of Python's tracker, and of joblib's."""
 _PROLOGUE = (
     "import os, warnings; os.setsid(); "
-    # That warning would follow the line that names the cause of the run's end.
+    # Hide this warning, which would appear after the error that explains why the run ended.
     "warnings.filterwarnings('ignore', 'resource_tracker: There appear to be'); "
 )
 

@@ -23,7 +23,10 @@ models round an update differently. Neither number is based on a measurement."""
 
 
 def name_for(rank: int, sample: Sequence[float], first: Sequence[float]) -> str:
-    """Return a marker file name that fingerprints `sample`, whose initial values were `first`."""
+    """Return a marker file name that encodes a fingerprint of the sampled weights.
+
+    `first` holds the initial values of `sample`, and is used to compute the tolerance.
+    """
     signs = random.Random(0)
     projections = [
         math.fsum(value * signs.choice((-1, 1)) for value in sample) for _ in range(_PROJECTIONS)

@@ -181,7 +181,7 @@ def trickle_sends(
     return line
 
 
-# What the run gains
+# The speedup
 
 
 _WORTHWHILE = 1.1
@@ -257,7 +257,7 @@ _LONGER_STEPS = {
     "accelerate.": "increase gradient_accumulation_steps and use accelerator.accumulate()",
     "deepspeed.": "increase gradient_accumulation_steps (and train_batch_size, if you set it)",
 }
-"""The advice for each framework. One that builds on another comes before it."""
+"""The advice for each framework. A framework is listed before any framework that it builds on."""
 
 
 def longer_steps(callers: Sequence[str], *, is_sharded: bool) -> str:
@@ -412,7 +412,7 @@ def lightning_trains_alone(name: str, shape: tuple[int, int] | None) -> str:
     """Return the warning that an additional Lightning Trainer or Fabric is not using all workers.
 
     Args:
-        shape: the hosts and the workers of each; None if their numbers of workers differ.
+        shape: the number of hosts and of workers per host, or None if the hosts differ.
     """
     advice = (
         f"Create this {name} on the same line of code as the first {name}, and pass it the same "

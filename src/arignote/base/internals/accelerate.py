@@ -14,7 +14,7 @@ _MODULE = "accelerate.scheduler"
 
 
 def on_repeated_scheduler_steps(note: Callable[[], None]) -> None:
-    """Call `note` before each Accelerate scheduler step that advances the LR once per worker."""
+    """Call `note` whenever Accelerate is about to advance an LR scheduler once per worker."""
 
     def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(original)

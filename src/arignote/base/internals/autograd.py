@@ -52,7 +52,7 @@ def function_of(node: Any) -> type | None:
 
 
 def has_tensor_hooks(parameter: torch.Tensor) -> bool:
-    """Return whether `parameter` has a hook from `register_hook`, or True if that is unknown."""
+    """Return whether `parameter` has a `register_hook` hook. If torch cannot tell, assume so."""
     return not works("hooks") or bool(parameter._backward_hooks)
 
 

@@ -94,7 +94,7 @@ def schema_of(overload: Any) -> Any:
 
 
 def patch_of_join(for_cpp: Callable[[Any], Any]) -> Patch:
-    """Return a patch that passes the `Work` of DDP's `join` to the reducer as `for_cpp(work)`."""
+    """Return a patch that applies `for_cpp` to the `Work` that DDP's `join` gives the reducer."""
 
     def wrap(original: Callable[..., None]) -> Callable[..., None]:
         def set_handle(reducer: Any, work: Any, *arguments: Any) -> None:

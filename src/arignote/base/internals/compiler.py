@@ -57,7 +57,7 @@ def untraced() -> AbstractContextManager[None]:
     """
     with torch._C.DisableTorchFunction():  # A trace would record that `holds` enables gradients.
         suspends = holds(_is_tracing) and works("suspended traces")
-    # Outside a trace, a script's own modes stay, because its tensors may need them.
+    # Outside a trace, keep the script's modes active, because its tensors may need them.
     return _outside_traces() if suspends else nullcontext()
 
 

@@ -335,7 +335,7 @@ def _patches_of(names: Iterable[str], around: Callable[..., Any]) -> list[Patch]
     dist: Any = torch.distributed
     patches = []
     for name in filter(vars(dist).__contains__, names):
-        # The compiler recognizes collectives by their identity, so both modules get one function.
+        # The compiler recognizes collectives by their identity, so both modules share one wrapper.
         wrap = functools.cache(functools.partial(_wrap_collective, around, name))
         patches.append(Patch(lambda: dist, name, wrap))
         if name in vars(dist.distributed_c10d):
@@ -380,7 +380,10 @@ def _patch_later(around: Callable[..., Any]) -> Callable[[], None]:
 
 
 def _wrap_async_save(around: Callable[..., Any], original: Any) -> Any:
-    """Wrap `async_save` to report one collective, as the real ones run in the background."""
+    """Wrap `async_save` so that `around` sees each call as a single collective.
+
+    The actual collectives of the save run in the background.
+    """
 
     @functools.wraps(original)
     def async_save(*arguments: Any, **options: Any) -> Any:
@@ -417,7 +420,7 @@ def _is_faked() -> bool:
 
 
 def _group_of(group: Any) -> Any:
-    """Resolve a functional collective's `group` to a process group; None for a list of ranks."""
+    """Return the process group for a functional collective's `group`, or None for a rank list."""
     dist: Any = torch.distributed
     if isinstance(group, str):
         return dist.distributed_c10d._resolve_process_group(group)

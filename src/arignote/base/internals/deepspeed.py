@@ -120,7 +120,7 @@ def version() -> str:
 
 @functools.cache
 def missing_name() -> str:
-    """Return the first patch target that is missing from this DeepSpeed version, or ""."""
+    """Return the name of a function to patch that this DeepSpeed version does not have, or ""."""
     for name, module in _MODULE_OF.items():
         try:
             owner, attribute = _place(f"{module}:{name}")
@@ -207,7 +207,7 @@ def save_no_copies(engine: Any, *, has_own_partition: bool) -> None:
 
 
 def unknown_optimizer(engine: Any, group: Any) -> str:
-    """Return a description of what is unsupported about an engine's optimizer, or ""."""
+    """Describe why an engine's optimizer is unsupported, or return "" if it is supported."""
     optimizer, name = engine.optimizer, type(engine.optimizer).__name__
     if optimizer is engine.basic_optimizer or name in _WITH_WHOLE_GRADIENTS:
         return ""
@@ -298,7 +298,7 @@ class Partitions:
             tensor.zero_()
 
     def release(self) -> None:
-        """Make the CUDA stream of ZeRO stage 3's overflow check wait for the current stream."""
+        """Make the stream on which ZeRO stage 3 checks for overflow wait for the current stream."""
         if self._is_3 and (stream := self._zero.reduce_and_partition_stream) is not None:
             stream.wait_stream(_get("accelerator:get_accelerator")().current_stream())
 

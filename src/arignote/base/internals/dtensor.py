@@ -64,7 +64,9 @@ def replicated_on(mesh: Any, tensors: Iterable[Any]) -> Iterator[dict[int, Any]]
 def watch_reads(
     names: Iterable[str], ignored: Container[str], see: Callable[[Any, str, FrameType], None]
 ) -> Callable[[], None]:
-    """Call `see(tensor, name, frame)` on reads of DTensor attributes; return an undo function.
+    """Call `see(tensor, name, frame)` whenever one of the DTensor attributes `names` is read.
+
+    Return a function that removes the patches.
 
     Args:
         ignored: the names of modules whose reads are not reported, such as torch's own.
@@ -144,7 +146,7 @@ def keep_operations_along(dimensions: Mapping[Any, int]) -> None:
 
     def propagate(schema: Any) -> Any:
         plan = original(schema)
-        # A plan that has adjusted a shape among the arguments only fits its own layout.
+        # Leave a plan alone if it has rewritten a shape argument, which is tied to its sharding.
         if not plan.needs_redistribute or getattr(plan, "use_val_from_redistribute_schema", False):
             return plan
         wanted = plan.redistribute_schema

@@ -113,7 +113,10 @@ def before_checkpoint(hook: Callable[[Any], None]) -> None:
 
 
 def replace_question_of_generate(around: Around) -> None:
-    """Wrap the unfinished-sequences check of transformers' `generate`, if its signature matches."""
+    """Wrap the method that `generate` in transformers calls to check for unfinished sequences.
+
+    Nothing is patched if the method has an unexpected signature.
+    """
     module = "transformers.generation.utils"
     name = "_has_unfinished_sequences"
     expected = ["self", "this_peer_finished", "synced_gpus", "device"]
@@ -174,7 +177,10 @@ class State:
         self._groups = list(filter(None, [state._fsdp_param_group] if groups is None else groups))
 
     def holders(self) -> list[Any]:
-        """Return the `FSDPParam` objects, which stay valid if a load replaces the parameters."""
+        """Return the module's `FSDPParam` objects.
+
+        They stay valid even if loading a checkpoint replaces the parameters.
+        """
         return [one for group in self._groups for one in group.fsdp_params]
 
     def relabel(self, mesh: Any, placements_for: Callable[[Any], Sequence[Any]]) -> None:

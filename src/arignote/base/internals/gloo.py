@@ -108,7 +108,7 @@ def patch_of_new_group(changes: Callable[[dict[str, Any]], dict[str, Any]]) -> P
 
         return new_group
 
-    # DeviceMesh has imported `new_group` itself before any patch.
+    # DeviceMesh imports `new_group` by name, so patch the helper that `new_group` calls.
     return Patch(lambda: _dist.distributed_c10d, "_new_group_with_tag", wrap)
 
 

@@ -16,7 +16,7 @@ from arignote.base.internals.imports import after_import
 from arignote.base.internals.patches import Patch, patch_of_excepthook
 
 LAUNCHER_MODULE = "torch.distributed.launcher.api"
-"""torchrun, `accelerate launch` and `tune run` all end in the `launch_agent` of this module."""
+"""torchrun, `accelerate launch` and `tune run` all call `launch_agent` in this module."""
 GROUPS_MODULE = "torch.distributed.distributed_c10d"
 _ACCELERATE = "accelerate.utils.launch"
 _CONFIG_OF_ACCELERATE = "accelerate.commands.config.config_args"
@@ -59,7 +59,10 @@ def set_accelerate_config(choose: Callable[[str], str]) -> None:
 
 
 def _without_replay(original: Callable[..., None], kind: type, error: Any, trace: Any) -> None:
-    """Hide the error of `accelerate launch` about a failed child, which buries the real cause."""
+    """Hide the traceback that `accelerate launch` prints when its child process fails.
+
+    That traceback would bury the child's own error.
+    """
     modules = [frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(trace)]
     is_of_child = isinstance(error, subprocess.CalledProcessError)
     if not (is_of_child and modules[-1:] == ["accelerate.commands.launch"]):

@@ -72,8 +72,8 @@ def watch(connect: Callable[[Connector], None], trains_alone: Callable[[str], No
     """Patch device selection and optimizer setup in Lightning once the script imports it.
 
     Args:
-        connect: gets each new connector, and must call `keep` or `spread`.
-        trains_alone: gets "Trainer" or "Fabric" when it sets up an optimizer on one device.
+        connect: called with each new connector, and must call `keep` or `spread`.
+        trains_alone: called with "Trainer" or "Fabric" when either sets up single-device training.
     """
 
     def choose_devices(name: str, original: Any, inner: Any) -> None:
@@ -98,7 +98,7 @@ def watch(connect: Callable[[Connector], None], trains_alone: Callable[[str], No
 
 @cache
 def _patch_public_classes() -> None:
-    """Patch Trainer and Fabric, which may still be only partly imported when `watch` runs."""
+    """Patch Trainer and Fabric. `watch` cannot do this, as they may not be fully imported yet."""
     for package in _TRAINERS:
         _patch(f"{package}.trainer.trainer", "Trainer", "init_module", _init_weights)
     for package in _FABRICS:
@@ -107,7 +107,7 @@ def _patch_public_classes() -> None:
 
 
 def _init_weights(original: Any, owner: Any, empty_init: bool | None = None) -> Any:
-    """Ignore `empty_init` under Arignote's DDP, since litgpt sets it in expectation of FSDP."""
+    """Ignore `empty_init` if Arignote has configured DDP, since litgpt sets it expecting FSDP."""
     connector = getattr(owner, "_connector", None) or owner._accelerator_connector
     is_spread = hasattr(connector, "is_spread_by_arignote")
     has_ddp = type(owner.strategy).__name__ == "DDPStrategy"
@@ -150,7 +150,7 @@ class SigtermCheck(Protocol):
 def replace_sigterm_check(check: SigtermCheck) -> None:
     """Make the Lightning Trainer use `check` for SIGTERM handling, once it is imported."""
     for package in _TRAINERS:
-        # The package itself may be what imports torch, and is then only half executed now.
+        # If this package triggered the import of torch, it is only partly initialized now.
         after_import(f"{package}.trainer.trainer", _SigtermPatches(package, check).hold)
 
 

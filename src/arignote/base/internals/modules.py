@@ -14,7 +14,10 @@ _VALUES = methodcaller("values")
 
 
 def registered_buffers(module: torch.nn.Module) -> tuple[list[Any], list[torch.Tensor | None]]:
-    """Return a module tree's buffer and submodule names (to detect changes) and its buffers."""
+    """Return the names of all buffers and submodules in `module`, and the buffers themselves.
+
+    Callers compare the names to detect changes to the module's structure.
+    """
     keys: list[Any] = []
     buffers: list[torch.Tensor | None] = []
     seen = {id(None), id(module)}

@@ -23,7 +23,7 @@ def open_backend(store: Any, rank: int, size: int, seconds: float, device: torch
     try:
         return backend(store, rank, size, options, device_id=device)
     except TypeError:
-        # The backend of older torches takes its device from the first collective.
+        # In older torch versions, the backend takes its device from the first collective.
         return backend(store, rank, size, options)
 
 
@@ -36,9 +36,10 @@ def set_timeout(backend: Any, timeout: timedelta) -> None:
 
 
 class Backends:
-    """One NCCL backend per GPU of this worker, since a torch 2.16 backend supports only one GPU.
+    """Holds one NCCL backend for each GPU that this worker uses.
 
-    Each opens at its first use, so all workers must first use their GPUs in the same order.
+    In torch 2.16, a backend supports only one GPU. Each backend is created on first use, so all
+    workers must first use their GPUs in the same order.
     """
 
     def __init__(self, store: Any) -> None:

@@ -55,7 +55,7 @@ def patch_of_skipped_steps(skipped: Callable[[Any], None]) -> Patch:
     def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(original)
         def maybe_step(scaler: Any, optimizer: Any, state: Any, *rest: Any, **options: Any) -> Any:
-            # The scaler waits for these numbers anyway.
+            # This adds no GPU synchronization, because the scaler reads these values anyway.
             has_overflow = any(one.item() for one in state["found_inf_per_device"].values())
             returned = original(scaler, optimizer, state, *rest, **options)
             if has_overflow:

@@ -64,7 +64,7 @@ class Patch(Change):
 
     Args:
         owner: returns the module or the class.
-        wrap: gets the original, and returns what replaces it.
+        wrap: takes the original attribute and returns its replacement.
     """
 
     def __init__(self, owner: Callable[[], Any], name: str, wrap: Callable[[Any], Any]) -> None:

@@ -25,7 +25,7 @@ CommHook = Callable[[Any], Any]
 
 
 class Wrapper:
-    """A view of a DDP module for its communication hook, using weak references to avoid a cycle."""
+    """Gives a communication hook access to its DDP module, without creating a reference cycle."""
 
     def __init__(self, ddp: Any) -> None:
         self._ddp = weakref.proxy(ddp)
@@ -83,7 +83,10 @@ class Rule(Protocol):
         """Return the subset of `tensors` that DDP must broadcast. All ranks must call this."""
 
     def hook_for(self, wrapper: Wrapper) -> CommHook | None:
-        """Return the hook for a DDP module on first use, which may happen on only one worker."""
+        """Return the communication hook for a DDP module, or None to use no hook.
+
+        This is called when the module is first used, which may happen on only one worker.
+        """
 
     def stays_plain(self, wrapper: Wrapper, reason: str) -> None:
         """Handle a DDP module that cannot use Arignote's hook for the given `reason`."""
@@ -184,7 +187,7 @@ def _ids_of_averaged(ddp: Any) -> list[int]:
 
 
 def feature_of_reducer(ddp: Any) -> str:
-    """Return the name of a feature in use that requires torch's reducer, or an empty string.
+    """Name a feature of `ddp` that requires torch's reducer, or return "" if it uses none.
 
     Calling this from a communication hook would deadlock, as the reducer holds its logger's lock.
     """

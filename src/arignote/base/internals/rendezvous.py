@@ -43,7 +43,7 @@ def patch_of_store(around: Callable[[Callable[..., None], Any, dict[str, Any]], 
 def patches_of_meshes() -> list[Patch]:
     """Return patches that make DeviceMesh call the patched `init_process_group`.
 
-    DeviceMesh has imported `init_process_group` itself before any patch.
+    DeviceMesh imports `init_process_group` by name, so it would keep calling the original.
     """
 
     def call(_: Any, *arguments: Any, **options: Any) -> None:
@@ -53,7 +53,7 @@ def patches_of_meshes() -> list[Patch]:
 
 
 def patches_of_default_device(choose: Callable[[], Any]) -> list[Patch]:
-    """Return patches that make `choose()` the default group's device, unless it returns None."""
+    """Return patches that let `choose()` override the device of the default process group."""
 
     def device_of(original: Callable[..., Any], group: Any = None) -> Any:
         is_default = _dist.is_initialized() and group in (None, _dist.group.WORLD)
@@ -94,7 +94,7 @@ def store_takes_listener() -> bool:
 
 
 def calling_launcher() -> Launcher | None:
-    """Return torchrun's rendezvous settings if its rendezvous is on the call stack, else None.
+    """Return torchrun's rendezvous settings if called from its rendezvous, and None otherwise.
 
     `import torch` runs our code before torchrun's modules exist, so we cannot patch them.
     """

@@ -119,7 +119,7 @@ def _size(given: Any) -> Size:
 
 
 def store_of(group: Any) -> Any:
-    """Return the store of a process group; None if torch has not created that group."""
+    """Return the store of a process group, or None if torch did not create the group."""
     c10d: Any = torch.distributed.distributed_c10d
     return c10d._world.pg_map.get(group, (None, None))[1]
 
@@ -130,7 +130,8 @@ def patches_of_calls(around: Callable[[Call, Callable[[], Any]], Any]) -> list[P
     patches = []
     for name in (*_EQUAL, *SENDS, *RECEIVES, *_OF_OBJECTS, "all_to_all", "all_to_all_single"):
         if name in vars(dist):
-            # P2POp and the compiler compare functions by identity, so both modules get the same.
+            # P2POp and the compiler compare functions by identity, so both modules share one
+            # wrapper.
             wrap = functools.cache(functools.partial(_wrap, around, name))
             patches.append(Patch(lambda: dist, name, wrap))
             patches.append(Patch(lambda: dist.distributed_c10d, name, wrap))

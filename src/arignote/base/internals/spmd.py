@@ -16,9 +16,9 @@ from typing import Any
 from arignote.base.internals.dtensor import mesh_of
 
 _TYPES = "_local_type"
-"""The attribute of a tensor that has its type on each axis."""
+"""The tensor attribute that stores the SPMD type for each mesh axis."""
 Annotations = Mapping[tuple[Any, str], Any]
-"""The types of parameters, by their module and their name in it."""
+"""The SPMD types of parameters, keyed by (module, parameter name)."""
 
 
 def of_whole_parameters(modules: Iterable[Any]) -> Annotations:

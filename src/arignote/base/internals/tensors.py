@@ -184,7 +184,7 @@ def _buffers_are_listed() -> bool:
 # Process groups of any backend
 
 ALL_GATHER_METHOD, REDUCE_SCATTER_METHOD = "_allgather_base", "_reduce_scatter_base"
-"""The methods of a group that take the output and the input as one tensor each."""
+"""The process group methods that take a single output tensor and a single input tensor."""
 
 
 def collectives_so_far(group: Any) -> int:

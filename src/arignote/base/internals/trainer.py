@@ -19,7 +19,10 @@ _MODULE = "transformers.trainer"
 
 
 def before_logging(trainer: Any, hook: Callable[[Any], None]) -> None:
-    """Pass a Trainer's accumulated loss, which callbacks cannot see, to `hook` before logging."""
+    """Pass a Trainer's accumulated loss to `hook` before the Trainer logs it.
+
+    Trainer callbacks cannot access that loss.
+    """
     original = getattr(trainer, "_maybe_log_save_evaluate", None)
     if original is None:
         logger.warning(
@@ -89,7 +92,7 @@ def around_train(around: Callable[[Callable[..., Any], Any, dict[str, Any]], Any
 
 
 def without_epochs(trainer: Any) -> Holder:
-    """Make a Trainer run zero epochs, while it still loads its checkpoint and finishes normally."""
+    """Make a Trainer skip all epochs, but still load its checkpoint and finish normally."""
     name = "set_initial_training_values"
     if (original := getattr(trainer, name, None)) is None:
         logger.warning(
