@@ -46,7 +46,7 @@ def incompatible_versions(notes: Notes) -> Iterator[str]:
 
 
 def conflicts(notes: Notes, names: Sequence[str] = _EQUAL_VARIABLES) -> Iterator[str]:
-    """Yield an error message for each variable in `names` that differs between workers."""
+    """Yield an error for each environment variable in `names` that differs between workers."""
     return _differences(
         notes, names, "Set this environment variable to the same value on all hosts."
     )

@@ -1,8 +1,9 @@
 """The abstract communicator interface: collectives and point-to-point messages between ranks.
 
-Implementations: `serial` (one worker, no MPI), `mpi`, `gloo`, and threads in the tests. All methods
-are collective (every worker calls them, in the same order), except `send`, `receive`, `wait` and
-`probe`. Use a communicator in one thread only; `split(0)` creates one for another thread.
+It is implemented by `serial` (one worker, no MPI), `mpi`, `gloo`, and a threaded test version. All
+methods are collective (every worker calls them, in the same order), except `send`, `receive`,
+`wait` and `probe`. Use a communicator in one thread only; `split(0)` creates one for another
+thread.
 """
 
 from __future__ import annotations
@@ -53,9 +54,12 @@ class LinkRate:
         return f"link {rate} ({how.get(self.source, 'as set')})"
 
     def resume(self, stored: int, *, same_workers: bool) -> bool:
-        """Adopt a checkpoint's bandwidth unless the user set one; return whether it changed."""
-        # A different set of workers changes the rounding anyway, so a run that had no stored
-        # bandwidth can keep the new one.
+        """Switch to the bandwidth `stored` in a checkpoint, unless the user has set a bandwidth.
+
+        Return whether the bandwidth changed.
+        """
+        # A different set of workers changes the floating-point rounding anyway, so a run that had
+        # no stored bandwidth can keep the new one.
         if self.source == "set" or stored == self.mbit or not (stored or same_workers):
             return False
         self.mbit, self.source = stored, "stored"
@@ -134,7 +138,7 @@ class Communicator(ABC):
     nap_seconds: float = 0.0
     """The minimum sleep between polls, for a thread that shares its core with computation."""
     yield_when_idle: bool = False
-    """Whether waits yield the core immediately, for a thread that runs beside a computing one."""
+    """Whether waits sleep instead of spinning, to leave the CPU to a thread that is computing."""
     thread_multiple: bool = True
     """Whether several threads may call MPI at once (MPI_THREAD_MULTIPLE)."""
     can_knock: bool = False
@@ -159,7 +163,7 @@ class Communicator(ABC):
 
         Args:
             begun: start of the wait, from `time.monotonic`.
-            peers: the workers that this one waits for; empty means all.
+            peers: the ranks that this worker is waiting for, or empty for all ranks.
         """
         return
 
@@ -213,8 +217,8 @@ class Communicator(ABC):
         """Sum `values` elementwise across all workers and return the result (blocking).
 
         Args:
-            what: names the operation ("step 17") in errors.
-            call: identifies the operation, so it must be equal on all workers; default: `what`.
+            what: a description of the operation for error messages, such as "step 17".
+            call: an ID of the operation that must match on all workers. Defaults to `what`.
 
         Raises:
             LostWorkerError: a worker did not contribute within `timeout_seconds`.
@@ -235,7 +239,7 @@ class Communicator(ABC):
         self.allreduce_scalars([], what, call)
 
     def barrier(self, what: str) -> None:
-        """Wait for all workers at the end of a collective that all of them have already entered.
+        """Wait for all workers. Use this only to end a collective that they have all entered.
 
         This can be faster than `synchronize`, because it need not detect mismatched calls.
 
@@ -252,7 +256,7 @@ class Communicator(ABC):
         after `synchronize`, which detects missing workers.
 
         Raises:
-            LostWorkerError: as `allreduce_scalars`.
+            LostWorkerError: see `allreduce_scalars`.
         """
 
     @abstractmethod
@@ -260,7 +264,7 @@ class Communicator(ABC):
         """Broadcast rank 0's `vector` (contiguous, on the CPU) to all workers in place.
 
         Raises:
-            LostWorkerError: as `allreduce_scalars`.
+            LostWorkerError: see `allreduce_scalars`.
         """
 
     @abstractmethod
@@ -268,7 +272,7 @@ class Communicator(ABC):
         """All-gather a JSON-serializable `item`, and return the items in rank order.
 
         Raises:
-            LostWorkerError: as `allreduce_scalars`.
+            LostWorkerError: see `allreduce_scalars`.
         """
 
     @abstractmethod
@@ -293,7 +297,7 @@ class Communicator(ABC):
         """Wait until all `requests` are done.
 
         Raises:
-            LostWorkerError: a request took longer than `timeout_seconds`; names the worker.
+            LostWorkerError: a request took longer than `timeout_seconds`.
         """
 
     @abstractmethod

@@ -1,4 +1,7 @@
-"""Parse ARIGNOTE_CONNECT, which selects how hosts connect without MPI, and give related advice."""
+"""Parse ARIGNOTE_CONNECT, which selects how hosts connect to each other without MPI.
+
+This module also builds the advice that error messages give about connection problems.
+"""
 
 from __future__ import annotations
 
@@ -39,9 +42,9 @@ def tunnel_command(host: str, port: int, its_port: int) -> str:
 
     Before OpenSSH 10.1, sshd only turns Nagle's algorithm off when a command starts. So with
     `ssh -N`, many small messages would wait 40 ms for an acknowledgment. `-n` lets ssh run in the
-    background, and the terminal of `-tt` ends `sleep` together with ssh.
+    background, and `-tt` allocates a terminal so that `sleep` exits together with ssh.
     """
-    # Without the option, ssh keeps a dead tunnel open for hours if it is idle.
+    # Without ServerAliveInterval, ssh keeps a dead tunnel open for hours if it is idle.
     forward = f"-L {port}:localhost:{its_port} {host} -o ServerAliveInterval=30"
     return f"ssh -ntt {forward} sleep infinity"
 

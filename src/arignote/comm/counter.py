@@ -1,8 +1,8 @@
 """A counter shared by all workers that assigns each batch to exactly one worker.
 
-Asynchronous rules use it to distribute batches: number t stands for part t mod n of step t // n, as
-if n workers were synchronous. So a slow worker takes fewer batches, every sample is used once, and
-the learning rate depends only on t.
+Asynchronous rules use it to distribute batches: with n workers, batch number t is part t mod n of
+step t // n, as if the workers were synchronous. So a slow worker takes fewer batches, every sample
+is used once, and the learning rate depends only on t.
 
 On one host, the counter is in shared memory. Across hosts it is on worker 0, where a thread answers
 the other workers.
@@ -26,7 +26,7 @@ _WHAT = "the counter of the batches"
 _NO_END = 2**62
 _TAKE, _PREFETCH, _STOP, _READ = range(4)
 _NONE, _LATER = -1, -2
-"""Replies: no number is left; or there is one, but it cannot be prefetched."""
+"""_NONE means that no batch number is left, and _LATER that the next one cannot be prefetched."""
 
 
 def new_state() -> npt.NDArray[np.int64]:
@@ -40,7 +40,7 @@ def answer(
     """Apply a take, prefetch, stop or read operation to the counter `state` in place.
 
     Args:
-        limit: take only numbers below this; for _STOP see `BatchCounter.stop`.
+        limit: the exclusive upper bound on the number. For _STOP, see `BatchCounter.stop`.
         extra: for _TAKE, the smallest number to take; for _PREFETCH, see `spare` in
             `BatchCounter.prefetch`.
 
@@ -80,7 +80,7 @@ class BatchCounter(ABC):
         """Apply an operation to the shared counter state, and return the result of `answer`."""
 
     def take(self, limit: int, first: int = 0) -> int | None:
-        """Claim the next number that is at least `first`, or return None if none is left.
+        """Claim the next batch number that is at least `first`, or return None if none is left.
 
         No number is left once the counter has reached `limit` or the bound set by `stop`.
         """
@@ -100,8 +100,8 @@ class BatchCounter(ABC):
         """Claim the next batch number in advance, if that saves time.
 
         The last `spare` numbers cannot be prefetched. Otherwise, at the end of an epoch, a slow
-        worker could hold two batches, and the others would wait for both, although one of them
-        could have processed the second.
+        worker could hold two batches, and the other workers would sit idle instead of processing
+        the second batch.
         """
         if self._early:
             number = int(self._call(_PREFETCH, limit, spare)[0])

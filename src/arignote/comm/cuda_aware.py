@@ -24,7 +24,7 @@ def cuda_aware() -> bool:
 
 
 def _loaded_libraries() -> Iterator[str | None]:
-    """Yield the loaded libraries in which to look up MPI symbols, starting with the process.
+    """Yield None (the process itself) and then each loaded MPI library, for symbol lookups.
 
     mpi4py does not load the MPI library into the global namespace.
     """

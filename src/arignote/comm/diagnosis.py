@@ -21,7 +21,7 @@ observers: list[Callable[[str, float], None]] = []
 """Callbacks that are called repeatedly during a wait, with its description and start time. A
 callback can raise an error if it knows that the wait will never end."""
 speaks_instead: Callable[[float], bool] = lambda _: False  # noqa: E731
-"""Takes the start time of this thread's wait, and returns whether other code will warn about it."""
+"""Takes the start time of this thread's wait, and returns whether other code reports the wait."""
 named_at = 0.0
 """When `name_wait` was last called."""
 
@@ -62,7 +62,7 @@ class Diagnosing(Communicator):
             return  # Only the lowest waiting rank reports.
         self._reported = begun
         missing = set(range(self.size)) - here.keys()
-        # The worker that this one waits for may itself be waiting.
+        # Prefer unresponsive ranks, because our peer may itself be waiting for another worker.
         late = missing & set(peers) or missing or set(peers)
         since = time.strftime("%H:%M:%S", time.localtime(time.time() - waited))
         if late:
@@ -136,7 +136,7 @@ class Diagnosing(Communicator):
         """Raise a timeout error for point-to-point messages with the ranks in `late`."""
         here = self._here(what)
         silent = set(range(self.size)) - here.keys()
-        # In a ring, the worker that this one waits for may itself be waiting.
+        # Prefer unresponsive ranks, because in a ring our peer may be waiting for another worker.
         names = self._names(late & silent or silent or late)
         raise LostWorkerError(
             f"{names} did not finish {what} within {self.longest_wait_seconds:g} s. Check that "

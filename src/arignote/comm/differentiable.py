@@ -7,8 +7,8 @@ pass on to x_j is
 
     sum_i w_i g_i / w_j
 
-That is again a sum over all workers, which gives the higher derivatives. A worker with w_j = 0 adds
-nothing, not even a NaN, and passes on zeros.
+That is again a sum over all workers, which gives the higher derivatives. A worker with w_j = 0
+contributes nothing, not even a NaN, and propagates zero gradients.
 
 The weights do not apply to a derivative that becomes part of the loss, such as a force or a
 gradient penalty: `torch.autograd.grad(outputs.sum(), inputs, create_graph=True)` means the plain

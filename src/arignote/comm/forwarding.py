@@ -29,7 +29,7 @@ from arignote.comm.rendezvous import Members
 _FIRST_ADDRESS = ip_address("127.77.0.1")
 """Worker 0 listens here, and the others at the following addresses."""
 _WAY_VARIABLE = "ARIGNOTE_WAY"
-"""A forwarded worker passes its `Way` to its child processes in this environment variable."""
+"""The environment variable that passes a worker's relay settings (`Way`) to its children."""
 _patch = internals.Holder()
 
 
@@ -76,7 +76,7 @@ def take_way(members: Members, seconds: float, *, uses_nccl: bool = False) -> li
         uses_nccl: whether direct connections must also work for NCCL.
 
     Raises:
-        UserError: the user has asked for the master port, but it cannot be used.
+        UserError: ARIGNOTE_CONNECT requests the relay, but the relay cannot be used.
         LostWorkerError: a worker or the relay has stopped answering.
     """
     os.environ.pop(_WAY_VARIABLE, None)  # A worker of another run may have started this one.
@@ -123,7 +123,8 @@ def direct_failures(members: Members, endpoints: Sequence[Endpoint]) -> list[str
     own = endpoints[members.rank]
 
     def dials(target: Endpoint) -> bool:
-        # gloo works behind a firewall or NAT that only blocks the other direction.
+        # Gloo only connects from the higher address to the lower one, so it still works if a
+        # firewall or NAT blocks the other direction.
         return ip_address(target.address).packed <= ip_address(own.address).packed
 
     return list(ports.unreachable([own], members.rank, members.gather, dials).values())

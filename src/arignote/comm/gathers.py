@@ -36,7 +36,7 @@ class Plan(NamedTuple):
 
 @dataclass(eq=False)
 class Arrival:
-    """Bounds on the arrival time of a worker's message: between `missing_at` and `complete_at`."""
+    """Records that a worker's message arrived between the times `missing_at` and `complete_at`."""
 
     receives: deque[Request]
     """The receives that are not yet known to be complete."""
@@ -51,7 +51,7 @@ class Gather:
     requests: deque[Request] = field(default_factory=deque)
     """The requests that are not yet known to be complete."""
     arrivals: list[Arrival] = field(default_factory=list)
-    """One for each other worker, if the all-gather is timed."""
+    """The arrival time of each other worker's message. Empty unless the all-gather is timed."""
 
 
 class Gathers:
@@ -76,7 +76,7 @@ class Gathers:
         self._expected: dict[int, deque[Arrival]] = {other: deque() for other in comm.others}
         """The timed messages of each worker that have not arrived, in the order of their sends."""
         self._open: deque[Gather] = deque()
-        # On one host there is no network, and a wait copies the messages at once.
+        # On one host there is no network, so no polling is needed: `wait` copies the messages.
         self._has_network = comm.host_count > 1
         self._lock = threading.RLock()
         """Only one thread may use the communicator at a time."""
@@ -163,7 +163,7 @@ class Gathers:
         """Wait until all sends and receives of an all-gather are complete.
 
         Raises:
-            LostWorkerError: a worker did not respond before the deadline.
+            LostWorkerError: a worker did not respond before the timeout.
         """
         with self._lock:
             try:
@@ -199,9 +199,9 @@ class Gathers:
                 arrivals.popleft().complete_at = self._clock()
 
     def seconds_between(self, first: Gather, second: Gather) -> float:
-        """Return the largest gap, over all senders, between the arrivals of two timed gathers.
+        """Return the longest delay between any one worker's messages in `first` and `second`.
 
-        Both gathers must be complete. Only observed times count, so a late or busy worker
+        Both gathers must be timed and complete. Only observed times count, so a late or busy worker
         underestimates the gap. The result is at least one polling interval, or 0 if nothing was
         timed.
         """
@@ -210,7 +210,7 @@ class Gathers:
         seen = 0.0
         for earlier, later in zip(first.arrivals, second.arrivals, strict=True):
             seen = max(seen, later.missing_at - earlier.complete_at)
-        # On average, the polls miss half a nap at each end.
+        # On average, the polls miss half a polling interval at each end.
         return seen + self._nap_seconds
 
     def abandon(self) -> None:

@@ -35,7 +35,7 @@ _GATHER, _VECTOR, _STATUS = 1 << 15, (1 << 15) + 1, (1 << 15) + 2
 _TAGS = (1 << 15) + 8
 _CALL_BYTES = 8
 _CONNECT_SECONDS = 60.0
-"""The deadline for connecting, once all workers are known to take part."""
+"""The timeout for connecting, once all workers have joined the rendezvous."""
 _LOOK_SECONDS = 0.1
 """How often a wait checks for its timeout, for status queries and for workers that have exited."""
 
@@ -44,9 +44,9 @@ def join_gloo(rendezvous: Rendezvous, timeout_seconds: float) -> GlooCommunicato
     """Rendezvous with the other workers, and return a Gloo communicator that connects them.
 
     Raises:
-        UserError: as `wait_for_workers`, or an interface or a variable is wrong, or this
-            torch is too new.
-        LostWorkerError: a worker did not come in time, or cannot be reached.
+        UserError: see `wait_for_workers`. Also raised if a network interface or an environment
+            variable is invalid, or if this torch version is not supported.
+        LostWorkerError: a worker did not join in time, or cannot be reached.
     """
     internals.require("its profiler", "training without MPI")
     members = wait_for_workers(rendezvous, timeout_seconds)
@@ -66,7 +66,7 @@ def connect(
     """Open the Gloo connections after the rendezvous. All ranks must call this.
 
     Args:
-        endpoints: None if the connections are forwarded.
+        endpoints: each worker's address, or None if traffic is relayed through the master port.
 
     Raises:
         LostWorkerError: a worker cannot be reached.
@@ -95,13 +95,16 @@ def connect(
         communicator.store = members.store
         communicator.is_forwarded = endpoints is None
         communicator.messages_of_script = of_script
-        # Worker 0 may run the store, and must not end while the others still read it.
+        # Worker 0 may host the store, and must not exit while the others are still reading it.
         communicator.synchronize("the start of gloo")
     return communicator
 
 
 def _open_group(members: Members | GlooCommunicator, name: str, seconds: float = 0.0) -> Any:
-    """Create a Gloo process group in a thread, since Gloo overruns timeouts on blocked ports."""
+    """Create a Gloo process group, and raise a RuntimeError if connecting takes too long.
+
+    The constructor runs in a thread, because Gloo exceeds its own timeout if a port is blocked.
+    """
     store = dist.PrefixStore(name, members.store)
     seconds = max(seconds, _CONNECT_SECONDS)
     timeout = timedelta(seconds=seconds)
@@ -115,7 +118,7 @@ def _open_group(members: Members | GlooCommunicator, name: str, seconds: float =
 
     thread = threading.Thread(target=construct, name="arignote-connect", daemon=True)
     thread.start()
-    # gloo connects to one peer after the other.
+    # Gloo connects to one peer at a time, so allow extra time for each peer.
     seconds += len(members.peers)
     thread.join(seconds)
     if not results:
@@ -287,7 +290,7 @@ class GlooCommunicator(Diagnosing):
         """Wait for the requests, and return the peer ranks of any requests that time out.
 
         Raises:
-            LostWorkerError: the peer of a request has ended.
+            LostWorkerError: the peer of a request has exited.
         """
         pending, changed, begun = list(requests), self._messages.changed, time.monotonic()
 
@@ -406,7 +409,7 @@ class _Queries(StatusQueries):
 
 
 class _Inboxes:
-    """The Gloo transport for small asynchronous messages (notes), which sends them unsplit."""
+    """Sends and receives the small asynchronous messages of `notes.py` over Gloo."""
 
     def __init__(self, comm: GlooCommunicator, tag: int) -> None:
         self._comm = comm

@@ -1,4 +1,4 @@
-"""The communicator behind a torch.distributed process group that uses only the master port."""
+"""The Gloo communicator for process groups whose traffic is relayed through the master port."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ _HEAD_TAG = _MAILBOX_TAG - 2
 _REST_TAGS = range(1 << 14, _HEAD_TAG)
 """The message length selects a tag, because Gloo aborts if a message exceeds the receive buffer."""
 _HEAD_BYTES = 1 << 20
-"""The total size of the eagerly sent prefixes (heads) of the messages to all other hosts. At 300
-Mbit/s, this covers a latency of 28 ms."""
+"""The first bytes of a message (its head) can be sent without waiting for the receiver. This is the
+total size of the heads for all other hosts. At 300 Mbit/s, it covers a latency of 28 ms."""
 _OPEN_HEADS = 16
 """The number of receives posted in advance, which exceeds the usual number of gradient buckets."""
 _HEADER = struct.Struct("<i?")
-"""The script's tag, and whether this only announces a receive."""
+"""The header of a mailbox message: the script's tag, and whether it only announces a receive."""
 _LOOK_SECONDS = 0.02
 
 
@@ -76,8 +76,8 @@ class GlooGroup(GroupCommunicator, GlooCommunicator):
     def allgather_object(self, item: Any, what: str) -> list[Any]:
         """All-gather a JSON-serializable `item`, and return the items in rank order.
 
-        Objects use a separate tag, so this can diagnose a gather even after later gathers have
-        started.
+        Objects use a separate tag, so the workers can still call this to diagnose a failed gather
+        after later gathers have started.
         """
         receipts = self._begin_gather(-checksum(what), json.dumps(item).encode(), _OBJECT_TAG)
         return [json.loads(text) for text in self._finish_gather(receipts, what)]
@@ -99,7 +99,7 @@ class GlooGroup(GroupCommunicator, GlooCommunicator):
         """
         size = _HEAD_BYTES // max(self.host_count - 1, 1) if is_eager else 0
         requests, copies = [], []
-        # The receives come first, or their announcements would queue behind our own messages.
+        # Post the receives first, or Gloo would queue their notifications behind our sends.
         for source, tensor in receives.items():
             data = _memory(tensor)
             if is_eager:
@@ -123,9 +123,9 @@ class GlooGroup(GroupCommunicator, GlooCommunicator):
         return finish
 
     def _next_head(self, source: int, size: int) -> tuple[Request, Bytes]:
-        """Return the oldest pre-posted receive from `source` and its buffer, and post another.
+        """Return the oldest receive that was posted in advance for `source`, and its buffer.
 
-        Gloo accepts a message that is shorter than the buffer.
+        A new receive takes its place. Gloo accepts a message that is shorter than the buffer.
         """
         heads = self._heads[source]
         while len(heads) <= _OPEN_HEADS:
@@ -270,7 +270,7 @@ class _Mailbox:
             _memory(data)[:] = content
             arrived()
         except RuntimeError as error:
-            # The script may be waiting for another message now.
+            # Store the error, because the script may be waiting for a different message.
             message.error = error
         del self._receives[message]
 

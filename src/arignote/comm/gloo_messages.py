@@ -1,13 +1,13 @@
 """Add MPI-style completion tests, probing and eager sends to Gloo's point-to-point messages.
 
 Gloo sends only after the matching receive has begun. Its requests cannot be tested, and a wait that
-times out closes all connections. So threads do the waiting, without a deadline:
+times out closes all connections. So background threads wait for them, with no timeout:
 
 - For each other worker, a listener thread keeps receives posted for *short* messages, and stores
   arrivals in inboxes. It also detects when that worker has exited.
-- A *transfer* goes straight from one tensor to another, and a thread waits for it on request.
+- A large message (a *transfer*) goes directly between tensors, and is awaited on demand.
 
-A channel is a positive number; the messages of one channel between two workers keep their order.
+A *channel* is a positive integer tag. Messages between two workers on a channel arrive in order.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ CHECK_SECONDS = 1.0
 """How often a wait checks its connections."""
 _FOREVER = timedelta(days=3650)
 _SENT_AT_ONCE = 64
-"""A thread waits for this many envelopes together, only to free their memory."""
+"""Sent envelopes are awaited in batches of this size, only so that their memory is freed."""
 _GRACE_SECONDS = 2.0
-"""A thread may need this long to learn that a transfer was complete before its peer ended."""
+"""A thread may need this long to learn that a transfer was complete before its peer exited."""
 
 
 @dataclass
@@ -93,7 +93,7 @@ class Messages:
 
     Attributes:
         changed: notified when a short message has arrived, or watched transfers are complete.
-        gone: when each worker ended or lost its connection, in the order in which we noticed.
+        gone: maps each worker that has exited or disconnected to the time when we noticed.
         numbers: generates a unique ID for each communicator of this process.
     """
 
@@ -107,13 +107,13 @@ class Messages:
         self._sending = threading.RLock()
         self._sent: list[Any] = []
         self._dismissed: set[int] = set()
-        """The workers to which this one has said goodbye."""
+        """The ranks to which this worker has sent its final (goodbye) message."""
         self._checked_at: dict[int, float] = defaultdict(float)
         self._closed_since: dict[int, float] = {}
         self._open: set[Transfer] = set()
         """Keeps pending transfers alive, because Gloo drops a message whose request is freed."""
         self._newest: dict[tuple[bool, int, int], Transfer] = {}
-        """The last transfer, by whether it is a send, the other worker, and the channel."""
+        """The most recent transfer for each (is_send, peer rank, channel)."""
         self._receives = {other: deque[tuple[Any, Bytes]]() for other in self._others}
         # Start these now: some Python versions cannot start threads in an exit handler.
         self._waiters = [JobThread("gloo") for _ in range(3)]
@@ -173,8 +173,8 @@ class Messages:
     def test(self, transfer: Transfer) -> bool:
         """Return whether a transfer is complete, and make sure that a thread is waiting for it.
 
-        That thread goes on to the later transfers of the channel. Otherwise a caller that tests
-        the pieces of a message in their order would find only one more in each poll.
+        That thread then waits for the channel's later transfers. Otherwise, a caller that tests the
+        chunks of a message in order would see only one more chunk complete per poll.
         """
         if transfer.is_watched:
             return transfer.is_done
@@ -278,7 +278,7 @@ class Messages:
     def _open_receive(self, source: int) -> None:
         # Gloo accepts a message that is shorter than the tensor.
         envelope = np.empty(_HEADER.size + SHORT_BYTES, np.uint8)
-        # If the connection is closed, what has arrived before must still be read.
+        # If the connection is closed, the messages that arrived earlier must still be read.
         with suppress(RuntimeError):
             work = _begin(self._group.recv, envelope, source, _ENVELOPES)
             self._receives[source].append((work, envelope))
@@ -303,10 +303,11 @@ class Messages:
         """Close all connections and threads, and return the ranks that did not reply in time.
 
         The other workers' threads answer a goodbye at once, which shows that they have received
-        everything before it. So this does not wait for the end of their scripts.
+        everything before it. So this method does not wait for their scripts to finish.
 
-        If two goodbyes cross, neither worker needs anything more. The first to get one may close
-        while its own is still queued, so a closed connection counts as an answer too.
+        If two workers say goodbye at the same time, the first to receive a goodbye may close the
+        connection while its own goodbye is still queued. A closed connection therefore also counts
+        as a reply.
         """
         for other in self._others:
             self._say_goodbye(other)
@@ -317,8 +318,8 @@ class Messages:
                 if listener.is_alive():
                     self.check_connection(other)
         silent = [other for other in self._others if other not in self.gone]
-        # A thread that returned from gloo while Python shuts down would abort the process. The
-        # only way to wake them all now is a wait that times out.
+        # A thread that returns from Gloo during interpreter shutdown would abort the process. The
+        # only way to wake all threads now is a wait that times out, which closes the connections.
         for other in self._others:
             with suppress(RuntimeError):
                 work = _begin(self._group.recv, np.empty(1, np.uint8), other, _ENVELOPES)

@@ -40,7 +40,7 @@ class Mailbox(Protocol):
     def receive(
         self, data: torch.Tensor, source: int | None, tag: int, arrived: Callable[[], object]
     ) -> Message:
-        """Start receiving from `source` (any rank if None); call `arrived` once `data` is full."""
+        """Start receiving from `source` (any rank if None), and call `arrived` on completion."""
 
 
 class GroupCommunicator(Diagnosing):
@@ -94,8 +94,8 @@ class GroupCommunicator(Diagnosing):
         """Wait until a point-to-point send or receive is complete.
 
         Raises:
-            LostWorkerError: it took longer than `seconds`. It may still be waited for again.
-            UserError: it does not have the size of its tensor.
+            LostWorkerError: the wait took longer than `seconds`. The caller can wait again.
+            UserError: the message and the receiving tensor differ in size.
         """
         peers = [] if message.peer is None else [message.peer]
         message.awaited = True

@@ -30,13 +30,13 @@ class Endpoint:
     host: str
     interface: str
     address: str
-    """It is empty if the host has no such interface."""
+    """The IP address, or an empty string if the host has no such interface."""
     routed: str
     """The interface that leads to the other hosts; empty if none is known."""
     is_chosen: bool = False
-    """Whether we have chosen the interface in place of loopback."""
+    """Whether Arignote chose this interface because Gloo's default was loopback."""
     variable: str = INTERFACE_VARIABLE
-    """The variable that chooses the interface."""
+    """The environment variable that selects the interface."""
 
     def __str__(self) -> str:
         return f"{self.host} at {self.address} ({self.interface})"
@@ -59,7 +59,8 @@ class Endpoint:
 def choose_interfaces(members: Members) -> list[Endpoint]:
     """Choose Gloo's interface, and return all workers' endpoints. All ranks must call this.
 
-    If Gloo would default to loopback despite remote peers, use the interface that routes to them.
+    If Gloo would default to loopback although some peers are remote, this selects the interface
+    that routes to those peers.
     """
     host = members.peers[members.rank].host
     routed = ""

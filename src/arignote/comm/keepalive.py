@@ -27,7 +27,7 @@ _TCP_INFO = struct.Struct("=2xBB52xI")
 _PROBES_IN_A_TIMEOUT = 8
 _MOST_PROBES = 127
 _LONGEST_PAUSE_SECONDS = 32767
-"""These are Linux's limits. With fewer probes, the kernel might give up before we do."""
+"""Linux's maximum values. With fewer probes, the kernel might drop the connection too early."""
 
 
 def seconds_of_silence(timeout_seconds: float) -> float:
@@ -99,6 +99,6 @@ def _tcp_connections() -> Iterator[tuple[str, socket.socket]]:
 
 
 def _view(descriptor: int) -> socket.socket:
-    # With this flag, Python leaves the blocking mode alone even if the script has set a default
+    # With SOCK_NONBLOCK, Python leaves the blocking mode alone even if the script has set a default
     # timeout. The mode is shared with the descriptor's owner.
     return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=descriptor)

@@ -24,7 +24,7 @@ from arignote.comm.base import Communicator, LinkRate
 from arignote.comm.links import measure_rate
 
 LINK_VARIABLE = "ARIGNOTE_LINK_MBIT"
-"""Carries `launch.link_mbit` to the workers of a script."""
+"""The environment variable that passes `launch.link_mbit` to the workers of a script."""
 _SLOWEST = 10
 _FASTEST = 100_000
 _LEAST_BYTES = 1 << 17
@@ -50,10 +50,10 @@ def find_link_rate(comm: Communicator, *, may_measure: bool = True) -> LinkRate:
     """Return the configured or measured bandwidth between hosts. All ranks must call this.
 
     Args:
-        may_measure: if False, a rate that is neither set nor known yet stays 0.
+        may_measure: if False, return a bandwidth of 0 unless one is set or already measured.
 
     Raises:
-        UserError: the environment variable that sets it is not a number.
+        UserError: ARIGNOTE_LINK_MBIT is not a number.
     """
     if comm.host_count == 1:
         return LinkRate()

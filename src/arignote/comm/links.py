@@ -1,8 +1,8 @@
 """Measure bandwidth, latency and clock offsets between ranks, without importing torch.
 
 `arignote doctor` must run without torch. All bandwidth measurements use `measure_rate`, and differ
-only in what they time: `doctor` a pair of ranks, a run a ring of its hosts, and `trickle` its
-all-gathers.
+only in what they time: `doctor` times a pair of ranks, a training run times a ring of its hosts,
+and `trickle` times its all-gathers.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ def measure_rate(
         seconds_for: times a message of the given size. It must return the same value on all
             participating ranks, so that they stop together.
         least_bytes: the size of the first message.
-        most_bytes: a message of more than half of this size is the last one.
-        enough_seconds: a message that takes this long is also the last one.
-        confirms: time the last message twice, in case another process has held it up.
-        skips_sizes: quadruple a message that was far too short, which saves round trips.
+        most_bytes: stop once the next doubling would exceed this size.
+        enough_seconds: stop once a message takes this long.
+        confirms: time the last message twice, in case another process has delayed it.
+        skips_sizes: quadruple the size after a very fast transfer, which saves round trips.
     """
     size = least_bytes
     while True:
@@ -62,7 +62,7 @@ def measure_links(comm: Any, seconds: float) -> list[dict[str, float]]:
     """Measure latency and bandwidth for each pair of ranks. All ranks must call this.
 
     Args:
-        comm: a communicator of mpi4py.
+        comm: an mpi4py communicator.
         seconds: the time after which no more pairs are started. Adjacent ranks go first.
     """
     links = []
@@ -76,7 +76,7 @@ def measure_links(comm: Any, seconds: float) -> list[dict[str, float]]:
             link["latency_us"] = latency * 1e6
             link["there_mbit"] = _rate(comm, first, second)
             link["back_mbit"] = _rate(comm, second, first)
-        # The others sleep: a blocking call would take a core from a pair on the same machine.
+        # Idle ranks sleep, because a blocking barrier would take CPU time from the measured pair.
         barrier = comm.Ibarrier()
         while not barrier.Test():
             time.sleep(_NAP_SECONDS)

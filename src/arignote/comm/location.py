@@ -1,6 +1,6 @@
 """Assign a device to each worker, and set its CPU affinity.
 
-The MPI launcher binds workers that compute on CPUs. Since it ignores GPUs, workers on GPUs bind
+The MPI launcher sets the affinity of CPU workers, but it is unaware of GPUs. So GPU workers bind
 themselves, and the loader processes they have started, to the CPUs that NVIDIA's driver reports as
 close to their GPU.
 """
@@ -38,13 +38,13 @@ class Location:
     rank: int
     host: str
     device: str
-    """The name of its torch device, such as `cuda:0`."""
+    """The name of the worker's torch device, such as `cuda:0`."""
     name: str
     """The GPU's model; empty for the CPU."""
     identity: str
     """The GPU's UUID, the same in all processes of a host; empty for the CPU."""
     cpus: str
-    """The CPUs that it may use, such as `0-3,8`."""
+    """The CPUs that the worker may use, such as `0-3,8`."""
     threads: int
     """Threads that torch uses on the CPU."""
     processor: str
@@ -56,7 +56,7 @@ def pick_device(devices: Sequence[str], comm: Communicator) -> torch.device:
     """Select this worker's device from `devices`, and make it current if it is a GPU.
 
     Raises:
-        UserError: this host does not have it.
+        UserError: this host does not have the requested device.
     """
     wanted, rank = device_of(devices, comm.rank), comm.rank
     if not any_accelerator([wanted]):
@@ -90,7 +90,7 @@ def locate(comm: Communicator, launch: Launch, *, children: Sequence[int] = ()) 
         children: processes started by this worker, to bind as well.
 
     Raises:
-        UserError: as `pick_device`.
+        UserError: see `pick_device`.
     """
     device = _agreed_device(launch.devices or found_devices(comm), comm)
     gpu = accelerator.is_gpu(device)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     import torch
 
 _LARGEST_MESSAGE = 1 << 30
-"""Bytes in one MPI message; MPI counts with 32 bits."""
+"""The maximum number of bytes in one MPI message, since MPI counts are 32-bit integers."""
 _BUSY_SECONDS, _IDLE_SECONDS = 0.001, 0.05
 """How often the thread of a `Mailbox` polls, with and without pending messages."""
 
@@ -40,8 +40,8 @@ class Mailbox:
     until its sender waits for it.
 
     Args:
-        comm: a communicator of mpi4py that carries nothing else.
-        peers: its members.
+        comm: an mpi4py communicator that is not used for other point-to-point messages.
+        peers: the members of `comm`.
 
     Attributes:
         pending: the messages that are not complete; they keep their tensors alive.
@@ -56,7 +56,7 @@ class Mailbox:
         self.balance = 0
         self.largest_tag: int = MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767
         self.lock = threading.Lock()
-        """MPI forbids two threads to test the same request."""
+        """MPI does not allow two threads to test the same request concurrently."""
         self._thread: threading.Thread | None = None
         self._stopped = threading.Event()
         self._may_poll = MPI.Query_thread() == MPI.THREAD_MULTIPLE
@@ -75,10 +75,11 @@ class Mailbox:
 
         Args:
             source: the sender; None means any member.
-            arrived: is called once the message is in `data`.
+            arrived: called once the message is in `data`.
 
         Raises:
-            UserError: the message needs several pieces, which could come from different senders.
+            UserError: `source` is None, but the message is so large that it is sent in chunks,
+                which could come from different senders.
         """
         parts = buffers(self.mpi, data)
         if source is None and len(parts) > 1:
@@ -119,7 +120,7 @@ class Message:
 
     Attributes:
         peer: the other member's rank; None until it is known.
-        arrived: is called when a received message is complete; None if this worker sends it.
+        arrived: called when a receive completes. None for a send.
         awaited: whether a thread of the script is polling it.
         error: the error with which the message failed, if any.
     """
@@ -155,7 +156,7 @@ class Message:
             except mpi.Exception as error:
                 too_long = error.Get_error_class() == mpi.ERR_TRUNCATE
                 self.error = self._wrong_size("more") if too_long else error
-                # It stays in `pending`, since MPI may still use the memory of its other pieces.
+                # The message stays in `pending`, since MPI may still use its other chunks.
                 self._requests = []
             else:
                 mailbox.pending.discard(self)

@@ -41,7 +41,7 @@ _RELAY_KEY = "arignote/relay"
 _ON_ALL_ADDRESSES = 1
 _ON_LOOPBACK = 2
 _STORE_VARIABLE = "ARIGNOTE_STORE"
-"""torchrun tells its workers in this variable where the store behind the relay is."""
+"""The environment variable in which torchrun passes the store's address to its workers."""
 _STORE_TIMEOUT = timedelta(minutes=5)
 """This is torch's default."""
 _STATIC_RENDEZVOUS = "torch.distributed.elastic.rendezvous.static_tcp_rendezvous"
@@ -57,12 +57,12 @@ class RelayAddress:
     host: str
     port: int
     is_on_loopback: bool
-    """Whether the relay listens only there."""
+    """Whether the relay listens only on the loopback interface."""
 
 
 @dataclass(frozen=True)
 class _OwnRelay:
-    """The ports of a relay started by this process, which exits when its last store is freed."""
+    """The ports of a relay that this process started. The relay exits once its stores are freed."""
 
     port: int
     store_port: int
@@ -73,7 +73,7 @@ _own_relays: weakref.WeakKeyDictionary[Any, _OwnRelay] = weakref.WeakKeyDictiona
 _stores_of_run: list[Any] = []
 """Keeps the Python store objects alive, since process groups reference only the C++ objects."""
 _used_ports: set[int] = set()
-"""Ports that were already in use. Elastic torchrun then connects to them, whoever owns them."""
+"""Ports that were already in use. Elastic torchrun then connects to whatever owns the port."""
 _may_span_hosts: ContextVar[bool | None] = ContextVar("may_span_hosts", default=None)
 _elastic_store: weakref.ref[Any] | None = None
 
@@ -99,7 +99,7 @@ def store_of_launcher(rank: int, asked_port: str, timeout: timedelta) -> Any:
         # Only the first host gets this address. The other hosts use the address from the script.
         return dist.TCPStore(host, port, timeout=timeout) if asked_port == str(port) else None
     if rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
-        # The script may count on the server that `init_process_group` would have opened.
+        # The script may rely on the server that `init_process_group` would have opened.
         with suppress(RuntimeError, ValueError), for_run(may_span_hosts=False):
             own = dist.TCPStore(_LOOPBACK, int(asked_port), is_master=True, multi_tenant=True)
             _stores_of_run.append(own)
@@ -341,7 +341,8 @@ def _next_round(original: Callable[..., Any], *arguments: Any, **options: Any) -
     with waiting.notice(waiting.WAITING_FOR_ROUND):
         this_round = original(*arguments, **options)
     store = _elastic_store and _elastic_store()
-    # On a single host, `tunnel` has no relay, but the host name would not resolve to loopback.
+    # On a single host, `tunnel` mode has no relay. The workers still need the store's address,
+    # because the host name would not resolve to loopback.
     if place := find_relay(store) or (mode() == TUNNEL and store):
         # Other rounds and other jobs may use the same store.
         prefix = this_round.store.compare_set("arignote/round", "", uuid.uuid4().hex).decode()

@@ -1,15 +1,15 @@
 """Point-to-point messaging and a request-reply server, used by the asynchronous training rules.
 
 A message consists of a few numbers and optionally a payload of bytes, which is sent and received in
-place, without copies. Messages between two ranks arrive in the order they were sent; the last one
-is a goodbye message.
+place, without copies. Messages between two ranks arrive in the order they were sent; a *goodbye*
+message marks the end.
 
     box.send(to, [1.0, 2.0], payload)
     box.next()                                           a message that has arrived, or None
     box.wait(box.expect(source, buffer), "step 17")      the next message from `source`
 
-Parameter servers, and the batch counter across hosts, use a `RequestServer` and `Client`s. Workers
-of rules without a server send messages to each other directly.
+Parameter servers, and the batch counter across hosts, use a `RequestServer` and `Client`s. If a
+rule has no server, its workers send messages to each other directly.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ class PeerMessage:
 
     source: int
     header: torch.Tensor
-    """The kind of message, followed by its numbers."""
+    """The message type (regular or goodbye), followed by the message's numbers."""
     payload: torch.Tensor | None
-    """uint8; pass it to `Mailbox.recycle` when you no longer need it."""
+    """A uint8 tensor. Pass it to `Mailbox.recycle` when you no longer need it."""
     requests: list[Request]
 
     def done(self) -> bool:
@@ -66,7 +66,7 @@ class Mailbox:
     """Sends and receives point-to-point messages over a dedicated communicator.
 
     Args:
-        payload_bytes: (source, numbers) -> size of the payload of a message; used by `next`.
+        payload_bytes: tells `next` the size of a payload, given its source and header numbers.
         most_arriving: maximum number of payloads that `next` receives at a time.
         background: call MPI from a thread while messages are pending; over TCP they would
             otherwise make no progress.
@@ -137,7 +137,7 @@ class Mailbox:
         self._send(to, _header([_MESSAGE, *numbers]), payload, recycle=recycle)
 
     def say_goodbye(self, ranks: Sequence[int] | None = None) -> None:
-        """Send a goodbye message to `ranks` (default: all other ranks) to end the conversation."""
+        """Tell `ranks` (by default, all other ranks) that this rank will send no more messages."""
         others = [rank for rank in range(self.comm.size) if rank != self.comm.rank]
         for rank in others if ranks is None else ranks:
             self._send(rank, _header([_GOODBYE]), None, recycle=False)
@@ -203,11 +203,11 @@ class Mailbox:
         return message
 
     def wait(self, message: PeerMessage, what: str) -> PeerMessage:
-        """Wait for a message that was returned by `expect` to arrive.
+        """Block until `message`, a handle returned by `expect`, has arrived.
 
         Raises:
-            LostWorkerError: it did not arrive within the communicator's deadline.
-            UserError: the sender has finished its loop instead.
+            LostWorkerError: the message did not arrive before the timeout.
+            UserError: the sender has already finished its training loop.
         """
         self.comm.wait(message.requests[:1], what)
         if message.header[0] == _GOODBYE:
@@ -222,7 +222,7 @@ class Mailbox:
         """Wait until all messages are sent, except the last `except_last`.
 
         Raises:
-            LostWorkerError: a message was not sent within the communicator's deadline.
+            LostWorkerError: a message was not sent before the timeout.
         """
         oldest = self._sending[: max(0, len(self._sending) - except_last)]
         self.comm.wait([request for requests, *_ in oldest for request in requests], what)
@@ -231,15 +231,15 @@ class Mailbox:
     def drain(self, handle: Callable[[PeerMessage], None], what: str, rounds: int = 1) -> None:
         """Receive and handle all outstanding messages to this rank. All ranks must call this.
 
-        It waits for this rank's own messages only at the end, because their receivers may not
-        receive them before the next round.
+        This method waits for its outgoing messages only at the end, because the other ranks may not
+        receive them until the next round.
 
         Args:
             handle: called with each message; may send replies.
             rounds: 1, or 2 if messages get replies.
 
         Raises:
-            LostWorkerError: a message did not arrive within the communicator's deadline.
+            LostWorkerError: a message did not arrive before the timeout.
         """
         for _ in range(rounds):
             sent = [
@@ -301,8 +301,8 @@ class _Progress:
 
 Reply: TypeAlias = tuple[Sequence[float], torch.Tensor | None]
 Handler: TypeAlias = Callable[[int, Sequence[float], torch.Tensor | None], Reply]
-"""(source, numbers, payload) -> numbers (at most NUMBERS - 1) and payload of the reply. The handler
-may modify the payload and return it."""
+"""Takes a request's source, numbers and payload, and returns the reply's numbers (at most NUMBERS -
+1) and payload. The handler may modify the payload and return it."""
 
 
 class RequestServer:
@@ -360,10 +360,10 @@ class RequestServer:
         return [self._busy_seconds / (time.perf_counter() - self._begun), *reply], payload
 
     def join(self) -> None:
-        """Wait until the thread has served all clients; raise its exception, if any.
+        """Wait for the server thread to finish, and re-raise any exception that it raised.
 
         Raises:
-            LostWorkerError: a client did not say goodbye within the communicator's deadline.
+            LostWorkerError: a client did not disconnect before the timeout.
         """
         assert self._thread is not None
         comm = self._box.comm
@@ -381,9 +381,9 @@ class RequestServer:
     def _nap_seconds(self) -> float:
         """Return how long the server should sleep when no request is pending.
 
-        A dedicated server that was just active expects the next chunk immediately. A thread takes
-        the GIL and a core from training, so the longer it has been idle, the longer it sleeps.
-        Over TCP, messages only make progress while MPI is called.
+        A dedicated server that was just active expects the next chunk immediately. A server thread
+        competes with training for the GIL and the CPU, so the longer it has been idle, the longer
+        it sleeps. Over TCP, messages only make progress while MPI is called.
         """
         silent = time.perf_counter() - self._last_active
         if self._thread is None and silent < _YIELD_SECONDS:
@@ -398,7 +398,7 @@ class Client:
 
     Args:
         servers: the servers' ranks.
-        local: the only server, if it runs in this process; it is called without messages.
+        local: the server, if there is only one and it runs in this process. It is called directly.
     """
 
     def __init__(
@@ -417,7 +417,7 @@ class Client:
 
         Args:
             payload: must not change until the reply has arrived.
-            reply: memory for the payload of the reply; None if it has none.
+            reply: the buffer for the reply's payload, or None if the reply has no payload.
         """
         rank = self._servers[server]
         if self._local is None:
@@ -436,7 +436,7 @@ class Client:
         """Wait for the server's reply to a request, and return the scalars in its header.
 
         Raises:
-            LostWorkerError: it did not arrive within the communicator's deadline.
+            LostWorkerError: the message did not arrive before the timeout.
         """
         if self._local is not None:
             return message.numbers

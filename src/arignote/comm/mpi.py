@@ -1,8 +1,8 @@
 """The MPI communicator, built on mpi4py, which loads the system's MPI library at run time.
 
 Every collective starts with a small nonblocking all-reduce that we poll. So it can time out, and
-the waiting workers can find out which ones are missing (`comm.watchdog`). Then follows MPI's
-blocking call, which is the fastest, guarded by a watchdog.
+the waiting workers can find out which ones are missing (`comm.watchdog`). The data is then sent
+with MPI's faster blocking call, which a watchdog guards.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ _NAP_SECONDS = 0.0002
 LARGEST_COUNT = 2**31 - 1
 """MPI counts are 32-bit integers, so larger buffers are sent in chunks."""
 _PADDING = (0.0,) * 24
-"""Pads small all-reduces to the same length. If workers call different collectives, the first
-number reveals it; with different lengths, MPI would raise an error that does not help a user."""
+"""Pads small all-reduces to the same length, so that their first number can reveal workers that
+call different collectives. With different lengths, MPI would raise an unhelpful error instead."""
 
 
 def join_mpi(
@@ -106,7 +106,7 @@ class MPICommunicator(Diagnosing):
         self.rank = comm.Get_rank()
         self._open: set[_Scalars] = set()
         self._watchdog = Watchdog(self._on_expiry, on_wait=self._inside)
-        # Duplicates, so that our messages never match those of the user.
+        # Use duplicate communicators, so that our messages never match the user's receives.
         with self._watchdog.guard("the start of MPI", timeout_seconds):
             self._comm = comm.Dup()
             self._status = _MPIQueries(comm.Dup())
@@ -222,7 +222,7 @@ class MPICommunicator(Diagnosing):
         with self._watchdog.guard("the split of a communicator", self.timeout_seconds):
             comm = self._comm.Split(color, self.rank)
             communicator = MPICommunicator(comm, self.timeout_seconds)
-            # Errors name workers by their ranks in the run.
+            # Keep the global ranks, so that error messages identify workers consistently.
             communicator.peers = tuple(self.peers[rank] for rank in comm.allgather(self.rank))
             communicator.step_seconds = self.step_seconds
             communicator.timeout_name = self.timeout_name
@@ -313,7 +313,7 @@ class _Scalars:
     mine: array[float]
     total: array[float]
     count: int
-    """Number of the caller's values, which follow the number that identifies the call."""
+    """The number of values that the caller passed. They follow the call ID in the buffers."""
     done: Callable[[], bool]
     finish: Callable[[_Scalars, str], npt.NDArray[np.float64]]
 
@@ -351,7 +351,7 @@ def _pieces(vector: Any) -> Sequence[Any]:
 class RawMean:
     """Averages `vector` (1-D, contiguous, CPU, float32) over all workers, in place.
 
-    Only for measurements: a single prepared MPI call without a deadline.
+    This is meant only for benchmarks: it makes a single MPI call and has no timeout.
     """
 
     def __init__(self, vector: torch.Tensor) -> None:

@@ -29,7 +29,7 @@ _numbers = itertools.count()
 _closed: list[MPIGroup] = []
 """Communicators that this worker no longer uses, but whose MPI communicators still exist."""
 _abandoned: list[object] = []
-"""Operations that did not finish. MPI may use their memory until it is finalized."""
+"""Unfinished operations, kept alive because MPI may use their buffers until it is finalized."""
 # MPI is finalized after Python has cleared its modules, so this list must outlive them.
 ctypes.pythonapi.Py_IncRef(ctypes.py_object(_abandoned))
 
@@ -38,7 +38,7 @@ class MPIGroup(GroupCommunicator, MPICommunicator):
     """An MPI communicator for a subset of the workers. Only its members need to construct it.
 
     Args:
-        ranks: the members, by their rank in the run.
+        ranks: the global ranks of the members.
         tag: must match on all members, and differ between groups that are created concurrently.
     """
 
@@ -67,11 +67,12 @@ class MPIGroup(GroupCommunicator, MPICommunicator):
         """Free the communicators that all members have closed and that have no messages in flight.
 
         MPI reuses the ID of a freed communicator, so a later communicator could receive the
-        leftovers of an operation that timed out. Only the sender knows about those, and `close`
-        must not block. So the members compare their message counts when they create the next group.
+        leftover messages of an operation that timed out. Only the sender knows about them, and
+        `close` must not block. So the members compare their message counts when they create the
+        next group.
 
         Returns:
-            A name of this communicator, the same on all members.
+            A name for this communicator that is the same on all members.
         """
         mine = {one._name: one for one in _closed if not one._disturbed and not one.mailbox.pending}
         note = [next(_numbers), {name: one.mailbox.balance for name, one in mine.items()}]
@@ -109,7 +110,7 @@ class MPIGroup(GroupCommunicator, MPICommunicator):
             for _ in range(yields):
                 if request.Test():
                     return
-                # The worker that is missing may need this core.
+                # The worker that we are waiting for may need this CPU core.
                 os.sched_yield()
             if not self._poll(request.Test, what):
                 self._name_missing(what)
@@ -136,7 +137,7 @@ class MPIGroup(GroupCommunicator, MPICommunicator):
         return done()
 
     def _here(self, what: str) -> dict[int, str]:
-        # A worker that is not waiting does not receive the query.
+        # A worker that is not waiting never receives the status query, so it stays in flight.
         self._disturbed = True
         return super()._here(what)
 
@@ -145,7 +146,7 @@ class MPIGroup(GroupCommunicator, MPICommunicator):
         _abandoned.append(operations)
 
     def stop_threads(self) -> None:
-        # The garbage collector may call this in one of them, which cannot join itself.
+        # The garbage collector may call this from one of these threads, which cannot join itself.
         for stop in (self.mailbox.stop, self._watchdog.close):
             with suppress(RuntimeError):
                 stop()

@@ -1,7 +1,7 @@
 """Detect network problems that would prevent NCCL from connecting, without initializing NCCL.
 
-NCCL chooses its interfaces by their names, whatever the routes are. We follow `ncclFindInterfaces`
-in its src/misc/socket.cc, except for the hint that it takes from NCCL_COMM_ID.
+NCCL chooses network interfaces by name and ignores the routing table. We follow
+`ncclFindInterfaces` in its src/misc/socket.cc, except for the hint that it takes from NCCL_COMM_ID.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _DEFAULT_PATTERNS = ("ib", "^docker,lo,virbr", "docker", "lo", "virbr")
 _MOST_INTERFACES = 16
 """NCCL's MAX_IFS."""
 _SKIPS_IDLE_SINCE = (2, 28)
-"""Older versions also take interfaces that are not running (NVIDIA/nccl#1798)."""
+"""Older NCCL versions also select interfaces that are not running (NVIDIA/nccl#1798)."""
 _INFINIBAND = Path("/dev/infiniband")
 _CARDS = Path("/sys/class/infiniband")
 _VERBS = "libibverbs.so.1"
@@ -42,7 +42,7 @@ class Setup:
 
     versions: list[str] = field(default_factory=list)
     endpoints: list[Endpoint] = field(default_factory=list)
-    """Where each worker's NCCL listens first."""
+    """Each worker's first endpoint, which NCCL uses to bootstrap."""
     certain: list[str] = field(default_factory=list)
     """Problems that will prevent NCCL from starting."""
     likely: list[str] = field(default_factory=list)
@@ -67,7 +67,7 @@ class _InterfaceChoice(NamedTuple):
 
 
 class _Workers(NamedTuple):
-    """The workers that take part in the NCCL checks, with an all-gather function to reach them."""
+    """The workers that take part in the NCCL checks, and a function to all-gather among them."""
 
     rank: int
     peers: Sequence[Peer]
@@ -99,7 +99,7 @@ def failures_between_hosts(members: Members, *, uses_nccl: bool) -> list[str]:
     # A missing interface may be the user's VPN, and NCCL also needs it within a host.
     if not all(one.address for one in setup.endpoints):
         return []
-    # Our heuristics cover only NCCL's built-in networks, and the relay is far slower than a plugin.
+    # These checks cover only NCCL's built-in networks, and the relay is far slower than a plugin.
     return setup.certain if setup.has_plugin else setup.problems
 
 
@@ -167,8 +167,9 @@ def _best_choice(workers: _Workers, uses_nccl: bool) -> tuple[_InterfaceChoice, 
 def _without_unknown_speeds(workers: _Workers) -> _InterfaceChoice:
     """Exclude interfaces of unknown speed (Wi-Fi, VPNs) if a wired link reaches the other hosts.
 
-    NCCL takes the fastest interface, and counts an unknown speed as 10 Gbit/s
-    (`ncclNetSocketGetSpeed`). So it would prefer them to a cable of 1 or 2.5 Gbit/s.
+    NCCL selects the fastest interface, and treats an unknown speed as 10 Gbit/s
+    (`ncclNetSocketGetSpeed`). It would therefore prefer such an interface to 1 or 2.5 Gbit/s
+    Ethernet.
     """
     if _setting(INTERFACE_VARIABLE) or _names_plugin():
         return _InterfaceChoice()
@@ -246,7 +247,7 @@ def _takes_card() -> bool:
     if _setting("NCCL_IB_DISABLE") == "1" or _setting("NCCL_NET").lower() == "socket":
         return False
     with suppress(OSError):
-        # A container sees its machine's cards in /sys even if it may not use them.
+        # A container sees the host's adapters in /sys even if it cannot use them.
         states = _CARDS.glob("*/ports/*/state") if _INFINIBAND.exists() else ()
         if any("ACTIVE" in one.read_text().split() for one in states):
             ctypes.CDLL(_VERBS)
@@ -255,7 +256,7 @@ def _takes_card() -> bool:
 
 
 def own_endpoints(host: str, routed: str, named: str = "") -> list[Endpoint]:
-    """Return the endpoints on which NCCL may listen on this host.
+    """Return the network interfaces and addresses on which NCCL may listen on this host.
 
     If no interface matches, the result is a single endpoint with an empty address.
 

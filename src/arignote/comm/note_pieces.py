@@ -1,7 +1,7 @@
-"""Send the variable-length messages of `notes.py` over MPI, where receives need a known size.
+"""Send variable-length messages over MPI, whose receives need to know the size in advance.
 
-Each message (note) is sent as a fixed-size head that contains its length, followed by the remaining
-bytes if it does not fit in the head.
+This is the MPI transport of `notes.py`. Each message (note) is sent as a fixed-size head that
+contains its length, followed by the remaining bytes if it does not fit in the head.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class _Incoming:
 
 
 class InPieces:
-    """A message transport that sends a fixed-size head with `tag` and the rest with `tag + 1`."""
+    """Sends each message as a fixed-size prefix (on `tag`) and a remainder (on `tag + 1`)."""
 
     def __init__(self, comm: Communicator, tag: int) -> None:
         self._comm = comm
@@ -60,7 +60,7 @@ class InPieces:
                 for piece in rest:
                     self._sends.append(comm.send(piece, rank, self._tag + 1))
             needs_thread = self._is_sending() and not self._is_polling and comm.thread_multiple
-            # Some versions of Python start no thread in an exit handler.
+            # Some Python versions cannot start threads in an exit handler.
             if needs_thread and threading.main_thread().is_alive():
                 self._is_polling = True
                 threading.Thread(target=self._keep_sending, name="notes", daemon=True).start()

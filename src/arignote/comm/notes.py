@@ -16,7 +16,7 @@ from arignote.comm.base import Communicator
 from arignote.comm.note_pieces import InPieces
 
 _LENGTH = struct.Struct("<I")
-"""A note begins with the length of its value."""
+"""The prefix of a note, which holds the length of its JSON value."""
 _encode = json.JSONEncoder(separators=(",", ":")).encode
 _decode = json.JSONDecoder().raw_decode
 
@@ -52,8 +52,8 @@ class Notes:
     """Sends and receives small asynchronous messages (notes) on one topic.
 
     Attributes:
-        poll: begins to receive the notes that are arriving, and lets MPI move their data.
-        wait: waits until the next note of a worker is there, or raises LostWorkerError.
+        poll: starts receiving any incoming notes, and lets MPI make progress.
+        wait: blocks until the next note from a worker arrives, or raises LostWorkerError.
     """
 
     def __init__(self, comm: Communicator, topic: Topic) -> None:

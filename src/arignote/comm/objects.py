@@ -36,5 +36,6 @@ def _allgather_bytes(comm: Communicator, mine: bytes, what: str, call: str = "")
     everything = np.zeros(ends[-1], dtype=np.uint8)
     start = ends[comm.rank] - len(mine)
     everything[start : start + len(mine)] = np.frombuffer(mine, dtype=np.uint8)
+    # Each byte is nonzero on at most one worker, so summing the buffers concatenates the parts.
     comm.allreduce_(torch.from_numpy(everything), what)
     return [part.tobytes() for part in np.split(everything, ends[:-1])]

@@ -37,8 +37,8 @@ def unreachable(
     endpoints, only the first runs the test, so a single-host run opens no ports.
 
     Args:
-        own: the endpoints of this worker; at least one.
-        dials: tells whether this worker must reach an endpoint.
+        own: this worker's endpoints. There must be at least one.
+        dials: returns whether this worker needs to connect to a given endpoint.
     """
     told = gather("trial/endpoints", [asdict(one) for one in own])
     acting = [worker for worker, its in enumerate(told) if told.index(its) == worker]

@@ -36,7 +36,7 @@ _TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
 
 @dataclass(frozen=True)
 class ProcessGroups:
-    """The communicators of a run: one for all ranks, and one for workers or parameter servers."""
+    """A communicator for all ranks, and another for only the workers or only the servers."""
 
     whole: Communicator
     """All ranks: workers first, then servers."""
@@ -67,8 +67,8 @@ def form_groups(whole: Communicator, servers: int) -> ProcessGroups:
     )
     groups = ProcessGroups(whole, whole.split(int(whole.rank >= workers)), servers)
     if groups.is_server:
-        # Servers wait for as long as workers load data or validate. Deadlines are up to the
-        # workers, which check each other and the servers.
+        # Servers never time out, because workers may take a long time to load data or validate. The
+        # workers detect unresponsive workers and servers.
         whole.timeout_seconds = threading.TIMEOUT_MAX
     return groups
 
@@ -93,8 +93,8 @@ def started_by_mpi() -> bool:
 def _torchrun_hides_mpi() -> bool:
     """Return whether torchrun started this worker in a way that prevents it from using MPI.
 
-    If each torchrun starts a single worker, that worker inherits a rank of its own. But torchrun
-    closes the descriptor PMI_FD, without which MPICH does not find the others.
+    If each torchrun starts a single worker, that worker inherits a unique MPI rank. But torchrun
+    closes the descriptor PMI_FD, without which MPICH cannot find the other ranks.
     """
     if _TORCHRUN_VARIABLE not in os.environ or (size := size_in_variables()) == 1:
         return False
@@ -106,13 +106,13 @@ def rendezvous_without_mpi() -> Rendezvous | None:
     """Return this process's torch.distributed rendezvous, or None if it uses MPI or runs alone.
 
     Raises:
-        UserError: as `find_rendezvous`.
+        UserError: see `find_rendezvous`.
     """
     # A single srun task inherits the variables that the batch script exported for other steps.
     is_only_task = os.environ.get(_TASKS_VARIABLE) == "1" and _TORCHRUN_VARIABLE not in os.environ
     if started_by_mpi() or (is_only_task and default_group_size() <= 1):
         return None
-    # Some MPIs find the tasks of srun without any variable that we know.
+    # Some MPI libraries can connect srun's tasks without any variable that we recognize.
     return find_rendezvous(may_use_mpi=(_expected_size() or 1) > 1)
 
 
@@ -123,8 +123,8 @@ def open_communicator(timeout_seconds: float, rendezvous: Rendezvous | None = No
         rendezvous: how the workers find each other without MPI, if the script specified it.
 
     Raises:
-        UserError: as `join_mpi` and `find_rendezvous`.
-        LostWorkerError: as `join_gloo`.
+        UserError: see `join_mpi` and `find_rendezvous`.
+        LostWorkerError: see `join_gloo`.
     """
     expected, is_mpi = _expected_size(), started_by_mpi()
     if not is_mpi:

@@ -35,7 +35,7 @@ from arignote.comm.connect_mode import advice_after_restart, is_forwarding_asked
 dist: Any = LazyModule("torch.distributed")
 _ADDRESS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 _NAMESPACES = ("pid", "net", "mnt", "user")
-"""Workers that differ in one of these cannot open each other's memory, sockets or files."""
+"""Workers in different Linux namespaces cannot open each other's memory, sockets or files."""
 _NAP_SECONDS = 0.01
 _LEAVE_SECONDS = 5.0
 _GATHER_SECONDS = 60.0
@@ -144,7 +144,7 @@ def find_rendezvous(*, may_use_mpi: bool) -> Rendezvous | None:
     """Get the rendezvous from the default process group or the environment, or return None.
 
     Raises:
-        UserError: the variables name several workers but no store, and MPI is no alternative.
+        UserError: WORLD_SIZE is above 1, but the master address is missing and MPI cannot be used.
     """
     if (size := default_group_size()) > 1:
         return Rendezvous(dist.get_rank(), size, store=default_store())
@@ -178,7 +178,10 @@ def with_place_from_url(given: Mapping[str, Any]) -> dict[str, Any]:
 def rendezvous_for(
     given: Mapping[str, Any], timeout: timedelta, *, uses_nccl: bool = False
 ) -> Rendezvous | None:
-    """Build a `Rendezvous` from `init_process_group` arguments; None for one worker or MPI."""
+    """Build a `Rendezvous` from the arguments of `init_process_group`.
+
+    Return None if there is only one worker, or if the init method is `mpi://`.
+    """
     rank, size = given.get("rank", -1), given.get("world_size", -1)
     rank = _number("RANK", -1) if rank in (-1, None) else rank
     size = _number("WORLD_SIZE", 1) if size in (-1, None) else size
@@ -203,7 +206,7 @@ def wait_for_workers(rendezvous: Rendezvous, seconds: float) -> Members:
     Raises:
         UserError: the rank or the address of the store is not valid, or the workers' versions
             of Arignote cannot work together.
-        LostWorkerError: the store cannot be reached, or a worker did not come in time.
+        LostWorkerError: the store cannot be reached, or a worker did not join in time.
     """
     rank, size, store = rendezvous.rank, rendezvous.size, rendezvous.store
     if not 0 <= rank < size:
@@ -327,10 +330,11 @@ def _key(rank: int) -> str:
 
 
 class _Start:
-    """The rendezvous handshake for one launch, in a store that may hold keys from earlier launches.
+    """The handshake in which the workers agree on a new key prefix in the rendezvous store.
 
-    Each worker posts a random token, and worker 0 replies to it with the key prefix for this
-    launch. Replying to the token of a dead worker is harmless.
+    The store may still hold keys from earlier launches. Each worker posts a random token, and
+    worker 0 replies to it with the key prefix for this launch. Replying to the token of a dead
+    worker is harmless.
     """
 
     def __init__(self, store: Any, rendezvous: Rendezvous, seconds: float) -> None:
@@ -371,7 +375,8 @@ class _Start:
         missing = list(range(1, self._size))
         # Worker 0 writes its key last.
         while not fresh.check([_key(0)]):
-            # Polling every worker's key would overload the store, and only matters for messages.
+            # Polling every worker's key would overload the store, and is only needed to report who
+            # is missing.
             if time.monotonic() - self._begun > min(self._seconds, waiting.NOTICE_SECONDS) / 2:
                 missing = _absent(fresh, missing)
             self._pause(missing or [0])

@@ -3,10 +3,11 @@
     all-reduce   2 (p-1) hops; slice s is summed in the order s, s+1, ..., s-1, and then passed on
     all-gather   p-1 hops
 
-Patarasuk and Yuan 2009. Each link carries one flow in each direction, so no two senders compete for
-a receiver. Messages are short enough for MPI to send them without asking the receiver first. A
-piece is passed on as soon as it has arrived, which keeps the same number of messages under way from
-the first hop to the last. The size of the messages does not change how a sum is rounded.
+See Patarasuk and Yuan (2009). Here p is the number of workers. Each link carries one flow in each
+direction, so no two senders compete for a receiver. Messages are short enough for MPI to send them
+eagerly, without a handshake. Each chunk is forwarded as soon as it arrives, which keeps the number
+of messages in flight constant from the first hop to the last. The size of the messages does not
+change how a sum is rounded.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from arignote.comm.base import Communicator, Request
 WINDOW = 16
 """The maximum number of messages that a worker has in flight."""
 _EAGER_BYTES = 60_000
-"""Over TCP, Open MPI sends up to 64 KiB at once."""
+"""Over TCP, Open MPI sends messages of up to 64 KiB without waiting for the receiver."""
 GLOO_BYTES = 1 << 20
 _LEAST_SLICE_BYTES = 1 << 14
 _TAG = 4
@@ -41,7 +42,7 @@ def plain_bytes(comm: Communicator, link_mbit: int, part_bytes: int = 0) -> int:
     """Return the message size for uncompressed data, where the size does not affect the result.
 
     Args:
-        part_bytes: what a worker sends in one hop of a ring.
+        part_bytes: the number of bytes that a worker sends in one hop of a ring.
     """
     short = message_bytes(link_mbit)
     # Gloo wakes several threads per message, so small messages on a fast link would use a whole
@@ -87,9 +88,9 @@ def circulate(
     """Pipeline `pieces` chunks through `hops` steps of the ring, and return the bytes sent.
 
     Args:
-        first: returns the message with which a piece starts.
-        inbox: returns the memory for the message of a hop and a piece.
-        arrived: gets the hop, the piece and its message, and returns the message to pass on.
+        first: returns the message to send in a chunk's first hop.
+        inbox: returns the receive buffer for a given hop and chunk.
+        arrived: takes the hop, the chunk and the received message, and returns what to forward.
     """
     left, right = (comm.rank - 1) % comm.size, (comm.rank + 1) % comm.size
     pending: deque[_PendingHop] = deque()
@@ -132,7 +133,7 @@ def ring_allreduce_(
 
     Args:
         add_: reduces its second argument into its first.
-        finish_: changes a piece that has been reduced over all workers, before it is passed on.
+        finish_: modifies a fully reduced chunk in place before it is forwarded.
     """
     most_bytes = plain_bytes(comm, link_mbit, vector.nbytes // comm.size)
     pieces = Pieces(comm, vector.tensor_split(comm.size), most_bytes)

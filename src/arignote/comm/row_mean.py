@@ -10,7 +10,7 @@ from arignote.base.jit import jit
 
 @jit
 def mean_of_block(rows: Any, start: int, scale: Any, mean: Any) -> None:
-    """Sum and scale a block of columns of `rows`, starting at `start`, and write it to `mean`."""
+    """Fill `mean` with `scale` times the column sums of `rows`, beginning at column `start`."""
     count, stop = rows.shape[0], start + mean.size
     first, second = rows[0, start:stop], rows[min(1, count - 1), start:stop]
     for i in range(mean.size):

@@ -33,8 +33,8 @@ from arignote.comm.base import Communicator
 _WHAT = "the start of shared memory"
 _PAGE = 4096
 _PAGEMAP = Path("/proc/self/pagemap")
-"""8 bytes for each page of this process. The last has flags: 0x80 for a page in memory, 0x40 for
-one that is swapped out, 0x20 for one that is shared or belongs to a file."""
+"""Holds 8 bytes per page of this process. The last byte has these flags: 0x80 for a page in memory,
+0x40 for one that is swapped out, 0x20 for one that is shared or belongs to a file."""
 _NOT_COPIED = bytes(flags for flags in range(256) if flags & 0x20 or flags < 0x40)
 """The flag values of a page that this process has not copied by writing to it."""
 _SPIN_SECONDS = 0.0005
@@ -45,9 +45,9 @@ class FileLocks:
     """Numbered inter-process locks, implemented as byte-range locks on a shared file.
 
     Args:
-        descriptor: file descriptor that this worker got by opening the file itself; this object
-            closes it.
-        holders: zeroed shared memory of shape (locks,): 1 + the rank that holds the lock, or 0.
+        descriptor: a descriptor from this worker's own `open` of the file. This object closes it.
+        holders: a zero-initialized shared array that stores, for each lock, 1 plus the rank of its
+            holder, or 0 if the lock is free.
         comm: the workers that use the locks; its `timeout_seconds` applies.
     """
 
@@ -105,7 +105,7 @@ class SharedRows:
     Args:
         elements, dtype: length and dtype of each row; the same on all workers.
         rows: number of rows; None means one per worker.
-        locks: number of `locks`; they keep the file open until `close`.
+        locks: the number of locks to create. They keep the file open until `close` is called.
 
     Raises:
         UserError: the workers disagree on the size, or cannot open each other's memory.
@@ -168,12 +168,12 @@ class SharedRows:
 class CommonVector:
     """A vector in shared memory, with a private copy-on-write view for each worker.
 
-    All workers see what one of them writes to `common`. `private_view` shows the same memory,
+    Writes to `common` are visible to all workers. `private_view` shows the same memory,
     copy-on-write: when a worker writes there, the kernel copies the page for it, and the others see
     no change.
 
     Args:
-        vector: its initial values, which are equal on all workers.
+        vector: the initial values, which must be equal on all workers.
     """
 
     def __init__(self, comm: Communicator, vector: torch.Tensor) -> None:
@@ -189,7 +189,7 @@ class CommonVector:
     def publish(self, part: slice) -> None:
         """Copy this worker's changes in `part` to shared memory, and discard its other changes.
 
-        Each worker publishes its part; then all must synchronize.
+        Each worker publishes its own part, and then all workers must synchronize.
         """
         if self._was_written():
             self.common[part] = self.private_view[part]
@@ -203,7 +203,7 @@ class CommonVector:
         try:
             opened = os.open(_PAGEMAP, os.O_RDONLY)
         except OSError:
-            return True  # Some containers do not show it: publish in every step.
+            return True  # Some containers hide the page map, so assume a write.
         try:
             entries = os.pread(opened, 8 * pages, 8 * first)
         finally:
@@ -224,7 +224,7 @@ def _map(comm: Communicator, size: int) -> tuple[mmap.mmap, int]:
             shared = mmap.mmap(opened, size)
         except OSError as error:
             problem = error.strerror or str(error)
-        # Now all workers have opened the file, so the first one may close it.
+        # Now all workers have opened the file, so worker 0 may close it.
         problems = comm.allgather_object(problem, _WHAT)
     finally:
         if made >= 0:

@@ -1,8 +1,9 @@
 """Let any worker stop training on all workers at the same batch, without a per-batch barrier.
 
-Each worker promises the others not to stop before a batch that lies a little ahead, and renews that
-promise in time. To stop, it declares its last promise final. A worker only begins a batch once each
-promise lies beyond it or is final, so all of them find the earliest final one at the same batch.
+Each worker promises the others not to stop before a batch slightly in the future, and renews the
+promise before it expires. To request a stop, a worker declares its last promise final. A worker
+starts a batch only when every promise is either final or extends past that batch, so all workers
+reach the earliest final promise at the same batch.
 """
 
 from __future__ import annotations
@@ -14,9 +15,10 @@ from typing import NamedTuple
 from arignote.comm.notes import Notes
 
 _AHEAD_SECONDS = 0.5
-"""A promise is renewed about this long before it ends, and at least one batch."""
+"""A promise is renewed about this long before it expires, and at least one batch ahead."""
 _LONG_SECONDS = 5.0
-"""After so long a batch, an early stop matters more than a wait, so a promise covers only one."""
+"""After a batch that takes longer than this, a promise covers only one batch, because stopping
+promptly matters more than avoiding a short wait."""
 
 
 class _Promise(NamedTuple):

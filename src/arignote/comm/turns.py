@@ -28,7 +28,8 @@ from arignote.comm.base import Communicator, Request
 
 _ENTER_TAG = 20
 _KNOCK_TAGS = (21, 22, 23)
-"""A leader's last call before the user's code may answer one knock, but not several in a row."""
+"""One knock may be completed by the leader's last MPI call before the user's code, so a follower
+waits for several knocks in a row."""
 _PAUSE_SECONDS = 0.05
 _LOOKS = 5
 """A call that is seen in this many consecutive stack samples counts as blocked."""
@@ -58,7 +59,10 @@ class Turns:
         self._has_admitted = False
 
     def wait(self) -> bool:
-        """Wait for this worker's turn, and return True if it came because the leader is blocked."""
+        """Wait for this worker's turn to run the code.
+
+        Return True if the preceding worker (its leader) is blocked rather than finished.
+        """
         comm = self._comm
         if comm.rank == 0:
             return False
@@ -110,7 +114,7 @@ class Turns:
             if looks >= _LOOKS:
                 self._admit(waits=True)
             if self._has_admitted:
-                # MPI only sends inside its calls.
+                # Keep polling, because MPI makes progress only inside its calls.
                 self._requests = [request for request in self._requests if not request.done()]
 
 
@@ -127,7 +131,7 @@ def _waiting_call(frame: FrameType | None) -> FrameType | None:
 
 
 class _Knocking:
-    """A request that completes when the leading worker releases this worker or blocks in MPI."""
+    """A request that completes when the preceding worker ends its turn or blocks in MPI."""
 
     def __init__(self, comm: Communicator, admission: Request) -> None:
         self.peer, self._comm, self._admission = admission.peer, comm, admission

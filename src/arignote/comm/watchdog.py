@@ -1,11 +1,12 @@
 """Find out which worker is causing a hang, and enforce timeouts on blocking MPI calls.
 
-Most libraries only report "collective 4711 timed out", and someone has to search 64 machines for
+Most libraries report only "collective 4711 timed out", and someone has to search 64 machines for
 the one that hangs. Here, waiting workers ask all others what they are waiting for. Only workers
 that are waiting too reply, so those that do not reply are the late ones.
 
 During a blocking MPI call the main thread runs no Python code, but other threads do, because the
-call releases the GIL. One of them watches the call and ends the process after the deadline.
+call releases the GIL. One of those threads watches the call and ends the process after the
+deadline.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ class StatusQueries(ABC):
         with self._lock:
             if self._is_closed:
                 return
-            # Answers first: their senders may have asked earlier, and this worker may stop here.
+            # Read the answers first: their senders may have sent a query earlier, and this worker
+            # may stop polling once it has all answers.
             self._answers |= {source: text.decode() for source, text in self._arrived(_ANSWER)}
             if askers := [source for source, _ in self._arrived(_QUERY)]:
                 self._send(what.encode(), askers, _ANSWER)
@@ -78,7 +80,7 @@ class Watchdog:
     """Calls `on_expiry(what)` from its own thread when a guarded block lasts too long.
 
     Args:
-        on_wait: called with (what, start time of the block) at every poll before the deadline.
+        on_wait: called with `what` and the block's start time at every poll before the timeout.
     """
 
     def __init__(

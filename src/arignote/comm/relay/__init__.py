@@ -1,8 +1,8 @@
 """A TCP relay that carries all connections between hosts through the single master port.
 
-    worker --- forwarder ---- the link ----> relay <--- forwarder --- worker
+    worker --- forwarder ---- network -----> relay <--- forwarder --- worker
                                                |
-    torchrun ---------------- the link ---->   +------> torch's store
+    torchrun ---------------- network ----->   +------> torch's store
 
 The relay (`server.py`) listens on the master port. It proxies the store's clients to the store, and
 joins any two connections that present the same name. Each worker's forwarder (`forwarder.py`) holds

@@ -1,4 +1,4 @@
-"""Run the relay or a forwarder as a child process that exits after its parent, even on a crash."""
+"""Run the relay or a forwarder in a child process that exits once its parent exits or crashes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Child:
     """A child process that runs the `main` function of the relay or forwarder module.
 
     Raises:
-        OSError: it cannot be started.
+        OSError: the process cannot be started.
     """
 
     def __init__(self, module: str) -> None:
@@ -58,7 +58,7 @@ class Child:
             with suppress(OSError), self._channel:
                 self._channel.shutdown(socket.SHUT_WR)
                 self._channel.recv(1)
-            # It may still have bytes to deliver.
+            # Reap the child in the background, because it may still have data to deliver.
             threading.Thread(target=self.process.wait, daemon=True).start()
 
 

@@ -1,4 +1,4 @@
-"""A helper process that forwards a worker's loopback connections to the master port's relay."""
+"""A helper process that forwards a worker's connections to the relay on the master port."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Forwarder:
     All methods raise an OSError if the relay is unreachable.
 
     Args:
-        host: this worker's host if this worker reports its connection problems, else empty.
+        host: the host name to use in reports of connection problems, or empty to disable them.
         way: a description of the connection, for those reports.
         seconds: the time after which an unresponsive connection is considered lost.
     """
@@ -52,7 +52,7 @@ class Forwarder:
         self.child.give(json.dumps([way if host else "", seconds]), [heartbeat])
 
     def forward(self, local: socket.socket, pair: str) -> None:
-        """Connect a local socket through the relay to the remote socket with the same `pair` name.
+        """Forward `local` through the relay to the remote socket that uses the same `pair` name.
 
         If `local` is a listening socket, its first incoming connection is forwarded.
         """
@@ -79,7 +79,7 @@ class Forwarder:
 
 
 def main() -> None:
-    """Run the forwarder: send heartbeats, and copy data between the sockets from the parent."""
+    """Run the forwarder, which sends heartbeats and proxies the sockets that its parent passes."""
     streams = Streams(serves_others=False)
     remote_ends: WeakSet[socket.socket] = WeakSet()
 

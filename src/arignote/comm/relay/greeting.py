@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 MAGIC = b"arignote"
 ANSWER = MAGIC + b"/1"
-"""The relay's answer, with the version of this format. Each greeting begins with it too."""
+"""The relay's reply, which includes the protocol version. Each greeting also starts with it."""
 BYTES = 512
 
 
@@ -19,11 +19,11 @@ class Greeting(NamedTuple):
     """
 
     worker: str = ""
-    """A random name of the worker."""
+    """A random ID for the worker."""
     pair: str = ""
-    """The name of the connection, which its other end gives too; empty for the heartbeat."""
+    """A name that both ends of a data connection send. Empty for the heartbeat connection."""
     host: str = ""
-    """The host to name if the heartbeat stops; empty if another worker of that host does it."""
+    """The host to report if the heartbeat stops. Only one worker per host sets this."""
     seconds: float = 0.0
     """How long the heartbeat may be silent before the worker is considered lost."""
 
@@ -33,7 +33,7 @@ def dial(relay: tuple[str, int], greeting: Greeting, seconds: float) -> socket.s
 
     Raises:
         ConnectionError: the connection was refused or closed.
-        OSError: something else has the port, or it did not answer within `seconds`.
+        OSError: another program is using the port, or there was no reply within `seconds`.
     """
     connection = socket.create_connection(relay, seconds)
     try:

@@ -32,7 +32,7 @@ class Relay:
     """Accepts connections on the master port, and proxies each to the store or another worker.
 
     Args:
-        admitted: the addresses that may connect besides loopback. If there are none, all may.
+        admitted: the addresses that may connect besides loopback. If empty, any address may.
     """
 
     def __init__(self, streams: Streams, store_port: int, admitted: Collection[str] = ()) -> None:
@@ -88,7 +88,10 @@ class Relay:
             client.close()
 
     def _identify(self, client: socket.socket) -> greeting.Greeting | socket.socket:
-        """Return a worker's handshake message, or a socket to the store for a TCPStore client."""
+        """Identify a new connection as either a worker or a TCPStore client.
+
+        Return the worker's handshake message, or a socket that is connected to the store.
+        """
         deadline = time.monotonic() + ADMIT_SECONDS
         with self._lock:
             self._unknown.append(client)
@@ -98,7 +101,7 @@ class Relay:
             while greeting.MAGIC.startswith(data[: len(greeting.MAGIC)]):
                 if len(data) == greeting.BYTES:
                     if not data.startswith(greeting.ANSWER):
-                        return greeting.Greeting()  # The answer tells it our version.
+                        return greeting.Greeting()  # Our reply tells the client our version.
                     return greeting.parse(data)
                 data += _receive(client, data, deadline)
             return self._ask_store(client, data, deadline)

@@ -16,11 +16,11 @@ from typing import NoReturn
 
 _BUFFER_BYTES = 1 << 18
 _TCP_NOTSENT_LOWAT = 25
-"""This is Linux's number, for which conda's Python has no name."""
+"""The value of this socket option on Linux. Conda's Python does not define the constant."""
 _KEEPALIVE_SECONDS = 60
 """NAT may forget a connection that is idle for a few minutes."""
 _MOST_PROBES = 127
-"""This is Linux's limit. The heartbeat decides when a host is lost, not the kernel."""
+"""Linux's maximum, so that our heartbeat decides when a host is lost before the kernel does."""
 _BEAT_SECONDS = 1.0
 NOTICE_SECONDS = 20.0
 """Print a message when a peer has been silent for this long, and again when it recovers."""
@@ -54,8 +54,8 @@ def shut_down(connections: Iterable[socket.socket], how: int = socket.SHUT_RDWR)
 def end_with_parent(connection: socket.socket) -> None:
     """Set a receive timeout, so that an idle socket counts as closed once the parent has exited.
 
-    The parent's forks, such as its loaders, would keep it open. A shutdown would lose the bytes
-    that the kernel still holds for the parent.
+    Processes forked by the parent, such as data loaders, would otherwise keep the socket open.
+    Shutting it down instead would lose the parent's bytes that are still buffered in the kernel.
     """
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _ONE_SECOND)
 
@@ -70,7 +70,7 @@ class Streams:
     """Manages the proxied connections and heartbeats of a relay or forwarder process.
 
     Args:
-        serves_others: whether workers other than its parent may need them.
+        serves_others: whether workers other than this process's parent may need the connections.
     """
 
     def __init__(self, *, serves_others: bool) -> None:
@@ -127,16 +127,18 @@ class Streams:
     def beat(
         self, connection: socket.socket, seconds: float, notify: Callable[[bool], None]
     ) -> str:
-        """Exchange heartbeats with a peer, and return the failure reason, or "" on a clean exit.
+        """Exchange heartbeats with a peer until the connection ends or times out.
+
+        Return the reason for the failure, or an empty string if the peer exited cleanly.
 
         TCP keepalive is not enough, because only the near end of a tunnel answers it.
 
         Args:
-            notify: is called with True when a long silence has begun, and with False at its end.
+            notify: called with True when a long silence has begun, and with False at its end.
         """
         self._heartbeats.add(connection)
         if HAS_LAUNCHER:
-            # The last bytes of a worker that has ended must outlast an outage too.
+            # Keep delivering the last bytes of an exited worker through a network outage.
             self._idle_seconds = max(self._idle_seconds, seconds)
         is_silent = False
         connection.settimeout(_BEAT_SECONDS)
@@ -183,7 +185,7 @@ def _prepare(connection: socket.socket) -> None:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_SECONDS)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _MOST_PROBES)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        # These limits keep the copies over loopback from running far ahead of the link. In
+        # These limits keep the copies over loopback from running far ahead of the network. In
         # benchmarks/one_port.py, they raise the rate at 1 Gbit/s by about a tenth.
         connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _BUFFER_BYTES)
         if connection.getpeername()[0].removeprefix("::ffff:").startswith("127."):
