@@ -53,10 +53,11 @@ def _deprecated(old: str, advice: str, stacklevel: int = 3) -> None:
 class Batches:
     """A DataLoader `batch_sampler` that yields this worker's batches of sample indices.
 
-    Every iteration is an epoch in a new order; the batches of all workers hold each sample once.
+    Each iteration is a newly shuffled epoch, in which every sample goes to exactly one worker.
 
     Args:
-        counter: hands out the batches on demand (asynchronous rules); `len` is then their mean.
+        counter: assigns batches on demand under asynchronous rules. `len` is then the average
+            number of batches per worker.
     """
 
     def __init__(
@@ -179,7 +180,8 @@ class Attached(today.AttachedReplica):
     def _check_loss(self, loss: float | torch.Tensor | None) -> None:
         value = loss.detach() if isinstance(loss, torch.Tensor) else loss or 0
         bad = not math.isfinite(value)
-        # With bsp all workers raise the error, so a script can catch it. Other rules must not wait.
+        # With bsp, all workers raise the error together, so a script can catch it. Other rules must
+        # not block here.
         together = self._session.name == "bsp"
         if self.mean(bad) if together else bad:
             worker = allgather_object(bad).index(True) if together else self.rank
@@ -201,7 +203,7 @@ class Attached(today.AttachedReplica):
                 "attach(), so that the gradients are averaged in replica.step() instead."
             )
         if late and self.rank == 0:
-            # We cannot see what the script has read or changed since, and mostly that is nothing.
+            # Only warn: we cannot tell whether the script used the gradients, and most do not.
             logger.warning(
                 "backward() averaged the gradients and buffers before the first replica.step(). If "
                 "your loop clips or reads gradients, it saw averaged instead of local gradients in "
@@ -269,7 +271,7 @@ def attach(
             "attach(clip_norm=)",
             "call clip_grad_norm_() between backward() and the optimizer step instead",
         )
-        # With bsp the gradients are averaged by then.
+        # With bsp, the gradients have already been averaged when this hook runs.
         optimizers[0].register_step_pre_hook(functools.partial(_clip, module, clip_norm))
     if is_old:
         replica._keep_gradients_local()

@@ -33,14 +33,14 @@ from arignote.session.process import process
 _FORMAT = 1
 """The format version of `CodecState.state_dict`."""
 _MOST_OPENINGS = 10
-"""Warn once a bucket's exchange is opened this often, which suggests models share parameters."""
+"""Warn if a bucket's exchange is recreated this often, which suggests that models share weights."""
 
 Layout = tuple[int, ...]
 """The indices of the parameters in a bucket."""
 
 
 class CodecState:
-    """The state of `codec_hook`: a compression codec and each DDP bucket's error feedback.
+    """The state for `codec_hook`, which holds the codec and the error feedback of each bucket.
 
     All ranks must create it together. It can be pickled; the copy uses the default process group.
 
@@ -71,7 +71,7 @@ class CodecState:
         return {"codec": self._codec, "seconds": self._seconds, "loaded": self.state_dict()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        # This must not be collective, since one worker alone may copy or load a model.
+        # This must not communicate, since a single worker may copy or load a model.
         self._codec, self._seconds = state["codec"], state["seconds"]
         self._spec = ExchangeSpec(f"asa:{self._codec}")
         self._spec.check()
@@ -159,7 +159,7 @@ class CodecState:
                 stacklevel=3,
             )
             return {**state, "rank": rank, "size": size, "shapes": [], "buckets": []}
-        # Without error feedback, the state of any worker will do.
+        # Without error feedback, any worker's state can be used.
         tensors = (t for _, one in state["buckets"] for part in one.values() for t in part.values())
         if state["rank"] != rank and any(torch.is_tensor(t) and t.numel() for t in tensors):
             raise CheckpointError(
@@ -216,7 +216,7 @@ class CodecState:
         if self._loaded is None:
             mean = partial(_average, self._prepared_exchange(layout, vector), vector)
             return self._run(mean, vector).then(lambda done: done.value()[0])
-        # A new DDP model has other buckets in its first step than the model that was saved. To
+        # In its first step, a new DDP model has different buckets than the saved model had. To
         # stay bitwise identical, this pass waits for all gradients, and uses the saved buckets.
         released: Any = torch.futures.Future()
         sizes = [parameter.numel() for parameter in bucket.parameters()]

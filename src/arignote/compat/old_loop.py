@@ -20,7 +20,7 @@ from arignote.config.plugins import parse_python
 
 _Function = ast.FunctionDef | ast.Lambda
 _Ways = set[tuple[int | None, ...]]
-"""The indices that lead from a value to the replica: () if it is the replica; None is any index."""
+"""The index paths from a value to the replica. () is the value itself, and None is any index."""
 _MOVES = ast.stmt, ast.comprehension, ast.NamedExpr, ast.Dict, ast.Call
 """The AST nodes that may assign, store or pass a value."""
 _DEEPEST = 3
@@ -32,7 +32,7 @@ def calls_replica_step(caller: FrameType) -> bool:
     source = "".join(linecache.getlines(caller.f_code.co_filename, caller.f_globals))
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # Python has warned of this source before.
+            warnings.simplefilter("ignore")  # Python has already shown these warnings.
             tree = parse_python(source)
         return _is_old(tree, caller)
     except (SyntaxError, ValueError, RecursionError, MemoryError):
@@ -43,7 +43,7 @@ def _is_old(tree: ast.AST, caller: FrameType) -> bool:
     nodes = list(ast.walk(tree))
     calls = [node for node in nodes if isinstance(node, ast.Call)]
     here = [call for call in calls if call.lineno <= caller.f_lineno <= (call.end_lineno or 0)]
-    # The script may have imported it under another name.
+    # The script may have imported `attach` under another name.
     attaches = [call for call in here if _name(call.func) == "attach"] or here
     optimizers = {_name(argument) for call in attaches for argument in call.args[1:]}
     keywords = [keyword for call in attaches for keyword in call.keywords]
@@ -61,7 +61,7 @@ def _is_old(tree: ast.AST, caller: FrameType) -> bool:
 
 
 class _Flow:
-    """A data-flow analysis that finds the variables, attributes and results holding the replica.
+    """A data-flow analysis that tracks where a script stores the replica returned by `attach`.
 
     The order of statements is ignored. Attributes, string keys and functions are known only by
     their names, whatever object they belong to.
@@ -73,7 +73,7 @@ class _Flow:
         self._scopes = dict(_with_scopes(tree, ()))
         self._locals: set[tuple[_Function, str]] = set()
         self._parameters: defaultdict[str, list[list[ast.AST]]] = defaultdict(list)
-        """For the name of a function or class, the parameters of each definition."""
+        """Maps the name of a function or class to the parameters of each of its definitions."""
         self._note_definitions()
         moves = [node for node in self._scopes if isinstance(node, _MOVES)]
         known = -1
@@ -102,7 +102,7 @@ class _Flow:
         return _name(node) or None
 
     def ways(self, node: ast.AST | None) -> _Ways:
-        """Return where an expression's value may contain the replica, as tuples of indices."""
+        """Return the index paths at which the value of an expression may contain the replica."""
         match node:
             case ast.Call():
                 return {()} if node in self._attaches else self._ways_of_result(node)

@@ -20,5 +20,5 @@ class SyncBatchNorm(BatchNormOfAnyShape):
         if size() == 1 or not (self.training or self.running_mean is None):
             return super().forward(input)
         check_has_channels(input)
-        # Horovod averages the gradients of all workers alike, whatever the sizes of their batches.
+        # Horovod averages the gradients with equal weights, regardless of the workers' batch sizes.
         return batch_norm_over_workers(self, input, partial(allreduce, op=Sum), share=lambda: 1.0)

@@ -66,7 +66,7 @@ class Operation:
     arguments: dict[str, Any]
     """These arguments must be equal on all members."""
     lengths: Sequence[Any] = ()
-    """Each tensor's first dimension, or its rows for each member. Members may differ in these."""
+    """Each tensor's length, or its split sizes for an all-to-all. These may differ by worker."""
     gradient: Any = None
     """The backward function, which maps the gradients of the results to gradients for `tensors`."""
     single: bool = False
@@ -141,17 +141,18 @@ class Coordinator:
 
     def add_group(self, ranks: Ranks) -> None:
         """Create the group for a process set. All ranks must call this in the same order."""
-        # With `use_local_synchronization`, torch's names of overlapping groups differ.
+        # We avoid `use_local_synchronization`, with which torch names overlapping groups
+        # inconsistently.
         if ranks not in self._groups:
             self._groups[ranks] = dist.new_group(list(ranks))
-        # The members of a set need all other workers for a round, so these must not idle long.
+        # Every round needs all workers, so those outside the set must also poll frequently.
         self._idle_seconds = 0.002
 
     def submit(self, kind: str, name: str | None, ranks: Ranks, *arguments: Any) -> Operation:
         """Queue a new `Operation` and return it. Unnamed operations get sequential names.
 
         Raises:
-            ValueError: an operation of this name is under way.
+            ValueError: an operation with this name is still in progress.
             HorovodInternalError: a worker has shut down.
         """
         if name is None:
@@ -284,7 +285,7 @@ class Coordinator:
             error = _mismatch_error(key, arguments)
             if len(members) < len(ranks):
                 error = error or self._error_after_join(operation)
-            # NCCL needs the tensors of all members on GPUs, and the zeros after `join` are not.
+            # NCCL needs the tensors of all members on GPUs, but joined workers send CPU zeros.
             if len(members) < len(ranks) or len({call.are_on_cpu for call in members.values()}) > 1:
                 operation.move_to_host()
             if error:
@@ -309,7 +310,7 @@ class Coordinator:
         for operation in operations:
             result = operation.tensors
             if operation.kind == "reducescatter":
-                # An all-reduce sends twice the bytes, but takes any length and gives the same sums.
+                # An all-reduce sends twice the bytes, but supports any length with equal results.
                 here = ranks.index(self._rank)
                 result = [one.tensor_split(len(ranks))[here].clone() for one in result]
             self._finish(operation, result)
@@ -318,7 +319,7 @@ class Coordinator:
         """Execute an operation other than a reduction. `lengths` has one entry per participant."""
         if operation.kind == "join":
             last, self._joined_ranks = self._joined_ranks[-1], []
-            # Some workers have made more steps than others.
+            # Restart the numbering, because some workers have run more steps than others.
             self._unnamed_counts.clear()
             return last
         tensors, group = operation.tensors, self._groups[operation.key[0]]

@@ -23,7 +23,7 @@ class _Distributed:
     """A mixin that adds gradient all-reduce to the user's optimizer, sharing its state.
 
     Args:
-        allreduce_async: starts to reduce a parameter's gradient, and returns a function that waits
+        allreduce_async: starts reducing a parameter's gradient, and returns a function that waits
             for it. If it is None, this worker's optimizer uses its own gradients.
     """
 
@@ -45,7 +45,7 @@ class _Distributed:
         self._waits: dict[Tensor, Callable[[], Tensor]] = {}
         self._synchronized = self._skips_synchronize = False
         if self._allreduce_async is not None:
-            # As in Horovod, another optimizer may take over when this one is gone.
+            # The hook is weak so that, as in Horovod, a new optimizer can replace this one.
             hook = weakref.WeakMethod(self._after_accumulation)
             for parameter in self._trained_parameters():
                 parameter.register_post_accumulate_grad_hook(  # type: ignore[no-untyped-call]
@@ -60,7 +60,7 @@ class _Distributed:
         self.backward_passes_per_step = passes
 
     def _after_accumulation(self, parameter: Tensor) -> None:
-        """Count a backward pass, and start the gradient's all-reduce after the step's last one."""
+        """Count a backward pass, and start the all-reduce once the gradient is accumulated."""
         if self._pass_counts[parameter] == self.backward_passes_per_step:
             raise AssertionError(
                 "Gradients were computed more than backward_passes_per_step times before call to "
@@ -118,7 +118,7 @@ class _Distributed:
 
     def load_state_dict(self, *args: Any, **options: Any) -> None:
         """Load the optimizer state and, as in Horovod, reset the count of backward passes."""
-        # The names of pending reductions stay in use until these are complete.
+        # Finish the pending all-reduces, whose names cannot be reused until they complete.
         for wait in self._waits.values():
             wait()
         self._waits.clear()
@@ -229,7 +229,7 @@ def DistributedOptimizer(  # noqa: N802 (Horovod's name)
     factors = 1 / gradient_predivide_factor, gradient_predivide_factor
 
     def allreduce_async(parameter: Tensor) -> Callable[[], Tensor]:
-        # Other workers may have used this parameter.
+        # Send zeros if there is no gradient, since other workers may have used this parameter.
         gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
         # A parameter of a group that was added later has no name yet.
         name = names.setdefault(parameter, f"allreduce.added.{len(names)}")

@@ -25,7 +25,7 @@ class ProcessSet:
     """A subset of the workers that can run collective operations among themselves.
 
     Args:
-        ranks_or_comm: the ranks of the members; communicators of mpi4py are not supported.
+        ranks_or_comm: the ranks of the members. mpi4py communicators are not supported.
     """
 
     mpi_comm = None
@@ -99,10 +99,10 @@ def init(comm: Any = None, process_sets: Any = None) -> None:
             "uneven batch splits (--shares) are supported only for DDP scripts and "
             "arignote.attach, not for Horovod. Run without --shares."
         )
-    # A check must not run within a forward pass, which may be part of a checkpoint.
+    # Run this check now, since a forward pass may be inside activation checkpointing.
     internals.require("the kinds of backward passes", "hvd.SyncBatchNorm")
-    # Handlers run in reverse order, and the one from `init_process_group` must run first: it
-    # records why this worker has ended, which the others then report.
+    # Exit handlers run in reverse order. The handler from `init_process_group` must run first,
+    # because it records why this worker exited, which the other workers then report.
     atexit.register(shutdown)
     require_mpi(process().groups.workers, "hvd.init", "launch them with mpirun")
     if not dist.is_initialized():

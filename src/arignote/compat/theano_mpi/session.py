@@ -46,8 +46,8 @@ def model_name(modelfile: str, modelclass: str) -> str:
 def device_settings(entries: Sequence[str], rule: str) -> dict[str, Any]:
     """Convert `["cuda0", "cuda1"]` or `["host1:cuda0,cuda1", "host2:cuda0"]` to [launch] settings.
 
-    With easgd and asgd the first device is the server's. Servers are the last ranks, so its host
-    comes last.
+    With easgd and asgd, the first device belongs to the parameter server. Servers are the last
+    ranks, so the server's host is listed last.
 
     Raises:
         UserError: a device cannot be parsed, or none is left for a worker.
@@ -85,8 +85,8 @@ class _Session:
     """Base class for launching a training run from Python, as in Theano-MPI.
 
     Args:
-        rule: as in `--rule`.
-        exch_strategy: an exchange, or one of Theano-MPI's names.
+        rule: the synchronization rule, in the syntax of `--rule`.
+        exch_strategy: an `--exchange` value, or Theano-MPI's name for an exchange strategy.
     """
 
     def __init__(self, rule: str, exch_strategy: str) -> None:
@@ -107,14 +107,14 @@ class _Session:
         """Start one worker per device, and return immediately.
 
         Args:
-            devices: such as `cuda0`, `cpu0` or `host:cuda0,cuda1`. For EASGD and ASGD the first one
-                is the parameter server's.
+            devices: such as `cuda0`, `cpu0` or `host:cuda0,cuda1`. For EASGD and ASGD the first
+                device is used by the parameter server.
             modelfile, modelclass: a file or a dotted module, and the class in it.
             out: the run directory.
             settings: further settings by their dotted names, such as `{"train.epochs": 5}`.
 
         Raises:
-            UserError: a mistake that can be found without starting a process.
+            UserError: an argument or setting is invalid, or a run is already in progress.
         """
         if control.folder() is not None:
             raise UserError(
@@ -145,7 +145,7 @@ class _Session:
         """Wait for the run to end.
 
         Raises:
-            UserError: nothing was started.
+            UserError: `init` has not been called.
             ArignoteError: the run failed; the reason is on stderr.
         """
         if self._process is None:
@@ -165,9 +165,9 @@ class BSP(_Session):
     """Launches a bulk synchronous parallel (BSP) training run from Python.
 
     Args:
-        sync_type: `cdd` (average gradients; weights, if the model updates itself) or `avg` (average
-            weights).
-        exch_strategy: an exchange, or one of Theano-MPI's names.
+        sync_type: `cdd` averages gradients (or weights, if the model applies its own updates), and
+            `avg` averages weights.
+        exch_strategy: an `--exchange` value, or Theano-MPI's name for an exchange strategy.
     """
 
     def __init__(self, sync_type: str = "cdd", exch_strategy: str = "auto") -> None:

@@ -4,7 +4,7 @@ RULE=BSP
 MODELFILE=my_models/alex_net.py
 MODELCLASS=AlexNet
 DEVICES=cuda0,cuda1              or  DEVICES=('host1:cuda0,cuda1' 'host2:cuda0')
-SIZE=2                           not read, since DEVICES says the same
+SIZE=2                           ignored, since DEVICES implies it
 BSP_SYNC_TYPE=cdd                cdd, avg or swap
 BSP_EXCH_STRATEGY=ar
 """

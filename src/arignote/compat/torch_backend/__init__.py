@@ -28,7 +28,7 @@ def _create(options: Any, backend_options: Any) -> Any:
     from arignote.compat.torch_backend.start import create
 
     if not torch.cuda.is_available():
-        # Torch would move sharded tensors to the GPU of any backend but gloo that names one.
+        # Torch would move sharded tensors to a GPU if any backend other than Gloo lists "cuda".
         torch.distributed.Backend.backend_capability["arignote"] = ["cpu"]
     return create(options, backend_options)
 

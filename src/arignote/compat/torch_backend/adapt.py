@@ -33,7 +33,7 @@ def adapt_torch() -> internals.Holder:
     patches = [_JOIN]
     if torch.__version__ < "2.14":
         patches += _GLOO_ONLY
-        # For these two operators, torch's C++ code does not look for a method in Python.
+        # For these two operators, torch's C++ code does not look for a Python override.
         register_kernel(backend.ALL_GATHER_OPERATOR)
         register_kernel(backend.REDUCE_SCATTER_OPERATOR)
     return internals.Holder(*(patch.hold().remove for patch in patches))

@@ -41,7 +41,7 @@ class Collectives:
     """Implements the collective operations for one rank of a process group.
 
     Args:
-        comm: connects the members; None if there is only one.
+        comm: the group's communicator, or None if the group has only one rank.
     """
 
     def __init__(self, comm: GroupCommunicator | None) -> None:
@@ -59,7 +59,7 @@ class Collectives:
 
         Raises:
             LostWorkerError: a member did not arrive in time.
-            UserError: the calls differ. All members raise it.
+            UserError: the calls differ. All ranks raise this error.
         """
         self._match_and_add(call, 0)
 
@@ -170,8 +170,8 @@ class Collectives:
         Raises:
             UserError: a sender and its receiver disagree on a size. All ranks raise this error.
         """
-        # Each message's checksum counts for its sender and against its receiver. So the sizes
-        # need no round of messages of their own, unless one of them is wrong.
+        # The sender adds each message's size checksum and the receiver subtracts it, so the total
+        # is zero if all sizes match. This avoids an extra round of messages for the sizes.
         sent = sum(_checksum((self._rank, q, one.numel())) for q, one in enumerate(inputs))
         expected = sum(_checksum((q, self._rank, one.numel())) for q, one in enumerate(outputs))
         if self._match_and_add(("all_to_all", outputs[0].dtype), sent - expected):

@@ -1,10 +1,10 @@
 """Route collective calls to the "arignote" backend, directly or through PyTorch's dispatcher.
 
-Gloo's collectives are operators of the dispatcher. That gives them overloads such as
-`group.broadcast(tensor, 0)`, tensor subclasses, meta tensors and dispatch modes. A process
-group in Python is called before all that, which is faster. So we handle ordinary calls directly,
+Gloo's collectives are dispatcher operators, so they support overloads such as
+`group.broadcast(tensor, 0)`, tensor subclasses, meta tensors and dispatch modes. A process group
+written in Python bypasses the dispatcher, which is faster. So we handle ordinary calls directly,
 and forward all others to a plain PyTorch process group. That group calls the operator, for which we
-register a kernel that leads back to our method.
+register a kernel that calls our method.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class NamedGroup(c10d.ProcessGroup):  # type: ignore[misc]
     """A named process group that forwards all collectives to PyTorch's dispatcher.
 
     Attributes:
-        owner: returns the group that executes them.
+        owner: returns the group that executes the collectives.
     """
 
     owner: Callable[[], Any]
@@ -70,7 +70,7 @@ def collective(
 
     Args:
         operator: the method's name in `torch.ops.c10d`.
-        options: the class of its last argument, or None for messages, which end with their tag.
+        options: the class of the method's last argument. None for send and recv, which take a tag.
         older_name: the method's name in older versions of torch.
     """
 
@@ -120,7 +120,7 @@ def _are_plain_tensors(values: Any) -> bool:
 def placeholder(rank: int, size: int) -> Any:
     """Return a dummy backend whose properties PyTorch's C++ code can query.
 
-    Its collectives raise an error. Old versions of torch have no such class, and need none.
+    Its collectives raise an error. For old torch versions, which do not need it, return None.
     """
     if torch.__version__ >= "2.14":
         # Torch asks the Python class for these properties, and recurses if one is missing.
@@ -181,7 +181,7 @@ def _reduce_op(boxed: Any) -> Any:
     """Unbox a `ReduceOp` argument that was passed through the dispatcher."""
     if hasattr(boxed, "op"):
         return dist.ReduceOp(dist.ReduceOp.RedOpType(boxed.op()))
-    # Old versions of torch do not let Python look inside, so we look at the method's arguments.
+    # Old torch versions hide the boxed value from Python, so read the method's arguments instead.
     if getattr(_current_call, "given", None) is None:
         raise UserError(
             f"with torch {torch.__version__}, this backend does not support calling a reduction "
@@ -197,7 +197,7 @@ def _work_for_cpp(work: Completed, is_only_work: bool) -> Any:
     """Convert `work` to a native `Work`, since a Python one hangs after it is garbage collected.
 
     Args:
-        is_only_work: whether the caller gets only this work, and not ours.
+        is_only_work: whether the caller sees only the native `Work`, and never `work` itself.
     """
     if hasattr(c10d, "PythonCallbackWork"):
         return c10d.PythonCallbackWork(work.wait)

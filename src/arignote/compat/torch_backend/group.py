@@ -1,7 +1,7 @@
 """The `ProcessGroup` implementation of the "arignote" backend for torch.distributed.
 
 Each collective checks its arguments (`checks.py`), and gives a job (`collectives.py`) to the
-group's queue (`work.py`). `dispatch.py` adds the other forms in which torch accepts the call.
+group's queue (`work.py`). `dispatch.py` adds the other overloads that torch accepts.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ class Group(Members):
 
     def _reduce_scatter(self, outputs: Any, lists: Any, opts: Any) -> Completed:
         operation = checks.operation(opts, outputs)
-        # The script may fill its lists anew before an asynchronous operation runs.
+        # Copy the lists, since the script may reuse them before an asynchronous operation runs.
         calls = [(one, list(inputs), operation) for one, inputs in zip(outputs, lists, strict=True)]
         for output, inputs, _ in calls:
             checks.parts("reduce_scatter", inputs, output, self._rank, self._size)

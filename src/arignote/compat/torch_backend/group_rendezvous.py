@@ -18,7 +18,7 @@ from arignote.session.process import process
 _TAGS = 32767
 """MPI guarantees tags up to 32767."""
 _MIN_CONNECT_SECONDS = 60.0
-"""The shortest deadline for connecting, once all members are known to take part."""
+"""The minimum timeout for connecting, once all members have announced themselves."""
 
 
 def connect(

@@ -27,7 +27,7 @@ from arignote.compat.torch_backend.on_gpus import OnGPUs
 from arignote.compat.torch_backend.work import WorkQueue
 
 _EXIT_SECONDS = 5.0
-"""How long the end of a script waits for operations that the script has not waited for."""
+"""How long to wait at exit for operations that the script started but never waited for."""
 
 _live_groups: weakref.WeakSet[Members] = weakref.WeakSet()
 
@@ -40,7 +40,7 @@ class Members(NamedGroup):
     All ranks in the group must create it together.
 
     Torch expects a backend for each kind of device inside a process group, but only from version
-    2.14 on can a backend be written in Python. So the group also answers as its own backend.
+    2.14 on can a backend be written in Python. So the group also acts as its own backend.
 
     Args:
         store: the store of this group.
@@ -67,7 +67,7 @@ class Members(NamedGroup):
             # NCCL would open ports of its own.
             self.on_gpus.is_possible &= not self._comm.is_forwarded
         self._queue = WorkQueue(self._comm, seconds)
-        # As with gloo, a group stays usable after `destroy_process_group` until it is dropped.
+        # As with Gloo, a group stays usable after `destroy_process_group` until it is freed.
         weakref.finalize(self, self._queue.release).atexit = False
         self._arrivals = WorkQueue(self._comm, seconds)
         """A second queue, which waits for the incoming messages of `swap`."""
@@ -84,7 +84,8 @@ class Members(NamedGroup):
         self._patches = adapt_torch()
         weakref.finalize(self, self._patches.remove).atexit = False
         _live_groups.add(self)
-        # We register the handler anew, because atexit runs the newest handler first.
+        # Register the handler again so that it runs early, because atexit runs the newest handler
+        # first.
         atexit.unregister(_shut_down_all_groups)
         atexit.register(_shut_down_all_groups)
 

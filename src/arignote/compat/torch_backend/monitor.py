@@ -14,7 +14,7 @@ from arignote.comm.base import Request
 from arignote.comm.group import GroupCommunicator
 
 _TAG = 3
-"""Collectives have another tag, because this barrier does not queue behind them."""
+"""A separate tag from the collectives, because this barrier does not queue behind them."""
 _WHAT = "monitored_barrier"
 
 
@@ -24,8 +24,8 @@ def monitored_barrier(
     """Wait until all ranks reach the barrier, and raise an error that names a rank that is late.
 
     Args:
-        seconds: how long the first member waits for the others.
-        group_seconds: how long the others wait for its verdict, since it may arrive much later.
+        seconds: how long rank 0 waits for the other ranks.
+        group_seconds: how long the other ranks wait for rank 0, which may arrive much later.
         wait_all_ranks: whether to name all members that are late, and not only the first.
 
     Raises:

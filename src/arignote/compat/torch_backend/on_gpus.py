@@ -30,9 +30,9 @@ _METHODS = {
     "reduce_scatter_single": internals.REDUCE_SCATTER_METHOD,
     "all_to_all_single": "alltoall_base",
 }
-"""Maps the methods of `Group` to those of torch's backend that take the same arguments."""
+"""Maps each `Group` method to the NCCL backend method that takes the same arguments."""
 _ONE_TENSOR = ("allreduce", "broadcast", "allgather", "reduce_scatter")
-"""Gloo lets a member pass several tensors to these, and NCCL does not."""
+"""Gloo accepts several tensors per rank in these collectives, but NCCL accepts only one."""
 _COALESCED = "_coalesced"
 _REDUCTIONS = [getattr(dist.ReduceOp, name) for name in ("SUM", "AVG", "PRODUCT", "MIN", "MAX")]
 
@@ -46,7 +46,7 @@ class OnGPUs:
         self._is_usable: bool | None = None
         self.is_possible = size > 1 and dist.is_nccl_available() and accelerator.count() > 0
         if size > 1:
-            # Members without a GPU never look for NCCL, so all members tell the others now.
+            # Publish this now, because ranks without a GPU never reach `_have_own_gpus`.
             store.set(f"has nccl/{rank}", str(self.is_possible))
 
     def start(self, method: str, arguments: Sequence[Any], seconds: float) -> Any:
@@ -73,11 +73,11 @@ class OnGPUs:
             device, lambda store: open_backend(store, self._rank, self._size, seconds, device)
         )
         call = getattr(backend, _METHODS[single])
-        # NCCL only takes dense memory. In every method, the first argument holds the results.
+        # NCCL needs contiguous tensors. In every method, the first argument holds the results.
         dense = tree_map_only(Tensor, Tensor.contiguous, list(arguments[:-1]))
         calls = [dense] if single == method else zip(*dense, strict=True)
         nccl_order.follow_exchanges()
-        # NCCL runs the calls in order, so the last work stands for all.
+        # NCCL runs the calls in order, so waiting for the last one is enough.
         work = [call(*one, options) for one in calls][-1]
         results = tree_leaves(arguments[0])
         for result, copy in zip(results, tree_leaves(dense[0]), strict=True):
@@ -87,7 +87,8 @@ class OnGPUs:
                 with below_autograd():
                     result.copy_(copy)
                 work = None
-        # A work keeps its tensors alive, so we only note it if an exchange may have to follow it.
+        # A `Work` keeps its tensors alive, so record it only if a gradient exchange may need to
+        # wait for it.
         if work is not None and nccl_order.modules:
             nccl_order.running_groups[self] = work.wait
         # Without `async_op`, NCCL works on the current stream, and returns no work.

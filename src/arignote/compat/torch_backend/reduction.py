@@ -13,11 +13,11 @@ from arignote.comm.group import GroupCommunicator
 from arignote.comm.shared_memory import SharedRows
 
 SMALL_BYTES = 1 << 16
-"""Up to this size each worker gets all vectors and reduces them by itself."""
+"""Up to this size, each worker gathers all vectors and reduces them locally."""
 _CHUNK_BYTES = 1 << 20
 """A vector passes through shared memory in chunks of this size, which stay in the cache."""
 _KEPT_VIEWS = 1024
-"""Views of shared memory are kept for this many kinds of call, since sizes may never repeat."""
+"""The limit on cached views of shared memory, which is needed because sizes may never repeat."""
 
 OPERATIONS: dict[int, tuple[str, Any]] = {
     int(getattr(dist.ReduceOp, name).value): (name, function)
@@ -70,10 +70,11 @@ class SharedReduction:
     def allreduce_(self, flat: Tensor, operation: int, synchronize: Callable[[], None]) -> None:
         """All-reduce a flat tensor in place through shared memory.
 
-        Every worker reduces a small vector by itself. A larger one goes in chunks, of which each
-        worker reduces one part. The buffers stay in the cache, so each vector is read and written
-        once in main memory. There are three of them, used in turn, so one synchronization per chunk
-        is enough: after it, all workers have written this chunk, and reduced the previous one.
+        Every worker reduces a small vector by itself. A larger vector is processed in chunks, and
+        each worker reduces one part of each chunk. The buffers stay in the cache, so each vector is
+        read and written once in main memory. Three buffers are used in rotation, so one
+        synchronization per chunk is enough: after it, all workers have written this chunk, and
+        reduced the previous one.
 
         Args:
             synchronize: waits for all workers.

@@ -21,7 +21,7 @@ _KINDS = {
     **{name: name for name in ("reduce", "broadcast", "gather", "scatter")},
     **{name: name for name in ("barrier", "send", "recv")},
 }
-"""Maps gloo's names of events in a profile to the prefixes of their operators."""
+"""Maps the profiler event names that Gloo uses to the prefixes of the matching operator names."""
 
 
 def kind_of(operator: str) -> str:
@@ -44,8 +44,8 @@ def start(method: Callable[..., Completed], kind: str, group: Any, *arguments: A
         work = method(group, *arguments)
     else:
         call = _call_pre_hooks(group, kind, arguments)
-        # The record ends with the call, even if the operation goes on: if another thread ended it
-        # after the profiler has stopped, torch would write into freed memory.
+        # End the record when the call returns, even if the operation is still running. If another
+        # thread ended it after the profiler had stopped, torch would write to freed memory.
         with profiler.record_function(f"arignote:{kind}"):
             work = method(group, *arguments)
         for hook in list(group.post_hooks.values()):
@@ -66,7 +66,7 @@ def _call_pre_hooks(group: Any, kind: str, arguments: Sequence[Any]) -> dict[str
         "async_op": getattr(options, "asyncOp", True),
         "op_id": next(group.hooked_calls),
     }
-    # The first argument is changed, and the second is read if it holds tensors.
+    # The first argument holds the outputs. The inputs are in the second, if it has tensors.
     first, second = (
         [one for one in tree_leaves(arguments[index : index + 1]) if isinstance(one, Tensor)]
         for index in (0, 1)

@@ -125,8 +125,8 @@ class Transfer(Completed):
     """A `Work` handle for a point-to-point send or receive.
 
     Args:
-        what: the name of the message in errors.
-        seconds: how long `wait` waits if it gets no timeout.
+        what: a description of the transfer for error messages.
+        seconds: the default timeout of `wait`.
     """
 
     def __init__(
@@ -173,12 +173,12 @@ def _run_on_devices(
 class WorkQueue:
     """Runs the operations of a group one by one, in the order in which they were started.
 
-    Operations that a callback starts (`future.then`) run at once. So on all members they come
-    before those that the script starts next, whether or not the future was already complete.
+    Operations started by a callback (`future.then`) run immediately. On every rank, they therefore
+    run before the script's next operation, whether or not the future had already completed.
 
     Args:
         comm: the group's communicator, if it has several members.
-        seconds: how long an operation without a timeout of its own waits for other members.
+        seconds: the default timeout of an operation.
     """
 
     def __init__(self, comm: GroupCommunicator | None, seconds: float) -> None:
@@ -197,7 +197,9 @@ class WorkQueue:
         options: Any = None,
         inputs: Sequence[Tensor] = (),
     ) -> Completed:
-        """Queue `job` for the background thread, or run a blocking call inline if it is idle.
+        """Queue `job` for the background thread, and return its `Work` handle.
+
+        The job runs inline if a callback starts it, or if it is blocking and the queue is empty.
 
         Args:
             result: the tensors that the job changes.
@@ -222,7 +224,7 @@ class WorkQueue:
         future: Future[None] = Future()
         with self._submit_lock:
             if self._thread is not None and self._thread.is_stopped:
-                # Another thread may be closing the queue, and the jobs before that come first.
+                # Another thread may be closing the queue, and its jobs must finish first.
                 self._thread.join()
                 self._thread = None
             thread = self._thread = self._thread or JobThread("arignote")
