@@ -1,27 +1,27 @@
 """AD-PSGD: each worker asynchronously averages its weights with a random peer while it trains.
 
-After every H-th step of worker i, unless its last request is still open, with j at its next step:
+After every H-th step, worker i picks a peer j, unless its last request is still unanswered:
 
-    i sends s = x_i as it is then
+    i sends s = x_i, its current weights, which j handles in its next step
     j:  d = (s - x_j) / 2,    x_j <- x_j + d,    sends d
     i:  x_i <- x_i - d, when it arrives
 
     x_i  a worker's weights                            replica.parameters
-    H    own steps between requests                    options.period
+    H    local steps between requests                  options.period
 
-Lian, Zhang, Zhang, Liu, arXiv 1710.06952. In the paper both take the mean at one moment,
-atomically, and a bipartite graph prevents deadlocks between workers that ask each other. Here no
-worker waits: i trains, and answers others, between s and d. Both still move by the same d, so the
-sum over all workers is preserved, also where a codec rounds (d is then what arrives of it). If i
-does not change in between, both end at the mean. Any worker may ask any other.
+Lian, Zhang, Zhang, Liu, arXiv 1710.06952. In the paper, both workers average atomically, and a
+bipartite graph prevents deadlocks. Here no worker waits, so any worker may ask any other: i keeps
+training and answering requests between sending s and receiving d. Both workers still move by the
+same d, so the sum of all workers' weights is preserved, even with a lossy codec (d is then the
+decoded value). If x_i does not change in the meantime, both workers end at the mean.
 
-Requests can cross: i and j ask each other, both answer and are at the mean, and when the answers
-arrive each moves the same way once more. They would have swapped their weights and be as far apart
-as before. So of two crossing requests only the lower rank's request counts. Both workers notice,
-since messages between two ranks arrive in order: a request from the worker that one has asked, with
-no answer before it, means that the other sees the same.
+Requests can cross. If i and j ask each other and both answer, they reach the mean, and the answers
+then move them just as far again. They would have swapped their weights without getting any closer.
+To prevent this, only the lower rank's request counts. Both workers can detect the case, because
+messages between two ranks arrive in order: each receives a request from the peer whose answer it is
+waiting for.
 
-The consensus is the plain mean.
+The consensus model, which is validated and saved, is the unweighted mean.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class ADPSGD(Gossip):
     loops = (half_difference_,)
 
     asked: int | None = None
-    """The worker whose answer is still to come."""
+    """The rank of the peer that has not yet answered this worker's request, if any."""
 
     def send_due(self, box: VectorMailbox) -> None:
         """Send an averaging request to a random peer if one is due and no answer is pending."""
@@ -106,7 +106,7 @@ class ADPSGD(Gossip):
             self.asked = None
         for other, own in zip(theirs, mine, strict=True):
             half_difference_(other, own, own.dtype.type(0.5))
-        # Both workers must move by the same d, so this one uses what the codec makes of it.
+        # Both workers must move by the same d, so apply d as the peer will decode it.
         changes = self.send(box, message.source, [_ANSWER, steps], theirs)
         for own, change in zip(mine, changes, strict=True):
             own += change

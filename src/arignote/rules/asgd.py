@@ -1,6 +1,6 @@
 """ASGD: workers asynchronously push their updates to a parameter server and pull its weights.
 
-After every tau-th step of a worker, and of it alone:
+Each worker does this independently after every tau-th step:
 
     D = x_i - b_i,    c <- c + s D,    x_i, b_i <- c
 
@@ -8,11 +8,11 @@ After every tau-th step of a worker, and of it alone:
     b_i  what this worker pulled last                          self._pulled
     c    the server's weights                                  what is validated and saved
     tau  steps of a worker between its pushes                  options.period
-    s    1, or 1/(1 + updates of others since) with            options.staleness = divide
+    s    1, or 1/(1 + others' updates since the last pull)     options.staleness
 
-Downpour SGD (Dean et al., NIPS 2012): D is the sum of the worker's own updates, of any optimizer;
-momentum stays local. Staleness-aware: Zhang et al., arXiv 1511.05950, whose factor 1/staleness
-counts from 1 as ours does.
+This is Downpour SGD (Dean et al., NIPS 2012). D is the sum of the worker's local updates, from any
+optimizer, and momentum stays local. The factor s follows Zhang et al., arXiv 1511.05950, who divide
+by the staleness and also count it from 1.
 
 `compensation` is DC-ASGD (Zheng et al., arXiv 1609.08326, equation 10 and section 4). It corrects
 an update for how far the server has moved meanwhile, with g = -D / eta as the gradient:
@@ -26,8 +26,8 @@ an update for how far the server has moved meanwhile, with g = -D / eta as the g
 
 For this, the server also holds MS and a copy of every worker's b_i.
 
-In Theano-MPI a worker adds its own D to the weights that it pulls; here the server sends the sum.
-Theano-MPI multiplied the learning rate by the number of workers; here `schedule.scaling` does.
+Unlike in Theano-MPI, the server adds D, instead of the worker. Theano-MPI also multiplied the
+learning rate by the number of workers, which the setting `schedule.scaling` does here.
 """
 
 from __future__ import annotations
@@ -113,8 +113,8 @@ class Push:
         """Add the worker's update in `payload` to `weights`, and copy the result into `payload`.
 
         Args:
-            numbers: with compensation, the learning rate and the row of `state` that is b_i. A
-                third number is the staleness from before a resume, which this server has not seen.
+            numbers: with compensation, the learning rate and the row of `state` that holds b_i. An
+                optional third number is the staleness accumulated before the run was resumed.
         """
         if len(numbers) > 2:
             staleness += int(numbers[2])
@@ -164,7 +164,7 @@ class ASGD(ParameterServerRule):
         """Connect to the parameter server and initialize its weights. All ranks must call this.
 
         Raises:
-            UserError: the compensation needs a learning rate that the model does not show.
+            UserError: delay compensation is enabled, but the model exposes no learning rate.
         """
         if self.options.compensation != "none" and math.isnan(replica.learning_rate):
             raise UserError(
@@ -180,7 +180,7 @@ class ASGD(ParameterServerRule):
         self._pulled = [host_of(vector).clone() for vector in replica.parameters]
         self._write_pulled()
         self._seen = [0] * len(self._pulled)
-        """For each vector, the updates that the server had after this worker's last one."""
+        """For each vector, the server's update count right after this worker's last push."""
         self._carried = self._seen.copy()
         """For each vector, the staleness from before a resume, which the next push reports."""
         super().adopt(replica)
@@ -251,6 +251,6 @@ class ASGD(ParameterServerRule):
         super().merge_state_dicts(states)
 
     def _write_squares(self, state: dict[str, Any]) -> None:
-        # A run that was saved with another compensation has none.
+        # The checkpoint has no mean squares if it was saved without adaptive compensation.
         if self._adaptive:
             self._write(state.get("squares", ()), row=1)

@@ -8,8 +8,8 @@ It has four methods to work with:
     self.average(vectors)            replaces vectors by their means over all workers
     self.sendrecv(vector, partner)   sends a vector to one worker, and returns the one it sends back
 
-Most rules let every worker train alone between rounds. They start from `rules.periodic`, and only
-define `round`. A rule with a state of its own also overrides methods of `rules.lifecycle`.
+Most rules take local steps between synchronization rounds. They subclass `rules.periodic.Periodic`
+and only define `round`. A stateful rule also overrides methods from `rules.lifecycle`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ __all__ = ["Rule", "RuleOptions", "StepInput", "StepResult", "host_of", "on_host
 
 
 class Rule(Lifecycle, ABC):
-    """A synchronization strategy: when workers exchange, and how they use what they receive."""
+    """Base class for synchronization strategies, which define how workers share their updates."""
 
     @abstractmethod
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
@@ -44,13 +44,13 @@ class Rule(Lifecycle, ABC):
         Raises:
             LostWorkerError: a worker did not respond before the deadline.
             NotANumberError: the loss of a worker is NaN or infinite.
-            UserError: a worker ended its loop while others go on.
+            UserError: a worker left its training loop while others are still training.
         """
 
     def local_step(self, replica: Replica, step_input: StepInput) -> None:
         """Update this worker's weights from its own gradient, without any communication.
 
-        An empty batch changes nothing: its zero gradient would still apply a momentum.
+        An empty batch skips the update, which would apply momentum even with a zero gradient.
 
         Raises:
             NotANumberError: this worker's loss is NaN or infinite; nothing has changed.
@@ -87,11 +87,11 @@ class Rule(Lifecycle, ABC):
     ) -> torch.Tensor:
         """Send `vector` to worker `partner`, and return the one received from `source`.
 
-        As with MPI_Sendrecv, each worker that is sent a vector must receive it in the same call.
-        `vector` does not change. With itself as partner, a worker gets its own vector back.
+        As with MPI_Sendrecv, the receiver must make a matching call. `vector` is not modified. A
+        worker that passes its own rank as `partner` gets its own vector back.
 
         Args:
-            source: by default `partner`, which must then name this worker as its partner.
+            source: the sender's rank. It defaults to `partner`, so that two workers swap vectors.
 
         Raises:
             LostWorkerError: nothing arrived before the deadline.

@@ -19,15 +19,15 @@ from arignote.base.log import session_logger
 if TYPE_CHECKING:
     from arignote.comm.base import Communicator
 
-# No measurement set these thresholds. `test_bulk.py` tries them on simulated links.
+# These thresholds were not tuned by measurement. `test_bulk.py` tests them on simulated links.
 _SMALLEST_PIECE_BYTES = 2**16
 _LARGEST_PIECE_BYTES = 2**25
 _LARGEST_GROWTH = 4
 """Pieces grow gradually, because buffers and bursts make a link look faster than it is at first."""
 _PIECE_SECONDS = 4.0
-"""The time that a piece should take, so that the round trips between two pieces hardly count."""
+"""The target duration of a piece, long enough to amortize the round trips between pieces."""
 _PIECES_PER_TIMEOUT = 10
-"""With a short timeout, pieces are so small that the link may become this many times slower."""
+"""Pieces are small enough that the network can slow down by this factor without a timeout."""
 _ESTIMATE_AFTER_SECONDS = 1.0
 _LONG_SECONDS = 10.0
 """A transfer is reported if it is expected to take longer than this."""
@@ -38,9 +38,9 @@ class Term(NamedTuple):
     """This worker's contribution to the average of one vector, and where to store the result."""
 
     own: torch.Tensor | None
-    """What this worker adds, if anything."""
+    """This worker's values, or None if it does not contribute."""
     senders: int
-    """How many workers add something."""
+    """The number of workers that contribute."""
     mean: torch.Tensor
     """The vector that receives the result."""
 
@@ -87,7 +87,7 @@ def _flattened(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def average_(terms: Sequence[Term], comm: Communicator, what: str) -> None:
-    """Average each term across workers in at least 32-bit precision. All ranks must call this."""
+    """Average the vectors in `terms` across workers, in fp32 or wider. All ranks must call this."""
     by_dtype: dict[torch.dtype, list[Term]] = {}
     for term in terms:
         wide = torch.promote_types(term.mean.dtype, torch.float32)
@@ -154,7 +154,7 @@ def _spans_between(start: int, stop: int, lengths: Sequence[int]) -> list[_Span]
 
 
 def _next_piece_bytes(piece_bytes: int, seconds: float, timeout_seconds: float) -> int:
-    """Return the size for the next piece, after one of `piece_bytes` has taken `seconds`."""
+    """Return the next chunk's size in bytes, given the size and duration of the previous chunk."""
     wanted_seconds = min(_PIECE_SECONDS, timeout_seconds / _PIECES_PER_TIMEOUT)
     growth: float = _LARGEST_GROWTH
     if seconds * growth > wanted_seconds:

@@ -1,4 +1,4 @@
-"""Temporarily average the workers' models into the consensus model that is validated and saved."""
+"""Temporarily average the workers' models for validation and saving (the consensus model)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def restored(replica: Replica, vectors: Sequence[torch.Tensor]) -> Iterator[list
         yield own
     finally:
         if own:
-            # If the block has made flat copies stale, they would not be published.
+            # The block may have made the flat copies stale, and stale copies are not published.
             replica.prepare_parameters()
         for vector, kept in zip(vectors, own, strict=True):
             vector.copy_(kept)
@@ -48,7 +48,7 @@ class Consensus:
         """Average `weights` and buffers for the duration of the block. All ranks must call this.
 
         Args:
-            weight: this worker's weight in the mean, as `Rule.average` takes it.
+            weight: this worker's weight in the mean; see `Rule.average`.
         """
         from arignote.exchange.buffer_mean import BufferMean
         from arignote.replica.constants import set_aside

@@ -11,12 +11,12 @@
     n_i      its samples since the last round
     eta, mu  outer learning rate, Nesterov momentum        options.outer_learning_rate, _momentum
 
-Douillard et al., arXiv 2311.08105 (there: AdamW inside, H = 500, eta = 0.7, mu = 0.9). The outer
-step is that of torch.optim.SGD(lr=eta, momentum=mu, nesterov=True) with delta for the gradient.
-Optimizer states stay each worker's own. With eta = 1 and mu = 0 it is `local-sgd`, except for
-rounding. Differences: workers with more samples weigh more, and the changes are sent instead of the
-weights, so that any codec can carry them: what it loses in one round it adds to the next, as with
-gradients. All workers decode the same mean, so all end a round with the same weights.
+Douillard et al., arXiv 2311.08105, which uses AdamW as the inner optimizer, H = 500, eta = 0.7 and
+mu = 0.9. The outer step is torch.optim.SGD(lr=eta, momentum=mu, nesterov=True) with delta as the
+gradient. Optimizer states stay local. With eta = 1 and mu = 0, this equals `local-sgd` up to
+rounding. Unlike in the paper, workers are weighted by their sample counts. They send weight changes
+instead of weights, so any codec can be used, with the same error feedback as for gradients. All
+workers decode the same mean, so they end each round with identical weights.
 
 `streaming-diloco` cuts the model into F fragments. The round of fragment f starts after the step t
 for which (t + floor(f H / F)) mod H = 0, and runs in the background. After step t + tau:
@@ -24,12 +24,12 @@ for which (t + floor(f H / F)) mod H = 0, and runs in the background. After step
     x_i_f <- (1 - a) theta_f + a x_i_f         with theta_f from the outer step above
 
     F        fragments, each with a round every H steps    options.fragments
-    tau, a   steps of delay; part of the own weights       options.delay, options.own
+    tau, a   steps of delay; fraction of local weights     options.delay, options.own
 
-Douillard et al., arXiv 2501.18512. So a small part is sent at a time, while the workers compute.
-With F = 1, tau = 0 and a = 0 it is bitwise identical to `diloco`. Differences: any codec carries
-the changes (there: 4 bits), and fragments are slices of the flat vector, cut between tensors if one
-ends nearby.
+Douillard et al., arXiv 2501.18512. Only a small part of the model is sent at a time, overlapped
+with computation. With F = 1, tau = 0 and a = 0, this is bitwise identical to `diloco`. Unlike in
+the paper, which sends 4 bits, any codec can be used. Fragments are slices of the flat vector, cut
+at a tensor boundary if there is one nearby.
 
 Rounds in flight at a checkpoint are awaited and saved, and merged when they are due. Rounds in
 flight at the end are awaited and discarded; a resumed run merges them.
@@ -148,7 +148,7 @@ class DiLoCo(Periodic):
     def start(self, replica: Replica) -> None:
         vectors = replica.parameters
         allocate = self.exchange.route.allocate
-        # The changes lie in the memory of the exchange, from which they are sent without a copy.
+        # Allocate the deltas in the route's memory, so that they can be sent without a copy.
         self._deltas = tuple(allocate(v.numel(), v.dtype, v.device) for v in vectors)
         self._old = [v.new_empty(v.shape) for v in vectors]
         self._velocity = [v.new_zeros(v.shape) for v in vectors]
@@ -188,7 +188,10 @@ class DiLoCo(Periodic):
         )
 
     def _outer_step(self, replica: Replica, part: Sequence[slice], own: float = 0.0) -> None:
-        """Update the global weights and merge them in, keeping a fraction `own` of local ones."""
+        """Update the global weights and merge them into the local weights.
+
+        `own` is the fraction of the local weights that is kept.
+        """
         rate = self.options.outer_learning_rate
         momentum = self.options.outer_momentum
         for delta, old, velocity, vector, cut in zip(
@@ -212,7 +215,7 @@ class Flight:
     due: int
     """The step after which it is merged."""
     sent: Future[int] | None = None
-    """The bytes that this worker sends, or None once the mean has arrived."""
+    """A future for the number of bytes sent, or None once the mean has arrived."""
 
 
 class StreamingDiLoCo(DiLoCo):
@@ -243,7 +246,7 @@ class StreamingDiLoCo(DiLoCo):
             )
         super().start(replica)
         self._since = [0.0] * options.fragments
-        """This worker's samples from each fragment's last round to the last round of any."""
+        """For each fragment, this worker's samples between its last round and the latest round."""
         self._flights: list[Flight] = []
         from arignote.exchange.overlap import BackgroundExchange
 
@@ -278,7 +281,7 @@ class StreamingDiLoCo(DiLoCo):
         return self._due() is not None
 
     def samples_of_round(self) -> float:
-        """Return this worker's sample count since the due fragment was last synchronized."""
+        """Return this worker's sample count since the current fragment was last synchronized."""
         fragment = self._due()
         assert fragment is not None
         return self._since[fragment] + self._samples
@@ -335,7 +338,7 @@ class StreamingDiLoCo(DiLoCo):
         return [self.options.fragments, self.options.period, self.options.delay]
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the rule's state, including in-flight fragment updates once they have arrived."""
+        """Wait for in-flight fragment updates, and return the rule's state including them."""
         flights = []
         for flight in self._flights:
             self._await(flight)

@@ -43,12 +43,12 @@ class Driver:
 
     @property
     def looks_before_update(self) -> bool:
-        """Whether a step may use the weights before the optimizer updates them."""
+        """Whether the rule's `step` may access the weights before the optimizer updates them."""
         return self._rule._looks_before_update
 
     @property
     def distorts_edits(self) -> bool:
-        """Whether the rule would repeat or undo a weight change that it is not notified of."""
+        """Whether the rule would repeat or undo a script's weight edit unless notified of it."""
         return self._across_hosts._distorts_edits
 
     @property
@@ -64,7 +64,7 @@ class Driver:
 
     @property
     def batch_sizes(self) -> list[float]:
-        """Each worker's size of a full batch when `--shares` is used."""
+        """The size of a full batch on each worker when `--shares` splits batches unevenly."""
         return list(self._rule._batch_sizes)
 
     def weigh_by(self, batch_sizes: Sequence[float]) -> None:
@@ -72,7 +72,7 @@ class Driver:
         self._rule._batch_sizes[:] = batch_sizes
 
     def continue_at(self, steps: int) -> None:
-        """Set the rule's step counter to continue from the steps that another rule has run."""
+        """Set the rule's step counter, for example when taking over from another rule."""
         self._rule.steps = steps
 
     def before_optimizers(self, replica: Replica) -> None:
@@ -101,11 +101,12 @@ class Driver:
 
     @property
     def agrees_before_step(self) -> bool:
-        """Whether the workers must ask each other for replaced weights before the next step."""
+        """Whether the workers must check for replaced weights together before the next step."""
         rule = self._rule
         if rule.options.asynchronous or self.restarts_alone or rule._slots:
             return False
-        # Before the first step, no worker should spend a period on weights that it is to give up.
+        # Always check before the first step, so that no worker spends a whole period training
+        # weights that will be overwritten.
         return rule.steps == 0 or not rule._agrees_in_rounds
 
     def any_has_replaced(self) -> bool:
@@ -113,16 +114,19 @@ class Driver:
         return self._rule._any_has_replaced()
 
     def agree(self, replica: Replica, starts: Values | None = None) -> bool:
-        """Synchronize replaced weights and return whether any exist. All ranks must call this."""
+        """Synchronize the weights that the script replaced. All ranks must call this.
+
+        Returns whether any worker had replaced weights.
+        """
         self._rule._replaced_weights.update(starts or {})
         return self._across_hosts._agree_on_replaced(replica)
 
     def use_slots(self) -> Slots | None:
-        """Enable support for skipped steps in a DDP script, if the rule has it; see `slots.py`."""
+        """Let workers skip optimizer steps if the rule supports it; see `slots.py`."""
         return self._rule._use_slots()
 
     def share_link(self, host: Communicator) -> SharedLink | None:
-        """Let the rules for a host's model shards decide jointly what to send, if supported."""
+        """Coordinate sending with the other model shards on `host`, if the rule supports it."""
         return self._rule._share_link(host)
 
     @property

@@ -1,6 +1,6 @@
 """EASGD: elastic averaging, which pulls each worker and a shared center model toward each other.
 
-`easgd`, after every tau-th step of a worker, and of it alone:
+`easgd`, on each worker independently after every tau-th step:
 
     d = x_i - c,    x_i <- x_i - alpha d,    c <- c + beta d          (from the same old values)
 
@@ -21,9 +21,9 @@ parameter server holds c, and with alpha = beta (the default) the sum x_i + c is
 `easgd-sync` every worker has a copy of c, and all x_j are averaged by any exchange that carries
 weights: c <- c + n beta (mean - c). It is stable for beta <= 1/n, which is the default.
 
-`easgd:momentum` (EAMSGD, algorithm 2) takes Nesterov's step around an optimizer without memory of
-its own: v <- delta v - eta g(x + delta v), x <- x + v. The replica holds y = x + delta v, where the
-gradient is taken; then y <- (y - eta g) + delta v.
+`easgd:momentum` (EAMSGD, algorithm 2) adds Nesterov momentum around a stateless optimizer: v <-
+delta v - eta g(x + delta v), x <- x + v. The replica holds y = x + delta v, the point at which the
+gradient is computed, so the update is y <- (y - eta g) + delta v.
 
 Theano-MPI's alpha = 0.5 and tau = 10 are the defaults; the paper's alpha is 0.9/n.
 """
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from arignote.rules.replaced import Values
 
 _CHUNK_ELEMENTS = 2048
-"""A chunk fits into the innermost cache, where what was just written is read again."""
+"""Chunks fit in the L1 cache, so values that were just written are cheap to read back."""
 
 
 Rate = Annotated[float, Field(gt=0, le=1)]
@@ -84,7 +84,7 @@ def square(vector: Array) -> Any:
 
 @jit
 def pull_worker_(own: Array, difference: Array, rate: float) -> tuple[float, float]:
-    """Add `rate * difference` to `own` in place; return the squared norms of both vectors."""
+    """Add `rate * difference` to `own` in place; return squared norms of `difference` and `own`."""
     squared_distance = 0.0
     squared_norm = 0.0
     for start in range(0, own.size, _CHUNK_ELEMENTS):
@@ -281,7 +281,7 @@ class EASGD(ParameterServerRule):
         if velocity is None:
             self.push_pull(number, [beta], push, pull, fused)
         else:
-            # The fused loop knows nothing of the velocity.
+            # The fused loop does not support momentum.
             self.push_pull(number, [beta], push, pull)
         if squares[1] > 0:
             self.recorder.note("consensus_distance", math.sqrt(squares[0] / squares[1]))

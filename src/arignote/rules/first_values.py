@@ -1,11 +1,11 @@
 """Broadcast worker 0's initial weights to all workers, sending only the tensors that differ.
 
-Seeded or pretrained tensors are equal already, and a slow link would need minutes for them.
+Seeded or pretrained tensors are already equal, and sending them can take minutes on a slow network.
 
-Mixed machines may keep frozen weights in different dtypes, and each keeps its own. Checksums
-cannot compare those: a number that is rounded to fp16 and then to bf16 is not always the one that
-is rounded to bf16 at once. So the workers compare a few sums with random signs of each block of
-elements. Rounding changes such a sum by less than the precision times the block's norm.
+Mixed machines may store frozen weights in different dtypes, and each worker keeps its dtype.
+Checksums cannot compare such tensors, because rounding to fp16 and then to bf16 can differ from
+rounding directly to bf16. Instead, the workers compare a few randomly signed sums of each block of
+elements. Rounding changes such a sum by less than the dtype's epsilon times the block's norm.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from arignote.replica.constants import rounded
 from arignote.rules import bulk
 
 _BLOCK_ELEMENTS = 1 << 16
-"""A new embedding row exceeds the rounding error of a block this size (`test_first_values.py`)."""
+"""Small enough that one new embedding row exceeds the rounding error (`test_first_values.py`)."""
 _LEAST_BLOCKS = 16
 _SUMS = 4
 _PIECE_ELEMENTS = 1 << 20
@@ -40,13 +40,15 @@ class _MixedDtypes(NamedTuple):
 
 
 def broadcast_differing_(tensors: Sequence[Tensor], comm: Communicator, what: str) -> int:
-    """Broadcast the tensors that differ beyond dtype rounding. All ranks must call this.
+    """Broadcast worker 0's tensors where other workers' values differ. All ranks must call this.
+
+    Differences that only come from rounding to another dtype are ignored.
 
     Returns:
         The total size of the broadcast tensors in bytes.
 
     Raises:
-        UserError: the dtypes of a tensor differ, and are not all floating-point ones.
+        UserError: a tensor's dtype differs between workers and is not always floating-point.
     """
     own = [[str(one.dtype).removeprefix("torch."), checksum_of([one])] for one in tensors]
     differing: list[Tensor] = []
@@ -54,7 +56,7 @@ def broadcast_differing_(tensors: Sequence[Tensor], comm: Communicator, what: st
     to_convert = []
     for tensor, *by_worker in zip(tensors, *comm.allgather_object(own, what), strict=True):
         names, checksums = zip(*by_worker, strict=True)
-        # Equal bits stay under any dtypes, since packed 4-bit weights may be stored as floats.
+        # Skip identical bits even if the dtypes differ: packed 4-bit weights may pose as floats.
         if len(set(checksums)) == 1:
             continue
         dtypes = [getattr(torch, name) for name in names]
@@ -82,7 +84,10 @@ def broadcast_differing_(tensors: Sequence[Tensor], comm: Communicator, what: st
 def _beyond_rounding(
     unlike: list[_MixedDtypes], comm: Communicator, what: str
 ) -> list[_MixedDtypes]:
-    """Return the tensors that differ from worker 0's beyond rounding. All ranks must call this."""
+    """Return the tensors that differ from worker 0's by more than a rounding error.
+
+    All ranks must call this.
+    """
     generator = torch.Generator("cpu").manual_seed(0)
     bits = torch.randint(2, (_BLOCK_ELEMENTS, _SUMS), generator=generator, device="cpu")
     signs = 2 * bits.double() - 1
@@ -109,7 +114,7 @@ def _sums_of(unlike: _MixedDtypes, signs: Tensor) -> tuple[Tensor, Tensor]:
     norms = []
     for piece in torch.split(flat, _PIECE_ELEMENTS // length * length):
         values = piece.double().nan_to_num()
-        # Masks must be equal in all dtypes, and their size must not hide the other elements.
+        # Replace huge mask values with their sign, since they vary by dtype and dominate the sums.
         values = values.where(values.abs() < largest, values.sign())
         blocks = torch.nn.functional.pad(values, (0, -len(values) % length)).view(-1, length)
         sums.append(blocks @ signs[:length])

@@ -1,24 +1,26 @@
 """GoSGD: gossip SGD, in which each worker occasionally pushes its weights to a random peer.
 
-After each step of a worker, for every message (x_r, w_r) that has arrived, and then with
-probability p:
+After each step, a worker applies the first line to every message (x_r, w_r) that has arrived, and
+then runs the second line with probability p:
 
     x_i <- (w_i x_i + w_r x_r) / (w_i + w_r),    w_i <- w_i + w_r
-    w_i <- w_i / 2,    send (x_i, w_i) to some j, each j != i as likely
+    w_i <- w_i / 2,    send (x_i, w_i) to a uniformly random j != i
 
     x_i  a worker's weights                                       replica.parameters
-    w_i  how much of the consensus it holds; 1/n at the start     GOSGD.weight
+    w_i  its gossip weight in the consensus; 1/n at the start     GOSGD.weight
     p    probability of a push after a step                       options.p
 
     consensus: sum_i w_i x_i, with sum_i w_i = 1 at all times, including messages in flight
 
 Blot, Picard, Cord, Thome, arXiv 1611.09726; Blot, Picard, Thome, Cord, arXiv 1804.01852.
-Differences: a push is skipped, and counted, if it would have to wait because two messages of this
-worker are still leaving, or if w_i is below 1e-30, since halving would eventually make it zero.
-Where a codec rounds what is sent, the sender keeps the rounding error, so that sum_i w_i x_i is
-preserved. Workers that have ended their loop get no more messages. Theano-MPI's p is 0.01, so rare
-that small runs hardly mix; ours is 0.2. Its workers all drew the same numbers, and two that pushed
-to each other could hang: here each worker has its own generator, and none waits for another.
+Unlike in the papers, a push is skipped (and counted) if two earlier messages are still being sent,
+or if w_i is below 1e-30, since repeated halving would underflow. With a lossy codec, the sender
+keeps the compression error, which preserves sum_i w_i x_i. Workers that have finished training
+receive no more messages.
+
+The default p is 0.2, because small runs hardly mix with Theano-MPI's 0.01. Theano-MPI's workers
+also drew the same random numbers, and could hang when two pushed to each other. Here each worker
+has a separate generator and never waits for a peer.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ LEAST_WEIGHT = 1e-30
 
 
 def mixed_in(weight: float, theirs: float) -> tuple[float, float]:
-    """Return the mixing fraction for a message with gossip weight `theirs`, and the new total."""
+    """Return the fraction by which to move toward a peer's model, and the summed gossip weight."""
     return theirs / (weight + theirs), weight + theirs
 
 
@@ -64,7 +66,7 @@ class GOSGD(Gossip):
     options: GOSGDOptions
 
     weight = 1.0
-    """How much of the consensus this worker holds (w_i)."""
+    """This worker's gossip weight (w_i), which is its share of the averaged model."""
 
     def start(self, replica: Replica) -> None:
         super().start(replica)

@@ -3,12 +3,13 @@
 `Gossip` is the base of rules whose workers step asynchronously (gosgd, adpsgd). The rule sgp, whose
 workers run in lockstep, uses only `PeerToPeer`.
 
-Workers wait for messages only where all of them sync (validation, checkpoint, end): there they
-first receive all that are in flight, so that a saved state has none. A run that saves more often
-therefore mixes some messages earlier, and does not train the same, step by step.
+Workers wait for messages only when all of them synchronize: for validation, for a checkpoint and at
+the end. They first receive all in-flight messages, so that a checkpoint contains none. Saving more
+often therefore mixes some messages in earlier, which changes the training trajectory.
 
-A worker whose script has replaced weights begins a new generation, and each message names its
-sender's. Weights of an older generation are not mixed in, and those of a newer one are taken whole.
+When a script replaces a worker's weights, that worker increments its *generation*, a counter that
+every message includes. Weights from an older generation are ignored, and weights from a newer
+generation overwrite the receiver's weights.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from arignote.replica.base import Replica
 
 _STREAM = 0x6055
-"""Separates the generators of these rules from all others."""
+"""A seed component that keeps these rules' random numbers independent of other generators."""
 _YIELD_SECONDS = 0.01
 """For this long, a waiting worker only yields its core. After that, it sleeps between polls."""
 _NAP_SECONDS = 0.0005
@@ -39,9 +40,9 @@ _NAP_SECONDS = 0.0005
 
 @jit
 def mix_(mine: Array, theirs: Array, part: float) -> None:
-    """Move `mine` toward `theirs` in place by the fraction `part`. All must have the same dtype.
+    """Move `mine` toward `theirs` in place by the fraction `part`.
 
-    In this form equal vectors stay exactly what they are.
+    All arguments must share one dtype. This form of the formula leaves equal vectors unchanged.
     """
     for i in range(mine.size):
         mine[i] += part * (theirs[i] - mine[i])
@@ -51,8 +52,8 @@ def mix_(mine: Array, theirs: Array, part: float) -> None:
 def keep_rest_(mine: Array, arrives: Array) -> None:
     """Add the compression error of a sent message (`mine - arrives`) back to `mine` in place.
 
-    Of two equal halves one was sent, and arrives as the codec could carry it. The other half takes
-    the rounding error, so that their sum stays what it was.
+    The sender keeps one of two equal halves and sends the other. Adding the error to the half that
+    it keeps preserves their sum.
     """
     for i in range(mine.size):
         mine[i] += mine[i] - arrives[i]
@@ -65,7 +66,7 @@ def mix(mine: Sequence[Array], theirs: Sequence[Array], part: float) -> None:
 
 
 def keep_newer(mine: Sequence[Array], own: int, theirs: Sequence[Array], other: int) -> int:
-    """Overwrite whichever weights have the lower generation number, and return the higher number.
+    """Overwrite the older of two workers' weights with the newer, and return the newer generation.
 
     A worker's generation increases whenever its script replaces the weights.
     """
@@ -97,10 +98,10 @@ class PeerToPeer(Rule):
     averages = False
     _restarts_alone = True
     loops: ClassVar[Sequence[Any]] = (mix_, keep_rest_)
-    """The compiled loops that it uses."""
+    """The JIT-compiled functions that the rule uses, which `start` loads."""
 
     _box: VectorMailbox | None = None
-    """None for a single worker."""
+    """The mailbox for messages to and from peers, or None if there is only one worker."""
     _generation = 0
 
     def start(self, replica: Replica) -> None:
@@ -128,7 +129,7 @@ class PeerToPeer(Rule):
     def send_half(
         self, box: VectorMailbox, to: int, numbers: Sequence[float], mine: list[Array]
     ) -> None:
-        """Send the weights and keep the compression error locally, preserving their sum."""
+        """Send the weights to a peer, and add the compression error to the local weights."""
         arrives = self.send(box, to, numbers, mine)
         if not box.lossless:
             for own, other in zip(mine, arrives, strict=True):
@@ -158,11 +159,11 @@ class Gossip(PeerToPeer):
     """Base class for rules in which workers step asynchronously and send messages to peers."""
 
     answered: ClassVar[bool] = False
-    """Whether messages are answered."""
+    """Whether the receiver of a message sends a reply."""
 
     @abstractmethod
     def send_due(self, box: VectorMailbox) -> None:
-        """Send a message to a peer if one is due. Called after a step has handled its messages."""
+        """Send a message to a peer if one is due. Called in each step, after receiving messages."""
 
     @abstractmethod
     def receive(
@@ -171,7 +172,7 @@ class Gossip(PeerToPeer):
         """Apply a peer's message to this worker's weights.
 
         Args:
-            theirs: its vectors; may be changed.
+            theirs: the vectors in the message, which may be overwritten.
             mine: this worker's weights, to be changed in place.
         """
 
@@ -206,7 +207,7 @@ class Gossip(PeerToPeer):
         return others[self._random.integers(len(others))]
 
     def _receive_all(self, box: VectorMailbox) -> None:
-        # While too many answers are still leaving, further requests wait for the next step.
+        # Leave further requests for the next step if too many replies are still being sent.
         while not (self.answered and box.full):
             message = box.next()
             if message is None:

@@ -1,8 +1,7 @@
 """The lifecycle methods of a synchronization rule: startup, checkpointing and shutdown.
 
-Every method has a default that suits a rule which exchanges weights and keeps no state, so the
-author of a rule rarely needs this file. `base.py` has what every author needs. Callers outside
-`rules/` reach the private members through `driver.py`.
+The defaults suit a stateless rule that exchanges weights, so most rule authors only need `base.py`.
+Callers outside `rules/` access the private members through `driver.py`.
 """
 
 from __future__ import annotations
@@ -72,20 +71,20 @@ class Lifecycle:
 
     Args:
         options: an instance of `options_type`.
-        comm: the workers.
-        exchange: how vectors are averaged.
-        recorder: counts seconds and bytes.
+        comm: the communicator that connects the workers.
+        exchange: the all-reduce algorithm and codec for averaging vectors.
+        recorder: records timings and the bytes sent.
         stop_on_nan: raise an error if a loss is NaN or infinite.
-        groups: workers and servers; None: there are no servers.
+        groups: the process groups of workers and parameter servers, or None without servers.
         seed: for random decisions; the same on all workers.
     """
 
     options_type: ClassVar[type[RuleOptions]] = RuleOptions
     """The rule's options, as a class of pydantic fields."""
     optimizer_is_local: bool = True
-    """Whether the optimizer's state differs between workers; then each worker's is saved."""
+    """Whether optimizer states differ between workers, so that each worker's must be saved."""
     weights_are_local: bool = False
-    """Whether weights differ between workers; then each worker's are saved too."""
+    """Whether weights differ between workers, so that each worker's must be saved too."""
     exchanges_gradients: bool = False
     """Whether gradients are averaged after backward."""
     exchanges_weights: bool = True
@@ -94,9 +93,9 @@ class Lifecycle:
     """Whether the rule all-reduces in its rounds. If not, `--exchange` only chooses how vectors are
     compressed, and only the model that is validated and saved is averaged."""
     _follows_script: bool = True
-    """Whether the rule is told of weights that the script replaces (`replaced.py`)."""
+    """Whether the rule is notified when the script replaces weights (see `replaced.py`)."""
     _restarts_alone: bool = False
-    """Whether each worker calls `_restart_from` at once, without the others."""
+    """Whether a worker calls `_restart_from` immediately, without waiting for other workers."""
     _agrees_in_rounds: bool = False
     """Whether the rule calls `_agree_on_replaced` in its rounds. If not, the workers need an
     all-reduce in every step to learn whether one of them has replaced weights."""
@@ -132,7 +131,7 @@ class Lifecycle:
         self.steps = 0
         self._replaced_weights = replaced.Replacements()
         self._batch_sizes: list[float] = []
-        """With shares, each worker's samples in a full batch; it is changed in place."""
+        """Each worker's full batch size under `--shares`. The list is updated in place."""
 
     @property
     def _own_weight(self) -> float | None:
@@ -145,7 +144,7 @@ class Lifecycle:
     @cached_property
     def _worker_means(self) -> Consensus:
         """The helper that averages the workers' models for validation and checkpoints."""
-        # It is built at its first use, because a subclass may replace its exchange before.
+        # Created lazily, because a subclass may replace `self.exchange` after `__init__`.
         return Consensus(self.comm, self.exchange, self.recorder)
 
     def start(self, replica: Replica) -> None:
@@ -189,23 +188,23 @@ class Lifecycle:
         return f"messages in {self.exchange.codec}"
 
     def adopt(self, replica: Replica) -> None:
-        """Reset the rule's state from weights that are equal on all workers. All ranks call this.
+        """Reinitialize the rule's state from the current weights. All ranks must call this.
 
-        It is called after `start` if the weights come from a checkpoint of another rule or
-        another number of workers, and whenever the script has loaded other weights.
+        The weights must be equal on all workers. This is called after `start` when resuming from
+        another rule or worker count, and whenever the script has loaded other weights.
         """
         return
 
     @property
     def _distorts_edits(self) -> bool:
-        """Whether the rule would repeat or undo a weight change that it is not notified of.
+        """Whether the rule would repeat or undo a script's weight edit unless notified of it.
 
-        That is so if it compares the weights with a state of its own, as an outer optimizer does.
+        This applies to rules that compare the weights with a saved copy, such as outer optimizers.
         """
         return type(self).adopt is not Lifecycle.adopt and not self.options.asynchronous
 
     def _use_slots(self) -> Slots | None:
-        """Enable support for skipped steps in a DDP script, if the rule has it; see `slots.py`."""
+        """Let workers skip optimizer steps if the rule supports it; see `slots.py`."""
         return None
 
     def _share_link(self, host: Communicator) -> SharedLink | None:
@@ -232,7 +231,10 @@ class Lifecycle:
         return summed.checks[0] > 0
 
     def _agree_on_replaced(self, replica: Replica) -> bool:
-        """Synchronize replaced weights and return whether any exist. All ranks must call this."""
+        """Synchronize the weights that the script replaced. All ranks must call this.
+
+        Returns whether any worker had replaced weights.
+        """
         starts = replaced.share(self._replaced_weights, replica, self.comm, self._room_for_starts())
         self._replaced_weights.clear()
         if starts:
@@ -249,11 +251,12 @@ class Lifecycle:
 
         All ranks must call this, unless the rule sets `_restarts_alone`.
 
-        The replica keeps its weights, which may be some steps further. By default `adopt` does the
-        work, and the other tensors get their parts of `common_state` back.
+        The replica keeps its weights, which may have been trained since the replacement. By
+        default, this calls `adopt` and then restores `common_state` for the tensors that were not
+        replaced.
         """
         if type(self).adopt is Lifecycle.adopt:
-            # The rule keeps no state that depends on the weights from which it began.
+            # The rule has no state that depends on the initial weights.
             return
         vectors = replica.parameters
         replaced_elements = sum(len(values) for values in starts.values())
@@ -281,7 +284,7 @@ class Lifecycle:
 
     @property
     def _looks_before_update(self) -> bool:
-        """Whether `step` may use the weights before it lets the optimizer update them."""
+        """Whether `step` may access the weights before the optimizer updates them."""
         return self.exchanges_weights
 
     def exchanged(self, replica: Replica) -> tuple[torch.Tensor, ...]:
@@ -289,7 +292,7 @@ class Lifecycle:
         return replica.gradients or replica.parameters
 
     def common_state(self) -> Sequence[torch.Tensor]:
-        """Return the state vectors, other than weights, that are equal on all workers and saved."""
+        """Return the rule's state vectors that are equal on all workers. Checkpoints save them."""
         return ()
 
     def sum_on_device(self) -> Callable[[torch.Tensor, str], None] | None:
@@ -320,7 +323,7 @@ class Lifecycle:
         """Adapt to a change in the set of trained parameters.
 
         Raises:
-            UserError: this rule has a state for every parameter, and cannot.
+            UserError: the rule does not support such a change, which is the default.
         """
         raise UserError(
             "layers were added, unfrozen or replaced after the model was passed to arignote.attach "
@@ -329,15 +332,15 @@ class Lifecycle:
         )
 
     def link_changed(self, replica: Replica) -> None:
-        """Adapt to a different bandwidth restored from a checkpoint. All ranks must call this."""
+        """Adapt to the network bandwidth stored in a checkpoint. All ranks must call this."""
         return
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
         """Temporarily load the weights for validation and saving. All ranks must call this.
 
-        By default these are the means over the workers. Afterwards the worker's own weights are
-        back, so that saving more often does not change the training.
+        By default, these are the means over the workers. The local weights are restored afterward,
+        so that saving more often does not affect training.
         """
         weights: Sequence[torch.Tensor] = ()
         if self.weights_are_local:
@@ -357,7 +360,7 @@ class Lifecycle:
     def deliver(self) -> None:
         """Wait for the messages of earlier steps to be sent. This is not a collective call.
 
-        A worker of a DDP script calls this in place of `finish`, if it can end without the others.
+        A DDP worker calls this instead of `finish` if it can exit without the other workers.
         """
         return
 

@@ -10,8 +10,8 @@ After step t of all workers, if a round is due:
     x_i  a worker's weights                              replica.parameters
     n_i  its samples since the last round
 
-`local-sgd`: Stich, arXiv 1805.09767. Optimizer states (momentum) stay each worker's own. With H = 1
-this is `bsp:scheme=weights`. One difference from the paper: workers with more samples weigh more.
+`local-sgd`: Stich, arXiv 1805.09767. Optimizer states such as momentum stay local. With H = 1, this
+is `bsp:scheme=weights`. Unlike in the paper, workers are weighted by their sample counts.
 
 `post-local`: Lin, Stich, Patel, Jaggi, arXiv 1808.07217: workers synchronize in every step
 while the learning rate is high. The rule detects the drop automatically, and keeps the period even
@@ -68,7 +68,7 @@ class PostLocal(LocalSGD):
         """Return True in every step until the learning rate has dropped, and then once a period.
 
         Raises:
-            UserError: the model does not show its learning rate.
+            UserError: the model does not expose its learning rate.
         """
         rate = replica.learning_rate
         if math.isnan(rate):
@@ -97,8 +97,8 @@ class PostLocal(LocalSGD):
     def merge_state_dicts(self, states: Sequence[dict[str, Any]]) -> None:
         """Restore the state when resuming with a different number of workers.
 
-        The highest rate is forgotten, because it may depend on the number of workers. A resume
-        with fewer of them must not look like a drop.
+        The peak learning rate is not restored, because it may scale with the number of workers.
+        Resuming with fewer workers would otherwise look like a drop in the learning rate.
         """
         super().merge_state_dicts(states)
         self._dropped = bool(states[0]["dropped"])

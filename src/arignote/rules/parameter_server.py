@@ -24,7 +24,7 @@ _WHAT = "the parameter server"
 
 
 class ParameterServerRule(Rule):
-    """A rule with a parameter server, which holds the weights to validate and save."""
+    """Base class for rules in which a parameter server holds the weights to validate and save."""
 
     name: ClassVar[str]
     """The rule's name in the registry, by which the servers load it."""
@@ -151,7 +151,10 @@ class ParameterServerRule(Rule):
         replica.publish_parameters()
 
     def _read(self, *, everywhere: bool, row: int = 0) -> list[torch.Tensor]:
-        """Read the server's weights or state on worker 0 or `everywhere`. All ranks call this."""
+        """Return one row of the server's storage (0 is the weights). All ranks must call this.
+
+        Unless `everywhere` is set, only worker 0 reads it, and other workers get an empty list.
+        """
         # The two barriers keep every worker from pushing while another one reads.
         self.comm.synchronize(_WHAT)
         weights = []

@@ -3,15 +3,13 @@
 A subclass of `Periodic` defines `round`, in which all workers exchange and change
 `replica.parameters`; see `examples/pair_mean.py`.
 
-A round begins with an all-reduce of the control flags, which also tells every worker if one has
-received a signal to stop. Between the rounds of a long period workers must not wait for such a
-signal, but must not miss it either:
+A round begins with an all-reduce of the control flags, which tells every worker whether any of them
+has received a stop signal. With a long period, the next round may be too far away. But a worker
+cannot stop by itself either: if worker 1 stopped at step 20, worker 0 would wait in the round at
+step 50 until it timed out.
 
-1. worker 1 receives a signal at step 20, and stops,
-2. worker 0 comes to the round of step 50, and waits there until the deadline.
-
-So every SIGNAL_STEPS steps the workers start a non-blocking all-reduce, and read it as many steps
-later. By then all have contributed, and all learn of the signal at the same step.
+The workers therefore start a non-blocking all-reduce of the flags every SIGNAL_STEPS steps, and
+read the result SIGNAL_STEPS steps later. This way, they all see the signal at the same step.
 """
 
 from __future__ import annotations
@@ -111,7 +109,7 @@ class Periodic(Lockstep):
     options_type: ClassVar[type[RuleOptions]] = PeriodicOptions
     _agrees_in_rounds = True
     _is_within_host = False
-    """Whether it is the inner one of two levels."""
+    """Whether this is the inner rule of a `TwoLevel` rule."""
     _step_of_last_round = -1
 
     @abstractmethod
@@ -120,7 +118,7 @@ class Periodic(Lockstep):
 
         Args:
             weight: this worker's samples since the last round, divided by their mean over the
-                workers, as `average` takes it. It is None if all workers had as many.
+                workers (see `average`). It is None if all workers had the same number of samples.
         """
 
     def is_due(self, replica: Replica) -> bool:
@@ -131,7 +129,7 @@ class Periodic(Lockstep):
     def random_partner(self) -> int:
         """Return this worker's partner in the current round's random pairing of all workers.
 
-        One of an odd number of workers gets itself as partner.
+        If the number of workers is odd, one worker is paired with itself.
         """
         from arignote.exchange.vector_messages import random_partners
 
@@ -145,7 +143,7 @@ class Periodic(Lockstep):
     def _agree_on_replaced(self, replica: Replica) -> bool:
         if not self._is_within_host:
             return super()._agree_on_replaced(replica)
-        # They stay noted until the outer rule's round.
+        # Keep the replacements recorded, because the outer rule needs them in its next round.
         self._replaced_weights.update(replaced.share(self._replaced_weights, replica, self.comm))
         return bool(self._replaced_weights)
 
@@ -153,7 +151,7 @@ class Periodic(Lockstep):
         if not self.is_due(replica):
             return super()._after_update(replica, step_input)
         replica.prepare_parameters()
-        # The last contribution of a worker that has ended its loop went into this all-reduce.
+        # Finish the pending all-reduce first, since a worker that left its loop may have joined it.
         signals = self._read_signals()
         stop = step_input.stop or (signals is not None and signals.stop)
         has_replaced = bool(self._replaced_weights)

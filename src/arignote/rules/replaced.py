@@ -1,9 +1,9 @@
 """Synchronize weights that the script replaced between steps, such as by loading a checkpoint.
 
-A rule would take loaded weights for the result of a step. So the entry point tells it which tensors
-are new (`Driver.note_replaced`), and the rule starts these anew from their new values. If
-only some workers have replaced a tensor, the others take theirs. If they have replaced it by
-different values, the mean counts.
+A rule would otherwise mistake loaded weights for a training update. The entry point therefore
+reports the replaced tensors (`Driver.note_replaced`), and the rule resets its state for them. If
+only some workers replaced a tensor, it is copied to the other workers. If workers replaced it with
+different values, those values are averaged.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from arignote.replica.base import Replica
 
 _WHAT = "the synchronization of weights that the script replaced"
-# This is for the Lookahead in `test_replaced.py`; no measurement set it.
+# Chosen for the Lookahead optimizer in `test_replaced.py`, not tuned by measurement.
 _ALIKE = 8
 """Changes count as similar in size if the largest is less than this many times the smallest."""
 
@@ -70,7 +70,7 @@ def current(replica: Replica, parts: Iterable[Part], *, lasting: bool) -> Values
     """Return the current values of the given parameters, avoiding GPU copies where possible.
 
     Args:
-        lasting: whether the values must stay when the weights change; otherwise they may be views.
+        lasting: whether to return copies. Otherwise, the values may be views of the weights.
     """
     if not replica._is_in_place:
         return read(replica.parameters, parts)
@@ -100,10 +100,10 @@ def means_of(
     """Average each tensor over the workers that provide a value for it. All ranks must call this.
 
     Args:
-        room: where the means may be written, which saves memory.
+        room: existing tensors in which to store the means, which saves memory.
 
     Returns:
-        The means, and the parts for which some workers have passed nothing.
+        The means, and the parts for which at least one worker provided no value.
     """
     from arignote.base.checksums import checksum_of
 
@@ -121,7 +121,7 @@ def means_of(
             if len(senders) == comm.size:
                 means[part] = own[part]
                 continue
-            # The mean of equal values must be bitwise identical to them, so one worker adds them.
+            # Averaging equal values could round them, so only one worker contributes.
             senders = [min(senders)]
         means[part] = room[part] if room else torch.empty_like(part.of(replica.parameters))
         added = own[part] if comm.rank in senders else None
@@ -136,7 +136,7 @@ def share(
 ) -> Values:
     """Agree on common starting values for the replaced tensors. All ranks must call this.
 
-    Workers that have not replaced a tensor get what the others have made of it since.
+    Workers that did not replace a tensor receive its current value from the workers that did.
 
     Args:
         starts: the new values of the tensors that this worker has replaced.
@@ -173,10 +173,11 @@ def _hand_on(parts: Sequence[Part], starts: Values, replica: Replica, comm: Comm
 
 
 def _drop_borderline_edits(starts: Replacements, comm: Communicator) -> None:
-    """If all workers made similar-sized edits, keep only the replacements that all detected.
+    """Ignore replacements that only some workers detected, if all made edits of similar size.
 
-    The same change, such as the step of a Lookahead, may be just above the limit on one worker and
-    just below it on another. That other worker must not lose its work to a load that never was.
+    The same edit, such as a Lookahead step, can be just above the detection threshold on one worker
+    and just below it on another. Treating it as a checkpoint load would discard the second worker's
+    progress.
     """
     sizes, parts = zip(*comm.allgather_object([starts.edit_size, list(starts)], _WHAT), strict=True)
     if not 0 < max(sizes) < _ALIKE * min(sizes):

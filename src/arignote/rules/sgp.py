@@ -3,7 +3,7 @@
 Step k of worker i of n, whose replica holds z_i = x_i / w_i, where its gradient is computed:
 
     x_i <- x_i + (what the optimizer changes at z_i)
-    send (x_i / 2, w_i / 2) to (i + h) mod n,    keep as much
+    send (x_i / 2, w_i / 2) to (i + h) mod n,    keep the other half
     x_i <- x_i + x_r,    w_i <- w_i + w_r        from the message of step k - tau of (i - h') mod n
     z_i <- x_i / w_i
 
@@ -15,15 +15,14 @@ Step k of worker i of n, whose replica holds z_i = x_i / w_i, where its gradient
     consensus: (1/n) sum_i x_i, with sum_i w_i = n, including messages in flight
 
 Assran, Loizou, Ballas, Rabbat, arXiv 1811.10792: push-sum over the directed exponential graph with
-one peer. x is not stored: the replica's z and w determine it, and a message carries (z, w/2).
-Difference: a message is mixed in exactly tau steps late, not at most, so the speed of the workers
-does not change the training; with tau = 0 all w_i are 1 at the end of every step. All gradients
-count the same, however many samples they are of, unless shares scale the steps. Where a codec
-rounds what is sent, the sender keeps the rounding error.
+one peer. x is not stored, because z and w determine it, and a message contains (z, w/2). Unlike in
+the paper, a message is mixed in after exactly tau steps instead of at most tau, so the result does
+not depend on worker speed. With tau = 0, all w_i are 1 at the end of every step. Gradients are not
+weighted by sample count, unless `--shares` scales the steps. With a lossy codec, the sender keeps
+the compression error.
 
-Messages in flight at a checkpoint are received and saved, and mixed in when they are due: a run
-that saves trains like one that does not. The consensus includes them. For each worker up to tau + 1
-vectors are in flight.
+At a checkpoint, in-flight messages are received and saved, but only mixed in when they are due, so
+saving does not affect training. Each worker has up to tau + 1 vectors in flight.
 """
 
 from __future__ import annotations
@@ -69,7 +68,7 @@ class Flight:
     incoming: PeerMessage | None
     weight: float = 0.0
     vectors: Sequence[Array] = ()
-    """Its vectors, once it has arrived. They are copies if it is not yet due."""
+    """The received vectors. They are copied if the message arrives before it is due."""
     generation: int = 0
     """The generation of its weights; see `gossip.py`."""
 
@@ -181,7 +180,7 @@ class SGP(Lockstep, PeerToPeer):
                 for flight in self._flights:
                     self._mix(flight, mine)
             share = self.weight
-            # The messages are mixed in again when they are due, so their weight is taken back.
+            # Restore the weight, because these messages will be mixed in again when they are due.
             self.weight = weight
             with self._worker_means.mean(replica, replica.parameters, share):
                 yield

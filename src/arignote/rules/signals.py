@@ -1,7 +1,7 @@
 """The small all-reduce that shares sample counts, losses and control flags between workers.
 
-It carries the samples, the loss and the control flags. So all workers learn at the same step of a
-NaN, of a request to stop, or of a worker that has left.
+Through this all-reduce, all workers learn at the same step about a NaN loss, a stop request, or a
+worker that has left its training loop.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from arignote.comm.base import Communicator
 from arignote.exchange.base import weight_of
 
 _CHECKS = 12
-"""The sum has this many places for `StepInput.checks`, because its length must never vary."""
+"""The number of elements reserved for `StepInput.checks`. The all-reduce must have a fixed size."""
 
 
 @dataclass(frozen=True)
@@ -36,11 +36,11 @@ class StepInput:
     probe: int = 0
     """A checksum of the gradient; equal if two workers train on the same batch."""
     checks: Sequence[float] = ()
-    """A few further numbers, of which the caller wants the sums over the workers."""
+    """Additional values that the caller wants summed across workers."""
     epoch: int | None = None
     """The number of completed epochs; None in a user's own loop, where it is not known."""
     is_averaged: bool = False
-    """Whether `Rule.average_gradients` is called for this step apart from `Rule.step`."""
+    """Whether the caller runs `Rule.average_gradients` separately from `Rule.step`."""
 
     @property
     def is_nan(self) -> bool:
@@ -97,8 +97,8 @@ class Signals:
     """Starts a non-blocking all-reduce of a step's control flags; `wait` returns the result.
 
     Args:
-        leaving: this worker has ended its loop. It joins the same sum, so that it matches whatever
-            step the others are at.
+        leaving: whether this worker has finished training. It joins the same all-reduce as a
+            regular step, so that the call matches even if other workers are still training.
     """
 
     def __init__(

@@ -1,32 +1,35 @@
 """Keep a rule from deadlocking when some workers of a DDP script skip optimizer steps.
 
-A synchronizing backward pass opens a *slot*. The following step fills it with a *round*, in which
-the rule sends its message. Otherwise the next pass leaves it empty. Each worker tells the others
-when it opens a slot, and when it fills one. Empty slots have no message, so the n-th rounds of all
-workers belong together.
+Each backward pass that synchronizes gradients opens a *slot*, an opportunity to communicate. If an
+optimizer step follows, it fills the slot with a *round*, in which the rule sends its message.
+Otherwise, the slot stays empty. Each worker notifies its peers when it opens or fills a slot. Empty
+slots send no message, so the n-th rounds of all workers belong together.
 
-With at most one step after each pass, no skip can cause a deadlock, whatever the script calls:
+If each backward pass is followed by at most one step, skipping steps cannot cause a deadlock:
 
-1. All workers make the same passes, and DDP waits for all of them in each. So it is safe to wait
-   for anything that a peer sends before or in this worker's pass.
-2. A round needs an earlier round of each peer. It waits until the peer has made that one, *or* has
-   opened the present slot without it. By 1, one of the two happens.
-3. In the second case, this worker leaves its slot empty too, and sends that step with later ones.
-   So nobody gets further ahead than the rule's delay, which bounds the memory.
-4. A collective of the rule cannot lie in a step, which a peer may skip. It is a *meeting* at the
-   end of a pass, and happens if all ask for it there after the same round. Only those that ask
-   wait for the answers. Until the meeting, they leave their slots empty, so the others catch up.
+1. All workers run the same backward passes, and DDP waits for all workers in each pass. It is
+   therefore safe to wait for anything that a peer sends before or during the current pass.
+2. A round depends on an earlier round of each peer. It waits until the peer has run that round *or*
+   has opened the current slot without running it. By 1, one of the two happens.
+3. In the second case, this worker leaves its slot empty too, and sends the step's update later. No
+   worker gets further ahead than the rule's delay, which bounds memory use.
+4. The rule cannot run a collective in a step, because a peer may skip that step. Collectives run in
+   a *meeting* at the end of a backward pass, if all workers request one there after the same round.
+   Only requesting workers wait for replies, and they leave their slots empty until the meeting so
+   that the other workers can catch up.
 
-That alone would pause the exchange while a worker skips. So a worker with more empty slots than
-before its last step asks the others for their rounds, and makes the missing rounds without a step.
-It does so in the pass, which is safe by 1. The argument holds whether it asks or not.
+This alone would pause the exchange while a worker skips steps. So when a worker has more empty
+slots than it had before its last step, it asks its peers for their round counts and runs the
+missing rounds without a step. This happens during the backward pass, which is safe by 1.
+The argument above holds whether or not the worker asks.
 
-Nothing that a peer has sent after its opening of the present slot is read, so no result depends on
-timing. If all workers make the same steps and ask for the same meetings, each step is a round.
+A worker never reads what a peer sent after opening the current slot, so results do not depend on
+timing. If all workers take the same steps and request the same meetings, every step is a round.
 
-A step without a new pass opens a slot of its own, for which 1 does not hold. So a worker also tells
-the others when it opens no more of those: before a collective of all, in another module's pass,
-and at its end. The workers of a host that `bsp` keeps equal skip together, as under DDP.
+A step without a new backward pass opens an extra slot, for which 1 does not hold. A worker
+therefore also announces when it stops opening extra slots: before a global collective, in another
+module's backward pass, and on exit. Workers that `bsp` synchronizes within a host skip together, as
+in DDP.
 """
 
 from __future__ import annotations
@@ -53,8 +56,8 @@ class _Stage(IntEnum):
 class _State(NamedTuple):
     """The progress that a worker reports to its peers.
 
-    The first four fields name its slot, and compare in the order of the slots. Each of them starts
-    anew when one before it changes.
+    The first four fields identify the worker's slot, and sort in slot order. Each of them is reset
+    when an earlier field changes.
     """
 
     passes: int = 0
@@ -66,21 +69,24 @@ class _State(NamedTuple):
 
 
 class Slots:
-    """Tracks each worker's opportunities to synchronize (slots), and which of them were used."""
+    """Tracks each worker's synchronization progress, so that workers can safely skip steps.
+
+    A *slot* is one opportunity to synchronize; see the module docstring.
+    """
 
     def __init__(self, comm: Communicator) -> None:
         self.comm = comm
         self.is_open = False
-        """Whether the present slot has had no step yet."""
+        """Whether the current slot is still waiting for an optimizer step."""
         self.rounds = 0
-        """The slots that this worker has filled."""
+        """The number of slots that this worker has filled."""
         self._notes = Notes(comm, Topic.SLOTS)
         self._own = _State()
         self._peers = dict.fromkeys(comm.others, self._own)
         self._slot: tuple[int, ...] = self._own[:4]
         self._passes_at_last_round = 0
         self._empty = 0
-        """The slots without a step since the last step."""
+        """The number of empty slots since the last optimizer step."""
         self._usual_empty = 0
 
     def rounds_to_catch_up(self, what: str) -> int:
@@ -89,7 +95,7 @@ class Slots:
         Call this at the end of a backward pass, before `open`. The rounds run without a step.
         """
         self._empty += self.is_open
-        # An accumulation must not ask in each pass, since the answer waits behind our messages.
+        # Do not ask in every pass of gradient accumulation: replies queue behind our messages.
         if self._empty <= self._usual_empty:
             return 0
         self._tell(_State(self._own.passes, _Stage.BEFORE_PASS, rounds=self.rounds))
@@ -140,7 +146,7 @@ class Slots:
         """Notify the peers that the script is about to enter a collective or exit."""
         passes, stage, closings, *_ = self._own
         self._tell(_State(passes, stage, closings + 1, rounds=self.rounds))
-        # In a long validation, nothing else would take these notes out of memory.
+        # Consume the peers' progress messages, which would pile up during a long validation.
         self._notes.poll()
         for rank in self._peers:
             while self._peers[rank][:4] < self._own[:4] and (note := self._notes.take(rank)):
@@ -166,7 +172,7 @@ class Slots:
         """Wait until no peer needs this worker, calling `deliver` to finish sending messages."""
 
         def is_settled(peer: _State) -> bool:
-            # A peer that has left its loop never is, and whoever observes the wait names it.
+            # Never true for a peer that left its loop early; the wait's monitoring reports it.
             has_come = peer.passes >= self._passes_at_last_round
             return has_come and (peer.rounds >= self.rounds or peer.stage == _Stage.ENDED)
 

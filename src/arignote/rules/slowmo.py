@@ -10,16 +10,16 @@ After every H-th step of all workers:
     H            steps between rounds                      options.period
     n_i          its samples since the last round
     alpha, beta  slow learning rate, slow momentum         options.alpha, options.beta
-    gamma        learning rate of the step before          replica.learning_rate; 1 if 0 or unknown
+    gamma        learning rate of the previous step        replica.learning_rate; 1 if 0 or unknown
 
-Wang, Tantia, Ballas, Rabbat, arXiv 1910.00643, over local SGD with an exact mean. Optimizer
-states stay each worker's own from round to round (the paper's "maintain"). Differences:
-workers with more samples weigh more, and the last line is computed as
+Wang, Tantia, Ballas, Rabbat, arXiv 1910.00643, applied to local SGD with an exact mean. Optimizer
+states stay local across rounds (the paper's "maintain" strategy). Unlike in the paper, workers are
+weighted by their sample counts, and the last line is computed as
 
     x <- x' + (1 - alpha) (x_old - x') - alpha gamma beta u_before
 
-which is the same, and with alpha = 1 and beta = 0 is bitwise identical to `local-sgd`. A gamma that
-never changes cancels out: what is left is BMUF (Chen and Huo 2016).
+This form is equivalent, and bitwise identical to `local-sgd` if alpha = 1 and beta = 0. A constant
+gamma cancels out, which gives BMUF (Chen and Huo 2016).
 """
 
 from __future__ import annotations

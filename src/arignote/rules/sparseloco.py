@@ -12,14 +12,16 @@ After every H-th step of all workers:
     e_i    its error feedback, which decays with beta           options.error_decay
     H, k   steps between rounds; elements sent per chunk        options.period, options.k
     alpha  the outer learning rate                              options.outer_learning_rate
-    c      the workers, or those that sent this element         options.merge
+    c      the worker count, or this element's sender count     options.merge
 
-Sarfi et al., arXiv 2508.15706. Error feedback replaces the outer momentum of diloco. A chunk
-is a tile of 64 x 64 where a matrix consists of whole tiles; other tensors are cut in the order of
-their elements. Q has four bins, 1.5 standard deviations wide around the mean, and decodes each to
-the mean of its members. Differences: the bins are those of a chunk, not of a tensor; the mean is a
-border between two bins, where the authors' code rounds to the nearest bin; an element takes 16 bits
-with its index, not 14; and workers with more samples weigh more.
+Sarfi et al., arXiv 2508.15706. Error feedback replaces DiLoCo's outer momentum. A chunk is a 64 x
+64 tile if the matrix divides into whole tiles, and a run of consecutive elements otherwise. The
+quantizer Q has four bins around the mean, each 1.5 standard deviations wide, and decodes a bin to
+the mean of its values.
+
+This differs from the paper in four ways. Bins are computed per chunk instead of per tensor. The
+mean is a boundary between two bins, whereas the authors' code rounds to the nearest bin. A value
+and its index take 16 bits instead of 14. Workers are weighted by their sample counts.
 """
 
 from __future__ import annotations
@@ -191,7 +193,7 @@ class SparseLoCo(Periodic):
             work = torch.zeros_like(error)
             for change, chunked in _pairs(old - vector, work, shapes):
                 chunked.copy_(change)
-            # A tensor's last chunk is filled up with zeros, in which no error may build up.
+            # A tensor's last chunk is padded with zeros, and the padding must not accumulate error.
             is_real = torch.zeros_like(error, dtype=torch.bool)
             for _, chunked in _pairs(vector, is_real, shapes):
                 chunked.fill_(True)

@@ -1,27 +1,27 @@
 """Swap: workers train independently, and random pairs periodically swap their weights.
 
-After every H-th step of all workers, of the p vectors x_0 ... x_{p-1}:
+After every H-th step of all workers, with p workers:
 
     x_a, x_b  <-  x_b, x_a          for all pairs (a, b) of one random perfect matching
 
     x_i  a worker's weights, and their batch-norm statistics      replica.parameters, buffers
     H    steps between rounds                                     options.period
 
-Nothing is averaged: after a round all vectors still exist, each on another worker. The rule is made
-for GANs whose model shows only its critic as `params`: critics then move between generators, and
-no generator can settle on what a single critic overlooks.
+Nothing is averaged: a round only moves each set of weights to another worker. The rule is meant for
+GANs whose model exposes only its critic as `params`. The critics then move between generators, so
+no generator can exploit the blind spots of a single critic.
 
 Generative Adversarial Parallelization: Im, Ma, Kim, Taylor, arXiv 1612.04021; `swap` in Theano-MPI,
-by the same group. As there, optimizer states stay with the worker. Differences:
+by the same group. As in that work, optimizer states stay with the worker. The differences are:
 
-- every worker draws the matching by itself, from the seed and the number of the round;
-- any number of workers: one of an odd number, drawn at random, keeps its weights in a round;
-- all start from worker 0's weights, as in every rule here, and differ from the first step on;
-- batch-norm statistics are sent with the weights on which they were measured.
+- each worker derives the matching locally from the seed and the round number;
+- the number of workers may be odd, in which case a random worker keeps its weights in each round;
+- all workers start from worker 0's weights, as with every rule, and diverge from the first step;
+- batch-norm statistics are swapped together with the weights.
 
-Each worker validates its own weights, and the reported figures are means over the workers. The
-global model of a checkpoint is worker 0's. Each worker's own weights are saved beside it, for a run
-that resumes with as many workers; with more or fewer, all start from worker 0's.
+Each worker validates its own weights, and the reported metrics are averaged over the workers. A
+checkpoint stores worker 0's weights as the global model, and also every worker's weights. A run
+that resumes with a different number of workers starts all of them from worker 0's weights.
 """
 
 from __future__ import annotations

@@ -7,15 +7,15 @@ In every step, with S_h the workers of host h:
 
     x_i  a worker's weights                              replica.parameters
 
-It is written INNER/OUTER, such as `bsp/diloco:period=50` (options.inner, options.outer). After a
-step of bsp the workers of a host are equal, so the mean over all workers is the mean over the
-hosts, weighted by their samples; with the exchange `hier` it crosses the network once. A host then
-plays the part of a worker in the paper of `diloco`.
+The syntax is INNER/OUTER, such as `bsp/diloco:period=50` (options.inner, options.outer). After a
+bsp step, all workers on a host have equal weights, so the mean over all workers equals the
+sample-weighted mean over the hosts. With the `hier` exchange, each host sends its data only once. A
+host then plays the role of one worker in the DiLoCo paper.
 
-Hierarchical local SGD: Lin, Stich, Patel, Jaggi, arXiv 1808.07217, section 5; the period of each
-level as in torch's HierarchicalModelAverager. Differences: the inner rule is usually bsp, and the
-outer one may be any rule with a period, or `trickle`. The update within a host is not sharded,
-because a round of the outer rule changes all weights.
+This is hierarchical local SGD (Lin, Stich, Patel, Jaggi, arXiv 1808.07217, section 5), with a
+period for each level as in torch's HierarchicalModelAverager. Here the inner rule is usually bsp,
+and `OUTER` lists the supported outer rules. The update within a host is not sharded, because a
+round of the outer rule changes all weights.
 
 Stop requests are handled by the outer rule, so that all hosts stop at the same step.
 """
@@ -123,7 +123,7 @@ class TwoLevel(Rule):
         return self.inner.average_gradients(replica, step_input)
 
     inner: Rule
-    """The rule among the workers of this host. Both rules exist from `start` on."""
+    """The rule for the workers on this host. `start` creates both rules."""
     outer: Lockstep
     """The rule among all workers."""
 
@@ -172,7 +172,7 @@ class TwoLevel(Rule):
         route = self.exchange.route
         device = replica._tensors()[0].device
         if route.name in ("hier", "shm") and device.type == "cpu":
-            # On one host, both of them sum in place.
+            # Within one host, both of these routes sum in place.
             return Exchange(route.for_thread(self._host), FP32())
         return open_exchange("auto", self._host, device, is_mixed=self.exchange.is_mixed)
 
@@ -198,7 +198,7 @@ class TwoLevel(Rule):
             yield
 
     def finish(self, replica: Replica) -> None:
-        """Finish the inner rule first, because other workers may be waiting in it."""
+        """End training. The inner rule finishes first, because workers may be waiting in it."""
         self.inner.finish(replica)
         self.outer.finish(replica)
         self._host.close()

@@ -9,16 +9,16 @@ Exchanges after each backward (scheme gradient) or each update (scheme weights):
     n_i  the samples of its batch                        step_input.samples
     x_i  its weights                                     replica.parameters
 
-Theano-MPI's `cdd` (the paper's SUBGD) and `avg` (AWAGD), arXiv 1605.08325. Differences: its `cdd`
-sums velocities, and divides in the update at the start of the *next* iteration; here the gradients
-are averaged and the update follows at once, so validation includes the last step of an epoch. No
-parameter is excluded by its name. In `weights`, momentum stays local. Both schemes follow the same
-trajectory if all n_i are equal, gradients are not clipped, and the optimizer is linear in the
-gradient, such as SGD with momentum. A worker with an empty batch steps its optimizer with a zero
-gradient, and has weight 0 in the mean.
+These are Theano-MPI's `cdd` (SUBGD in the paper) and `avg` (AWAGD), arXiv 1605.08325. Theano-MPI's
+`cdd` sums velocities and applies them at the start of the *next* iteration. Here the gradients are
+averaged and applied immediately, so validation includes the last step of an epoch. No parameter is
+excluded by name. With `weights`, momentum stays local. Both schemes follow the same trajectory if
+all n_i are equal, gradients are not clipped, and the optimizer is linear in the gradient, such as
+SGD with momentum. A worker with an empty batch steps its optimizer with a zero gradient, and has
+weight 0 in the mean.
 
-Each worker keeps its own batch-norm statistics while training; their means over the workers are
-validated and saved. With `arignote.attach`, they are averaged in every step.
+Each worker keeps local batch-norm statistics during training, and they are averaged for validation
+and saving. With `arignote.attach`, they are averaged in every step.
 
 Across hosts, the mean gradient of a large layer is computed from its sufficient factors
 (`exchange.factors`).
@@ -28,10 +28,10 @@ them one step late:
 
     x_{t+1} = update(x_t, g(x_{t-1}))            g(x_t): the mean gradient of step t, as above
 
-This is not what one process computes. Li et al., arXiv 1811.03619 (Pipe-SGD with a pipeline of two
-steps). The first step of an epoch changes nothing, and its last gradient is applied before the
-validation, so no sample is lost. The learning rate is that of the step that applies a gradient. If
-a run is resumed within an epoch with another rule or delay=0, the gradient in flight is dropped.
+This is Pipe-SGD with a two-step pipeline (Li et al., arXiv 1811.03619), and is not equivalent to
+single-process training. The first step of an epoch changes nothing, and the last gradient is
+applied before validation, so no sample is lost. A gradient uses the learning rate of the step that
+applies it. Resuming mid-epoch with another rule or delay=0 drops the in-flight gradient.
 """
 
 from __future__ import annotations
@@ -63,8 +63,8 @@ __all__ = ["BSP", "BSPOptions"]
 class BSP(Rule):
     """Bulk-synchronous parallel training.
 
-    Backward leaves the gradients in `replica.gradients` (`replica.gradients.flat`).
-    `step` turns them into new weights, in the way that `start` has chosen (`updates.py`).
+    The backward pass writes the gradients to `replica.gradients`. `step` turns them into new
+    weights, using the strategy from `updates.py` that `start` chose.
     """
 
     options_type = BSPOptions
@@ -76,7 +76,10 @@ class BSP(Rule):
 
     @property
     def exchanges_weights(self) -> bool:  # type: ignore[override]
-        """Whether weights are averaged. Scheme `auto` does so if the model exposes no gradients."""
+        """Whether weights are averaged instead of gradients.
+
+        With `scheme=auto`, this is the case if the model does not expose its gradients.
+        """
         scheme = self.options.scheme
         return scheme == "weights" or (scheme == "auto" and not self._shows_gradients)
 
@@ -94,8 +97,9 @@ class BSP(Rule):
         """Broadcast the initial weights and choose the update strategy. All ranks must call this.
 
         Raises:
-            UserError: the model shows no gradients, and the scheme, the codec or another option
-                needs them; or an option that the exchange, the model or this MPI does not support.
+            UserError: the scheme, the codec or another option needs gradients that the model does
+                not expose, or the exchange, the model or the MPI library does not support an
+                option.
         """
         options = self.options
         comm = self.comm
@@ -185,7 +189,7 @@ class BSP(Rule):
 
 def select(rule: Rule, selection: Selection) -> bool:
     """Restrict `rule` to averaging the gradients in `selection`; return False if unsupported."""
-    # The state of a codec belongs to fixed places in the vectors, and a subclass may read those.
+    # Codec state is tied to fixed positions in the flat vectors, which a subclass may also read.
     if type(rule) is not BSP or not rule.exchange.codec.on_devices:
         return False
     rule._selection = selection

@@ -3,7 +3,7 @@
 Replicated       average the gradients; then every worker updates all weights
 Sharded          every worker averages and updates one slice; then all gather the weights
 FixedOrder       either of the two, with the gradients of logical workers added in one order
-Delayed          as Replicated, but with the gradients of the step before
+Delayed          like Replicated, but applies the previous step's gradients
 AverageWeights   every worker updates with its own gradient; then all average the weights
 """
 
@@ -138,7 +138,7 @@ class Replicated(Update):
     """Every worker updates all weights with the mean gradient.
 
     Args:
-        note: is appended to the description of the update.
+        note: text to append to the description of the update in the run's report.
     """
 
     def __init__(self, rule: Rule, replica: Replica, options: BSPOptions, note: str = "") -> None:
@@ -327,7 +327,7 @@ class FixedOrder(Update):
 
 
 class Delayed(Update):
-    """The gradients of a step are averaged during the next one, and applied after it.
+    """Averages a step's gradients in the background during the next step, and then applies them.
 
     Raises:
         UserError: MPI supports only one thread.
@@ -363,13 +363,13 @@ class Delayed(Update):
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
         replica.collect_gradients()
-        # Wait first: behind these gradients, the small messages of a synchronization take longer.
+        # Wait first, because the small synchronization messages would queue behind these gradients.
         self._wait()
         result = self.synchronize(step_input)
         for new, means in zip(replica.gradients, self._late, strict=True):
             _swap(new, means)
         self.overlap.start_rest(step_input.samples)
-        # After the swap, `replica.gradients` holds the means of the step before.
+        # After the swap, `replica.gradients` holds the previous step's means.
         if self._has_late:
             replica.update()
         self._has_late = True
@@ -426,7 +426,7 @@ class AverageWeights(Update):
         replica.prepare_parameters()
         self.recorder.end("calc")
         if self.exchange.route.needs_sync:
-            # The exchange would wait too, but a slow update must not look like a slow network.
+            # Wait here so that a peer's slow update is recorded as sync time, not network time.
             self.comm.synchronize(self.what())
             self.recorder.end("sync")
         self.average(replica.parameters, result, synchronized=True)

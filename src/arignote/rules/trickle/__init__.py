@@ -225,7 +225,7 @@ class Trickle(Lockstep):
         self._weights.prepare_step(replica)
 
     def step(self, replica: Replica, step_input: StepInput) -> StepResult:
-        # In a script this was called before the first optimizer, but our own trainer does not.
+        # The script entry points have already called this hook, but `arignote train` has not.
         if not self._is_step_prepared or self._consensus_weights:
             self._before_optimizers(replica)
         self._is_step_prepared = False
@@ -271,7 +271,7 @@ class Trickle(Lockstep):
 
     @contextmanager
     def consensus(self, replica: Replica) -> Iterator[None]:
-        """Temporarily set the weights to the global weights plus all in-flight updates."""
+        """Temporarily load the weights that all workers share, plus all in-flight updates."""
         enclosing = self._consensus_weights
         self._even_out(replica)
         self._synchronize()
@@ -316,7 +316,7 @@ class Trickle(Lockstep):
             self._slots.leave(partial(self._transport.deliver, what), what)
 
     def common_state(self) -> Sequence[torch.Tensor]:
-        # Within `consensus`, a script saves those weights, from which all workers then start.
+        # A checkpoint taken inside `consensus` stores those weights for all workers to resume from.
         return self._consensus_weights or self._weights.common
 
     def state_dict(self) -> dict[str, Any]:
@@ -332,7 +332,7 @@ class Trickle(Lockstep):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        # Dropping the messages would change the remainder, to which `state` may still refer.
+        # Only wait: dropping the messages would change the remainder, which `state` may alias.
         self._transport.wait_for_all(f"step {self.steps}")
         if state["firsts"] != self._transport.firsts:
             raise UserError(

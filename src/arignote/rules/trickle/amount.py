@@ -22,9 +22,9 @@ LADDER = (
 )
 """The candidate values of `one_in`. Each sends about 0.7 times the bytes of the previous value."""
 SPARSEST = 127
-"""The largest measured `one_in` that kept most of a second worker's gain in the loss.
+"""The largest measured `one_in` at which a second worker still gave most of its loss improvement.
 
-See "The limit of trickle" in docs/benchmarks/loss.md, from which `harm` follows too."""
+See "The limit of trickle" in docs/benchmarks/loss.md, on which `harm` is also based."""
 DENSE = 15
 """With two senders, denser messages did not lower the loss of a small GPT or of distilgpt2."""
 _STEEP_FROM = 63
@@ -32,10 +32,10 @@ _STEEPNESS = 2.0
 _DELAY_HARM = 1.05
 """Slightly more than the harm of doubling `one_in`, so that no two amounts tie."""
 _SLICES_HARM = 2.5
-"""The penalty for slices, which delay the mean: what a slice's owner has not sent yet is in no
-worker's weights. With a simulated GPT and eight senders, direct messages with `one_in=31` did as
-well as slices with `one_in=10`."""
-# No recorded measurement set the following. `test_amount.py` checks the amounts that result.
+"""The penalty for slices, which delay the mean: updates that a slice's owner has not forwarded yet
+are missing from all weights. With a simulated GPT and eight senders, direct messages with
+`one_in=31` did as well as slices with `one_in=10`."""
+# The values below are not based on recorded measurements. `test_amount.py` checks the results.
 _SLICED_SENDERS = 4
 _CPU_BYTES_PER_SECOND = 25e6
 _GPU_BYTES_PER_SECOND = 250e6
@@ -72,7 +72,7 @@ class GatherCost(NamedTuple):
 
 
 class Senders(NamedTuple):
-    """The number of senders, whether all use GPUs, and the value of the `slices` option."""
+    """How many workers send messages, whether all use GPUs, and the `slices` option's value."""
 
     number: int
     are_on_gpus: bool
@@ -109,7 +109,7 @@ def link_from(time_two: Callable[[int], tuple[float, float]], most_bytes: int) -
     def seconds_for(size: int) -> float:
         seconds = seconds_of_one(size)
         if seconds >= enough and size < BURST_BYTES:
-            # A part may have passed in a burst, which is now used up.
+            # Part of the probe may have passed in a burst. Measure again now that it is used up.
             seconds = seconds_of_one(size)
         return min(seconds, seconds_of_one(size)) if seconds > enough + _OUTAGE_SECONDS else seconds
 
@@ -120,7 +120,7 @@ def link_from(time_two: Callable[[int], tuple[float, float]], most_bytes: int) -
 
 
 def _time_two_gathers(gathers: Gathers, size: int) -> tuple[float, float]:
-    """Start two all-gathers and return the seconds until each ends. All senders must call this."""
+    """Start two all-gathers, and return how long each took. All senders must call this."""
     comm = gathers.comm
     buffers = torch.zeros(2, comm.size, size, dtype=torch.uint8, device="cpu")
     plans = [gathers.plan(buffer) for buffer in buffers]
@@ -181,14 +181,14 @@ def fitting(
 def _delay(link: GatherCost, step_seconds: float, message_bytes: int) -> int:
     """Return the number of steps that a message needs to arrive, at most `LONGEST_DELAY`."""
     transfer_seconds = message_bytes / link.bytes_per_second
-    # If even that message takes longer than a step, the link sets the pace.
+    # If the transfer takes longer than a step, the network determines the step time.
     pace_seconds = max(step_seconds, transfer_seconds)
     if transfer_seconds < step_seconds:
         transfer_seconds = max(message_bytes - link.burst_bytes, 0) / link.bytes_per_second
     steps = (link.latency_seconds + transfer_seconds) / pace_seconds + _SLACK
     needed = math.ceil(steps)
     if link.hops == 2:
-        # The means are half of the bytes, and leave before the step's new message.
+        # The second hop carries half of the bytes, and is sent before the step's new message.
         needed += math.ceil(steps - transfer_seconds / 2 / pace_seconds)
     return min(needed, LONGEST_DELAY)
 

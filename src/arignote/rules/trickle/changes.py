@@ -26,7 +26,7 @@ def advance(
     held = rule._replaced_weights
     transport.wait_for_all(f"step {rule.steps}")
     rule.recorder.end("comm")
-    # A worker with replaced weights sets that flag again in its next message.
+    # Only stop flags must be kept: a worker with replaced weights flags its next message again.
     stops = any(gather.stop.any() for gather in transport.in_flight)
     # Only the first pass sees the optimizer's update d. The message that it encodes is never sent,
     # so its content stays in the residual.

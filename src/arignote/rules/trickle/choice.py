@@ -63,7 +63,7 @@ class AmountTuner:
 
     def _bytes_of_host(self, one_in: int, is_sliced: bool) -> int:
         link = self._transport.shared_link
-        # The worker that leads has the largest shard.
+        # Estimate the host's total from the first worker, which has the largest shard.
         return self._bytes_for_layout(one_in, is_sliced) * (link.workers if link else 1)
 
     @property
@@ -78,7 +78,7 @@ class AmountTuner:
         return link is not None and not link.leads and link.amount != self.amount
 
     def settle(self) -> None:
-        """Publish the compression settings on a host's first worker; adopt them on the others."""
+        """Publish the compression settings if this is the host's first worker, else adopt them."""
         link = self._transport.shared_link
         if link is not None and link.leads:
             link.amount = self.amount
@@ -173,7 +173,7 @@ class AmountTuner:
         return f"{mbit:,.0f} Mbit/s" if mbit >= 1 else f"{mbit:.1g} Mbit/s"
 
     def _warns_of(self, chosen: Amount) -> bool:
-        """Return True the first time that the tuned compression ratio is too high."""
+        """Return whether to warn that the tuned compression ratio is too high (at most once)."""
         if self._has_warned or self._given.one_in or chosen.one_in <= amount.SPARSEST:
             return False
         self._has_warned = True

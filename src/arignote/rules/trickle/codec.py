@@ -76,8 +76,8 @@ class SparseCodec:
 
     Args:
         lengths: the number of elements in each vector. Each vector starts a new block.
-        has_bands: False only for reading stored messages. Up to 0.4.0, a high block had codes of
-            two bytes instead.
+        has_bands: False only for reading old checkpoints. Up to 0.4.0, tall blocks used two-byte
+            codes instead of bands.
     """
 
     def __init__(
@@ -155,7 +155,10 @@ class SparseCodec:
     def add_(
         self, values: torch.Tensor, number: int, message: torch.Tensor, share: float, start: int = 0
     ) -> None:
-        """Add `share` times a message's vector `number`, from offset `start`, to `values`."""
+        """Decode part of a message, multiply it by `share`, and add it to `values` in place.
+
+        The part begins at element `start` of vector `number`.
+        """
         scales, codes = self._parts(message, number, slice(start, start + len(values)))
         scales = scales.to(values.device)
         places, multiples = self.decode(scales, codes.to(values.device))
@@ -193,7 +196,7 @@ class SparseCodec:
 
 @jit
 def _band_start(scale: Any, shape: Shape) -> Any:
-    """Return the offset within a block of the row group whose index is packed into `scale`."""
+    """Return the block offset of the encoded rows, whose band index is packed into `scale`."""
     band = np.float32(scale).view(np.int32) & shape.band_bits
     return band * shape.rows * COLUMNS
 

@@ -42,7 +42,7 @@ class Coefficients(NamedTuple):
     stretch: float | _Doubles
     residual_decay: float
     ahead: float | _Doubles
-    """A message carries at most this multiple of the optimizer's step beyond the residual."""
+    """The maximum multiple of the optimizer's update that a message adds to the residual."""
 
     def of_each(self, count: int, tensors: slice = slice(None)) -> Coefficients:
         """Broadcast the coefficients to `count` tensors, and return the slice `tensors`."""
@@ -63,23 +63,27 @@ def residual_decay_for(one_in: int, disagreement: float, caution: float) -> floa
 
 def look_ahead_for(noise_left: Any, lag: int, one_in: int) -> Any:
     """Return how many future updates to predict from momentum; `noise_left` is 1 - beta1."""
-    # To look further than an element lags drives the workers apart. SGD would then diverge on a
-    # steep loss, and neither SGD nor Muon gained from a look-ahead in simulations.
+    # Predicting further ahead than an element lags drives the workers apart, and makes SGD diverge
+    # on a steep loss. Neither SGD nor Muon benefited from a look-ahead in simulations.
     return np.minimum(1 / noise_left - 1, lag + one_in / _ELEMENTS_PER_STEP_AHEAD)
 
 
 @lru_cache(maxsize=8)
 def caution_for(senders: int, delay: int) -> float:
-    """Return how conservatively to scale updates (U): `delay` for two senders, else infinity."""
+    """Return how conservatively to scale updates, where a higher value is more conservative.
+
+    This is U in the formulas: `delay` for two senders, and infinity otherwise.
+    """
     # With U = D and a high learning rate, four and eight workers oscillated, and the final loss of
     # a tiny GPT was 14 to 18% higher.
     return delay if senders == 2 else math.inf
 
 
 def before_momentum(ratios: Any, noise_left: Any, shares: Sequence[float], caution: float) -> Any:
-    """Estimate how noisy the gradients are across workers (g) from the updates' noise (r).
+    """Estimate how much the workers' gradients differ, given how much their updates differ.
 
-    `noise_left` is the fraction of the gradients' variance that remains in the updates.
+    This computes g from r (`ratios`). `noise_left` is the fraction of the gradients' variance that
+    remains in the updates.
     """
     most = _ratio_of_noise(*shares)
     signal, noise = noise_left ** (1 / caution) * (most - ratios), ratios - 1
@@ -111,7 +115,7 @@ def _ratio(mean_squares: Any, squares_of_mean: Any, shares: Sequence[float]) -> 
 
 
 def sampled_elements(lengths: Sequence[int]) -> list[range]:
-    """Return the indices in each tensor at which every message samples the optimizer's update."""
+    """Return the indices at which to sample each tensor's update for noise estimation."""
     left = max(_LEAST_IN_ALL, sum(lengths) // _ELEMENTS_PER_SAMPLE)
     sampled = [range(0)] * len(lengths)
     # If there are too many tensors, the smallest ones get no samples.

@@ -30,14 +30,15 @@ from arignote.rules.trickle.amount import (
     harm,
 )
 
-# No recorded measurement set these thresholds. On the simulated links of `test_follower.py`, they
-# must follow a change within 30 steps, and ignore noise, bursts and a few odd steps.
+# These thresholds are not based on recorded measurements. On the simulated links of
+# `test_follower.py`, they must track a change within 30 steps and ignore noise, bursts and
+# outliers.
 WINDOW = 12
 """The number of recent steps that a decision is based on."""
 _STEPS_APART = 3
 """Steps between decisions, since deciding every step would slow short steps. Divides `WINDOW`."""
 _VOTES = 9
-"""The steps in the window that must favor a change, so that a few slow steps cannot cause one."""
+"""How many steps in the window must favor a change, so that a few slow steps cannot cause one."""
 _MARGIN = 0.2
 """The amount is kept if it would be right for a step time within this relative margin."""
 _CLEAR_FACTOR = 1.5
@@ -56,7 +57,7 @@ _TRUSTED_STEPS = 1000
 """The steps after which the known bandwidth is discarded, because bursts can hide that the network
 became faster. A failed guess costs about one window, which is 1% of this interval."""
 _COLLAPSE_FACTOR = 2.0
-"""A link whose rate has fallen by this factor may soon recover, so we do not keep that rate."""
+"""A bandwidth drop by this factor may be temporary, so the lower rate is not remembered."""
 
 
 class Timing(NamedTuple):
@@ -86,7 +87,7 @@ def work_seconds(timing: Timing, baseline: Baseline) -> float:
     transfer_change = timing.transfer_seconds - baseline.transfer_seconds
     blocked = baseline.blocked_seconds + median([0.0, step_change, transfer_change])
     blocked = min(max(blocked, 0.0), timing.transfer_seconds)
-    # The waiting is only a guess, which must not use up a step that has become much shorter.
+    # The wait is only an estimate, so do not let it absorb a step that has become much shorter.
     earlier_work = baseline.step_seconds - baseline.blocked_seconds
     least = min(earlier_work, timing.step_seconds) / 4
     return max(timing.step_seconds - blocked, least)
@@ -154,14 +155,14 @@ class Follower:
         self.baseline = baseline
         self._timings: deque[Timing] = deque(maxlen=WINDOW)
         self._steps = 0
-        """The steps that were timed with this amount."""
+        """The number of steps timed since the settings last changed."""
         self._has_grown = False
         """Whether the last change has asked for more bytes or a shorter delay."""
         self._has_guessed = False
         """Whether that change was made without clear evidence of spare bandwidth."""
         self._failures = 0
         self._earlier_rate = 0.0
-        """The bytes per second that the last change was chosen for."""
+        """The bandwidth in bytes per second that the last change assumed."""
 
     def observe(self, timing: Timing) -> tuple[GatherCost, float] | None:
         """Record a timing. If the settings change, return the new cost model and step time."""
@@ -204,7 +205,7 @@ class Follower:
     def _is_room_certain(self, timing: Timing) -> bool:
         if has_more_room(timing, self.baseline):
             return True
-        # A burst would make a larger message show another rate than the smaller one did.
+        # If the larger message shows the same rate as the smaller one, the rate is not a burst.
         ratio = self._earlier_rate / self._link(timing).bytes_per_second
         return self._has_grown and 1 / _SAME_RATE_FACTOR < ratio < _SAME_RATE_FACTOR
 

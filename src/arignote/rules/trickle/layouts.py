@@ -56,7 +56,7 @@ class Layouts:
         present = list(compress(column, map(is_not, column, repeat(None))))
         if name in self._fitting:
             known_places, known, addresses = self._fitting.pop(name)
-            # Another tensor may have got the id of a dead one.
+            # Compare the objects too, because a new tensor can reuse the id of a freed tensor.
             is_same = places == known_places and all(map(is_, present, map(_target, known)))
             if is_same and list(map(_address_of, present)) == addresses:
                 self._fitting[name] = places, known, addresses

@@ -18,15 +18,15 @@ if TYPE_CHECKING:
 def agree_in_step(rule: Rule, replica: Replica) -> bool:
     """Sync weights that the script overwrote, or return False if that must wait until later."""
     if rule._slots is not None:
-        return False  # A peer may skip this step, so the workers ask for a meeting.
+        return False  # A peer may skip this step, so defer to a meeting (`skips.py`).
     rule._agree_on_replaced(replica)
     return True
 
 
 def is_due(state: State) -> bool:
-    """Return whether the messages due in this step report overwritten weights.
+    """Return whether the messages due in this step report that a script overwrote weights.
 
-    Until they have arrived, only this sender's flag is checked.
+    Until the messages have arrived, only this sender's flag is checked.
     """
     transport = state.transport
     if len(transport.in_flight) < state.weights.amount.delay:

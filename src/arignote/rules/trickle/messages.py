@@ -18,9 +18,9 @@ from arignote.comm.gathers import Gather, Plan
 from arignote.rules.trickle.codec import divide_up
 
 HEADER_BYTES = 4
-"""A byte for each of `Flags`, and one that aligns what follows."""
+"""One byte for each field of `Flags`, plus one byte of padding."""
 TIMING_BYTES = 8
-"""A row begins with a `Timing` in float32, which is not stored with the message."""
+"""Each row begins with a `Timing` as two float32 values, which checkpoints do not store."""
 
 
 class Flags(NamedTuple):
@@ -51,7 +51,7 @@ class Transfers(NamedTuple):
     """Headers are sent separately, because a sender that leaves the training loop sends no body."""
     bodies: Plan
     means: Plan | None
-    """With slices, the second hop."""
+    """With slices, the second hop, which distributes the averaged slices."""
     header_bytes: int
     body_bytes: int
     """The bytes that this worker sends after the headers, over both hops."""

@@ -134,7 +134,7 @@ class Finder:
         if len(self._copies) < len(tensors):
             groups = replica._groups(is_in_step=True)
             if len(groups.optimizers) > 1:
-                groups = Groups(groups.optimizers[:1], groups.parameters)  # It came meanwhile.
+                groups = Groups(groups.optimizers[:1], groups.parameters)  # Ignore new optimizers.
             has_gradients = isinstance(groups.optimizers[0], SGD)
             terms, firsts, seconds, counters = _from_state(groups, self.decay_rates, layouts)
         else:
@@ -170,7 +170,7 @@ def _from_state(groups: Groups, decay_rates: npt.NDArray[Any], layouts: Layouts)
         gradients = [None if one is None or not one.numel() else one for one in gradients]
     on_cpu = torch.device("cpu")
     recipes = [_Recipe()]
-    numbers: dict[object, int] = {}  # That of the recipe for each kind of tensor.
+    numbers: dict[object, int] = {}  # The index in `recipes` for each kind of tensor.
     chosen, firsts, seconds, counters = [], [], [], []
     columns = groups.numbers, states, gradients, decay_rates.tolist(), layouts.devices
     for group, state, gradient, decay_rate, device in zip(*columns, strict=True):
@@ -220,7 +220,7 @@ def _of_sgd(group: _Group, has_buffer: bool, decay_rate: float, device: torch.de
         return _Recipe(Terms(a=c * rate, c=c), buffer)
     if momentum and _adds_momentum_to_gradient(group, device):
         return _Recipe(Terms(a=rate), _GRADIENT)
-    # The step has the gradient itself, and with it a multiple of the old weights.
+    # The update uses the raw gradient, plus weight decay proportional to the old weights.
     left = 1 - rate * float(group["weight_decay"])
     if not left:
         return _Recipe()

@@ -21,15 +21,16 @@ from arignote.rules.trickle.passes import windows, with_torch
 
 _MESSAGE_BYTES_PER_HOST = 0.5
 _MOST_MESSAGE_BYTES = 4
-"""Per parameter. The first is for `one_in=15` with slices and a delay of 2. A network that is too
-slow for 4 bits carries about one byte per step, so the second holds the messages of four steps."""
+"""Message buffer sizes per parameter. The first value assumes `one_in=15` with slices and a delay
+of 2. The cap covers four steps, since a network too slow for 4 bits carries about a byte per
+step."""
 _TEMPORARY_BYTES = 31
 """The temporary bytes per chunk element that the update pass needs without Triton."""
 _CHECKPOINT_COPIES = 3
 """Saving a checkpoint may copy the weights and Adam's two moments from the GPU to the host."""
-# No measurement set this.
+# This threshold was not tuned by measurement.
 _NEGLIGIBLE = 0.01
-"""State that takes at most this fraction of the free GPU memory, as with LoRA, starts there."""
+"""State that needs at most this fraction of free GPU memory, as with LoRA, starts on the GPU."""
 
 
 class Placement(NamedTuple):
@@ -46,7 +47,7 @@ class Sizes(NamedTuple):
     state: int
     messages: float
     temporaries: float
-    """What a pass needs on the GPU if the state is on the host."""
+    """The temporary GPU memory that the update pass needs if the state is in host memory."""
 
 
 def sizes_of(weights: Sequence[Tensor], hosts: int) -> dict[torch.device, Sizes]:
@@ -55,7 +56,7 @@ def sizes_of(weights: Sequence[Tensor], hosts: int) -> dict[torch.device, Sizes]
     for device in dict.fromkeys(one.device for one in weights):
         own = [one for one in weights if one.device == device]
         count = sum(one.numel() for one in own)
-        # 16-bit weights have float32 common weights, and 16 lower bits.
+        # For 16-bit weights, the state is a float32 global weight plus 16 extra precision bits.
         state = sum(one.numel() * (one.itemsize if one.itemsize >= 4 else 6) for one in own)
         messages = count * min(_MESSAGE_BYTES_PER_HOST * hosts, _MOST_MESSAGE_BYTES)
         chunk = min(count, with_torch.chunk_elements(count))
@@ -108,7 +109,8 @@ def starts_on_host(weights: Sequence[Tensor], hosts: int, workers_on_host: int) 
 def why_stay_on_host(weights: Sequence[Tensor], hosts: int, workers_on_host: int) -> str:
     """Return why state that started on the host should not move to the GPU, or an empty string."""
     sizes = sizes_of(weights, hosts)
-    # The script may have filled the host since the start. A GPU at least fails with an error.
+    # Host memory may have filled up since the start. If so, prefer the GPU, which at least raises
+    # an error when it runs out.
     allocated = sum(own.state for own in sizes.values())
     if not _host_has(_host_bytes(sizes, is_on_host=True) - allocated, workers_on_host):
         return ""

@@ -11,9 +11,9 @@ import torch
 from arignote.rules.trickle.passes.base import NEW, OLD, ORIGIN, Vector
 
 _Values = npt.NDArray[Any]
-# No measurement set this. The optimizers of `test_origins.py` must stay within it.
+# This tolerance was not tuned by measurement. The optimizers in `test_origins.py` must meet it.
 _TOLERANCE = 0.1
-"""The origins may be wrong by this fraction of the step, beyond the rounding of the weights."""
+"""The allowed reconstruction error as a fraction of the update, in addition to rounding."""
 
 
 def judge(vector: Vector, samples: _Values, decay_rates: _Values) -> tuple[_Values, bool]:

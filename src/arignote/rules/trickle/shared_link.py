@@ -21,7 +21,7 @@ class SharedLink:
     """The timings and compression settings shared by the workers on one host.
 
     Attributes:
-        amount, is_sliced: what the leaders had chosen at their last meeting.
+        amount, is_sliced: the settings that the leaders chose most recently.
     """
 
     def __init__(self, host: Communicator) -> None:
@@ -45,7 +45,7 @@ class SharedLink:
         own = [*self._own, self.amount, self.is_sliced]
         found = self._host.allgather_object(own, "the end of a backward pass")
         steps, transfers, amounts, are_sliced = zip(*found, strict=True)
-        # The longer steps include a wait in FSDP for a worker whose message came later.
+        # Use the shortest step, since the others include FSDP's wait for the slowest worker.
         self._of_host = Timing(min(steps), max(transfers))
         if not self.leads:
             self.amount = amounts[0] and Amount(*amounts[0])

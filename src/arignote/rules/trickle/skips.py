@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from arignote.replica.base import Replica
 
 _DECIDING = Phase.CHOOSING, Phase.CHANGING
-"""In these phases, and without a lag, a round would have to wait for the same round of the peers.
-So a meeting must come right before it."""
+"""In these phases, or with a lag of 0, a round would have to wait for the peers' current round. A
+meeting must therefore come right before the round."""
 
 
 def allows_round(slots: Slots, state: State, phase: Phase, what: str) -> bool:
@@ -33,7 +33,7 @@ def allows_round(slots: Slots, state: State, phase: Phase, what: str) -> bool:
 
 def wants_meeting(rule: Rule, slots: Slots, state: State) -> bool:
     """Return whether this worker needs all workers to synchronize after the next backward pass."""
-    # Weights that the script has loaded before its first pass should count from the start.
+    # Synchronize weights that the script loaded before its first backward pass right away.
     if rule.steps == 0:
         return state.met_at is None or bool(rule._replaced_weights)
     if state.met_at != slots.rounds and (state.phase in _DECIDING or state.weights.lag == 0):

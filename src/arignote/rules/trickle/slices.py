@@ -1,13 +1,13 @@
 """Average `trickle`'s messages with a reduce-scatter and an all-gather, to scale to many senders.
 
 Each sender owns a slice of the blocks, and receives only that slice of the others' messages. It
-compresses their mean again, with an error feedback of its own:
+compresses their mean again, with a separate error feedback buffer:
 
     v     <- v + mean_j q_j                     the remainder, which only the owner has
     p     <- Q(v)                               sent to all, who use it in place of that mean
     v     <- v - p
 
-So n senders each send 2 (n - 1) / n messages instead of n - 1. If all q_j are equal, so is p.
+Each of n senders thus sends 2 (n - 1) / n messages instead of n - 1. If all q_j are equal, p = q_j.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from arignote.comm.base import Communicator
 
 MEANS_TAG = 2
-"""The means have their own tag, because a sender that leaves sends its header before them."""
+"""The means need a separate tag, because a departing sender sends its header before them."""
 _MOVE_TAG = 3
 
 
@@ -40,8 +40,8 @@ class Slices:
     vectors of the codec.
 
     Args:
-        lengths: the elements of each vector.
-        comm: the senders.
+        lengths: the number of elements in each vector.
+        comm: the communicator that connects the senders.
     """
 
     def __init__(self, code: SparseCodec, lengths: Sequence[int], comm: Communicator) -> None:
@@ -56,7 +56,7 @@ class Slices:
         own = self._blocks[comm.rank]
         self._first = int(bounds[own.start])
         self._bounds = bounds[own.start : own.stop + 1] - self._first
-        """Where each own block begins in the remainder, and where the last one ends."""
+        """The start of each owned block in the remainder, followed by the end of the last block."""
         self.remainder = torch.zeros(int(self._bounds[-1]), dtype=torch.float32, device="cpu")
         self._on_gpu: tuple[Callable[..., None], torch.device, SideStream] | None = None
 
@@ -65,7 +65,7 @@ class Slices:
         return (code.height, code.rows) == (self._code.height, self._code.rows)
 
     def use_kernel(self, kernel: Callable[..., None], device: torch.device) -> None:
-        """Make `reduce` run `kernel` on a GPU. Other methods move its buffer back to the CPU."""
+        """Make `reduce` run `kernel` on the GPU `device` instead of using the CPU."""
         self._on_gpu = kernel, device, _stream_of(device)
 
     def of(self, row: torch.Tensor, owner: int) -> list[torch.Tensor]:
@@ -129,7 +129,7 @@ class Slices:
         values = state["values"].cpu()
         had = first, first + len(values)
         has = self._first, self._first + len(self.remainder)
-        # With another height, less than a block at each end of a slice has a new owner.
+        # If the block height changed, less than one block at each end of a slice changes owner.
         requests = []
         for other, (other_had, other_has) in enumerate(comm.allgather_object([had, has], what)):
             leaving = _between(values, first, *other_has)
@@ -166,7 +166,9 @@ def _owners_pass(
     factors: Floats,
     shape: Shape,
 ) -> None:
-    """Add weighted messages to `remainder`, and re-encode it if the last row has no factor.
+    """Add weighted messages to the error feedback buffer `remainder`, and encode the result.
+
+    The encoding goes into the last row, and is skipped if `factors` covers that row too.
 
     Args:
         scales: the rows as float32, and `codes` the same memory as uint8 or int16.

@@ -28,7 +28,7 @@ class Phase(Enum):
     TRIAL = auto()
     """The steps are timed (`trial.py`)."""
     CHOOSING = auto()
-    """Enough steps have been timed, and the workers are yet to choose together."""
+    """Enough steps have been timed, but the workers have not agreed on the settings yet."""
     CHANGING = auto()
     """New settings are chosen, but the messages still use the old ones (`changes.py`)."""
     STEADY = auto()

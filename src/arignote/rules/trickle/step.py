@@ -1,9 +1,9 @@
 """The work that `trickle` does after each optimizer step: apply received updates and send its own.
 
-A steady step waits for the messages that are due, makes one pass over the weights, and sends a new
-message. In a DDP script, it first asks `skips.py` whether the peers have made their steps. Rare
-events have their own files: the timed first steps (`trial.py`), loaded weights (`loads.py`), and a
-change of the amount that is sent (`changes.py`).
+A regular step waits for the messages that are due, makes one pass over the weights, and sends a new
+message. In a DDP script, it first asks `skips.py` whether the peers have taken their steps. Other
+modules handle rare events: the timed first steps (`trial.py`), loaded weights (`loads.py`), and a
+change of the compression ratio or delay (`changes.py`).
 
 `Weights` and `Transport` precompute the tables and views, so a step only adds the optimizer's data.
 """
@@ -126,7 +126,7 @@ def coefficients_of(rule: Rule, state: State, replica: Replica, *, is_due: bool)
     rule.recorder.note("stretch", float(np.sort(stretch)[len(stretch) // 2]))
     disagreement = disagreement_for(ratios.of_model(shares), shares)
     decay = residual_decay_for(one_in, disagreement, caution)
-    # A model that fills no block has fewer rows, so its elements wait less.
+    # A model smaller than one block has fewer rows, so its elements are sent sooner.
     rows = math.ceil(state.weights.longest_vector / COLUMNS)
     look_ahead = look_ahead_for(noise_left, state.weights.lag, min(one_in, rows))
     return Coefficients(stretch, decay, look_ahead * stretch)

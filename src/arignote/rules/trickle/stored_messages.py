@@ -13,7 +13,10 @@ _OLD_SAMPLE_BYTES = 1024
 
 
 def state_of(transport: Transport, *, is_consensus: bool) -> dict[str, Any]:
-    """Return the in-flight messages to checkpoint, unless the saved weights include them."""
+    """Return the in-flight messages for a checkpoint.
+
+    They are omitted if `is_consensus` is set, because the saved weights then include them.
+    """
     in_flight = [] if is_consensus else transport.in_flight
     remainder = {}
     if transport.slices is not None and not is_consensus:

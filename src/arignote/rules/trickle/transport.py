@@ -51,7 +51,7 @@ class Transport:
             self._host_comm = host_comm
             first = comm.neighbors[0]
         self.firsts: list[int] = comm.allgather_object(first, "the start of trickle")
-        """For each worker, the rank of the one that sends for it."""
+        """For each worker, the rank of the worker that sends its messages."""
         senders = sorted(set(self.firsts))
         self._sender_of = [senders.index(one) for one in self.firsts]
         self.batch_sizes: list[float] = []
@@ -69,12 +69,12 @@ class Transport:
         """A ring buffer with one message in each row."""
         self._ring: list[AllGather] = []
         self.device = self.buffer.device
-        """Where the messages are computed."""
+        """The device on which the messages are encoded."""
         self.background = Background()
         """Starts all transfers. Each step first waits for the previous step's jobs."""
         self.is_sliced = False
         self.slices: Slices | None = None
-        """With slices, those of the current code, on the workers that use the network."""
+        """The slice layout for the current codec, if slicing is on and this worker sends."""
         self.shared_link: SharedLink | None = None
         self.is_timed = False
         self.file_traffic = FileTraffic()
@@ -277,7 +277,7 @@ class Transport:
         self.in_flight.pop()
 
     def drop(self, what: str) -> None:
-        """Discard in-flight messages, leaving their updates unsent. All ranks must call this."""
+        """Discard in-flight messages; their updates count as unsent. All ranks must call this."""
         self.wait_for_all(what)
         if self.slices is not None:
             for gather in self.in_flight:

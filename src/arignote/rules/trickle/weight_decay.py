@@ -1,8 +1,8 @@
 """Predict the optimizer's weight decay, so that `trickle` neither scales nor sends it.
 
-All workers shrink their weights alike, so the rule shrinks the common weights too, and need not
-send that part of a step. The rates here are only a prediction. If an optimizer does something
-else, the difference counts as a part of its step.
+Weight decay shrinks all workers' weights equally, so the rule applies it directly to the global
+weights instead of sending it. The rates here are only a prediction. If an optimizer does something
+else, the difference counts as part of its update.
 """
 
 from __future__ import annotations
@@ -54,10 +54,10 @@ def rate_of(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> float
     if is_decoupled(optimizer, group):
         return rate
     if not isinstance(optimizer, torch.optim.SGD):
-        # Adam and its like normalize the decay together with the gradient.
+        # Adam-like optimizers normalize the decay together with the gradient.
         return 0.0
     momentum = float(group["momentum"])
     if 0 < momentum < 1:
-        # The decay adds up in the momentum buffer, to this limit.
+        # The decay accumulates in the momentum buffer and converges to this limit.
         return rate * (1 - float(group["dampening"])) / (1 - momentum)
     return rate

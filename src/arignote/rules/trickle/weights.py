@@ -79,7 +79,7 @@ class Weights:
         self._vectors: list[Vector] = []
         self._counts = transport.senders, workers_on_host
         self._steps_on_trial: int | None = None
-        """The steps so far, while the state is on the host until the GPU's peak usage is known."""
+        """Counts steps while the state waits in host memory for peak GPU usage to be known."""
         if transport.senders > 1:
             tensors = replica._tensors()
             if state == "auto" and placement.starts_on_host(tensors, *self._counts):
@@ -119,7 +119,7 @@ class Weights:
         return [vector.common for vector in self._idle_vectors()]
 
     def _settle(self, replica: Replica, steps: int) -> None:
-        """Move the state to the GPU if it fits, once a step has run with the optimizer's state."""
+        """Move the state to the GPU if it fits, once the optimizer has allocated its state too."""
         self._steps_on_trial = steps + 1
         has_state = all(optimizer.state for optimizer in replica._groups().optimizers)
         if not steps or (not has_state and steps < _MOST_STEPS_WITHOUT_STATE):
@@ -238,7 +238,7 @@ class Weights:
 
     def prepare_step(self, replica: Replica) -> None:
         """Record the state needed to tell the next optimizer update from the script's own edits."""
-        # The last step's message has left by now, unless the host is a whole step ahead of its GPU.
+        # This rarely blocks: only if the CPU is a whole step ahead of the GPU.
         self.transport.background.wait()
         replica.free_copies()
         if self._steps_on_trial is not None:
@@ -309,7 +309,7 @@ class Weights:
         host = self.transport.buffer
         on_device = {}
         for device in self._devices:
-            # A mirror is built this late so that it has the messages of a checkpoint too.
+            # Create the GPU copy lazily, so that it includes messages loaded from a checkpoint.
             if device not in self._mirrors:
                 self._mirrors[device] = Mirror(host, device, self._bytes_written_on(device))
             self._mirrors[device].upload(arrived)

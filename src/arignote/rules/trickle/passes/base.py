@@ -87,11 +87,11 @@ class Vector:
         numbers = np.repeat(np.arange(len(sampled)), [len(elements) for elements in sampled])
         places = np.fromiter(chain.from_iterable(sampled), np.int64)
         self.probes = np.stack([numbers, places])
-        """For each sample, the number of its tensor and its index there; shape (2, samples)."""
+        """For each sample, its tensor's index and its offset in that tensor; shape (2, samples)."""
         self.samples = torch.zeros(3, len(places), dtype=wide, device=self.device)
 
     def update(self, windows: Sequence[range], work: Callable[[int, Tensor, Tensor], None]) -> None:
-        """Call `work(index, common, lower_bits)` for each window, with its state on the device."""
+        """Call `work(index, common, lower_bits)` on the device for each range in `windows`."""
         state = self.common, self.lower_bits
         if self.windows is not None:
             self.windows.update(state, windows, work)

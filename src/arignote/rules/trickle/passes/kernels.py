@@ -172,7 +172,7 @@ def _decode(
 def _keep_largest(
     keys: tl.tensor, largest: tl.tensor, values: tl.tensor, rows: tl.tensor, inside: tl.tensor
 ) -> Any:
-    """Update the running largest-magnitude elements with a new tile; see `code._find_keys`."""
+    """Update the running largest-magnitude elements with a new tile; see `codec._find_keys`."""
     new_keys = tl.where(inside, (_magnitude(values) | _MOST_HEIGHT) - rows, 0)
     return tl.maximum(keys, new_keys), tl.where(new_keys > keys, values, largest)
 
@@ -226,7 +226,7 @@ def _formula(
     arrived: tl.tensor,
     shape: tl.tensor,
 ) -> Any:
-    """Return a tile's values to encode, its new global weights, and its local weight change."""
+    """Return the values to encode, the new global weights and the local change for one tile."""
     for number in range(own):
         at = tl.load(slots + number)
         is_hit, added = _decode(scale, codes, at, -1.0, rows, shape)
@@ -280,7 +280,7 @@ def advance(
         slots: the byte offsets of the `own` messages, the `arrived` ones, and the new one.
         factors: k, and then the share of each message that has arrived.
         shape: the codec's dimensions, from `tables.shape_of`.
-        all_common: z from the start of the first of `segments` on; `lower_bits` likewise.
+        all_common: the global weights, starting at the first segment; `lower_bits` likewise.
         all_scales: the messages as float32; `all_codes` is the same memory.
     """
     block = tl.program_id(0).to(tl.int64)

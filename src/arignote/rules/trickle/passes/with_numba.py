@@ -36,7 +36,7 @@ from arignote.rules.trickle.passes.tables import Table
 _Values: TypeAlias = npt.NDArray[Any]
 """An array in the dtype of the weights."""
 _WINDOW_ELEMENTS = 1 << 20
-"""A thread takes this many elements at a time, which is a few milliseconds of work."""
+"""The number of elements in one unit of work for a thread, which takes a few milliseconds."""
 
 
 class NumbaPass(Pass):
@@ -105,7 +105,7 @@ class NumbaPass(Pass):
 def _in_threads(work: Callable[[Table], None], windows: Sequence[Table]) -> None:
     """Process all windows with as many threads as torch uses, and wait for them.
 
-    Blocks do not depend on each other, so any number of threads gives the same bits.
+    Blocks are independent, so the result is bitwise identical for any number of threads.
     """
     helpers = min(torch.get_num_threads(), len(windows)) - 1
     if helpers < 1:
@@ -161,8 +161,8 @@ def _array(address: int, start: int, length: int, like: _Values) -> Any:
 def _bare(array: _Values) -> Any:
     """Return a view of a contiguous array without reference counting; keep the original alive.
 
-    Numba counts the references to each slice of other arrays, with atomic operations. The pass
-    takes dozens of slices for each of its small blocks.
+    Numba normally counts references to every array slice with atomic operations, which is slow
+    because the update pass takes dozens of slices for each small block.
     """
     return numba.carray(_pointer(array.ctypes.data, array), array.shape)  # type: ignore[attr-defined]
 
@@ -193,7 +193,7 @@ def _move(row: Table, column: int, start: int, values: _Values, is_added: bool) 
 
 @jit
 def _read(row: Table, column: int, start: int, room: _Values) -> Any:
-    """Read `len(room)` elements of a tensor, as a view if it is contiguous or else into `room`."""
+    """Return `len(room)` elements of a tensor: a view if contiguous, else a copy in `room`."""
     if row[column] == 0:
         room[:] = 0
     elif row[tables.PIXELS] == 1:
@@ -352,7 +352,7 @@ def _one_pass(
             scale = _encode_block(residual, shape, keys, picked, new_codes)
             scales[new, scale_at] = scale
 
-            # The mean of the messages that have arrived takes the place of this worker's own.
+            # Replace this worker's oldest message with the mean of the received messages.
             for sender, row in enumerate(arrived):
                 _add(common, codes[row], at, scales[row, scale_at], shares[sender], shape)
                 _add(change, codes[row], at, scales[row, scale_at], shares[sender], shape)

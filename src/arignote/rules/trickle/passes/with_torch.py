@@ -49,7 +49,7 @@ class _Piece(NamedTuple):
 
     tensor: int
     within: slice
-    """Where they are in the tensor."""
+    """The range of these elements within the tensor."""
     in_vector: slice
     in_chunk: slice
 
@@ -259,7 +259,7 @@ def _origin_of(chunk: _Chunk, weights: Tensor, step: Step, factors: Tensor | Non
     if factors is None:
         internals.for_each("mul_", chunk.views(first), [origin.a for origin in origins])
     else:
-        # With a tensor of one element for each piece, torch would launch a kernel for each.
+        # Expand the factors first, since per-piece scalar tensors would each need a kernel launch.
         first *= chunk.spread(factors[0])
         of_seconds = chunk.views(chunk.spread(factors[1]))
     rows = list(zip(origins, chunk.views(first), chunk.views(second), of_seconds, strict=True))

@@ -41,7 +41,7 @@ class TritonPass(Pass):
         (self._on_device,) = upload(self.vector.device, self._addresses)
 
     def sample(self, tensors: Sequence[Tensor]) -> None:
-        # Before the step, the kernel reads only the first of these.
+        # Before the step, the kernel reads only the first argument; the others are placeholders.
         self._sample(self._on_device, self._on_device, self._on_device, is_after_step=False)
 
     def _sample(self, *of_step: Tensor, is_after_step: bool) -> None:
