@@ -40,11 +40,11 @@ class State:
     """A codec's state for one vector on one worker, such as error feedback, kept between steps."""
 
     worker: torch.Tensor = field(default_factory=lambda: host_zeros(0, 0))
-    """(worker_rows, elements that this worker encodes): state for its own values."""
+    """State for encoding this worker's values, of shape (worker_rows, elements encoded)."""
     owner: torch.Tensor = field(default_factory=lambda: host_zeros(0, 0))
-    """(owner_rows, elements of its slice): state for the means that it sends as their owner."""
+    """State for encoding the mean of this worker's slice, of shape (owner_rows, slice length)."""
     rounds: int = 0
-    """Rounds so far; seeds random rounding."""
+    """The number of rounds so far, which seeds stochastic rounding."""
 
 
 class Codec(ABC):
@@ -66,13 +66,13 @@ class Codec(ABC):
     carries_weights: ClassVar[bool] = False
     """Whether the codec is accurate enough for parameters, and not only for gradients."""
     block: ClassVar[int] = 1
-    """Elements that are encoded together; vectors are split at multiples of it."""
+    """The number of elements encoded together. Vectors are only split at multiples of it."""
     chunk: ClassVar[int] = 1 << 16
     """Elements per message, a multiple of `block`. Use more for a high compression ratio."""
     worker_rows: int = 0
-    """Vectors of state that a worker keeps for its own values, such as error feedback."""
+    """The number of state vectors, such as error feedback, for encoding a worker's values."""
     owner_rows: int = 0
-    """Vectors of state that the owner of a slice keeps for the means that it sends."""
+    """The number of state vectors for encoding the mean of a worker's slice."""
 
     def __init__(self, options: Options | None = None) -> None:
         self.options = self.options_type() if options is None else options
@@ -106,9 +106,9 @@ class Codec(ABC):
         """Encode `values` into the byte buffer `wire`, without modifying `values`.
 
         Args:
-            state: (worker_rows, elements), or (owner_rows, elements) if `values` are a mean; zero
-                in the first round, afterwards as this method left it.
-            seed: for random rounding; different for every slice, worker and round.
+            state: shape (worker_rows, elements), or (owner_rows, elements) if `values` is a mean.
+                It starts as zeros and persists between rounds.
+            seed: for stochastic rounding. It differs for every slice, worker and round.
         """
 
     @abstractmethod
@@ -176,7 +176,7 @@ class Route(ABC):
     splittable: bool = False
     """Whether exchanging a vector in parts is bitwise identical (with a lossless codec)."""
     between_hosts: ClassVar[str] = ""
-    """What to use instead between hosts, if this route works within one host only."""
+    """The route to suggest for multiple hosts, if this route only works within one host."""
     follows_link: ClassVar[bool] = False
     """Whether the bandwidth selects between algorithms that round the mean differently."""
     is_queued: ClassVar[bool] = False
@@ -278,7 +278,7 @@ class Route(ABC):
         """Check that every worker has a usable GPU. All ranks must call this.
 
         Args:
-            problem: why this worker has none; empty if it has one.
+            problem: why this worker has no usable GPU, or an empty string if it has one.
 
         Raises:
             UserError: on all workers, if any of them has a problem.

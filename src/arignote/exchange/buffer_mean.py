@@ -3,9 +3,9 @@
     x <- sum_i w_i x_i / n      where the x_i differ
     x <- x                      where they are equal on all workers
 
-A buffer may be a batch-norm statistic, a causal mask with -inf, or a table that grows. Nothing
-tells them apart in advance. So the workers compare a checksum of the buffers that have been equal
-so far, and only exchange those that they have found to differ.
+A buffer may be a batch-norm statistic, a causal mask with -inf, or a growing table, and there is no
+way to tell in advance. The workers therefore compare a checksum of the buffers that have been equal
+so far, and only exchange the buffers that are known to differ.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ class BufferMean:
     """Averages the buffers of one model over the workers of `comm`.
 
     Args:
-        sum_on_device_: see `Exchange`. With it, buffers on a GPU stay there, and small ones
-            are always exchanged: to compare them first, the host would wait for the device.
+        sum_on_device_: see `Exchange`. If given, GPU buffers stay on the GPU, and small buffers are
+            always exchanged, because comparing them first would need a device sync.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class BufferMean:
         self._local: set[str] = set()
         """The buffers that have had different shapes, or that some workers did not have."""
         self._on_device: dict[str, tuple[int, int]] = {}
-        """For each constant buffer on a GPU, its checksum there and that on the host."""
+        """For each constant GPU buffer, its on-device checksum and its portable host checksum."""
 
     def checksum(self, buffers: Buffers) -> int:
         """Return a 20-bit checksum of the buffers. If it differs between workers, call `survey`."""

@@ -17,11 +17,11 @@ backward pass is too short to hide much communication, and each bucket adds roun
 _BUCKET_SECONDS = 0.01
 """The transfer time of a bucket on a slow link: short, but long enough to keep the link busy."""
 LEAST_ELEMENTS = 1 << 15
-"""Smaller weights save less time than the workers need to agree on sending factors."""
+"""For smaller weights, agreeing to send factors costs more time than it saves."""
 THREAD_FLOPS = 40e9
 """The assumed speed of one thread. A measured speed would make results depend on timings."""
 _SEARCH_SECONDS = 1e-9
-"""The time for each element of an embedding, to find the used rows and to clear the others."""
+"""The time per embedding element to find the used rows and clear the other rows."""
 
 
 def bucket_elements(link_mbit: int) -> int:
@@ -52,7 +52,10 @@ class FactorPolicy:
     threads: int
 
     def most_rows(self, shape: Sequence[int], itemsize: int, *, is_dense: bool) -> float:
-        """Return the most rows per worker for which sending factors beats a gradient all-reduce."""
+        """Return the maximum rows per worker at which sending factors beats an all-reduce.
+
+        A row is one sample's or token's input and output gradient, or one embedding row.
+        """
         elements = shape[0] * shape[1]
         if elements < LEAST_ELEMENTS or not self.link_mbit or self.hosts == 1:
             return 0.0

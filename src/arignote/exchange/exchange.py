@@ -25,7 +25,7 @@ from arignote.exchange.tree import TreeSum
 
 Shapes: TypeAlias = "Sequence[Sequence[torch.Size]]"
 CHUNK = 1 << 20
-"""Elements copied to or from a device at a time."""
+"""The number of elements copied to or from a device at a time."""
 _WARM_UP_ELEMENTS = 4096
 
 
@@ -144,7 +144,7 @@ class Exchange:
         self.announcement: dict[str, Any] | None = None
         """A rule that does its own communication sets this to the next result of `announce`."""
         self.has_thread = False
-        """Whether a background thread exchanges too, at times that differ between the workers."""
+        """Whether a background thread also runs collectives, with timing that varies by worker."""
         self._has_announced = False
         self._prepared: list[torch.Tensor] = []
         self._states: dict[str, State] = {}
@@ -199,7 +199,7 @@ class Exchange:
             shapes: for each vector, the shapes of the tensors in it, in order.
 
         Raises:
-            UserError: the codec's options do not fit them.
+            UserError: the codec's options are invalid for these vectors.
         """
         comm = self.route.comm
         for vector in vectors:
@@ -209,7 +209,7 @@ class Exchange:
         self._prepared = list(vectors)
         on_device = [vector for vector in vectors if accelerator.is_gpu(vector.device)]
         if on_device and comm.size > 1:
-            # The first thing to check when exchanging a GPU's gradients is slow.
+            # Report the transfer path, which is the first thing to check if the exchange is slow.
             direct = self.route.reads(on_device[0], self.codec)
             how = "directly" if direct else "through pinned host memory"
             why = self.route.device_reason
@@ -234,8 +234,8 @@ class Exchange:
         All ranks must call this.
 
         Args:
-            weight: this worker's samples / the mean over the workers; None, on all workers, if
-                all have the same number.
+            weight: this worker's sample count divided by the mean count. If all counts are equal,
+                all workers pass None.
             what: names the operation in errors.
             synchronized: all workers have synchronized since they last changed `vector`, which
                 saves a barrier.
@@ -354,8 +354,8 @@ class Exchange:
 class Staging:
     """Stages GPU vectors through pinned host memory, for all-reduce algorithms that need CPU data.
 
-    Copies run in chunks on two streams of their own: while one chunk is exchanged, later ones are
-    still being copied from the device, and earlier ones back to it.
+    The copies run in chunks on two side streams. While one chunk is exchanged, later chunks are
+    still being copied from the device, and earlier chunks are being copied back.
 
         device -> host      c0 c1 c2 c3
         route                  c0 c1 c2 c3

@@ -8,14 +8,14 @@ This is used for the layers where it is faster than an all-reduce:
 
     w_i  a worker's weight in the mean          X_i, dY_i  see `replica.gradients.factors`
 
-Sufficient factors: Xie et al., arXiv 1511.08486. X and dY have one row for each sample or token.
-With r rows on each of p workers, a worker sends (p-1) r (in + out) numbers instead of
-2 (p-1)/p in out. The result is the same mean, except for rounding. Differences: it is chosen for
-each layer and step, and the workers of a host divide the product.
+Sufficient factors: Xie et al., arXiv 1511.08486. X and dY have one row per sample or token. With r
+rows on each of p workers, a worker sends (p-1) r (in + out) numbers instead of 2 (p-1)/p in out.
+The mean is the same up to rounding. Unlike in the paper, the method is chosen per layer and step,
+and the workers on a host split the matrix product between them.
 
-A worker learns only during backward how many rows it has, and whether the gradient has other
-sources. So the workers compare that before each bucket, and if one of them cannot send the factors
-of a layer, all average its gradient.
+A worker only learns during backward how many rows it has, and whether other operations contribute
+to the gradient. The workers therefore compare this before each bucket. If any worker cannot send a
+layer's factors, all workers all-reduce that layer's gradient instead.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class _Counts(NamedTuple):
     product_rows: int = 0
     table_rows: int = 0
     alike: int = 0
-    """A number that must be equal on all workers."""
+    """A fingerprint of the offer's base and the thread count, which must match on all workers."""
 
 
 class _Layer:
@@ -154,7 +154,7 @@ class _Layer:
             product(offer.missing, self.gradient, add=not offer.is_blank)
 
     def multiply(self, blocks: Sequence[slice], route: Route) -> None:
-        """Compute row blocks of the mean gradient from the gathered factors, and share them.
+        """Compute some rows of the mean weight gradient from all workers' gathered factors.
 
         The blocks are copied to the other workers on this host if the route uses shared memory.
         """
@@ -229,7 +229,7 @@ class Factors:
         """All-gather the factors of the layers in one gradient bucket. All ranks must call this.
 
         Returns:
-            The bytes that this worker sent, and the ranges of the part that are left to average.
+            The bytes that this worker sent, and the ranges of `part` that still need averaging.
         """
         comm, layers = exchange.route.comm, self._within(vector, part)
         if not layers:

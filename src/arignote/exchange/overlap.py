@@ -75,8 +75,8 @@ class BackgroundExchange:
     ranks must construct it together.
 
     Args:
-        vectors: the vectors to exchange. On a GPU, a job follows the work that was queued
-            before its `start`, and the work that is queued after its `wait` follows the job.
+        vectors: the vectors to exchange. On a GPU, a job runs after the work that was queued before
+            `start`, and before the work that is queued after `wait`.
     """
 
     def __init__(self, exchange: Exchange, vectors: Sequence[torch.Tensor] = ()) -> None:
@@ -147,7 +147,7 @@ class BackgroundExchange:
     def _result(self, future: Future[int]) -> int:
         try:
             with self.hurried():
-                # The job has deadlines of its own; this one only catches a dead thread.
+                # The job has its own timeouts, so this timeout only catches a dead thread.
                 return future.result(timeout=2 * self._main.longest_wait_seconds + 60)
         except TimeoutError:
             raise LostWorkerError(
@@ -252,7 +252,7 @@ class Overlap:
 
     @contextmanager
     def meanwhile(self) -> Iterator[None]:
-        """Process the sufficient factors received so far, then poll faster inside the block."""
+        """Compute gradients from the factors received so far, then poll faster inside the block."""
         for future, bucket in zip(self._rounds[1:], self._buckets, strict=False):
             if self._factors is None or not future.done() or future.exception() is not None:
                 break
@@ -293,7 +293,7 @@ class Overlap:
         for future, bucket in zip(rounds, (None, *self._buckets), strict=False):
             wire_bytes += self._background.wait(future)
             if self._factors is not None and bucket is not None:
-                # This thread multiplies while the other one goes on to the later buckets.
+                # Multiply the factors here while the background thread exchanges later buckets.
                 self._factors.multiply(bucket.vector, bucket.part)
         if self._factors is not None:
             self._factors.end(self._what)

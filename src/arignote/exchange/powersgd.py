@@ -233,7 +233,7 @@ class Matrix:
 
     Args:
         vector: index of its vector.
-        start: index of its first element there.
+        start: index of its first element in that vector.
         seed: the seed for the initial Q, which is the same on all workers.
     """
 

@@ -5,10 +5,10 @@ The result does not depend on how the logical workers are assigned to processes:
     sum(a, b) = sum(a, m) + sum(m, b),   m = ceil((a + b) / 2),   sum(j, j + 1) = g_j
     mean      = sum(0, K) * (1 / K)
 
-A process holds a contiguous range of logical workers. It adds each whole subtree in that range as
-the gradients arrive, so it keeps at most 2 log2 K partial sums. Then each process completes the
-tree for its slice of the vector, from everybody's partial sums. On one host it reads them in shared
-memory; otherwise they are sent.
+A process holds a contiguous range of logical workers. It sums each complete subtree in that range
+as the gradients arrive, so it keeps at most 2 log2 K partial sums. Each process then completes the
+tree for its slice of the vector, using the partial sums of all processes. These are read from
+shared memory on a single host, and sent as messages otherwise.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class TreeSum:
         """
         self.shares, self._gradients = shares, gradients
         self._received.clear()
-        # A process keeps the sums of all its gradients but the last while it computes that one.
+        # While a process computes its last gradient, it holds the partial sums of the earlier ones.
         sofar = (held[:end] for held in shares for end in range(1, len(held)))
         depth = max((len(subtrees(held, self._root)) for held in sofar), default=0)
         while len(self._stack) < depth:
@@ -84,7 +84,10 @@ class TreeSum:
                 self._stack[before][number].copy_(total)
 
     def _partial_sums(self, rank: int, number: int) -> dict[range, torch.Tensor]:
-        """Map each subtree held by `rank` to the local counterpart of the buffer with its sum."""
+        """Return the buffer in which process `rank` keeps each partial sum, keyed by subtree.
+
+        The result holds this process's matching buffers, since all processes use the same layout.
+        """
         nodes = subtrees(self.shares[rank], self._root)
         sums = {node: level[number] for node, level in zip(nodes, self._stack, strict=False)}
         # A final gradient that forms a subtree by itself stays in the gradient vector.

@@ -19,7 +19,7 @@ _NO_STATE = host_zeros(0, 0)
 _MOST_ARRIVING = _MOST_SENDING = 2
 _ALIGN = 64
 _STREAM = 160508325
-"""Separates the random numbers of `random_partners` from all others of the same seed."""
+"""A seed component that keeps `random_partners` independent of other random generators."""
 _TAG = 3
 
 
@@ -151,7 +151,7 @@ def sendrecv(
 
     Args:
         source: defaults to `to`.
-        codec: one with `carries_weights`; these are stateless.
+        codec: a stateless codec that sets `carries_weights`.
         what: names the operation in errors.
 
     Returns:

@@ -1,13 +1,13 @@
 """The `hier` route: a hierarchical all-reduce that uses shared memory within each host.
 
-There are p workers on h hosts, at least l on each. The vector is split into l columns. On each
-host, worker c sums column c over the host's workers, in the order of ranks. Then the workers c of
-all hosts average these sums: in a ring if they are long and there is no codec, else with asa. Each
-copies the mean of its column into all vectors of its host:
+There are p workers on h hosts, with at least l workers on each host. The vector is split into l
+slices, or columns. On each host, worker c sums column c over the host's workers, in rank order.
+Worker c of every host then averages these sums across hosts, with a ring for long uncompressed
+vectors and with `asa` otherwise. Finally, it copies the mean into all vectors on its host:
 
     x[c]  <-  (1/h) sum over hosts of (h/p) * (sum over the workers of a host of their x[c])
 
-    sends 2 (h-1)/h * n/l values per worker to other hosts, in the codec's format; asa l times that
+    sends 2 (h-1)/h * n/l encoded values per worker to other hosts; asa sends l times as many
 
 So a host sends as much as a single worker would, no matter how many workers it has, and l workers
 keep the network busy. Within a host, nothing is sent and the codec is not used. The order of
@@ -98,7 +98,7 @@ class Hierarchical(Route):
 
     def _exchange(self, column: torch.Tensor, codec: Codec, state: State, what: str) -> int:
         """Average this worker's slice of the vector across hosts, and return the bytes sent."""
-        # Each column counts rounds differently, which seeds their random rounding differently.
+        # Give each column a distinct round number, so that their rounding seeds differ.
         rounds = state.rounds * self._columns + self._column
         self._across.link = self.link
         return self._across.mean_(column, codec, State(state.worker, state.owner, rounds), what)

@@ -11,13 +11,13 @@ as in torch's own compression hook, so that a sum of float16 cannot overflow.
 Theano-MPI's nccl32 and nccl16 work within one host and make one call per tensor; here it is one per
 step.
 
-The collectives run in a private process group of torch.distributed, so the default group is left to
-the user. The group needs no configuration (see `rendezvous`). NCCL's interface is chosen as it is
-for DDP, and torch's watchdog ends a worker whose collective does not finish in time.
+The collectives run in a private torch.distributed process group, which leaves the default group to
+the user and needs no configuration (see `rendezvous`). NCCL's network interface is chosen as for
+DDP, and torch's watchdog terminates a worker whose collective times out.
 
-Two NCCL communicators that run at once may deadlock (see `base/nccl_order.py`). So a thread shares
-the group of its route, and whoever starts jobs in that thread does not use the route until they
-have been launched.
+Two NCCL communicators that run concurrently may deadlock (see `base/nccl_order.py`). A background
+thread therefore shares the route's process group, and the caller must not use the route until that
+thread has launched its jobs.
 """
 
 from __future__ import annotations
@@ -211,7 +211,7 @@ class NCCL(Route):
         All ranks must call this.
 
         Raises:
-            UserError: NCCL would retry for an hour.
+            UserError: NCCL is certain to fail, and would otherwise keep retrying for an hour.
         """
         if self.comm.host_count > 1:
             nccl_setup.choose_interface(self.comm, _START, uses_nccl=True)

@@ -1,8 +1,8 @@
 """Rendezvous for torch.distributed process groups, without any configuration.
 
 Worker 0 opens a key-value store on a free port and sends its address to the others over MPI.
-Between hosts, each worker tries worker 0's addresses until one works. The local address of that
-connection is the one it announces to the others. The store only listens on one address.
+Across hosts, each worker tries worker 0's addresses until one works, and then advertises the local
+address of that connection. The store listens on only one address.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def open_store(comm: Communicator, name: str) -> tuple[Any, str]:
                 f"addresses ({places}). Allow these connections in the firewall, or pass "
                 "--exchange asa:fp32"
             )
-    # The latest address in use, because workers that use it could not reach earlier ones.
+    # Take the last candidate that any worker chose, since that worker cannot reach earlier ones.
     address, port = max(answers[1:], key=candidates.index, default=candidates[0])
     if comm.rank == 0:
         chosen = listeners.pop(address).detach()

@@ -3,10 +3,10 @@
     slice s  <-  (x_s + x_(s+1) + ... + x_(s-1)) * (1/p)
     sends 2 (p-1)/p * n values per worker, as asa does
 
-A ring fills a slow link better than asa, where several workers send to one at the same time (see
-`comm.ring`). From three workers on, it rounds differently from asa, in a way that depends on how a
-vector is cut into buckets. A codec rounds the sum at every hop, so its error grows with the
-workers.
+A ring uses a slow network better than `asa`, in which several workers send to the same peer at once
+(see `comm.ring`). With three or more workers, its rounding differs from `asa` and depends on the
+bucket boundaries. A lossy codec re-encodes the sum at every hop, so its error grows with the number
+of workers.
 """
 
 from __future__ import annotations

@@ -72,7 +72,7 @@ class PushPull:
     wire_bytes: int = 0
     """Bytes sent and received by this worker."""
     server_load: float | None = None
-    """The fraction of time that the busiest server has been busy, or None without servers."""
+    """The utilization of the busiest server, or None if the weights are in shared memory."""
 
 
 class ParameterServer(ABC):

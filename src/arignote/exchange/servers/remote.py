@@ -181,7 +181,7 @@ class RemoteParameterServer(ParameterServer):
         send: Callable[[slice], tuple[torch.Tensor | None, torch.Tensor | None]],
         receive: Callable[[slice, Any, Any], None] = lambda place, sent, reply: None,
     ) -> dict[int, list[float]]:
-        """Send a pipelined request for every chunk, and return each server's last reply header.
+        """Send one pipelined request per chunk, and return the last reply header of each server.
 
         Args:
             send: returns the payload of a request, and a buffer for the reply.
