@@ -22,8 +22,8 @@ class ArrayReplica(Replica):
     """Exposes the `params` arrays of a Theano-MPI-style model as flat vectors.
 
     `params` is read again for each exchange, because many frameworks create new arrays in each
-    step. Results are written into arrays and shared variables. If some arrays cannot be written to,
-    the model gets a new list `params` with new ones.
+    step. Results are written in place into arrays and shared variables. If some arrays are
+    immutable, `params` is replaced with a list of new arrays.
 
     Args:
         model: has a list `params`.
@@ -82,7 +82,7 @@ class ArrayReplica(Replica):
         self._is_current = False
 
     def publish_parameters(self) -> None:
-        # If nobody has read the copies since the model's update, they are older than its arrays.
+        # If the copies were not refreshed after the model's update, they are stale.
         if not self._is_current:
             return
         params = list(self._model.params)

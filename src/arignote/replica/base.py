@@ -41,7 +41,7 @@ class Shards(NamedTuple):
     """Shared-memory vectors that replace the parameter vectors; empty if each worker keeps its
     own."""
     rows: Sequence[Any]
-    """The gradients of all workers, of shape (workers, elements); empty if it cannot read them."""
+    """All workers' gradients, of shape (workers, elements); empty without shared memory."""
     gather: Callable[[torch.Tensor], object]
     """Waits for all workers, then all-gathers their slices of a gradient vector, in place."""
     allreduce: Callable[[float], float]
@@ -65,13 +65,13 @@ class Replica(ABC):
     constants: tuple[torch.Tensor, ...] = ()
     """Frozen parameters, which are only synchronized at the start."""
     _kept_at_start: Set[int] = frozenset()
-    """The ids of the buffers and frozen parameters that do not take worker 0's values."""
+    """The ids of the buffers and frozen parameters that the initial broadcast skips."""
     averaged_in_backward: bool = False
     """Whether `Rule.average_gradients` runs at the end of each backward (`arignote.attach`)."""
     gradient_comm: Communicator | None = None
     """The workers whose gradients are averaged before each update, if any; the rule sets it."""
     _is_in_place: bool = False
-    """Whether `parameters` are copies that `_tensors` avoids."""
+    """Whether `_tensors` returns the model's own tensors, bypassing the flat `parameters`."""
     clip_norm: float = 0.0
     """The 2-norm to which `update` clips the gradient; 0 if it does not."""
     shapes: tuple[tuple[torch.Size, ...], ...]
@@ -137,7 +137,7 @@ class Replica(ABC):
         """Return the optimizer parameter groups for `_tensors` (empty without a torch optimizer).
 
         Args:
-            is_in_step: they were asked for earlier in this step, so only an optimizer may be new.
+            is_in_step: this was already called in this step, so only check for new optimizers.
         """
         return _NO_GROUPS
 

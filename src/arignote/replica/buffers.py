@@ -28,7 +28,7 @@ def buffers_of(module: nn.Module, *, persistent: bool | None = None) -> dict[str
     """Return the dense buffers, sorted by name. A shared buffer appears under its first name.
 
     Args:
-        persistent: return only those that are in the state dict, or only those that are not.
+        persistent: True for only the buffers in the state dict, False for only the others.
     """
     found = {}
     for name, owner, key in _registered(module):

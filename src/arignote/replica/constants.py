@@ -1,6 +1,6 @@
 """Checksum and convert frozen parameters and buffers without duplicating them on the GPU.
 
-A quantized model keeps its weights in such tensors, and may only just fit.
+A quantized model stores its weights in such tensors, and may barely fit in GPU memory.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _PIECE_BYTES = 1 << 23
 _SMALL_BYTES = 1 << 16
 """The statistics of a batch norm with 16,384 channels have this size."""
 _MIXER = 0x61C8864680B583EB
-"""An odd number. Every bit of a factor changes the upper bits of its product with it."""
+"""An odd multiplier for hashing, so that every input bit affects the upper bits of the product."""
 
 
 def local_checksum(tensor: Tensor) -> int:

@@ -28,7 +28,7 @@ class Groups:
 
     Args:
         parameters: the replica's tensors, as they appear in the optimizers' parameter groups.
-        listed: all of its optimizers, also those that only wrap or follow the others.
+        listed: all optimizers of the replica, including wrappers and trackers such as an EMA.
     """
 
     def __init__(
@@ -59,15 +59,15 @@ class Groups:
         """The name of an optimizer that is neither like Adam nor SGD, if another is like Adam."""
         if unknown and any(map(is_normalizing, optimizers)):
             self.unknown_beside_adam = type(unknown[0]).__name__
-        # This list keeps its objects alive, so no others can get their ids.
+        # Keep these objects alive, so that other objects cannot reuse their ids.
         self._contents = self.contents(listed, parameters)
         self.ids = list(map(id, self._contents))
 
     def noise_left(self) -> npt.NDArray[np.float64]:
         """Return a gradient noise factor per tensor: 1 - beta_1 for Adam, and 1 otherwise.
 
-        That is the part of the gradient's variance that the momentum leaves, times 1 + beta_1.
-        Muon and Lion normalize what their momentum has left.
+        For Adam, this is the fraction of the gradient's variance that remains after momentum, times
+        1 + beta_1. Muon and Lion get 1, because they normalize after applying momentum.
         """
         left = np.ones(len(self.groups) + 1)
         for number, group in enumerate(self.groups):

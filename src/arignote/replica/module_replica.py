@@ -59,9 +59,9 @@ class ModuleReplica(BaseModuleReplica):
         allocate: allocates the flat vectors (a route's `allocate`).
         gradients: whether the rule exchanges gradients.
         weights: whether the rule exchanges weights.
-        in_place: whether it changes them through `_tensors`, and needs flat copies only rarely.
-        follows_optimizers: whether tensors that the optimizers get later are trained too, even if
-            they are not the module's.
+        in_place: whether the rule edits weights through `_tensors`, and rarely needs flat copies.
+        follows_optimizers: whether to also train tensors that are added to the optimizers later,
+            even if they do not belong to the module.
 
     Raises:
         UserError: nothing to train, or an optimizer updates tensors that are not the module's.
@@ -142,7 +142,7 @@ class ModuleReplica(BaseModuleReplica):
 
     def is_follower(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether `optimizer` only tracks weights trained by others, as an EMA does."""
-        # In a DDP script, such an optimizer becomes the last one only if it steps in their place.
+        # In a DDP script, a tracker only comes last if it steps in place of the other optimizers.
         if optimizer is self.optimizers[-1] and not self._follows_optimizers:
             return False
         return only_follows(optimizer, self.optimizers, self.trained)
@@ -180,8 +180,8 @@ class ModuleReplica(BaseModuleReplica):
     def may_miss_more(self) -> bool:
         """Return whether the optimizers' parameters have changed, so `missing` needs rechecking.
 
-        This is cheap enough for every step, because it does not walk the modules. A layer that
-        no optimizer has is not noticed.
+        This is cheap enough for every step, because it does not walk the modules. It does not
+        notice new layers that are not in any optimizer.
         """
         groups = self._groups()
         places = [*map(torch.Tensor.data_ptr, self.trained), *map(_bytes_of, self.trained)]

@@ -14,10 +14,10 @@ from arignote.replica.views import local
 def wrapped_optimizers(optimizer: Optimizer) -> list[Optimizer]:
     """Return the Adam-like optimizers that `optimizer` wraps, or `[optimizer]` if there are none.
 
-    A wrapper of SGD counts as an optimizer of its own, because LARS is written that way.
+    A wrapper around SGD is not unwrapped, because optimizers such as LARS are written that way.
     """
     if type(optimizer).__module__.startswith("torch.optim."):
-        return [optimizer]  # Torch's own wrap nothing, and this is asked in every step.
+        return [optimizer]  # A fast path for every step: built-in optimizers wrap nothing.
     inner = _innermost(optimizer, set())
     if inner == [optimizer] or not all(map(is_normalizing, inner)):
         return [optimizer]
@@ -35,7 +35,7 @@ def only_follows(
 
 
 def _has_rate(optimizer: Optimizer) -> bool:
-    # Its groups would not tell, because it may share them with the optimizer that it follows.
+    # Check `defaults`, because the parameter groups may be shared with the tracked optimizer.
     return any("lr" in getattr(one, "defaults", ["lr"]) for one in _innermost(optimizer, set()))
 
 

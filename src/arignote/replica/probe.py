@@ -36,7 +36,7 @@ def can_sample(tensor: Tensor) -> bool:
 def sample(tensor: Tensor, elements: int = 64) -> Tensor:
     """Return up to `elements` evenly spaced elements of `tensor`."""
     # The default of 64 is not tuned; an optimizer step changes most elements anyway.
-    # An odd stride does not stay in one column of the usual matrices.
+    # An odd stride avoids sampling only one column of a matrix with an even width.
     return strided_sample(tensor, -(-tensor.numel() // elements) | 1)
 
 
@@ -58,7 +58,7 @@ def _arrays_of(views: Sequence[Tensor]) -> list[NDArray[Any]]:
     integers = _INTEGERS.get(views[0].element_size()) if views else None
     if integers is None or kinds != {(Tensor, True, views[0].dtype)}:
         return []
-    # After `Tensor.numpy`, nobody could resize the storage any more.
+    # Use DLPack, because `Tensor.numpy` would make the storage non-resizable.
     return [np.from_dlpack(view.view(integers)) for view in views]
 
 
@@ -67,8 +67,8 @@ class Probe:
 
     Args:
         pick: returns the sampled elements of one tensor, as a vector.
-        keeps_views: saves time in a probe that is read in every step. If a tensor gets other
-            memory, the views keep the old one until the next reading.
+        keeps_views: cache the views, which is faster if the probe is read in every step. If a
+            tensor's memory is replaced, the old memory stays alive until the next read.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class Probe:
         self._addresses: list[int] = []
         self._views: list[Tensor] = []
         self._arrays: list[NDArray[Any]] = []
-        """The same views, if NumPy can join them."""
+        """The cached views as NumPy arrays, or empty if they cannot be converted."""
         self._has_one_device = False
 
     def parts(self) -> list[Tensor]:
@@ -96,7 +96,7 @@ class Probe:
             self._views = list(map(self._pick, self.tensors))
             self._has_one_device = len({view.device for view in self._views}) == 1
             are_views = [view.data_ptr() for view in self._views] == addresses
-            # A copy does not follow the weights. Without addresses, the next call makes a new one.
+            # Copies would go stale, so clear the addresses to make the next call sample again.
             self._addresses = addresses if are_views else []
             self._arrays = _arrays_of(self._views) if are_views else []
         return self._views

@@ -93,7 +93,7 @@ class BaseModuleReplica(Replica):
     """
 
     flat_weights: FlatCopies | None = None
-    """Copies of the weights, if rules need vectors of which the parameters are not views."""
+    """Flat copies of the weights, used when the parameters are not views of flat vectors."""
     flat_gradients: FlatGradients | None = None
     _known_groups: Groups | None = None
 
@@ -205,9 +205,9 @@ class TorchReplica(BaseModuleReplica):
 
     flat_gradients: FlatGradients
     was_rebuilt = False
-    """Whether some parameters have been trained for longer than others."""
+    """Whether this replica replaced an earlier one because layers were frozen or unfrozen."""
     _views: tuple[tuple[torch.Tensor, ...], list[torch.Tensor]] | None = None
-    """The flat vectors, and their `_tensors`."""
+    """The flat vectors and the cached result of `_tensors` for them."""
 
     def __init__(
         self,
@@ -332,7 +332,7 @@ class TorchReplica(BaseModuleReplica):
             self.scaler.step(self.optimizer)
             self.scaler.update()
         elif internals.has_step_hooks(self.optimizer):
-            # The update in one pass would not call the hooks.
+            # The fused update in `one_pass` would not call the hooks.
             self.optimizer.step()
         else:
             one_pass.step(self.optimizer)
@@ -401,7 +401,7 @@ class TorchReplica(BaseModuleReplica):
         self.scaler = old.scaler
         self.was_rebuilt = True
         for parameter in self.constants:
-            # It must neither keep the old vectors alive, nor be updated with an old gradient.
+            # A frozen parameter must not keep the old flat vectors alive or use a stale gradient.
             parameter.grad = None
             parameter.data = parameter.data.clone()
 

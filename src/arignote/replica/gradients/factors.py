@@ -2,9 +2,10 @@
 
     dW = dY^T X       X: the inputs of a product with W, dY: the gradient of its outputs
 
-Both have one row for each sample or token. `products.py` brings them to the weight. If the gradient
-has other sources too, the product is computed and added, as torch would have done. The exception is
-an embedding that is also the head of a model: its own part has few rows, and is sent with them.
+Both factors have one row per sample or token, and `products.py` carries them through autograd to
+the weight. If other operations also contribute to the gradient, the product is computed and added
+as usual. The exception is an embedding tied to the output layer: the embedding's contribution has
+few nonzero rows, which are sent along with the factors.
 """
 
 from __future__ import annotations
@@ -36,12 +37,12 @@ class Passes(Protocol):
 
 
 class Offer(NamedTuple):
-    """Describes a weight's local gradient as low-rank factors plus a checksum of the remainder."""
+    """A weight's local gradient, stored as low-rank factors plus a checksum of any dense part."""
 
     rows: Sequence[Tensor] | None
     """The matrices [X, dY], or None if the full gradient must be sent."""
     base: int = 0
-    """A checksum of the rest of the gradient, or 0 if there is no rest."""
+    """A checksum of the dense part of the gradient, or 0 if there is none."""
     missing: Sequence[Tensor] = ()
     """The matrices of `rows` whose product is not included in `.grad`."""
     is_blank: bool = False
@@ -53,7 +54,7 @@ _WHOLE = Offer(None)
 
 def accumulator_of(parameter: Tensor) -> Any:
     """Return the `AccumulateGrad` autograd node of `parameter`, even if the parameter is frozen."""
-    # Torch offers the node only as an input of another node, so we make one with a view.
+    # PyTorch only exposes the node as the input of another node, so create a view to reach it.
     required = parameter.requires_grad
     with torch.enable_grad():
         view: Any = parameter.requires_grad_(True).view_as(parameter)
@@ -120,8 +121,8 @@ class DenseFactors:
 
     Attributes:
         offer: the gradient of this step, from `seal` until `reset`.
-        is_table: whether the exchange also sends the rows of `.grad` that are not zero. The offer
-            then has only the part that is missing from `.grad`.
+        is_table: whether the exchange also sends the nonzero rows of `.grad`, as for an embedding.
+            The offer then contains only the part that is missing from `.grad`.
     """
 
     def __init__(
@@ -137,7 +138,7 @@ class DenseFactors:
         self.deferred: Offer | None = None
         """The gradient that backward has left as factors, until `seal`."""
         self._held: list[Tensor] = []
-        """The rows whose product is `.grad`, as long as that has the checksum `_held_checksum`."""
+        """The factors whose product is `.grad`, valid while `.grad` matches `_held_checksum`."""
         self._held_checksum: int | None = None
         self._is_mixed = False
         """Whether `.grad` has a part that `_held` does not describe."""

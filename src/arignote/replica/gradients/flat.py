@@ -3,9 +3,9 @@
 If `.grad` were a view of the vector during backward, it would have to be zeroed first, and then
 read and added to: two extra passes over all gradients. So `.grad` is None before a step.
 
-Each gradient is copied to its bucket view, its part of a flat vector, while it is still in the
-cache, and is averaged there. Usually `.grad` is then that view, which saves a copy. A script
-expects it to behave as in torch, so in scripts, three kinds of gradient get a separate tensor:
+Each gradient is copied to its bucket view (its slice of a flat vector) while it is still in the
+cache, and is averaged there. `.grad` then usually becomes that view, which saves a copy. To match
+PyTorch's behavior in user scripts, three kinds of gradient get a separate tensor instead:
 
 - a sparse one, which gets the indices that any worker has used,
 - one with a graph (`create_graph=True`), which keeps the graph of this worker,
@@ -57,7 +57,7 @@ class _Slot:
         self._strides = view.stride()
         self._may_be_kept = may_be_kept
         self._own_users: int | None = None
-        """How many users the storage has without the script; None if they are not counted."""
+        """The storage's reference count without the script's references, or None if unknown."""
         if may_be_kept and internals.works("users of a storage"):
             self._own_users = internals.users_of(self._storage)
         self._kept: torch.Tensor | None = None
@@ -69,7 +69,7 @@ class _Slot:
         self.has_second = False
         """Whether `.grad` holds only what has arrived since the exchange of this view began."""
         self.published: torch.Tensor | None = None
-        """The last mean, if it has memory of its own."""
+        """The last averaged gradient, if it is a separate tensor instead of the bucket view."""
 
     def _is_kept(self) -> bool:
         """Return whether the script may still hold a reference to the previous gradient."""
@@ -162,8 +162,9 @@ class FlatGradients:
     """Stores the gradients of `parameters` in flat vectors, with one vector per dtype.
 
     Args:
-        as_in_torch: whether a script sees the gradients. Otherwise every `.grad` is its bucket view
-            after `collect`, a missing gradient is zero, and `publish` is not needed.
+        as_in_torch: whether `.grad` must behave as in PyTorch, because a user script sees it.
+            Otherwise, every `.grad` is its bucket view after `collect`, a missing gradient is zero,
+            and `publish` is not needed.
     """
 
     def __init__(
@@ -226,11 +227,11 @@ class FlatGradients:
             _refuse_sparse(parameter.grad)
         if self.listener is None or not is_last:
             slot.fill()
-            # A model's own code may yet replace the gradient, so `collect` looks again.
+            # The model's code may still replace the gradient, so `collect` checks it again.
             slot.is_filled = self._as_in_torch
         elif slot.is_filled and self._as_in_torch:
             pass  # See `arriving`.
-        # A later hook of the user's may still change the gradient; then `collect` takes it.
+        # If a later user hook may still change the gradient, leave it for `collect`.
         elif not internals.has_later_hooks(parameter):
             self._fill(slot)
             self.listener.ready(slot.vector, slot.start)
@@ -256,7 +257,7 @@ class FlatGradients:
         """Copy any remaining gradients, such as manually assigned ones, into the flat vectors.
 
         Raises:
-            UserError: a gradient is sparse, and no script sees it.
+            UserError: a gradient is sparse, which is only supported with `as_in_torch`.
         """
         for slot in self._slots.values():
             if self._as_in_torch:

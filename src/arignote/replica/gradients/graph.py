@@ -66,7 +66,7 @@ def _backward(
 
 
 watch = internals.patch_of_backward(_backward).hold
-"""Let backward passes go through this module, until `remove` is called on the result."""
+"""Patch `torch.autograd.backward` with `_backward` until `remove` is called on the result."""
 
 
 @internals.assumption("its reentrant checkpoints")

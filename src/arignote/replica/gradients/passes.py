@@ -1,10 +1,9 @@
 """Hook into a module's backward passes, and copy each gradient into the flat gradient vectors.
 
-Our trainer runs the pass itself (`OwnPasses`). A user's script can call backward at any time, so
-`WatchedPasses` detects the start and the end: a pass begins with the first gradient, or with a
-weighted loss. Each gradient is multiplied by this worker's loss weight (`share`) before it is
-accumulated, and is handed to the exchange afterwards. A callback at the end of the pass waits for
-the means.
+The built-in trainer runs the backward pass itself (`OwnPasses`). A user's script can call backward
+at any time, so `WatchedPasses` detects when a pass starts and ends. A pass starts with the first
+gradient or with a weighted loss. Each gradient is multiplied by this worker's loss weight
+(`share`), accumulated, and passed to the exchange. A callback at the end waits for the averages.
 """
 
 from __future__ import annotations
@@ -117,9 +116,9 @@ class Pass:
     accumulates: bool = False
     """Whether it has reached a parameter, which `torch.autograd.grad` never does."""
     syncs_late: bool = False
-    """Whether it began within `no_sync`, and the script has left that for an inner pass.
+    """Whether the pass began inside `no_sync`, but the script left that block for an inner pass.
 
-    Gradient caching runs one inner pass for each piece of a batch, and synchronizes only the last.
+    Gradient caching runs one inner pass per micro-batch, and synchronizes only the last one.
     """
     scaled: set[int] = field(default_factory=set)
     """The ids of the parameters whose gradient it has multiplied by the loss weight."""
@@ -165,12 +164,12 @@ class WatchedPasses(ABC):
         self.weighted = weighted
         self._handles = handles
         self._nodes: dict[int, Any] = {}
-        """Autograd's accumulation node of each parameter. Torch frees nodes that nobody holds."""
+        """Each parameter's accumulation node, kept because PyTorch frees unreferenced nodes."""
         self._running: Callable[[], Pass | None] = lambda: None
         self.is_exchanging = False
         """Whether other workers are waiting for the gradients of a pass that has not ended."""
         self.has_unsynced = False
-        """Whether the last backward pass has only accumulated."""
+        """Whether the last backward pass accumulated gradients without synchronizing them."""
         self._has_new = False
         """Whether this pass trains parameters that are not in the flat vectors yet."""
         replica.passes = weakref.ref(self)
@@ -263,7 +262,7 @@ class WatchedPasses(ABC):
         self._has_new = bool(missing)
         unhooked = [parameter for parameter in missing if id(parameter) not in self._nodes]
         for parameter in unhooked:
-            # This pass may have reached it before any parameter that had a hook.
+            # Backward may have accumulated this gradient before any hook ran, so scale it now.
             scale_gradient(parameter, running.share)
         self._hook(unhooked)
 
@@ -362,7 +361,7 @@ def scaled(gradient: torch.Tensor, share: float) -> torch.Tensor:
     result = values * share if share else torch.zeros_like(values)
     if not gradient.requires_grad:
         return result
-    # The difference is zero, but keeps the graph. That stays unscaled, because a backward pass
+    # The difference is zero but keeps the autograd graph. It is not scaled, because a backward pass
     # through this gradient applies the loss weight itself.
     return result + (gradient - values)
 

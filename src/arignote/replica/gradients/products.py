@@ -2,13 +2,14 @@
 
     Y = X W^T    gives    dW = dY^T X        and likewise for X W and W X
 
-Before a backward pass, we look in its graph for products with a weight, whatever layer made them.
-Such a node gets its dY in a wrapper, which answers the product for dW with a `Product`: a tensor
-that has only the two factors. Autograd transposes it, casts it and adds it up as usual. Any
-operation that we do not know computes it first, so no way through the graph can change the result.
+Before a backward pass, we search its graph for matrix products with a weight, in any kind of layer.
+Each such node receives dY in a wrapper, which turns the multiplication for dW into a `Product`, a
+lazy tensor that holds only the two factors. Autograd can transpose, cast and add it as usual. Any
+other operation computes the full matrix first, so the result is correct for every graph.
 
-At the weight, the factors are either kept for the exchange (`factors.py`), or multiplied directly
-into the flat vector. That saves three passes over the memory, and is bitwise identical to torch.
+When the factors reach the weight, they are either kept for the exchange (`factors.py`) or
+multiplied directly into the flat vector. The latter saves three passes over memory, and is bitwise
+identical to PyTorch.
 """
 
 from __future__ import annotations

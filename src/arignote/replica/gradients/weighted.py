@@ -6,9 +6,9 @@
     c_ik  the number of items that it averages                         Term.count
     p_ik  the gradient of all other terms of that pass, such as a penalty
 
-The sum of the counts is only known after the last pass. So `.grad` always holds the gradient of the
-passes so far, with the mean count of a worker so far as divisor D. When a pass changes D to D',
-only the weighted part of `.grad` must shrink. With P for the sum of the p so far, and r = D / D':
+The total count is only known after the last backward pass. Until then, `.grad` holds the gradient
+of the passes so far, divided by D, the mean count per worker so far. When a pass changes D to D',
+only the weighted part of `.grad` must be rescaled. With P the sum of the p so far and r = D / D':
 
     .grad <- r .grad + (1 - r) P
 """
@@ -30,7 +30,7 @@ from arignote.comm.base import Communicator
 IGNORE_INDEX = -100
 """The target that torch's losses skip by default."""
 COUNTS = "the counts of weighted losses"
-"""The name of the collective call that sums them."""
+"""The name of the all-reduce of the counts, for error messages."""
 _FIRST_STEPS = 3
 """After this many steps, we assume that we know how many backward passes a step has."""
 
@@ -54,7 +54,7 @@ class Term:
 
 
 _waiting: weakref.WeakSet[Term] = weakref.WeakSet()
-"""The terms of users' loops that a backward pass may still run."""
+"""The weighted losses from user scripts that a backward pass may still reach."""
 
 
 class _Weigh(torch.autograd.Function):
@@ -199,7 +199,7 @@ class WeightedSum:
         self._splits = False
         """Whether the running pass computes the gradient of its weighted terms separately."""
         self.notes_others = False
-        """Whether the gradients of the running pass are added to P."""
+        """Whether to add this pass's gradients to the sum of unweighted gradients (P)."""
         self.is_used = False
         self.terms: list[Term] = []
         """The terms of the running backward pass."""
@@ -220,7 +220,7 @@ class WeightedSum:
         """A parameter that had a gradient after the last pass, and whether that was not zero."""
         self._counted.clear()
         self._values: list[tuple[torch.Tensor, float]] = []
-        """For each term of this step, its part of the script's loss, and the factor on it."""
+        """For each term of this step, its contribution to the script's loss and its weight."""
 
     def add(self, term: Term) -> None:
         """Register a weighted loss term for an upcoming backward pass."""
@@ -329,8 +329,9 @@ class WeightedSum:
         if not self._splits or self._others is None:
             return
         trained = [parameter for parameter in self._parameters if parameter.requires_grad]
-        # This pass must equal the running one, even where that sums over the workers (batch norm).
-        # So the loss weight is applied afterwards, and a count of 0 sends no NaN to the others.
+        # This pass must match the running pass, including collectives such as in batch norm. The
+        # loss weight is therefore applied afterward, and a count of 0 sends no NaN to other
+        # workers.
         with torch.enable_grad():
             alone = _Weigh.apply(loss, Term(term.count, term.value, term.factor))  # type: ignore[no-untyped-call]
         slope = torch.as_tensor(term.slope)

@@ -1,10 +1,10 @@
 """Fused CPU kernels for SGD, Adam and AdamW that also average the workers' gradients.
 
-For a block of elements that stays in the cache, with g_i the gradients of p workers:
+For each cache-sized block of elements, with g_i the gradients of p workers:
 
-    g <- (g_0 + g_1 + ... + g_{p-1}) * (1/p), then the operations of torch.optim on it
+    g <- (g_0 + g_1 + ... + g_{p-1}) * (1/p), followed by the optimizer's update
 
-in the order of torch, and rounded as there, with fused multiply-add where the processor has it.
+The operations are ordered and rounded as in torch.optim, with fused multiply-add if the CPU has it.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from arignote.comm.row_mean import mean_of_block
 
 BLOCK = 4096
 MIN_ELEMENTS = 1 << 20
-"""A smaller model stays in the cache, so that torch's passes cost little."""
+"""Smaller models fit in the CPU cache, where PyTorch's multi-pass update is already cheap."""
 _MAX_THREADS = 2
-"""Our update is single-threaded. With more threads than this, torch's is as fast."""
+"""The fused update is single-threaded. With more threads than this, PyTorch is just as fast."""
 _UNSUPPORTED = ("amsgrad", "capturable", "differentiable", "foreach", "fused", "maximize")
-"""With these options, torch's own update runs."""
+"""Optimizer options that make us fall back to PyTorch's update."""
 
 
 @jit_contract
@@ -246,7 +246,7 @@ def update(
     shrink = 1 - rate * decay if decoupled else decay
     numbers = rounded(scale, shrink, weight, 1 - weight, beta2, 1 - beta2)
     _adam(rows, start, weights, first, second, decoupled, numbers)
-    # Torch's square root is not always the nearest number, so it must be torch's.
+    # Use PyTorch's square root to match it bitwise, because it is not always correctly rounded.
     root = _flat(state["exp_avg_sq"].sqrt())
     numbers = rounded((1 - beta2**count) ** 0.5, group["eps"], rate / (1 - beta1**count))
     _move(weights, first, root, numbers)

@@ -81,7 +81,7 @@ class ShardedOptimizer:
         optimizer: the user's optimizer, whose groups still determine the learning rates.
         places: where each parameter is in the vectors, by its id.
         vectors, gradients: the flat vectors of parameters and gradients.
-        shards: this worker's slices of them, and its connection to the others.
+        shards: this worker's slices of the vectors, and the collectives to reach other workers.
     """
 
     def __init__(
@@ -118,8 +118,8 @@ class ShardedOptimizer:
     def _cut(self, group: Sequence[torch.Tensor]) -> list[_Piece]:
         """Split this worker's shard of a parameter group into cache-sized pieces.
 
-        The first one is a dummy: a copy of one element, with a zero gradient. So every worker
-        knows which state the optimizer keeps for this group, even if its slices have no part of it.
+        The first piece is a one-element dummy with a zero gradient. It shows which state the
+        optimizer keeps for this group, even on a worker whose shard has no part of the group.
         """
         pieces: list[_Piece] = []
         for parameter in group:
@@ -157,7 +157,7 @@ class ShardedOptimizer:
 
         Args:
             average: whether the gradients still have to be averaged.
-            factor: multiplies gradients that are averaged already.
+            factor: a scale for gradient clipping, which requires already averaged gradients.
         """
         # The user's optimizer never steps, and a scheduler would warn about that.
         internals.mark_as_stepped(self.optimizer)
